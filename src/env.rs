@@ -27,6 +27,9 @@ pub trait Env: Send + Sync + 'static {
     /// Wall time in milliseconds since the Unix epoch. It may jump.
     fn now_ms(&self) -> u64;
 
+    /// Milliseconds on a clock that is never set and does not stand still while the machine sleeps.
+    fn uptime_ms(&self) -> u64;
+
     /// A random number.
     fn random(&self) -> u64;
 

@@ -14,7 +14,7 @@
 mod quota;
 
 use std::fmt::{self, Write as _};
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -47,7 +47,13 @@ impl LogHandle {
 /// Starts the log of this process, once. Fails if the log file cannot be opened, or if there is a log already.
 pub fn start(config: &Config) -> io::Result<LogHandle> {
     if let Some(path) = &config.log_file {
-        append(path).map_err(|error| io::Error::new(error.kind(), format!("Can't open the log file: {error}")))?;
+        // The first start makes the data directory, and the log may lie in it.
+        if path.starts_with(&config.dir) {
+            fs::create_dir_all(&config.dir)?;
+        }
+        append(path).map_err(|error| {
+            io::Error::new(error.kind(), format!("Can't open the log file: {}: {error}", path.display()))
+        })?;
     }
     let (subscriber, handle) = subscriber(Output(config.log_file.clone()), config.log_format, config.log_level);
     tracing::subscriber::set_global_default(subscriber).map_err(io::Error::other)?;
@@ -63,6 +69,7 @@ where
     let layer = lines::layer().with_writer(Quota::new(output)).with_ansi(false).log_internal_errors(false);
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Plain => Box::new(layer.event_format(RedisLine).with_filter(filter)),
+        LogFormat::Logfmt => Box::new(layer.event_format(LogfmtLine).with_filter(filter)),
         LogFormat::Json => Box::new(layer.json().flatten_event(true).with_filter(filter)),
     };
     (tracing_subscriber::registry().with(layer), LogHandle(handle))
@@ -143,6 +150,30 @@ where
         let mut text = Text::default();
         event.record(&mut text);
         writeln!(line, "{}{}", text.message, text.fields)
+    }
+}
+
+/// The form that Valkey calls logfmt.
+struct LogfmtLine;
+
+impl<S, N> FormatEvent<S, N> for LogfmtLine
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, _: &FmtContext<'_, S, N>, mut line: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let level = match *event.metadata().level() {
+            Level::TRACE => "debug",
+            Level::DEBUG => "info",
+            Level::INFO => "notice",
+            Level::WARN | Level::ERROR => "warning",
+        };
+        let mut text = Text::default();
+        event.record(&mut text);
+        let said = format!("{}{}", text.message, text.fields).replace('"', "'");
+        let (pid, time) = (std::process::id(), timestamp(since));
+        writeln!(line, "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{said}\"")
     }
 }
 
@@ -248,6 +279,26 @@ mod tests {
         assert!(lines[0].starts_with(&format!("{}:M ", std::process::id())), "{}", lines[0]);
         assert!(lines[0].ends_with(" * Ready to accept connections"), "{}", lines[0]);
         assert!(lines[1].ends_with(" # cannot reach peer=a:1 attempt=3"), "{}", lines[1]);
+    }
+
+    #[test]
+    fn a_line_may_be_names_and_values() {
+        let lines = logged(LogFormat::Logfmt, LogLevel::Notice, |_| tracing::warn!(attempt = 3, "cannot \"reach\""));
+        let [line] = &lines[..] else { panic!("{lines:?}") };
+        assert!(line.starts_with(&format!("pid={} role=master timestamp=\"", std::process::id())), "{line}");
+        assert!(line.ends_with("\" level=warning message=\"cannot 'reach' attempt=3\""), "{line}");
+    }
+
+    #[test]
+    fn a_setting_that_does_not_do_what_it_does_in_redis_is_doubted_once_when_it_is_made() {
+        let settings = crate::config::Sources::default().load().unwrap();
+        let lines = logged(LogFormat::Plain, LogLevel::Notice, |_| {
+            settings.set(&[("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")]).unwrap();
+            settings.set(&[("maxmemory", "200mb"), ("timeout", "5")]).unwrap();
+        });
+        let doubts: Vec<&String> =
+            lines.iter().filter(|line| line.contains(" # maxmemory-policy allkeys-lru: ")).collect();
+        assert!(matches!(doubts[..], [doubt] if doubt.contains("nothing is ever evicted")), "{lines:?}");
     }
 
     #[test]

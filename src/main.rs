@@ -1,13 +1,14 @@
 //! The program: reads the command line, starts the log, runs what was asked for, and says with its exit code how it
 //! went.
 
-use std::io::{Read, stdin};
+use std::cell::OnceCell;
+use std::io::{Read, Write, stderr, stdin, stdout};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::cli::{self, Invocation, Surroundings};
-use redynamo::config::Settings;
+use redynamo::config::{self, Settings};
 use redynamo::{log, runtime};
 
 #[global_allocator]
@@ -17,33 +18,51 @@ fn main() -> ExitCode {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
+    let said = OnceCell::new();
     let from_stdin = || {
-        let mut text = String::new();
-        stdin().read_to_string(&mut text).map(|_| text)
+        let mut bytes = Vec::new();
+        stdin().read_to_end(&mut bytes)?;
+        Ok(said.get_or_init(|| config::decode(&bytes)).clone())
     };
     match cli::read(std::env::args_os(), Surroundings { environment, stdin: &from_stdin }) {
-        Ok(Invocation::Serve(settings)) => serve(settings),
+        Ok(Invocation::Serve(settings)) => serve(settings, said.get().map_or("", String::as_str)),
         Ok(Invocation::Check(settings)) => check(&settings),
         Ok(Invocation::Local(plan)) => ended(cli::local::run_until_signal(&plan)),
         Ok(Invocation::Ping(address)) => ping(&address),
+        Ok(Invocation::Wait(entrance, patience)) => ended(cli::ping::wait(&entrance, patience)),
         Ok(Invocation::Show(view, entrance)) => cli::show(view, &entrance),
+        Ok(Invocation::Explain(text)) => {
+            // Whoever reads no further has seen enough.
+            let _ = stdout().write_all(text.as_bytes());
+            ExitCode::SUCCESS
+        }
         Ok(Invocation::Order(order, entrance)) => order.run(&entrance),
         Err(refusal) => refusal.report(),
     }
 }
 
-fn serve(settings: Settings) -> ExitCode {
+/// `said` is what of the configuration came from the standard input.
+fn serve(settings: Settings, said: &str) -> ExitCode {
     let settings = Arc::new(settings);
-    match log::start(&settings.config()) {
+    let config = settings.config().clone();
+    if let Some(begun) = cli::background::begin(&config, std::env::args_os().skip(1), said) {
+        return ended(begun);
+    }
+    match log::start(&config) {
         Ok(handle) => settings.watch(move |config| handle.set_level(config.log_level)),
         Err(error) => return ended(Err(error)),
     }
-    ended(runtime::run(settings))
+    let result = runtime::run(settings);
+    // Who looks for the reason looks there.
+    if let (Err(error), Some(_)) = (&result, &config.log_file) {
+        tracing::error!("{error}");
+    }
+    ended(result)
 }
 
 fn check(settings: &Settings) -> ExitCode {
     settings.notes().iter().for_each(|note| println!("{note}"));
-    settings.config().facts().iter().for_each(|fact| println!("{fact}"));
+    settings.config().facts().iter().chain(&settings.config().doubts).for_each(|line| println!("{line}"));
     println!("The configuration is sound");
     ExitCode::SUCCESS
 }
@@ -62,7 +81,8 @@ fn ended<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error}");
+            // Whoever listened to a node in the background may be gone.
+            let _ = writeln!(stderr(), "{error}");
             ExitCode::FAILURE
         }
     }

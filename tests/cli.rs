@@ -64,10 +64,29 @@ fn an_error_in_a_file_is_shown_with_file_line_and_text() {
 }
 
 #[test]
-fn going_into_the_background_is_refused_with_advice() {
-    let output = redynamo(&["--daemonize", "yes"], "");
-    assert_eq!(output.status.code(), Some(1));
-    assert!(text(&output.stderr).contains("service manager"), "{}", text(&output.stderr));
+fn a_container_starts_with_whatever_those_of_redis_start_with() {
+    let dir = tempfile::tempdir().unwrap();
+    // Each program says its name and its words.
+    for name in ["redynamo", "redis-server", "redis-cli"] {
+        let path = dir.path().join(name);
+        std::fs::write(&path, "#!/bin/sh\necho $(basename $0) $@\n").unwrap();
+        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    }
+    let entrypoint = concat!(env!("CARGO_MANIFEST_DIR"), "/docker-entrypoint.sh");
+    let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").unwrap());
+    let cases: [(&[&str], &str); 7] = [
+        (&[], "redynamo"),
+        (&["--port", "7000"], "redynamo --port 7000"),
+        (&["/etc/redis.conf", "--port", "7000"], "redynamo /etc/redis.conf --port 7000"),
+        (&["join", "node-4"], "redynamo join node-4"),
+        (&["redis-server", "--appendonly", "yes"], "redis-server --appendonly yes"),
+        (&["redis-cli", "ping"], "redis-cli ping"),
+        (&["sh", "-c", "exec redis-server --requirepass x"], "redis-server --requirepass x"),
+    ];
+    for (words, run) in cases {
+        let output = std::process::Command::new(entrypoint).args(words).env("PATH", &path).output().unwrap();
+        assert_eq!(text(&output.stdout).trim_end(), run, "{words:?}: {}", text(&output.stderr));
+    }
 }
 
 #[test]
@@ -85,6 +104,56 @@ fn pinging_nobody_fails() {
     let output = redynamo(&["ping", "--port", &free.to_string(), "--peer-port", "1", "--admin-port", "off"], "");
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains("does not answer"), "{}", text(&output.stderr));
+}
+
+/// A node in the background, ended with the test however that ends.
+struct Background(String);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = std::process::Command::new("kill").args(["-9", &self.0]).status();
+    }
+}
+
+/// As Debian's redis.conf has it; and where Sentinel has the port that metrics would have.
+#[test]
+fn a_node_goes_into_the_background_and_the_command_ends_when_it_serves_or_with_what_kept_it_from_that() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = local::free_ports(2_000);
+    let _sentinel = std::net::TcpListener::bind(("127.0.0.1", port + 20_000));
+    let settings = |name: &str| {
+        let dir = dir.path().join(name);
+        format!("port {port}\ndaemonize yes\ndir {}\npidfile redis.pid\nlogfile redis.log\n", dir.display())
+    };
+    let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
+    let output = redynamo(&["redis-server", "-"], &settings("one"));
+    let mut node = Background(read("one/redis.pid").trim().to_owned());
+    assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stderr), read("one/redis.log"));
+    let port_text = port.to_string();
+    let output = redynamo(&["wait", "0", "--port", &port_text], "");
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let nothing = format!("There is nothing at http://127.0.0.1:{}/metrics", port + 20_000);
+    assert!(read("one/redis.log").contains(&nothing), "{}", read("one/redis.log"));
+
+    let output = redynamo(&["-"], &settings("two"));
+    assert_eq!(output.status.code(), Some(1));
+    assert!(
+        text(&output.stderr).contains(&format!("Could not listen on 127.0.0.1:{port}")),
+        "{}",
+        text(&output.stderr)
+    );
+    assert!(read("two/redis.log").contains("Could not listen on"), "{}", read("two/redis.log"));
+
+    assert!(std::process::Command::new("kill").arg(&node.0).status().unwrap().success());
+    let began = std::time::Instant::now();
+    while !read("one/redis.pid").is_empty() {
+        assert!(began.elapsed().as_secs() < 60, "it does not end:\n{}", read("one/redis.log"));
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    node.0.clear();
+    let output = redynamo(&["wait", "0", "--port", &port_text], "");
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stderr).contains("is not ready"), "{}", text(&output.stderr));
 }
 
 /// `redynamo local`, over a stand-in for a node: this test program, told by its words to be one.

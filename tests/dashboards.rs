@@ -311,8 +311,11 @@ fn the_compose_file_has_everything_where_the_others_look_for_it() {
         let words: Vec<&str> = list(service, "/command").iter().map(|word| word.as_str().unwrap()).collect();
         let output = Command::new(env!("CARGO_BIN_EXE_redynamo")).args(&words).arg("--check-config").output().unwrap();
         assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
-        let joined = words.iter().position(|word| *word == "--join").map(|at| words[at + 1]);
-        assert!(joined.is_none_or(|other| services.contains_key(other)), "{name} joins {joined:?}");
+        // One that has lost its disk returns only if it is told of others, the first one as well.
+        let joined = words.iter().position(|word| *word == "--join").map(|at| words[at + 1]).unwrap_or_default();
+        let others: Vec<&str> =
+            joined.split(',').filter(|other| services.contains_key(*other) && other != name).collect();
+        assert!(!others.is_empty(), "{name} joins '{joined}'");
     }
     // What is mounted, by where it is then.
     let mounted = |service: &str, path: &str| {

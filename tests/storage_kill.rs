@@ -10,9 +10,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use redynamo::base::rng::Rng;
-use redynamo::storage::{Change, Committer, DiskOptions, DiskStore, Space, Store, SyncPolicy, replay_notes};
+use redynamo::storage::{
+    Change, Committer, DiskOptions, DiskStore, Durability, Space, Store, SyncPolicy, replay_notes,
+};
 
 const DIR: &str = "REDYNAMO_KILL_TEST_DIR";
 const POLICY: &str = "REDYNAMO_KILL_TEST_POLICY";
@@ -110,4 +113,77 @@ async fn commit_forever(committer: Committer, task: u64, from: u64) {
 
 fn key(task: u64, number: u64) -> Vec<u8> {
     [task.to_be_bytes(), number.to_be_bytes()].concat()
+}
+
+/// Rows that are written again and again, and removed: what is stale is soon more than what is not, and the others are moved.
+const REWRITTEN: u64 = 400;
+/// The row that says how many batches there were.
+const COUNT: &[u8] = b"count";
+
+#[test]
+fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut rng, mut batches) = (Rng::new(11), 0);
+    for round in 0..8 {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", "the_child_rewrites_until_killed", "--nocapture"]).env(DIR, dir.path());
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let said = child.stdout.take().unwrap();
+        let reader = thread::spawn(move || {
+            let lines = BufReader::new(said).lines().map_while(Result::ok);
+            lines.filter_map(|line| line.strip_prefix("batch ")?.parse::<u64>().ok()).last()
+        });
+        // Tables are looked after twice a second.
+        thread::sleep(Duration::from_millis(700 + rng.below(600)));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        let acknowledged = reader.join().unwrap().expect("it wrote something");
+        let store = open_small(dir.path());
+        let found = count_of(&store);
+        assert!(found >= acknowledged && found > batches, "round {round}: {found} of {acknowledged} batches");
+        batches = found;
+        let rows = store.range(Space::Data, &0u64.to_be_bytes(), &REWRITTEN.to_be_bytes(), usize::MAX).unwrap();
+        let rows: Vec<(Vec<u8>, Vec<u8>)> = rows.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
+        let expected: Vec<_> =
+            (0..REWRITTEN).filter_map(|row| Some((row.to_be_bytes().to_vec(), value_after(row, batches)?))).collect();
+        assert!(rows == expected, "round {round}: {} rows, not {}", rows.len(), expected.len());
+    }
+}
+
+#[test]
+fn the_child_rewrites_until_killed() {
+    let Some(dir) = std::env::var_os(DIR) else { return };
+    let store = open_small(Path::new(&dir));
+    for batch in count_of(&store) + 1.. {
+        let row = row_of(batch);
+        let change = match value_after(row, batch) {
+            Some(value) => Change::put(Space::Data, row.to_be_bytes().to_vec(), value),
+            None => Change::remove(Space::Data, row.to_be_bytes().to_vec()),
+        };
+        let count = Change::put(Space::Node, COUNT.to_vec(), batch.to_be_bytes().to_vec());
+        store.write(vec![change, count], Durability::Buffered).unwrap();
+        writeln!(std::io::stdout().lock(), "batch {batch}").unwrap();
+    }
+}
+
+fn open_small(dir: &Path) -> DiskStore {
+    let options = DiskOptions { segment_bytes: 512 << 10, table_bytes: 256 << 10, ..DiskOptions::default() };
+    DiskStore::open(dir, options).unwrap()
+}
+
+fn count_of(store: &DiskStore) -> u64 {
+    let count = store.get(Space::Node, COUNT).unwrap();
+    count.map_or(0, |count| u64::from_be_bytes(count[..].try_into().unwrap()))
+}
+
+/// The row that a batch changes: each of them once in a cycle.
+fn row_of(batch: u64) -> u64 {
+    batch * 7 % REWRITTEN
+}
+
+/// What a row is after so many batches: every third change removes it.
+fn value_after(row: u64, batches: u64) -> Option<Vec<u8>> {
+    let last = (batches.saturating_sub(REWRITTEN - 1).max(1)..=batches).find(|batch| row_of(*batch) == row)?;
+    let cycle = last / REWRITTEN;
+    (!(cycle + row).is_multiple_of(3)).then(|| last.to_be_bytes().repeat(100 + row as usize))
 }

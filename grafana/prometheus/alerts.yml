@@ -55,11 +55,11 @@ groups:
       - alert: RedynamoDiskNearlyFull
         expr: >-
           redynamo_disk_free_bytes{job="redynamo"} < 2 * redynamo_disk_free_limit_bytes{job="redynamo"}
-          or redynamo_disk_free_bytes{job="redynamo"} / redynamo_disk_size_bytes{job="redynamo"} < 0.05
+          or redynamo_disk_free_bytes{job="redynamo"} < 0.05 * redynamo_disk_size_bytes{job="redynamo"}
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanize }} are left on the disk of {{ $labels.instance }}"
+          summary: "{{ $value | humanize1024 }}B are left on the disk of {{ $labels.instance }}"
           description: With less than disk-free-min the node leaves the quorums and takes in deletions only.
           runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
 
@@ -107,6 +107,15 @@ groups:
           description: Copies may differ without anybody noticing. Repairs get too little, or fail.
           runbook_url: http://localhost:9090/user/RedynamoSyncStalled.md
 
+      - alert: RedynamoSyncMissedRows
+        expr: increase(redynamo_sync_missed_rows_total{job="redynamo"}[10m]) > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} noticed that a comparison had missed rows"
+          description: Nothing was concluded from it, and what was missed was put back. Still it must not happen.
+          runbook_url: http://localhost:9090/user/RedynamoSyncMissedRows.md
+
       - alert: RedynamoLayoutDisagreement
         expr: >-
           redynamo_layout_disputes{job="redynamo"} > 0
@@ -149,7 +158,7 @@ groups:
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanize }} writes a second fail at {{ $labels.instance }}"
+          summary: "{{ $value | printf \"%.1f\" }} writes a second fail at {{ $labels.instance }}"
           description: Too few replicas can be reached, or they answer too late.
           runbook_url: http://localhost:9090/user/RedynamoWritesFailing.md
 

@@ -33,6 +33,32 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="RedynamoDiskFillingUp", alertstate="firing", job="redynamo", instance="a:1", severity="warning"}', value: 1}
 
+  - name: what is left is said in bytes, and how many writes fail in writes
+    interval: 10s
+    input_series:
+      - {series: 'redynamo_disk_free_bytes{job="redynamo", instance="a:1"}', values: "4294967296x30"}
+      - {series: 'redynamo_disk_size_bytes{job="redynamo", instance="a:1"}', values: "100e9x30"}
+      - {series: 'redynamo_disk_free_limit_bytes{job="redynamo", instance="a:1"}', values: "64e6x30"}
+      - {series: 'redynamo_write_quorum_failures_total{job="redynamo", instance="a:1"}', values: "0+2x30"}
+      - {series: 'redynamo_unknown_outcomes_total{job="redynamo", instance="a:1"}', values: "0x30"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RedynamoDiskNearlyFull
+        exp_alerts:
+          - exp_labels: {job: redynamo, instance: "a:1", severity: critical}
+            exp_annotations:
+              summary: 4GiB are left on the disk of a:1
+              description: With less than disk-free-min the node leaves the quorums and takes in deletions only.
+              runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
+      - eval_time: 3m
+        alertname: RedynamoWritesFailing
+        exp_alerts:
+          - exp_labels: {job: redynamo, instance: "a:1", severity: critical}
+            exp_annotations:
+              summary: 0.2 writes a second fail at a:1
+              description: Too few replicas can be reached, or they answer too late.
+              runbook_url: http://localhost:9090/user/RedynamoWritesFailing.md
+
   - name: a clock that is behind, and one that is ahead
     interval: 10s
     input_series:
@@ -77,6 +103,17 @@ tests:
           - {labels: '{alertname="RedynamoFileDescriptors"}', value: 1}
           - {labels: '{alertname="RedynamoSyncToDiskSlow"}', value: 1}
           - {labels: '{alertname="RedynamoWritesFailing"}', value: 1}
+
+  - name: a comparison that missed rows
+    interval: 30s
+    input_series:
+      - {series: 'redynamo_sync_missed_rows_total{job="redynamo", instance="a:1"}', values: "0x10 3x40"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="RedynamoSyncMissedRows"}', value: 1}
 
   # From 1m on all is broken. Within a minute of that a node must have been scraped as well, which may take 9 s more.
   - name: what is broken is named within a minute

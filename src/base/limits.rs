@@ -12,9 +12,9 @@ pub const MAX_ROW_KEY_BYTES: usize = 65_535;
 /// Longest inline request, in bytes; Redis' PROTO_INLINE_MAX_SIZE.
 pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 
-/// Most arguments of a request once a client is known; as Redis had it before it allowed INT_MAX. Nothing is allocated
-/// for arguments that have not arrived.
-pub const MAX_ARGUMENTS: usize = 1024 * 1024;
+/// Most arguments of a request once a client is known, as Redis since 7.0. Nothing is allocated for arguments that have not
+/// arrived, and what has arrived counts for `client-query-buffer-limit`.
+pub const MAX_ARGUMENTS: usize = i32::MAX as usize;
 
 /// Most arguments before a client has authenticated, as Redis (CVE-2021-32675).
 pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;

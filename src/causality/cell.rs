@@ -100,6 +100,15 @@ impl Cell {
         cell
     }
 
+    /// What copies of a row make together, each with what was known where it was made: a version stays unless somebody has seen it
+    /// go.
+    pub fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
+        let stays = |version: &&Version| {
+            copies.iter().all(|(cell, known)| cell.shows(version.dot, *known) || !known.contains(version.dot))
+        };
+        Cell::of(copies.iter().flat_map(|(cell, _)| &cell.versions).filter(stays).cloned())
+    }
+
     /// True when no version is left: to other replicas the row is not there.
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty()
@@ -154,6 +163,11 @@ impl Cell {
     /// The versions, ascending by dot.
     pub fn versions(&self) -> &[Version] {
         &self.versions
+    }
+
+    /// Those that are whole values: of a string several lie beside each other where none replaced the others.
+    pub fn values(&self) -> impl Iterator<Item = &Version> {
+        self.versions.iter().filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
     /// Their dots, ascending.
@@ -315,6 +329,26 @@ mod tests {
         RowChange {
             new: new.iter().map(|counter| version(*counter)).collect(),
             superseded: superseded.iter().map(|counter| dot(*counter)).collect(),
+        }
+    }
+
+    proptest! {
+        /// Each copy has seen some of ten versions, and of those some go.
+        #[test]
+        fn copies_make_what_they_would_have_made_one_after_the_other(
+            copies in prop::collection::vec((0u16..1024, 0u16..1024, 0u16..1024), 1..4),
+        ) {
+            let of = |bits: u16| (1..=10).filter(move |counter| bits >> (counter - 1) & 1 == 1);
+            let copies: Vec<(Cell, Clock, Clock)> =
+                copies.iter().map(|(has, seen, clears)| (cell(of(has & seen)), clock(of(*seen)), clock(of(clears & seen & !has)))).collect();
+            let (mut merged, mut known) = (Cell::default(), Clock::default());
+            for (cell, clock, clear) in &copies {
+                merged.merge(&mut known, None, cell, Known { clock, clear: Some(clear) });
+                known.join(clock);
+            }
+            let copies: Vec<(&Cell, Known)> =
+                copies.iter().map(|(cell, clock, clear)| (cell, Known { clock, clear: Some(clear) })).collect();
+            prop_assert_eq!(Cell::of_copies(&copies), merged);
         }
     }
 

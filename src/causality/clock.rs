@@ -30,13 +30,7 @@ impl Clock {
 
     /// Whether `dot` is in.
     pub fn contains(&self, dot: Dot) -> bool {
-        self.intervals(dot.actor).is_some_and(|intervals| {
-            // The last interval is where nearly every question ends.
-            match intervals.iter().rev().find(|(low, _)| *low <= dot.counter) {
-                Some((_, high)) => dot.counter <= *high,
-                None => false,
-            }
-        })
+        self.intervals(dot.actor).is_some_and(|intervals| holds(intervals, dot.counter, dot.counter))
     }
 
     /// Adds a dot; says whether it was new.
@@ -62,17 +56,36 @@ impl Clock {
     /// Adds all of `other`.
     pub fn join(&mut self, other: &Clock) {
         for (actor, intervals) in &other.actors {
-            for (low, high) in intervals {
-                self.add_interval(*actor, *low, *high);
+            match self.actors.iter_mut().find(|(id, _)| id == actor) {
+                Some((_, mine)) if intervals.len() > FEW => *mine = merged(mine, intervals),
+                _ => intervals.iter().for_each(|(low, high)| _ = self.add_interval(*actor, *low, *high)),
             }
         }
+    }
+
+    /// Its dots that are not in `other`.
+    pub fn without(&self, other: &Clock) -> Clock {
+        let mut left = Clock::new();
+        for (actor, intervals) in &self.actors {
+            let taken = other.intervals(*actor).map_or(&[][..], |taken| taken.as_slice());
+            for (low, high) in intervals {
+                let mut from = *low;
+                let begin = taken.partition_point(|(_, last)| last < low);
+                for (first, last) in taken.iter().skip(begin).take_while(|(first, _)| first <= high) {
+                    left.add_interval(*actor, from, first.saturating_sub(1));
+                    from = last.saturating_add(1);
+                }
+                left.add_interval(*actor, from, *high);
+            }
+        }
+        left
     }
 
     /// Whether every dot of `other` is in.
     pub fn covers(&self, other: &Clock) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
             let Some(mine) = self.intervals(*actor) else { return theirs.is_empty() };
-            theirs.iter().all(|(low, high)| mine.iter().any(|(from, to)| from <= low && high <= to))
+            theirs.iter().all(|(low, high)| holds(mine, *low, *high))
         })
     }
 
@@ -82,7 +95,7 @@ impl Clock {
         let mine = self.intervals(actor);
         theirs
             .map(|(low, high)| (*low, counter.min(*high)))
-            .all(|(low, high)| mine.is_some_and(|mine| mine.iter().any(|(from, to)| *from <= low && high <= *to)))
+            .all(|(low, high)| mine.is_some_and(|mine| holds(mine, low, high)))
     }
 
     /// The highest counter of `actor` that is in; 0 if none is.
@@ -161,6 +174,32 @@ impl FromIterator<Dot> for Clock {
             clock.add(dot);
         });
         clock
+    }
+}
+
+/// So many intervals are added one by one, each where it belongs; more are merged in one go.
+const FEW: usize = 8;
+
+/// Whether one of these intervals holds all of `low..=high`. A clock may have as many as there are rows: while a large collection is
+/// pulled its dots come in any order, and a clearing of that moment keeps them so.
+fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
+    // The last interval is where nearly every question ends.
+    let last = intervals.last().filter(|(from, _)| *from <= low);
+    let holding = last.or_else(|| intervals.get(intervals.partition_point(|(from, _)| *from <= low).checked_sub(1)?));
+    holding.is_some_and(|(_, to)| high <= *to)
+}
+
+/// All of two lists of intervals.
+fn merged(one: &Intervals, other: &Intervals) -> Intervals {
+    let (mut all, mut one, mut other) = (Intervals::new(), one.iter().peekable(), other.iter().peekable());
+    loop {
+        let next = match (one.peek(), other.peek()) {
+            (Some(mine), Some(theirs)) if theirs < mine => other.next(),
+            (Some(_), _) => one.next(),
+            (None, _) => other.next(),
+        };
+        let Some((low, high)) = next else { return all };
+        insert(&mut all, *low, *high);
     }
 }
 
@@ -272,6 +311,8 @@ mod tests {
                 let within = until.all(|dot| one_set.contains(dot));
                 prop_assert_eq!(one.covers_until(&two, ActorId(actor), counter), within);
             }
+            let left: Clock = one_set.difference(&two_set).copied().collect();
+            prop_assert_eq!(one.without(&two), left);
             one.join(&two);
             one_set.extend(&two_set);
             prop_assert_eq!(&one, &one_set.iter().copied().collect());
@@ -323,6 +364,20 @@ mod tests {
         assert!(clear_hides_all(&[dot(1, 2), dot(2, 1)].into_iter().collect(), &clear));
         assert!(!clear_hides_all(&[dot(1, 2), dot(2, 2)].into_iter().collect(), &clear));
         assert!(!clear_hides_all(&[dot(3, 1)].into_iter().collect(), &clear));
+    }
+
+    /// With a look at every interval for each question this would take minutes.
+    #[test]
+    fn a_clock_may_have_as_many_holes_as_there_are_rows() {
+        const ROWS: u64 = 300_000;
+        let odd: Clock = (0..ROWS).map(|n| dot(1, 2 * n + 1)).collect();
+        let mut even: Clock = (1..ROWS).map(|n| dot(1, 2 * n)).collect();
+        assert!((0..ROWS).all(|n| odd.contains(dot(1, 2 * n + 1)) && !odd.contains(dot(1, 2 * n))));
+        assert!(odd.covers(&odd.clone()) && !odd.covers(&even));
+        assert_eq!(odd.without(&even), odd);
+        even.join(&odd);
+        assert_eq!(even.iter().next(), Some((ActorId(1), &[(1, 2 * ROWS - 1)][..])));
+        assert!(even.without(&odd).len_intervals() as u64 == ROWS - 1);
     }
 
     #[test]

@@ -1,4 +1,5 @@
 //! `redynamo backup NAME`: has every node of a cluster write all that it holds, at the same time, and waits for all.
+//! `redynamo restore NAME [anew]`: has every node that has files of a backup take them in, and waits likewise.
 
 use std::io;
 use std::time::Duration;
@@ -15,7 +16,8 @@ const LOOK: Duration = Duration::from_millis(100);
 /// Makes the backup `name`; answers what became of it at each node, and whether all have written theirs.
 pub(super) async fn make(entrance: &Entrance, client: &mut Client, name: &str) -> io::Result<(Reply, bool)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let begun = items(&members).iter().map(Node::of).map(|node| (begin(entrance, &node, name), node.name));
+    let begun =
+        items(&members).iter().map(Node::of).map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
     let (mut told, mut whole) = (Vec::new(), true);
     for (begun, node) in begun.collect::<Vec<_>>() {
         let written = match begun {
@@ -28,9 +30,39 @@ pub(super) async fn make(entrance: &Entrance, client: &mut Client, name: &str) -
     Ok((Reply::Array(told), whole))
 }
 
-fn begin(entrance: &Entrance, node: &Node, name: &str) -> io::Result<Client> {
+/// Has the nodes that have files of the backup `name` take them in; answers what became of it at each, and whether all of them
+/// have, and any. `how` is `anew` if its keys are to be written anew.
+pub(super) async fn take_in(
+    entrance: &Entrance,
+    client: &mut Client,
+    name: &str,
+    how: &[&str],
+) -> io::Result<(Reply, bool)> {
+    let members = client.ask(&["DYNAMO.NODES"])?;
+    let (mut told, mut whole) = (Vec::new(), true);
+    for node in items(&members).iter().map(Node::of) {
+        if !how.is_empty() && whole && !told.is_empty() {
+            // It has read the files of all nodes.
+            break;
+        }
+        let taken = match begin(entrance, &node, &[&["DYNAMO.RESTORE", name], how].concat()) {
+            Ok(client) => wait(client).await,
+            Err(error) => Err(error),
+        };
+        let said = taken.as_ref().map_or_else(ToString::to_string, |status| text(field(status, "error")));
+        if said.contains("there is no backup") {
+            continue;
+        }
+        whole &= taken.as_ref().is_ok_and(|status| matches!(field(status, "error"), Reply::Nil));
+        told.push(row(node.name, taken));
+    }
+    let any = !told.is_empty();
+    if any { Ok((Reply::Array(told), whole)) } else { Err(io::Error::other(format!("no node has a backup {name}"))) }
+}
+
+fn begin(entrance: &Entrance, node: &Node, words: &[&str]) -> io::Result<Client> {
     let mut client = connect(&Entrance { address: node.address.clone(), ..entrance.clone() })?;
-    client.ask(&["DYNAMO.BACKUP", name]).map(|_| client)
+    client.ask(words).map(|_| client)
 }
 
 /// Waits until a node is through; answers how it stands then.

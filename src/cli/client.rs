@@ -31,8 +31,7 @@ impl Client {
                     stream.set_write_timeout(Some(patience))?;
                     let mut client = Client { stream: BufReader::new(stream), patience };
                     let words = password.map_or(vec!["HELLO", "3"], |word| vec!["HELLO", "3", "AUTH", "default", word]);
-                    client.ask(&words)?;
-                    return Ok(client);
+                    return client.ask(&words).map(|_| client).map_err(admitted);
                 }
                 Err(error) => failure = error,
             }
@@ -54,6 +53,16 @@ impl Client {
             answer => answer,
         }
     }
+}
+
+/// What a greeting was refused with, and what to type, if it was for want of a password.
+fn admitted(error: Error) -> Error {
+    let why = match error.to_string().split(' ').next() {
+        Some("NOAUTH") => "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH",
+        Some("WRONGPASS") => "it has another password than that of --requirepass, or of REDISCLI_AUTH",
+        _ => return error,
+    };
+    Error::new(ErrorKind::PermissionDenied, why)
 }
 
 fn read(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {

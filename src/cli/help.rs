@@ -1,13 +1,15 @@
-//! The texts of `--help`, as far as clap does not make them: usage, examples, and the directives that people set most.
+//! The texts of `--help`, as far as clap does not make them: usage, examples, and the directives that people set most; and
+//! `redynamo help`, which has the page of each alert as well, so that an installed program needs no other files.
 
 use std::fmt::Write;
 
-use crate::config::{example, table};
+use super::{Invocation, Refusal, command, shown};
+use crate::config::{example, nearest_of, table};
 
 pub(super) const USAGE: &str = "\
 redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
        redynamo local [N] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
-       redynamo ping | status | top | doctor | transfers [--port 6379]
+       redynamo ping | wait | status | top | doctor | transfers [--port 6379]
        redynamo layout | join | leave | drain | remove | replace | weight | zone | replicas | where | sync ... [--port 6379]";
 
 const EXAMPLES: &str = "\
@@ -15,6 +17,7 @@ Examples:
   redynamo                                     a node on 127.0.0.1:6379, data in ./data
   redynamo local 3                             three nodes on this machine, to try things out
   redynamo status                              the cluster of the node on 127.0.0.1:6379
+  redynamo help leave                          what a subcommand takes
   redynamo --port 7777 --dir /var/lib/redynamo
   redynamo --port 6380 --dir ./two --join 127.0.0.1:16379
   redynamo /etc/redynamo.conf --loglevel verbose
@@ -24,7 +27,7 @@ Examples:
 
 /// What stands below the help of `redynamo local`.
 pub(super) const LOCAL: &str = "\
-Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
+N is 3 if you do not say it. Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
 Directives go to every node. Kill one with 'kill -9' and go on: the command that brings it back is printed.";
 
 /// The directives that the help shows.
@@ -46,10 +49,71 @@ const SHOWN: [&str; 15] = [
     "loglevel",
 ];
 
+macro_rules! pages {
+    ($($name:literal),* $(,)?) => {
+        /// What to do about each alert.
+        const PAGES: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../docs/runbooks/", $name, ".md")))),*];
+    };
+}
+pages!(
+    "RedynamoClockSkew",
+    "RedynamoCompactionBacklog",
+    "RedynamoDiskNearlyFull",
+    "RedynamoFileDescriptors",
+    "RedynamoHintsPilingUp",
+    "RedynamoLayoutDisagreement",
+    "RedynamoNetworkCut",
+    "RedynamoNodeDown",
+    "RedynamoNodeSilent",
+    "RedynamoQuorumAtRisk",
+    "RedynamoSlow",
+    "RedynamoStoreFailed",
+    "RedynamoSyncMissedRows",
+    "RedynamoSyncStalled",
+    "RedynamoSyncToDiskSlow",
+    "RedynamoTooManySiblings",
+    "RedynamoWritesFailing",
+);
+
+/// The word that stands for all settings, each with its meaning and default.
+const SETTINGS: &str = "settings";
+
+/// `redynamo help WORDS`.
+pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
+    let Some(word) = words.first() else { return Err(shown("--help")) };
+    if let Some((_, page)) = PAGES.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)) {
+        return Ok(Invocation::Explain((*page).to_owned()));
+    }
+    if word == SETTINGS {
+        return Ok(Invocation::Explain(example::render()));
+    }
+    if command().find_subcommand(word).is_none() {
+        return Err(Refusal::Other(unknown(word)));
+    }
+    command().try_get_matches_from(["redynamo", word, "--help"])?;
+    Err(shown("--help"))
+}
+
+/// What is said of a word that nobody knows.
+pub(super) fn unknown(word: &str) -> String {
+    let command = command();
+    let subcommands = command.get_subcommands().map(clap::Command::get_name);
+    let known = subcommands.chain([SETTINGS]).chain(PAGES.iter().map(|(name, _)| *name));
+    let meant = match nearest_of(&word.to_ascii_lowercase(), known) {
+        Some(page) if page == SETTINGS || page.starts_with("Redynamo") => {
+            format!("Did you mean 'redynamo help {page}'?")
+        }
+        Some(name) => format!("Did you mean 'redynamo {name}'?"),
+        None => "'redynamo help' lists what there is".to_owned(),
+    };
+    format!("'{word}' is no subcommand, and there is no configuration file of that name. {meant}")
+}
+
 /// What stands below the help of `redynamo`.
 pub(super) fn after() -> String {
-    let mut text =
-        format!("{EXAMPLES}\nDirectives, with their defaults (all of them: redynamo.conf, or CONFIG GET *):\n");
+    let mut text = format!(
+        "{EXAMPLES}\nDirectives, with their defaults (all of them: redynamo help settings, or CONFIG GET *):\n"
+    );
     for directive in SHOWN.iter().filter_map(|name| table::find(name)) {
         let flag = format!("--{} {}", directive.name, example::default(directive));
         // Writing to a string cannot fail.
@@ -61,6 +125,21 @@ pub(super) fn after() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_alert_and_every_page_that_the_program_names_is_explained() {
+        let named = [include_str!("../../grafana/prometheus/alerts.yml"), include_str!("../server/survey/doctor.rs")];
+        let is_part = |c: char| !c.is_ascii_alphanumeric();
+        let mut count = 0;
+        for part in ["runbook_url: http://localhost:9090/user/", "redynamo help "] {
+            for named in named.iter().flat_map(|text| text.split(part).skip(1)) {
+                let name = named.split(is_part).next().unwrap();
+                assert!(PAGES.iter().any(|(known, page)| *known == name && page.starts_with('#')), "{name}");
+                count += 1;
+            }
+        }
+        assert!(count > PAGES.len());
+    }
 
     #[test]
     fn every_directive_of_the_help_is_in_the_table() {

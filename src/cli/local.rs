@@ -24,7 +24,7 @@ use crate::config::{Config, Settings, Sources};
 
 /// How long a node may take from its start to its first answer.
 const START_PATIENCE: Duration = Duration::from_secs(60);
-/// How long nodes may take to stop before they are killed.
+/// How long nodes may take to stop before they are killed, beside the time that they give their clients.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 /// How often a starting node is asked whether it answers.
 const ASK_EVERY: Duration = Duration::from_millis(50);
@@ -35,11 +35,15 @@ const ASK_PATIENCE: Duration = Duration::from_secs(1);
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Environment variables that must not reach the nodes: the plan has read them.
 const PLANNED: [&str; 5] = ["port", "cluster-port", "peer-port", "admin-port", "dir"];
+/// Nodes that a machine is expected to bear.
+pub const MOST_NODES: u16 = 32;
 
 /// The nodes to run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     nodes: Vec<Node>,
+    /// How long nodes may take to stop before they are killed.
+    stop_patience: Duration,
 }
 
 /// One node of a plan.
@@ -65,9 +69,14 @@ impl Plan {
                 return Err(Refusal::Other(format!("redynamo local: {name} cannot be the same for every node")));
             }
         }
+        if first.config().daemonize {
+            return Err(Refusal::Other(
+                "redynamo local: it stays in the foreground, add '&' instead of daemonize".into(),
+            ));
+        }
         let node = |index| Node::new(index, &first, &directives, &environment);
         let nodes = (0..count).map(node).collect::<Result<_, _>>()?;
-        Ok(Plan { nodes })
+        Ok(Plan { nodes, stop_patience: first.config().shutdown_timeout + STOP_PATIENCE })
     }
 }
 
@@ -95,7 +104,8 @@ impl Node {
             let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
             own.extend(["--join".to_owned(), format!("{host}:{}", config.peer_port)]);
         }
-        let arguments = [directives, &own].concat();
+        let names: Vec<&str> = own.iter().filter_map(|word| word.strip_prefix("--")).collect();
+        let arguments = [crate::config::without(directives, &names)?, own].concat();
         // The node reads the same words: what it would refuse is refused before anything is started.
         let sources = Sources { environment: environment.to_vec(), flags: arguments.clone(), ..Sources::default() };
         let config = sources.load()?.config();
@@ -288,7 +298,7 @@ impl<'p> Cluster<'p> {
     /// Tells nodes to stop, kills those that do not, and prints what they still say.
     async fn stop(mut self) {
         self.lifelines.clear();
-        let deadline = Instant::now() + STOP_PATIENCE;
+        let deadline = Instant::now() + self.plan.stop_patience;
         while self.alive > 0 {
             match timeout_at(deadline, self.deaths.recv()).await {
                 Ok(Some(_)) => self.alive -= 1,
@@ -377,7 +387,7 @@ mod tests {
     fn nodes_get_ports_in_a_row_directories_of_their_own_and_join_the_first() {
         let plan = plan(3, &["--port", "7000", "--dir", "/d", "--requirepass", "x"]).unwrap();
         let commands: Vec<String> = plan.nodes.iter().map(|node| node.command(&["redynamo".to_owned()])).collect();
-        let common = "redynamo --port 7000 --dir /d --requirepass x";
+        let common = "redynamo --requirepass x";
         let own = |n: u16| format!("--node-name node-{n} --dir /d/node-{n} --port {}", 6999 + n);
         let join = "--join 127.0.0.1:17000";
         assert_eq!(commands[0], format!("{common} {}", own(1)));
@@ -404,7 +414,8 @@ mod tests {
             assert!(matches!(plan(2, &words), Err(Refusal::Other(_))), "{words:?}");
         }
         assert!(matches!(plan(2, &["--pot", "1"]), Err(Refusal::Config(_))));
-        assert!(plan(3, &["--port", "45535"]).is_err(), "the third one's admin port would be 65537");
+        assert!(plan(3, &["--port", "65534"]).is_err(), "the third one's port would be 65536");
+        assert!(plan(2, &["--daemonize", "yes"]).is_err());
     }
 
     #[test]

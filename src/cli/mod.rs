@@ -4,6 +4,7 @@
 //! values may look like flags there, so that clap hands these words on as they are. clap does the rest: subcommands,
 //! help, version.
 
+pub mod background;
 mod backup;
 mod client;
 mod help;
@@ -13,17 +14,24 @@ pub mod ping;
 pub mod survey;
 pub mod top;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::io::Write;
-use std::path::PathBuf;
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::config::{ConfigError, REDIS_VERSION, Settings, Sources};
 use crate::server::survey::{doctor, status};
+
+/// The variable in which redis-cli looks for a password.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+/// How long `redynamo wait` waits if nothing else is said.
+const WAIT: Duration = Duration::from_secs(60);
 
 /// What is to be done.
 #[derive(Debug)]
@@ -36,8 +44,12 @@ pub enum Invocation {
     Local(local::Plan),
     /// Ask the node at this address whether it answers.
     Ping(String),
+    /// Wait until a node is ready, up to so long.
+    Wait(survey::Entrance, Duration),
     /// Show a cluster, beginning at one of its nodes.
     Show(View, survey::Entrance),
+    /// Print a text.
+    Explain(String),
     /// Have a cluster changed, or one thing of it shown.
     Order(orders::Order, survey::Entrance),
 }
@@ -113,16 +125,42 @@ pub struct Surroundings<'a> {
     pub stdin: &'a dyn Fn() -> std::io::Result<String>,
 }
 
-/// Reads a command line. `words` begin with the program's name.
+/// Reads a command line. `words` begin with the program's name; the name of a server that this one stands in for may
+/// follow, as in command lines that were written for its containers.
 pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>) -> Result<Invocation, Refusal> {
+    let mut words: Vec<OsString> = words.into_iter().collect();
+    if words.get(1).is_some_and(|word| names_a_server(word)) {
+        words.remove(1);
+    }
     let matches = command().try_get_matches_from(words)?;
     match matches.subcommand() {
         Some(("local", matches)) => {
-            let nodes = matches.get_one::<u16>("nodes").copied().unwrap_or(3);
-            Ok(Invocation::Local(local::Plan::new(nodes, directives(matches), around.environment)?))
+            let mut words = directives(matches);
+            let nodes =
+                if words.first().is_some_and(|word| !word.starts_with("--")) { words.remove(0) } else { "3".into() };
+            let nodes = nodes.parse().ok().filter(|nodes| (1..=local::MOST_NODES).contains(nodes));
+            let nodes = nodes.ok_or_else(|| {
+                Refusal::Other(format!(
+                    "redynamo local: how many nodes? A number from 1 to {} comes first",
+                    local::MOST_NODES
+                ))
+            })?;
+            Ok(Invocation::Local(local::Plan::new(nodes, words, around.environment)?))
         }
+        Some(("help", matches)) => help::about(&directives(matches)),
+        Some(("version", _)) => Err(shown("--version")),
         Some((name, matches)) => {
             let mut flags = directives(matches);
+            if flags.iter().any(|word| word == "--help" || word == "-h") {
+                return help::about(&[name.to_owned()]);
+            }
+            // As redis-cli has them.
+            for (short, long) in [("-p", "--port"), ("-a", "--requirepass")] {
+                flags.iter_mut().filter(|word| *word == short).for_each(|word| long.clone_into(word));
+            }
+            let patience = if name == "wait" { take_seconds(&mut flags)? } else { Duration::ZERO };
+            let password = around.environment.iter().find(|(name, _)| name == PASSWORD_VARIABLE);
+            let password = password.map(|(_, password)| password.clone());
             let order = orders::is_one(name).then(|| orders::Order::take(name, &mut flags));
             let count = flags.len();
             flags.retain(|word| name != "status" || word != "--json");
@@ -133,15 +171,39 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
                 _ => View::Doctor,
             };
             let settings = Sources { environment: around.environment, flags, ..Sources::default() }.load()?;
-            if let Some(order) = order {
-                return Ok(Invocation::Order(order, survey::Entrance::of(&settings.config())));
-            }
-            match name {
-                "ping" => Ok(Invocation::Ping(settings.config().client_address())),
-                _ => Ok(Invocation::Show(view, survey::Entrance::of(&settings.config()))),
-            }
+            let entrance = survey::Entrance::of(&settings.config(), password);
+            Ok(match (order, name) {
+                (Some(order), _) => Invocation::Order(order, entrance),
+                (None, "ping") => Invocation::Ping(entrance.address),
+                (None, "wait") => Invocation::Wait(entrance, patience),
+                _ => Invocation::Show(view, entrance),
+            })
         }
         None => serve(&matches, around),
+    }
+}
+
+/// Whether a word is the name of a server that is started with the words that this one takes.
+fn names_a_server(word: &OsStr) -> bool {
+    word == "redynamo"
+        || Path::new(word).file_name().is_some_and(|name| name == "redis-server" || name == "valkey-server")
+}
+
+/// Takes a number of seconds from the front.
+fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
+    if words.first().is_none_or(|word| word.starts_with("--")) {
+        return Ok(WAIT);
+    }
+    let word = words.remove(0);
+    let why = |_| Refusal::Other(format!("redynamo wait: '{word}' is no number of seconds"));
+    word.parse().map(Duration::from_secs).map_err(why)
+}
+
+/// What clap prints for a flag.
+fn shown(flag: &str) -> Refusal {
+    match command().try_get_matches_from(["redynamo", flag]) {
+        Err(shown) => Refusal::Usage(shown),
+        Ok(_) => Refusal::Other(format!("there is no {flag}")),
     }
 }
 
@@ -153,18 +215,26 @@ fn serve(matches: &ArgMatches, around: Surroundings<'_>) -> Result<Invocation, R
         check |= is_check;
         !is_check
     });
-    for shown in ["--help", "-h", "--version", "-v"] {
-        if words.iter().any(|word| word == shown) {
-            command().try_get_matches_from(["redynamo", shown])?;
-        }
+    if let Some(flag) =
+        ["--help", "-h", "--version", "-v"].into_iter().find(|flag| words.iter().any(|word| word == flag))
+    {
+        return Err(shown(flag));
     }
     let file = words.first().filter(|word| !word.starts_with('-')).map(PathBuf::from);
+    if let Some(word) = words.first().filter(|word| is_no_file(word)) {
+        return Err(Refusal::Other(help::unknown(word)));
+    }
     let mut flags = words.split_off(usize::from(file.is_some()));
     let from_stdin = take_dash(&mut flags);
     let stdin = from_stdin.then(|| (around.stdin)()).transpose();
     let stdin = stdin.map_err(|error| Refusal::Other(format!("Can't read the configuration from stdin: {error}")))?;
     let settings = Sources { file, stdin, environment: around.environment, flags }.load()?;
     Ok(if check { Invocation::Check(settings) } else { Invocation::Serve(settings) })
+}
+
+/// Whether a first word was hardly meant to be a file: there is none, and it looks like a subcommand.
+fn is_no_file(word: &str) -> bool {
+    !word.starts_with('-') && !word.contains(['/', '.']) && !Path::new(word).exists()
 }
 
 /// Takes out a `-` that is the first or the last word: the standard input has more configuration.
@@ -206,6 +276,9 @@ pub fn show(view: View, entrance: &survey::Entrance) -> ExitCode {
 /// Whether nothing is bad.
 async fn look(view: View, entrance: &survey::Entrance) -> std::io::Result<bool> {
     if view == View::Top {
+        if !std::io::stdout().is_terminal() {
+            return Err(std::io::Error::other("'redynamo top' draws on a terminal; 'redynamo status' prints it once"));
+        }
         return top::run(entrance).await.map(|()| true);
     }
     let survey = survey::Survey::make(entrance).await?;
@@ -251,13 +324,6 @@ fn command() -> Command {
                 .about("Run a cluster of several nodes on this machine, to try things out")
                 .override_usage("redynamo local [N] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]")
                 .after_help(help::LOCAL)
-                .arg(
-                    Arg::new("nodes")
-                        .value_name("N")
-                        .default_value("3")
-                        .value_parser(clap::value_parser!(u16).range(1..=32))
-                        .help("Number of nodes"),
-                )
                 .arg(raw_words()),
         )
         .subcommand(
@@ -266,6 +332,20 @@ fn command() -> Command {
                 .override_usage("redynamo ping [--port 6379] [--bind ADDRESS]")
                 .arg(raw_words()),
         )
+        .subcommand(
+            Command::new("wait")
+                .about("Wait until a node is ready: it serves, and holds what it should; exit code 0 if so")
+                .override_usage("redynamo wait [SECONDS] [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]")
+                .after_help("Without SECONDS it waits a minute. With 0 it asks once.")
+                .arg(raw_words()),
+        )
+        .subcommand(
+            Command::new("help")
+                .about("Explain a subcommand, all settings, or what to do about an alert")
+                .override_usage("redynamo help [SUBCOMMAND | settings | ALERT]")
+                .arg(raw_words()),
+        )
+        .subcommand(Command::new("version").about("Show the version"))
         .subcommands(orders::subcommands())
         .subcommand(shows("status", "Show the cluster of a node on one screen; exit code 1 if something is bad"))
         .subcommand(shows("top", "Show it live: load, latency, hints, repairs, hot keys"))
@@ -357,13 +437,15 @@ mod tests {
     fn subcommands_have_their_own_words() {
         assert!(matches!(run(&["local"]), Ok(Invocation::Local(_))));
         assert!(matches!(run(&["local", "5", "--port", "7000"]), Ok(Invocation::Local(_))));
-        assert!(matches!(run(&["local", "0"]), Err(Refusal::Usage(_))));
-        assert!(matches!(run(&["local", "many"]), Err(Refusal::Usage(_))));
+        assert!(matches!(run(&["local", "--port", "7000"]), Ok(Invocation::Local(_))));
+        assert!(matches!(run(&["local", "0"]), Err(Refusal::Other(_))));
+        assert!(matches!(run(&["local", "many"]), Err(Refusal::Other(_))));
         let Ok(Invocation::Ping(address)) = run(&["ping", "--port", "7000", "--bind", "*"]) else { panic!() };
         assert_eq!(address, "127.0.0.1:7000");
         for (words, expected) in [
             (&["status"][..], View::Status),
             (&["status", "--port", "7000", "--json"], View::Json),
+            (&["status", "-p", "7000", "-a", "hush"], View::Status),
             (&["top", "--port", "7000"], View::Top),
             (&["doctor", "--requirepass", "hush"], View::Doctor),
         ] {
@@ -371,5 +453,53 @@ mod tests {
             assert_eq!((view, entrance.password.is_some()), (expected, words.contains(&"hush")));
         }
         assert!(run(&["top", "--json"]).is_err());
+        for (words, seconds) in [(&["wait"][..], 60), (&["wait", "5", "--port", "7000"], 5)] {
+            let Ok(Invocation::Wait(_, patience)) = run(words) else { panic!("{words:?}") };
+            assert_eq!(patience, Duration::from_secs(seconds));
+        }
+        assert!(matches!(run(&["wait", "long"]), Err(Refusal::Other(_))));
+    }
+
+    #[test]
+    fn command_lines_of_containers_of_redis_start_a_node() {
+        for server in ["redis-server", "valkey-server", "/usr/local/bin/redis-server", "redynamo"] {
+            assert_eq!(serving(&[server, "--appendonly", "yes", "--port", "7000"]).config().port, Some(7000));
+            assert_eq!(serving(&[server]).config().port, Some(6379));
+        }
+    }
+
+    #[test]
+    fn a_password_is_found_where_redis_cli_looks_for_it() {
+        let password = |words: &[&str]| {
+            let words = ["redynamo", "status"].iter().chain(words).map(OsString::from);
+            let environment = vec![("REDISCLI_AUTH".to_owned(), "hush".to_owned())];
+            match read(words, Surroundings { environment, stdin: &|| Ok(String::new()) }) {
+                Ok(Invocation::Show(_, entrance)) => entrance.password,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(password(&[]).as_deref(), Some("hush"));
+        assert_eq!(password(&["--requirepass", "other"]).as_deref(), Some("other"));
+    }
+
+    #[test]
+    fn a_word_that_is_neither_file_nor_subcommand_is_answered_with_what_was_probably_meant() {
+        let Err(Refusal::Other(why)) = run(&["statsu"]) else { panic!() };
+        assert!(why.ends_with("Did you mean 'redynamo status'?"), "{why}");
+        let Err(Refusal::Other(why)) = run(&["frobnicate", "--port", "1"]) else { panic!() };
+        assert!(why.contains("redynamo help"), "{why}");
+        assert!(matches!(run(&["missing.conf"]), Err(Refusal::Config(_))));
+    }
+
+    #[test]
+    fn help_and_version_are_words_too() {
+        for words in [&["help"][..], &["version"], &["help", "leave"], &["leave", "--help"], &["status", "-h"]] {
+            let Err(Refusal::Usage(error)) = run(words) else { panic!("{words:?}") };
+            assert_eq!(error.exit_code(), 0, "{words:?}");
+            assert!(
+                words.len() < 2
+                    || error.to_string().contains(&format!("redynamo {}", words[0].replace("help", "leave")))
+            );
+        }
     }
 }

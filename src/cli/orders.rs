@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Command;
 use serde_json::{Map, Value};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::backup;
 use super::client::{Client, field, int, items, text};
@@ -19,6 +19,8 @@ use crate::server::survey::status::{bytes, duration, table};
 
 /// How often to ask how a change gets on.
 const LOOK: Duration = Duration::from_millis(300);
+/// How long a node that has just come may take until the change begins that gives it its part.
+const JOIN_PATIENCE: Duration = Duration::from_secs(3);
 /// Characters of the bar that shows it.
 const BAR: usize = 30;
 
@@ -40,6 +42,7 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ("transfers", "", "Follow a change until it is over"),
     ("where", "KEY", "Show which nodes own a key, and what each holds of it"),
     ("backup", "NAME", "Have every node write all that it holds into a backup of that name"),
+    ("restore", "NAME [anew]", "Have the nodes that have a backup of that name take it in, or write its keys anew"),
     ("sync", "[now]", "Show when replicas were compared, or have them compared now"),
 ];
 
@@ -101,9 +104,16 @@ impl Order {
         let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         match words[..] {
             ["transfers"] if !self.json => {
-                self.follow(client).await?;
-                self.tell_in_force(&client.ask(&["DYNAMO.LAYOUT"])?);
-                Ok(true)
+                let until = Instant::now() + JOIN_PATIENCE;
+                loop {
+                    self.follow(client).await?;
+                    let layout = client.ask(&["DYNAMO.LAYOUT"])?;
+                    if without_part(&layout).is_empty() || Instant::now() > until {
+                        self.tell_in_force(&layout);
+                        return Ok(true);
+                    }
+                    sleep(LOOK).await;
+                }
             }
             ["layout", "commit"] => self.change(client, &["DYNAMO.LAYOUT", "PLAN"], &["DYNAMO.LAYOUT", "COMMIT"]).await,
             ["backup", name] => {
@@ -111,6 +121,12 @@ impl Order {
                 self.show(&told);
                 if whole { Ok(true) } else { Err(io::Error::other("not all nodes have written theirs")) }
             }
+            ["restore", name] | ["restore", name, "anew"] => {
+                let (told, whole) = backup::take_in(entrance, client, name, &words[2..]).await?;
+                self.show(&told);
+                if whole { Ok(true) } else { Err(io::Error::other("not all of it was taken in")) }
+            }
+            ["restore", ..] => Err(io::Error::other("redynamo restore NAME [anew]")),
             ["layout" | "transfers" | "where" | "sync" | "backup", ..] => {
                 let reply = ask(client, &words)?;
                 self.show(&reply);
@@ -134,7 +150,7 @@ impl Order {
         if !self.yes && !agrees()? {
             return Ok(false);
         }
-        client.ask(begin)?;
+        self.begin(client, begin).await?;
         self.follow(client).await?;
         let layout = client.ask(&["DYNAMO.LAYOUT"])?;
         if let Some(left) = left_staged(&plan, &layout) {
@@ -147,12 +163,32 @@ impl Order {
         Ok(true)
     }
 
+    /// Begins a change, or stages it and has it come next while another one is on its way.
+    async fn begin(&self, client: &mut Client, change: &[&str]) -> io::Result<()> {
+        let mut words = change;
+        while let Err(error) = client.ask(words) {
+            if !error.to_string().contains("is on its way") {
+                return Err(error);
+            }
+            eprintln!("Another change is on its way; this one comes next");
+            self.follow(client).await?;
+            if change.first() == Some(&"DYNAMO.REPLACE") {
+                // Whoever is replaced is no member any more: only its place is still to be given away.
+                words = &["DYNAMO.LAYOUT", "COMMIT"];
+            }
+        }
+        Ok(())
+    }
+
     fn tell_in_force(&self, layout: &Reply) {
         if !self.json {
             println!(
                 "Layout {} is in force, and none is on its way",
                 int(field(layout, "version")).unwrap_or_default()
             );
+            for node in without_part(layout) {
+                println!("{node} owns nothing: 'redynamo join {node}' gives it its part");
+            }
         }
     }
 
@@ -204,6 +240,13 @@ fn left_staged(plan: &Reply, layout: &Reply) -> Option<String> {
     let staged = items(field(layout, "staged"));
     let left: Vec<String> = items(field(plan, "changes")).iter().filter(|one| staged.contains(one)).map(text).collect();
     (!left.is_empty()).then(|| left.join(", "))
+}
+
+/// Nodes that are there and have no place in the layout: they have just come, wait to be given one, or were drained.
+fn without_part(layout: &Reply) -> Vec<String> {
+    let nodes = items(field(layout, "nodes")).iter();
+    let has_none = |node: &&Reply| *field(node, "weight") == Reply::Nil && *field(node, "live") == Reply::Bool(true);
+    nodes.filter(has_none).map(|node| text(field(node, "node"))).collect()
 }
 
 /// How far a change has come; none if there is none.
@@ -336,6 +379,15 @@ mod tests {
         let left = |staged: &[&'static str]| left_staged(&plan, &Reply::map([("staged", list(staged))]));
         assert_eq!(left(&["LEAVE c"]), None);
         assert_eq!(left(&["LEAVE b", "LEAVE c"]).as_deref(), Some("LEAVE b"));
+    }
+
+    #[test]
+    fn a_node_that_has_come_and_owns_nothing_is_seen() {
+        let node = |name: &'static str, live: bool, weight: Reply| {
+            Reply::map([("node", Reply::bulk_static(name)), ("live", Reply::Bool(live)), ("weight", weight)])
+        };
+        let nodes = [node("a", true, Reply::Int(1)), node("b", true, Reply::Nil), node("c", false, Reply::Nil)];
+        assert_eq!(without_part(&Reply::map([("nodes", Reply::array(nodes))])), ["b"]);
     }
 
     #[test]

@@ -1,8 +1,12 @@
-//! Asking a node whether it answers, without a client library.
+//! Asking a node whether it answers, without a client library, and waiting until it is ready.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::survey::{Entrance, Own, connect};
+use crate::resp::Reply;
 
 /// Longest answer that is read: an error's text, not data.
 const MAX_ANSWER_BYTES: u64 = 1024;
@@ -17,6 +21,33 @@ pub fn ping(address: &str, patience: Duration) -> io::Result<String> {
         }
     }
     Err(failure)
+}
+
+/// How often to ask a node that is awaited.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Waits until a node serves, holds what it should and takes writes: then the next one may be restarted. Asks at least
+/// once; the error is what it lacked in the end.
+pub fn wait(entrance: &Entrance, patience: Duration) -> Result<(), String> {
+    let until = Instant::now() + patience;
+    loop {
+        let lacks = match connect(entrance).and_then(|mut client| client.ask(&["INFO", "redynamo"])) {
+            Ok(info) => match Own::of(&info, &Reply::Nil, &Reply::Nil) {
+                own if !own.text("writes_refused").is_empty() => {
+                    format!("it takes no writes: {}", own.text("writes_refused"))
+                }
+                own if !own.is("ready") => "it has not yet taken over what other nodes have".to_owned(),
+                _ => return Ok(()),
+            },
+            // Time does not mend that.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error.to_string()),
+            Err(error) => error.to_string(),
+        };
+        if Instant::now() >= until {
+            return Err(format!("The node at {} is not ready: {lacks}", entrance.address));
+        }
+        sleep(LOOK);
+    }
 }
 
 /// Whether an answer comes from a node that serves: one that wants a password first does.

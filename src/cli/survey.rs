@@ -27,9 +27,9 @@ pub struct Entrance {
 }
 
 impl Entrance {
-    /// The node of these settings.
-    pub fn of(config: &Config) -> Entrance {
-        let password = config.requirepass.as_ref().map(|password| password.as_str().to_owned());
+    /// The node of these settings; `otherwise` is the password if they have none.
+    pub fn of(config: &Config, otherwise: Option<String>) -> Entrance {
+        let password = config.requirepass.as_ref().map(|password| password.as_str().to_owned()).or(otherwise);
         Entrance { address: config.client_address(), password }
     }
 }
@@ -57,7 +57,10 @@ impl Survey {
 
 pub(super) fn connect(entrance: &Entrance) -> io::Result<Client> {
     let client = Client::connect(&entrance.address, entrance.password.as_deref(), PATIENCE);
-    client.map_err(|error| io::Error::new(error.kind(), format!("{} does not answer: {error}", entrance.address)))
+    client.map_err(|error| {
+        let refuses = if error.kind() == io::ErrorKind::PermissionDenied { "refuses" } else { "does not answer" };
+        io::Error::new(error.kind(), format!("{} {refuses}: {error}", entrance.address))
+    })
 }
 
 fn ask(entrance: &Entrance) -> io::Result<Own> {

@@ -94,7 +94,8 @@ impl Screen {
             // A node that began anew counts from 0 again.
             Some((own.number(name) - earlier.number(name)).max(0.0))
         });
-        grown.sum::<f64>() / seconds
+        // A sum of nothing is -0.
+        (0.0 + grown.sum::<f64>()) / seconds
     }
 
     /// Keys that are used most, all nodes together.

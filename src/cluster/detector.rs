@@ -135,6 +135,10 @@ struct Peer {
     doubted: bool,
     /// When a call could not be sent, first since it last answered.
     unsent: Option<Duration>,
+    /// When it refused a connection, or could not even be asked, if it has not answered since.
+    refused: Option<Duration>,
+    /// When it last said whom it does not reach, and whom.
+    misses: Option<(Duration, Vec<NodeId>)>,
     /// Who was asked about it, when, and whether it reaches it.
     testimony: BTreeMap<NodeId, (Duration, bool)>,
 }
@@ -164,6 +168,11 @@ impl Detector {
         self.peer(node).ahead_ms.replace(ahead_ms)
     }
 
+    /// By how much it was ahead when it was last compared.
+    pub fn ahead_ms(&self, node: NodeId) -> Option<i64> {
+        self.peers.get(&node).and_then(|peer| peer.ahead_ms)
+    }
+
     /// `node` is there at `now`: it answered, whatever it was asked.
     pub fn heard(&mut self, node: NodeId, now: Duration) {
         let patience = self.patience;
@@ -178,12 +187,37 @@ impl Detector {
             }
         }
         (peer.doubted, peer.unsent, peer.probed, peer.tried) = (false, None, None, true);
+        peer.refused = None;
         peer.testimony.clear();
     }
 
     /// `node` is another one since it started anew: how it is, it has yet to say.
     pub fn began(&mut self, node: NodeId) {
         self.peer(node).health = Health::default();
+    }
+
+    /// `node` said at `now` whom of the members it does not reach; nothing if it knows of others than this node does.
+    pub fn looked(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
+        self.peer(node).misses = misses.map(|misses| (now, misses));
+    }
+
+    /// One of `others` that is live and reaches `node`, as it said a moment ago. Where only a link is broken, everybody so goes on
+    /// to take the same node for the coordinator. One that refuses connections has most likely ended: then others count only once
+    /// they must have noticed as well.
+    pub fn way_to(&self, node: NodeId, now: Duration, mut others: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+        let refused = self.peers.get(&node).and_then(|peer| peer.refused);
+        let knows = |at: Duration| refused.is_none_or(|refused| at > refused + 2 * self.period());
+        let reaches = |other: &NodeId| {
+            let said = self.peers.get(other).and_then(|peer| peer.misses.as_ref());
+            let fresh = |at: Duration| now.saturating_sub(at) <= self.patience && knows(at);
+            said.is_some_and(|(at, misses)| fresh(*at) && !misses.contains(&node))
+        };
+        others.find(|other| *other != node && self.is_live(*other, now) && reaches(other))
+    }
+
+    /// Everybody is to be pinged at once: there is something to tell.
+    pub fn hurry(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.pinged = None);
     }
 
     /// `node` asked at `now` how this node is, and says whether it takes this node for live. That does not make it live:
@@ -222,15 +256,17 @@ impl Detector {
             let first = *peer.unsent.get_or_insert(now);
             if now.saturating_sub(first) >= again {
                 peer.at = None;
+                peer.refused.get_or_insert(now);
             }
         }
         !std::mem::replace(&mut peer.doubted, true)
     }
 
-    /// `node` refused a connection, or cannot be reached at all: no need to wait for silence.
-    pub fn refused(&mut self, node: NodeId) {
+    /// `node` refused a connection at `now`, or cannot be reached at all: no need to wait for silence.
+    pub fn refused(&mut self, node: NodeId, now: Duration) {
         let peer = self.peer(node);
         (peer.at, peer.tried) = (None, true);
+        peer.refused.get_or_insert(now);
     }
 
     /// Whether nothing is known of `node`, neither that it is there nor that it is not. `now` is the age of this detector.

@@ -119,7 +119,7 @@ fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses
     assert!(detector.is_live(NODE, at(1_260)) && detector.health(NODE) == Health::WELL);
     detector.began(NODE);
     assert_eq!(detector.health(NODE), Health::default(), "who starts anew has yet to say how it is");
-    detector.refused(NODE);
+    detector.refused(NODE, at(1_261));
     assert!(!detector.is_live(NODE, at(1_261)));
     assert_eq!(detector.opinion(NODE, at(1_261)).silence, None);
 }
@@ -178,4 +178,25 @@ fn phi_is_the_power_of_ten() {
     }
     assert_eq!(improbability(100.0), MOST);
     assert!(improbability(-100.0) < 0.01);
+}
+
+#[test]
+fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused_a_connection() {
+    let (mut detector, other, third) = (Detector::new(PATIENCE), NodeId(70), NodeId(71));
+    let way = |detector: &Detector, now| detector.way_to(NODE, at(now), [NODE, other, third].into_iter());
+    [NODE, other].iter().for_each(|node| detector.answered(*node, at(1_000), Health::WELL));
+    assert_eq!(way(&detector, 1_000), None, "nobody has said anything");
+    detector.looked(third, at(1_000), Some(Vec::new()));
+    assert_eq!(way(&detector, 1_000), None, "one that is away itself is no way");
+    detector.looked(other, at(1_000), Some(vec![NODE]));
+    assert_eq!(way(&detector, 1_000), None);
+    detector.looked(other, at(1_000), Some(Vec::new()));
+    assert_eq!(way(&detector, 1_000), Some(other));
+    detector.refused(NODE, at(1_001));
+    assert_eq!(way(&detector, 1_002), None, "it has ended, and the others have yet to notice");
+    detector.answered(other, at(1_900), Health::WELL);
+    detector.looked(other, at(1_900), Some(Vec::new()));
+    assert_eq!(way(&detector, 1_900), Some(other), "they should have: only the link is broken");
+    detector.looked(other, at(1_900), None);
+    assert_eq!(way(&detector, 1_900), None, "it knows of other members");
 }

@@ -21,7 +21,7 @@ const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 = 0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS;
+pub const FEATURES: u64 = 0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS | NAMED_ENDS;
 
 /// It knows that databases may have an N of their own.
 pub const OWN_REPLICAS: u64 = 0b10;
@@ -44,6 +44,13 @@ pub const NAMED_PARTS: u64 = 0b10_0000;
 
 /// It remembers writes that are to be done once ([`crate::replication::errands`]).
 pub const ERRANDS: u64 = 0b100_0000;
+
+/// It says in which stretch a page of a comparison ended; earlier programs name a row alone.
+pub const NAMED_ENDS: u64 = 0b1000_0000;
+
+/// It says with each ping whom it reaches and what its clock shows, and of a command until when it may be begun. Programs learnt
+/// this and the one above on one day.
+pub const OUTLOOKS: u64 = NAMED_ENDS;
 
 /// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
 /// the member's incarnation.
@@ -110,17 +117,30 @@ pub struct Member {
 impl Member {
     /// Appends the member. What a later program appends to that is skipped by this one.
     pub fn put(&self, out: &mut impl BufMut) {
+        self.put_with(&[], out);
+    }
+
+    /// The same, with something about it that only some programs read.
+    pub fn put_with(&self, more: &[u8], out: &mut impl BufMut) {
         let mut own = Vec::with_capacity(64);
         self.put_described(&mut own);
         put_varint(&mut own, self.features);
         own.put_u8(self.state as u8);
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
+        if !more.is_empty() {
+            put_bytes(&mut own, more);
+        }
         put_bytes(out, &own);
     }
 
     /// Reads what [`Member::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Member> {
+        Member::read_with(reader).map(|(member, _)| member)
+    }
+
+    /// Reads what [`Member::put_with`] wrote.
+    pub fn read_with(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
         let mut own = Reader::new(reader.bytes()?);
         let mut member = Member::read_described(&mut own)?;
         member.features = own.varint()?;
@@ -128,7 +148,8 @@ impl Member {
         member.decision = own.varint()?;
         // A program before this one did not say.
         member.cluster_port = if own.remaining() > 0 { own.u16()? } else { 0 };
-        Ok(member)
+        let more = own.bytes().unwrap_or_default();
+        Ok((member, more))
     }
 
     fn put_described(&self, out: &mut impl BufMut) {
@@ -186,9 +207,10 @@ impl Member {
         join_host(&self.host, self.peer_port)
     }
 
-    /// `host:cluster-port`.
+    /// `host:cluster-port` as Redis names a node to cluster clients: `::1:7002`, without brackets. They take what stands behind
+    /// the last colon for the port.
     pub fn cluster_addr(&self) -> String {
-        join_host(&self.host, self.cluster_port)
+        format!("{}:{}", self.host, self.cluster_port)
     }
 
     /// `host:port`.
@@ -457,6 +479,15 @@ mod tests {
         assert_eq!((both.state, both.incarnation, both.port), (MemberState::Leaving, 9, 7));
         let stays = Member { state: MemberState::Up, decision: 2, ..member(1) };
         assert_eq!(merged([&of([both.clone()]), &of([stays])]).members[&NodeId(1)].state, MemberState::Up);
+    }
+
+    /// As in `MOVED 0 ::1:7002`: redis-py cuts at the last colon and would look for a host that is called `[::1]`.
+    #[test]
+    fn cluster_clients_are_told_an_ipv6_address_without_brackets() {
+        let at = |host: &str| Member { host: host.into(), port: 7001, cluster_port: 7002, ..member(1) };
+        assert_eq!(at("::1").cluster_addr(), "::1:7002");
+        assert_eq!(at("10.0.0.1").cluster_addr(), "10.0.0.1:7002");
+        assert_eq!((at("::1").client_addr(), at("::1").peer_addr()), ("[::1]:7001".to_owned(), "[::1]:2".to_owned()));
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod change;
 pub mod detector;
 pub mod layouts;
 pub mod member;
+pub mod outlook;
 pub mod slots;
 pub mod view;
 
@@ -14,8 +15,9 @@ pub use change::{Change, Step};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Place, Subject};
 pub use member::{
-    DESCRIBES, Digest, ERRANDS, FEATURES, Member, MemberState, Membership, NAMED_PARTS, OWN_REPLICAS, STRETCHES,
-    TOLD_OF_PASSED, ZONES,
+    DESCRIBES, Digest, ERRANDS, FEATURES, Member, MemberState, Membership, NAMED_ENDS, NAMED_PARTS, OUTLOOKS,
+    OWN_REPLICAS, STRETCHES, TOLD_OF_PASSED, ZONES,
 };
+pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};
 pub use view::ClusterView;

@@ -21,6 +21,8 @@ pub struct Standing {
     pub live: bool,
     /// How it says that it is.
     pub health: Health,
+    /// If this node does not reach it: another one that does, and finds it ready.
+    pub via: Option<NodeId>,
 }
 
 /// One place among the replicas that a command uses now.
@@ -153,7 +155,9 @@ impl ClusterView {
         let ring = era.ring.clone();
         let coordinators = ring.partitions().iter().map(|partition| {
             let live = |id: NodeId| nodes.get(&id).filter(|standing| standing.live).map(|standing| standing.health);
-            let ready = |id: NodeId| live(id).is_some_and(|health| health.ready);
+            // One that others reach coordinates as before: two that take themselves for the coordinator would depose each other.
+            let is_vouched_for = |id: NodeId| nodes.get(&id).is_some_and(|standing| standing.via.is_some());
+            let ready = |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
             let counted = |id: NodeId| live(id).is_some_and(|health| health.counted);
             let (owners, stand_ins) = (ring.owners(partition), ring.stand_ins(partition));
             let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| list.iter().copied().find(|id| fits(*id));
@@ -185,6 +189,11 @@ impl ClusterView {
     /// Who coordinates `partition`: an owner if one is live, or else a stand-in; none when nobody is.
     pub fn coordinator(&self, partition: Partition) -> Option<NodeId> {
         self.coordinators.get(usize::from(partition.0)).copied().flatten()
+    }
+
+    /// Where to send what is for `node`: to itself, unless only another one reaches it.
+    pub fn way_to(&self, node: NodeId) -> NodeId {
+        self.nodes.get(&node).and_then(|standing| standing.via).unwrap_or(node)
     }
 
     /// Others that are live and own a region of `partition`.
@@ -345,7 +354,7 @@ mod tests {
             state: MemberState::Up,
             decision: 0,
         };
-        (NodeId(id), Standing { member, live, health: Health { counted, ..Health::default() } })
+        (NodeId(id), Standing { member, live, health: Health { counted, ..Health::default() }, via: None })
     }
 
     /// In how many of 16 partitions the first of these nodes is alone.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::call::Call;
 use super::connection::{check_name, is_plain};
 use super::errors::{Answer, CommandError, SYNTAX, misused};
-use super::host::{Host, Pause};
+use super::host::{Holds, Host, Pause};
 use super::session::{Notices, ReplyMode, Session};
 use super::spec::{Flags, Group, Run, Spec};
 use super::{client_kill, client_list, help};
@@ -198,9 +198,9 @@ fn on_or_off(arg: &[u8]) -> Result<bool, CommandError> {
 }
 
 fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let writes_only = match call.args.get(3).map(|mode| mode.to_ascii_lowercase()).as_deref() {
-        None | Some(b"all") => false,
-        Some(b"write") => true,
+    let holds = match call.args.get(3).map(|mode| mode.to_ascii_lowercase()).as_deref() {
+        None | Some(b"all") => Holds::Most,
+        Some(b"write") => Holds::Writes,
         Some(_) => return Err("ERR CLIENT PAUSE mode must be WRITE or ALL".into()),
     };
     if call.args.len() > 4 {
@@ -209,7 +209,7 @@ fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let timeout = parse_i64(call.arg(2)).ok_or("ERR timeout is not an integer or out of range")?;
     let timeout = u64::try_from(timeout).map_err(|_| "ERR timeout is negative")?;
     let until_ms = host.now_ms().checked_add(timeout).filter(|&until| i64::try_from(until).is_ok());
-    host.pause(Some(Pause { until_ms: until_ms.ok_or("ERR timeout is out of range")?, writes_only }));
+    host.pause(Some(Pause { until_ms: until_ms.ok_or("ERR timeout is out of range")?, holds }));
     Ok(Reply::ok())
 }
 
@@ -347,7 +347,7 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("CLIENT PAUSE 1000 WRITE", "+OK\r\n");
         let paused = bench.host.paused.lock().unwrap().take();
-        assert_eq!(paused, Some(Pause { until_ms: 1_700_000_001_123, writes_only: true }));
+        assert_eq!(paused, Some(Pause { until_ms: 1_700_000_001_123, holds: Holds::Writes }));
         bench.check("CLIENT PAUSE -1", "-ERR timeout is negative\r\n");
         bench.check("CLIENT PAUSE x", "-ERR timeout is not an integer or out of range\r\n");
         bench.check("CLIENT PAUSE 9223372036854775807", "-ERR timeout is out of range\r\n");

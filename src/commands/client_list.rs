@@ -127,9 +127,9 @@ fn line(facts: &ClientFacts) -> String {
     field("multi-mem", &session.multi.map_or(0, |multi| multi.bytes));
     field("rbs", &facts.output_buffer);
     field("rbp", &facts.output_buffer_peak);
-    field("obl", &facts.output_length);
+    field("obl", &0);
     field("oll", &0);
-    field("omem", &0);
+    field("omem", &facts.output_length);
     field("tot-mem", &facts.total_memory);
     field("events", &"r");
     field("cmd", &if facts.last_command.is_empty() { "NULL" } else { &facts.last_command });

@@ -294,7 +294,7 @@ fn failure_reports(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandError> {
     on_the_face(session)?;
     let cluster = host.cluster();
-    session.slots_seen = Some(cluster.hash);
+    (session.slots_seen, session.slots_noticed_ms) = (Some(cluster.hash), None);
     Ok(cluster)
 }
 
@@ -317,7 +317,8 @@ fn slots(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
                 Reply::bulk(host_of(node, session).to_owned()),
                 Reply::Int(node.port.into()),
                 Reply::bulk(node.id.clone()),
-                Reply::Array(Vec::new()),
+                // Other names of it: there are none.
+                Reply::Map(Vec::new()),
             ]),
         ]))
     };
@@ -371,7 +372,7 @@ fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     let answering = nodes.iter().enumerate().filter(|(at, _)| slots.iter().any(|(.., owner)| owner == at)).count();
     let own = nodes.iter().position(|node| node.myself).map_or(0, |at| at + 1);
     let state = if covered == usize::from(SLOTS) { "ok" } else { "fail" };
-    let mut lines = format!("cluster_enabled:1\r\ncluster_state:{state}\r\n");
+    let mut lines = format!("cluster_state:{state}\r\n");
     for (name, value) in [
         ("slots_assigned", covered),
         ("slots_ok", covered),

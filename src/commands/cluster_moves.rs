@@ -16,6 +16,10 @@ pub fn notice(before: &ClusterFacts, now: &ClusterFacts, session: &Session, numb
         facts.nodes.iter().map(|node| format!("{}:{}", host_of(node, session), node.port)).collect()
     };
     let (old, new) = (addresses(before), addresses(now));
+    // It takes what stands before the first colon for the host.
+    if session.is_by("node-redis") && now.nodes.iter().any(|node| host_of(node, session).contains(':')) {
+        return None;
+    }
     let answers = |address: &String| now.slots.iter().any(|(.., at)| new.get(*at) == Some(address));
     if before.slots.iter().filter_map(|(.., at)| old.get(*at)).all(answers) {
         return None;

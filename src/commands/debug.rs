@@ -41,7 +41,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("DEBUG")
         .arity(3)
-        .flags(Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::NO_MULTI).and(Flags::LOADING).and(Flags::STALE))
+        .flags(Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::LOADING).and(Flags::STALE))
 }
 
 /// Refuses a command that a setting (`no`, `local` or `yes`) does not allow this client. Test suites look for this sentence

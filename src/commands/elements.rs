@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::call::{Call, Cursor, int};
 use super::errors::{Answer, CommandError, SYNTAX};
+use super::piece;
 use crate::base::glob;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};
@@ -17,9 +18,6 @@ pub use crate::model::name::name_of;
 use crate::model::name::{self, HASH_BYTES};
 use crate::model::{Element, Fault, Look, View};
 use crate::resp::{Long, Reply, Shape};
-
-/// Collections of so many elements are scanned in one go, whatever COUNT says, as Redis does.
-const SCANNED_AT_ONCE: u64 = 128;
 
 /// The member or field that an element is.
 pub fn member_of(element: &Element) -> Bytes {
@@ -44,6 +42,15 @@ pub fn all<const N: usize>(
         // Of how many are left of those that have ended, only a walk can tell.
         Some(held) if held.count > READ_AT_ONCE && held.hidden_until.is_none() => {
             return scrolled(view, key, held, (b"", held.count), shape, show);
+        }
+        Some(held) if held.count <= piece::MOST => {
+            let mut elements = Vec::new();
+            view.each(key, held, |element| {
+                elements.push(element);
+                Ok::<(), Fault>(())
+            })?;
+            piece::arrange(held.kind, &mut elements, now);
+            items.extend(elements.iter().flat_map(|element| show(element, now)));
         }
         Some(held) => view.each(key, held, |element| {
             items.extend(show(&element, now));
@@ -171,14 +178,19 @@ fn sample(look: &mut impl Look, key: &[u8], held: Held, count: u64, rng: &mut Rn
     Ok(kept)
 }
 
-/// SSCAN and HSCAN: `show` says what is returned of an element.
-pub fn scan(call: &Call, look: &mut impl Look, kind: Kind, show: impl Fn(&Element, u64) -> Vec<Reply>) -> Answer {
+/// SSCAN, HSCAN and ZSCAN: `show` says what is returned of an element, and is told whether Redis would have it in one piece with all
+/// others. Then it is returned with them, whatever COUNT and the cursor say.
+pub fn scan(call: &Call, look: &mut impl Look, kind: Kind, show: impl Fn(&Element, u64, bool) -> Vec<Reply>) -> Answer {
     let key = call.arg(1);
     let cursor = parse_u64(call.arg(2)).filter(|cursor| i64::try_from(*cursor).is_ok()).ok_or("ERR invalid cursor")?;
     let page = |next: u64, found: Vec<Reply>| Reply::array([Reply::bulk(next.to_string()), Reply::Array(found)]);
     let Some(held) = look.open(key, kind)? else { return Ok(page(0, Vec::new())) };
     let options = ScanOptions::parse(call.cursor(3))?;
-    let count = if held.count <= SCANNED_AT_ONCE { u64::MAX } else { options.count };
+    if let (_, Some(elements)) = piece::encoding(look, key, held)? {
+        let (now, fitting) = (look.now(), elements.iter().filter(|element| options.fits(&member_of(element))));
+        return Ok(page(0, fitting.flat_map(|element| show(element, now, true)).collect()));
+    }
+    let count = options.count;
     let (mut from, mut found, mut looked_at) = (Some(Bytes::copy_from_slice(&cursor.to_be_bytes())), Vec::new(), 0u64);
     let mut last: Option<Bytes> = None;
     while let Some(first) = from {
@@ -194,7 +206,7 @@ pub fn scan(call: &Call, look: &mut impl Look, kind: Kind, show: impl Fn(&Elemen
             looked_at += 1;
             last = Some(hash);
             if options.fits(&member_of(&element)) {
-                found.extend(show(&element, look.now()));
+                found.extend(show(&element, look.now(), false));
             }
         }
     }
@@ -259,6 +271,34 @@ mod tests {
             let element = Element { name: name_of(member), cell: Default::default() };
             assert_eq!(member_of(&element), member);
             assert!(element.name[0] < 0x80);
+        }
+    }
+
+    /// A hundred members are a table to Redis if they are long, a thousand whatever they are.
+    #[test]
+    fn a_table_is_scanned_as_many_elements_at_a_time_as_count_says_and_each_comes_once() {
+        let mut replica = Replica::new(1);
+        let kinds = [("SADD k M", "SSCAN", 1), ("HSET k M value", "HSCAN", 2), ("ZADD k 1 M", "ZSCAN", 2)];
+        let cases = kinds.into_iter().flat_map(|kind| [(kind, 100, 100), (kind, 1_000, 5)]);
+        for ((add, scan, parts), size, width) in cases {
+            replica.run("DEL k");
+            let members: Vec<String> = (0..size).map(|number| format!("m{number:0width$}")).collect();
+            members.iter().for_each(|member| assert_eq!(replica.run(&add.replace('M', member)), Reply::Int(1)));
+            let (mut cursor, mut seen) = (Bytes::from_static(b"0"), Vec::new());
+            for _ in 0..size / 10 {
+                let page = replica.call(&[scan.into(), "k".into(), cursor, "COUNT".into(), "10".into()]);
+                let Reply::Array(page) = page else { panic!("{page:?}") };
+                let [Reply::Bulk(next), Reply::Array(found)] = &page[..] else { panic!("{page:?}") };
+                assert_eq!(found.len(), 10 * parts, "{scan} of {size}");
+                seen.extend(found.iter().step_by(parts).map(|member| match member {
+                    Reply::Bulk(member) => String::from_utf8_lossy(member).into_owned(),
+                    other => panic!("{other:?}"),
+                }));
+                cursor = next.clone();
+            }
+            assert_eq!(cursor, "0", "{scan} of {size} ends");
+            seen.sort();
+            assert_eq!(seen, members, "{scan} of {size}");
         }
     }
 

@@ -3,8 +3,11 @@
 //!
 //! Events are read off what became of each key, not announced by each command: whether it is there before and after,
 //! whether it ends at another time, and the event that the command's declaration names. So no command can forget its own.
+//! Nor is a key forgotten that had ended and was written before anybody took it out: that it expired is told first.
 //!
 //! Deliberately absent: `keymiss` (reads are not watched), `evicted` and what modules do, of which there is none here.
+
+use std::cmp::Ordering;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -12,12 +15,12 @@ use smallvec::SmallVec;
 use super::call::Call;
 use super::spec::{Group, Spec};
 use super::zset;
-use super::{hash, list};
+use super::{hash, list, stream};
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
-use crate::model::Visible;
 use crate::model::look::kind_of_head;
+use crate::model::{Became, Draft, RowKey, Visible};
 
 /// Which events are published, and where to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -96,13 +99,81 @@ pub struct Event {
     pub key: Bytes,
 }
 
-/// What a call, made at `now`, made of a key's head row, as events in Redis' order.
-pub fn of(call: &Call, now: u64, key: &Bytes, before: &Cell, after: &Cell) -> SmallVec<[Event; 2]> {
-    let (spec, own) = (call.spec, own_events(call, before, after));
-    let (before, after) = (ends(before, now), ends(after, now));
+/// What a call has made of keys since the draft was saved, as events in Redis' order.
+pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
+    let mut events = Vec::new();
+    for became in draft.changed_since() {
+        if let Ok(row) = RowKey::decode(became.head.clone()) {
+            events.extend(of_key(call, draft.now(), &row.key, &became));
+        }
+    }
+    // Rows stand in the order in which they were changed; what is renamed leaves its old name first, to whoever listens.
+    if events.iter().any(|event| event.name == "rename_to") {
+        events.sort_by_key(|event| {
+            ["rename_from", "rename_to"].iter().position(|name| event.name == *name).map(|at| at + 1)
+        });
+    }
+    events
+}
+
+/// Whether a command may write what is there already and change nothing by that, as Redis sees it: what is written anew is not
+/// taken away by who removes it elsewhere at the same time.
+fn may_add_nothing(spec: &Spec) -> bool {
+    matches!(spec.name, "SADD" | "SMOVE" | "ZADD" | "ZINCRBY" | "GEOADD")
+}
+
+/// Whether a command only writes what a stream knows of itself and its groups: to who watches the stream that is no change.
+fn keeps_books(spec: &Spec) -> bool {
+    spec.container == "XGROUP" || matches!(spec.name, "XREADGROUP" | "XACK" | "XCLAIM" | "XAUTOCLAIM" | "XSETID")
+}
+
+/// Whether a command may write rows of a key and leave it as it was to those who watch it.
+pub fn may_change_nothing(spec: &Spec) -> bool {
+    may_add_nothing(spec) || keeps_books(spec)
+}
+
+/// Whether such a command has.
+pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
+    keeps_books(spec) || became.looks_as_before(now)
+}
+
+/// The events of having deleted, since the draft was saved, what had ended: a key, or fields of a hash, and with the last of
+/// them the hash.
+pub fn of_reaping(draft: &Draft) -> Vec<Event> {
+    let (now, mut events) = (draft.now(), Vec::new());
+    for became in draft.changed_since() {
+        let Ok(RowKey { key, .. }) = RowKey::decode(became.head.clone()) else { continue };
+        let mut add = |class, name: &'static str| events.push(Event { class, name: name.into(), key: key.clone() });
+        if became.has_expired(now) {
+            add(Classes::EXPIRED, "expired");
+        } else if became.lacks_ended_fields(now) {
+            add(Classes::HASH, "hexpired");
+            if kind_of_head(&became.after, now).is_none() {
+                add(Classes::GENERIC, "del");
+            }
+        }
+    }
+    events
+}
+
+/// What commands between nodes make of a key is told by who asked for them, since only that node knows what was asked for;
+/// but for what can only be known where the key is.
+fn is_between_nodes(spec: &Spec) -> bool {
+    spec.name.starts_with('.')
+}
+
+/// What a call, made at `now`, made of a key.
+fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Event; 2]> {
+    let spec = call.spec;
+    let (before, after) = (ends(&became.before, now), ends(&became.after, now));
     let mut events = SmallVec::new();
     let mut add = |class, name: Bytes| events.push(Event { class, name, key: key.clone() });
     let word = Bytes::from_static;
+    if became.has_expired(now) {
+        add(Classes::EXPIRED, word(b"expired"));
+    } else if became.lacks_ended_fields(now) {
+        add(Classes::HASH, word(b"hexpired"));
+    }
     match (before, after) {
         (None, None) => {}
         (Some(_), None) => {
@@ -111,8 +182,10 @@ pub fn of(call: &Call, now: u64, key: &Bytes, before: &Cell, after: &Cell) -> Sm
                     add(Classes::GENERIC, word(b"rename_from"));
                     return events;
                 }
+                ".FILL" => {}
+                _ if is_between_nodes(spec) => return events,
                 _ if class_of(spec) == Classes::STRING || spec.group == Group::Generic => {}
-                _ => own.into_iter().for_each(|name| add(class_of(spec), name)),
+                _ => own_events(call, became, now).into_iter().for_each(|name| add(class_of(spec), name)),
             }
             add(Classes::GENERIC, word(b"del"));
         }
@@ -126,10 +199,10 @@ pub fn of(call: &Call, now: u64, key: &Bytes, before: &Cell, after: &Cell) -> Sm
                 "EXPIRE" | "PEXPIRE" | "EXPIREAT" | "PEXPIREAT" | "GETEX" | "PERSIST" => {
                     add(Classes::GENERIC, word(if end.ms().is_some() { b"expire" } else { b"persist" }));
                 }
-                // What a group is given and acknowledges is no change of the stream to those who listen.
-                "XREADGROUP" | "XACK" | "XCLAIM" | "XAUTOCLAIM" => {}
+                _ if may_add_nothing(spec) && became.looks_as_before(now) => {}
+                _ if is_between_nodes(spec) => {}
                 _ => {
-                    own.into_iter().for_each(|name| add(class_of(spec), name));
+                    own_events(call, became, now).into_iter().for_each(|name| add(class_of(spec), name));
                     if lasts && class_of(spec) == Classes::STRING {
                         add(Classes::GENERIC, word(b"expire"));
                     }
@@ -138,6 +211,11 @@ pub fn of(call: &Call, now: u64, key: &Bytes, before: &Cell, after: &Cell) -> Sm
         }
     }
     events
+}
+
+/// The event by which a command is known that had its work done by commands between nodes.
+pub fn own(spec: &Spec, key: &Bytes) -> Event {
+    Event { class: class_of(spec), name: own_event(spec), key: key.clone() }
 }
 
 /// When a key ends that is there.
@@ -163,15 +241,19 @@ fn class_of(spec: &Spec) -> Classes {
 }
 
 /// The events that a command is known by: nearly always one of its own name.
-fn own_events(call: &Call, before: &Cell, after: &Cell) -> SmallVec<[Bytes; 2]> {
+fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
     if matches!(call.spec.name, "ZMPOP" | "BZMPOP") {
         return [Bytes::from_static(zset::popped(call).as_bytes())].into_iter().collect();
     }
     let count = |cell: &Cell, kind| cell.local().and_then(|local| local.part(kind)).map_or(0, |part| part.count);
-    let longer = |kind| count(after, kind).cmp(&count(before, kind));
+    let longer = |kind| count(&became.after, kind).cmp(&count(&became.before, kind));
     let names = match call.spec.group {
         Group::List => list::events(call, longer(Kind::List)),
         Group::Hash => hash::events(call, longer(Kind::Hash)),
+        Group::Set if call.spec.name == "SMOVE" => {
+            SmallVec::from_slice(&[if longer(Kind::Set) == Ordering::Greater { "sadd" } else { "srem" }])
+        }
+        Group::Stream if call.spec.container.is_empty() => stream::events(call, became, now),
         _ => return [own_event(call.spec)].into_iter().collect(),
     };
     names.into_iter().map(|name| name.into()).collect()
@@ -201,18 +283,13 @@ fn own_event(spec: &Spec) -> Bytes {
 mod tests {
     use super::*;
     use crate::commands::harness::Replica;
-    use crate::commands::resolve;
 
-    /// Names of the events of a line on top of what others made of `k`.
+    /// Names of the events of a line on top of what others made of `k`, as far as they are about that key.
     fn events(before: &[&str], line: &str) -> Vec<Bytes> {
         let mut replica = Replica::new(1);
         before.iter().for_each(|line| drop(replica.run(line)));
-        let (was, key) = (replica.cell("k"), Bytes::from_static(b"k"));
-        replica.run(line);
-        let args = crate::commands::testing::args(line);
-        let spec = resolve(&args).unwrap();
-        let call = Call { spec, args: &args };
-        of(&call, replica.now, &key, &was, &replica.cell("k")).into_iter().map(|event| event.name).collect()
+        replica.now += 10;
+        replica.events_of(line).into_iter().filter(|event| event.key == "k").map(|event| event.name).collect()
     }
 
     #[test]
@@ -263,7 +340,28 @@ mod tests {
             (&[], "XADD k * f v", &["new", "xadd"]),
             (&["XADD k 1 f v"], "XDEL k 1", &["xdel"]),
             (&["XADD k 1 f v"], "XGROUP CREATE k g 0", &["xgroup-create"]),
-            (&["XADD k 1 f v", "XGROUP CREATE k g 0"], "XREADGROUP GROUP g c STREAMS k >", &[]),
+            (&["XADD k 1 f v"], "XADD k MAXLEN 1 2 f v", &["xadd", "xtrim"]),
+            (&["XADD k 1 f v", "XGROUP CREATE k g 0"], "XREADGROUP GROUP g c STREAMS k >", &["xgroup-createconsumer"]),
+            (
+                &["XADD k 1 f v", "XGROUP CREATE k g 0", "XREADGROUP GROUP g c STREAMS k >"],
+                "XREADGROUP GROUP g c STREAMS k 0",
+                &[],
+            ),
+            (
+                &["XADD k 1 f v", "XGROUP CREATE k g 0", "XREADGROUP GROUP g c STREAMS k >"],
+                "XCLAIM k g d 0 1",
+                &["xgroup-createconsumer"],
+            ),
+            (&["SET k v PX 5"], "SET k w", &["expired", "new", "set"]),
+            (&["SADD k a", "PEXPIRE k 5"], "SADD k a", &["expired", "new", "sadd"]),
+            (&["SET l v", "SET k v PX 5"], "RENAME l k", &["expired", "new", "rename_to"]),
+            (&["SADD k a"], "SADD k a", &[]),
+            (&["SADD k a"], "SADD k a b", &["sadd"]),
+            (&["SADD k a", "SADD l a"], "SMOVE l k a", &[]),
+            (&["SADD k a", "SADD l b"], "SMOVE l k b", &["sadd"]),
+            (&["SADD k a b"], "SMOVE k l b", &["srem"]),
+            (&["SET k v PX 5"], "DEL k", &[]),
+            (&["ZADD k 1 a"], "ZINCRBY k 0 a", &[]),
             (&[], "DEL k", &[]),
             (&[], "LPUSH k a", &["new", "lpush"]),
             (&["RPUSH k a"], "RPUSHX k b", &["rpush"]),

@@ -267,7 +267,7 @@ pub struct ClientFacts {
     pub output_buffer: u64,
     /// The most of it that was used lately.
     pub output_buffer_peak: u64,
-    /// Bytes in it.
+    /// Bytes of replies that the client has not taken.
     pub output_length: u64,
     /// All memory of the connection.
     pub total_memory: u64,

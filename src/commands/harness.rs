@@ -11,6 +11,7 @@ use redynamo::base::kind::Kind;
 use redynamo::causality::context::{ContextKey, Sealer};
 use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
 use redynamo::commands::errors::DB_OUT_OF_RANGE;
+use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
 use redynamo::commands::scripting::verify::{forbidden, is_command, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
@@ -205,6 +206,20 @@ impl Replica {
     /// Runs a command.
     pub fn call(&mut self, args: &[Bytes]) -> Reply {
         self.answer(args).unwrap_or_else(CommandError::into_reply)
+    }
+
+    /// Runs a line that writes; the events that it is.
+    pub fn events_of(&mut self, line: &str) -> Vec<Event> {
+        let args = inline::split(line.as_bytes()).expect("balanced quotes");
+        let spec = resolve(&args).expect("a command");
+        let Run::Write(run) = spec.run else { return Vec::new() };
+        let call = Call { spec, args: &args };
+        let events = self.edit(self.session.db, |draft| {
+            draft.save();
+            run(&call, draft)?;
+            Ok(events::of(&call, draft))
+        });
+        events.unwrap_or_default()
     }
 
     /// Tells `other` all that changed here since the last time.

@@ -117,13 +117,24 @@ pub trait Host: Send + Sync {
     fn abort_shutdown(&self) -> bool;
 }
 
-/// What `CLIENT PAUSE` asks for.
+/// What `CLIENT PAUSE` asks for, or `DEBUG SLEEP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pause {
     /// Until when, in milliseconds since the epoch.
     pub until_ms: u64,
-    /// Only commands that write wait.
-    pub writes_only: bool,
+    /// Which commands wait.
+    pub holds: Holds,
+}
+
+/// Which commands wait for the end of a pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Holds {
+    /// Those that write.
+    Writes,
+    /// All but those by which a pause can be ended, and who asks whether the node is there learns it.
+    Most,
+    /// All: the node is to be as one that sleeps.
+    All,
 }
 
 impl Pause {
@@ -133,9 +144,12 @@ impl Pause {
             spec.flags.has(Flags::WRITE)
                 || (spec.container.is_empty() && matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT"))
         };
-        // So that it can be ended, and that who asks whether the node is there learns it. Another pause waits for the end of
-        // one that holds up everything, or would make that longer.
+        // Another pause waits for the end of one that holds up everything, or would make that longer.
         let goes_on = spec.group == Group::Connection && (spec.container, spec.name) != ("CLIENT", "PAUSE");
-        !goes_on && (!self.writes_only || writes())
+        match self.holds {
+            Holds::Writes => !goes_on && writes(),
+            Holds::Most => !goes_on,
+            Holds::All => true,
+        }
     }
 }

@@ -27,6 +27,13 @@ pub enum Change {
         /// What it may fail together with.
         zone: Option<String>,
     },
+    /// A member stands in another zone.
+    Zone {
+        /// Which.
+        node: String,
+        /// What it may fail together with.
+        zone: String,
+    },
     /// A member gives away what it has, then it leaves the cluster.
     Leave(String),
     /// A member that is away for good leaves the cluster.
@@ -154,7 +161,7 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<Change, CommandError> {
             }
         }
         b"WEIGHT" => join(text(rest)?, Some(number(rest, 0, u32::MAX)?), None),
-        b"ZONE" => join(text(rest)?, None, Some(text(rest)?)),
+        b"ZONE" => Ok(Change::Zone { node: text(rest)?, zone: text(rest)? }),
         b"DRAIN" => join(text(rest)?, Some(0), None),
         b"LEAVE" => Ok(Change::Leave(text(rest)?)),
         b"REMOVE" => Ok(Change::Remove(text(rest)?)),
@@ -194,7 +201,7 @@ mod tests {
             ("join n-2 zone east WEIGHT 3", Change::Join { node: node(), weight: Some(3), zone: Some("east".into()) }),
             ("WEIGHT n-2 0", Change::Join { node: node(), weight: Some(0), zone: None }),
             ("DRAIN n-2", Change::Join { node: node(), weight: Some(0), zone: None }),
-            ("ZONE n-2 west", Change::Join { node: node(), weight: None, zone: Some("west".into()) }),
+            ("ZONE n-2 west", Change::Zone { node: node(), zone: "west".into() }),
             ("LEAVE n-2", Change::Leave(node())),
             ("REMOVE n-2", Change::Remove(node())),
             ("REPLACE n-2 n-3", Change::Replace { gone: node(), by: "n-3".into() }),

@@ -39,6 +39,7 @@ pub mod list;
 pub mod markdown;
 pub mod memory;
 pub mod operate;
+pub mod piece;
 pub mod pubsub;
 pub mod scripting;
 pub mod server;

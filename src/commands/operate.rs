@@ -37,9 +37,18 @@ pub enum Asked {
     /// Write what this node holds into a backup of this name.
     Backup(String),
     /// Take in the backup of this name.
-    Restore(String),
+    Restore(String, Return),
     /// Who owns what, and changes of that.
     Layout(OfLayout),
+}
+
+/// How a backup comes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Return {
+    /// With its history, as another node's rows would: what was deleted since stays deleted.
+    AsItWas,
+    /// By writes of its keys, but those that are there.
+    Anew,
 }
 
 /// What is to be synced.
@@ -87,13 +96,13 @@ pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Run::Node(backup))
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(super) const RESTORE: Spec = sub("RESTORE", "name", Run::Node(restore))
+pub(super) const RESTORE: Spec = sub("RESTORE", "name [ANEW]", Run::Node(restore))
     .doc(
-        "Begins to take in a backup of another cluster; all owners get what is theirs.",
+        "Begins to take in a backup for all owners; ANEW also brings back keys that have been deleted since.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
-    .arity(3)
+    .arity(-3)
     .flags(Flags::ADMIN);
 pub(super) const HOT: Spec = sub("HOT", "", Run::Node(hot))
     .doc(
@@ -151,14 +160,21 @@ fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    answer(host, Asked::Restore(backup_name(call.arg(first(call)))?))
+    let mut rest = call.cursor(first(call));
+    let name = backup_name(rest.expect()?)?;
+    let how = if rest.take("ANEW") { Return::Anew } else { Return::AsItWas };
+    rest.finish()?;
+    answer(host, Asked::Restore(name, how))
 }
 
-/// A name, never a path: clients choose among backups, not among the machine's files.
-fn backup_name(arg: &Bytes) -> Result<String, CommandError> {
+/// A name, never a path: whoever asks chooses among backups, not among the machine's files.
+pub fn names_backup(name: &[u8]) -> bool {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
-    let fits = (1..=64).contains(&arg.len()) && arg.iter().all(plain) && !arg.starts_with(b".");
-    match fits {
+    (1..=64).contains(&name.len()) && name.iter().all(plain) && !name.starts_with(b".")
+}
+
+fn backup_name(arg: &Bytes) -> Result<String, CommandError> {
+    match names_backup(arg) {
         true => Ok(String::from_utf8_lossy(arg).into_owned()),
         false => Err("ERR a backup's name is up to 64 letters, digits, dots, dashes and underscores".into()),
     }
@@ -227,7 +243,8 @@ pub(super) mod tests {
             ("DYNAMO TERMS 12", Asked::Terms(Some(partition))),
             ("DYNAMO.BACKUP", Asked::Backups),
             ("DYNAMO BACKUP of-2026.12", Asked::Backup("of-2026.12".into())),
-            ("DYNAMO.RESTORE nightly_1", Asked::Restore("nightly_1".into())),
+            ("DYNAMO.RESTORE nightly_1", Asked::Restore("nightly_1".into(), Return::AsItWas)),
+            ("DYNAMO RESTORE nightly_1 anew", Asked::Restore("nightly_1".into(), Return::Anew)),
         ] {
             assert_eq!(asked(line), Ok(expected), "{line}");
         }
@@ -248,6 +265,7 @@ pub(super) mod tests {
             "DYNAMO BACKUP ..",
             "DYNAMO RESTORE /etc",
             "DYNAMO RESTORE",
+            "DYNAMO RESTORE a b",
             "DYNAMO SLOW -1",
         ] {
             assert!(asked(line).is_err(), "{line}");

@@ -169,6 +169,8 @@ pub struct Session {
     pub face: Face,
     /// Hash of the slots that a client of the cluster face was last told of; none if it was sent to ask for them, and has not.
     pub slots_seen: Option<u64>,
+    /// When it was told of those slots by a notice, in milliseconds since the epoch, if it has not asked for them since.
+    pub slots_noticed_ms: Option<u64>,
     /// The database that `SELECT` chose.
     pub db: Db,
     /// Which protocol replies are written in.
@@ -216,6 +218,11 @@ impl Session {
             user: Bytes::from_static(DEFAULT_USER.as_bytes()),
             ..Session::default()
         }
+    }
+
+    /// Whether its client is made with this library. What is built on a library adds a name of its own in brackets.
+    pub fn is_by(&self, library: &str) -> bool {
+        self.lib_name.split(|byte| *byte == b'(').next() == Some(library.as_bytes())
     }
 
     /// Whether it may run a command now.

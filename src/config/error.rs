@@ -70,12 +70,17 @@ pub(super) fn unknown(name: &str) -> String {
     }
 }
 
-/// The directive whose name is fewest edits away from `name`, if that is near enough to be a slip of the hand.
+/// The directive whose name is nearest to `name`.
 fn nearest(name: &str) -> Option<&'static str> {
+    let directives = super::table::all().filter(|directive| !directive.hidden);
+    nearest_of(name, directives.flat_map(|directive| std::iter::once(directive.name).chain(directive.alias)))
+}
+
+/// The one of `known` that is fewest edits away from `name`, if that is near enough to be a slip of the hand.
+pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = (name.chars().count() / 3).clamp(1, 4);
-    super::table::all()
-        .filter(|directive| !directive.hidden)
-        .flat_map(|directive| std::iter::once(directive.name).chain(directive.alias))
+    known
+        .into_iter()
         .map(|known| (edits(name, known), known))
         .filter(|(distance, _)| *distance <= allowed)
         .min_by_key(|(distance, _)| *distance)

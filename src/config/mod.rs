@@ -11,6 +11,8 @@
 
 mod error;
 pub mod example;
+mod facts;
+mod later;
 mod redis;
 mod rewrite;
 mod settings;
@@ -23,9 +25,10 @@ mod types;
 mod value;
 mod words;
 
-pub use error::{ConfigError, Origin};
+pub use error::{ConfigError, Origin, nearest_of};
 pub use settings::Settings;
-pub use source::Sources;
+pub use source::{Sources, without};
+pub use statement::decode;
 pub use table::{Change, Directive, Meaning, find};
 pub use typed::Config;
 pub use types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised};

@@ -23,6 +23,8 @@ const EVICTION: &[&str] = &[
     "allkeys-lfu",
     "allkeys-random",
     "noeviction",
+    "volatile-lrm",
+    "allkeys-lrm",
 ];
 const FACILITY: &[&str] = &["user", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7"];
 const OOM_ADJUST: &[&str] = &["no", "yes", "relative", "absolute"];
@@ -37,13 +39,6 @@ const NO_TLS: &str = "there is no TLS in this version: put a TLS proxy in front,
 /// Directives whose harmless value is accepted and whose other values are refused with a reason.
 pub(super) const REFUSED: &[Directive] = &[
     refused("aclfile", Kind::Text, "", Fixed, "there are no ACL users in this version: use requirepass"),
-    refused(
-        "daemonize",
-        Kind::Bool,
-        "no",
-        Fixed,
-        "a node does not put itself into the background: let a service manager (systemd, docker) run it, or add '&'",
-    ),
     refused(
         "replicaof",
         Kind::Words(special::replica_of),
@@ -76,15 +71,15 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("aof-rewrite-incremental-fsync", Kind::Bool, "yes", Live),
     ignored("aof-timestamp-enabled", Kind::Bool, "no", Live),
     ignored("aof-use-rdb-preamble", Kind::Bool, "yes", Live),
-    ignored("aof_rewrite_cpulist", Kind::Text, "", Fixed),
+    ignored("aof_rewrite_cpulist", Kind::Text, "", Fixed).alias("aof-rewrite-cpulist"),
     ignored("appenddirname", Kind::Text, "appendonlydir", Fixed),
     ignored("appendfilename", Kind::Text, "appendonly.aof", Fixed),
     ignored("appendonly", Kind::Bool, "no", Live),
     ignored("auto-aof-rewrite-min-size", bytes(0, LONG), "67108864", Live),
     ignored("auto-aof-rewrite-percentage", int(0, INT), "100", Live),
-    ignored("bgsave_cpulist", Kind::Text, "", Fixed),
+    ignored("bgsave_cpulist", Kind::Text, "", Fixed).alias("bgsave-cpulist"),
     ignored("bind-source-addr", Kind::Text, "", Live),
-    ignored("bio_cpulist", Kind::Text, "", Fixed),
+    ignored("bio_cpulist", Kind::Text, "", Fixed).alias("bio-cpulist"),
     ignored("cluster-allow-pubsubshard-when-down", Kind::Bool, "yes", Live),
     ignored("cluster-allow-reads-when-down", Kind::Bool, "no", Live),
     ignored("cluster-allow-replica-migration", Kind::Bool, "yes", Live),
@@ -128,8 +123,8 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("list-max-listpack-size", int(-INT - 1, INT), "-2", Live).alias("list-max-ziplist-size"),
     hidden("loading-process-events-interval-bytes", int(1024, INT), "2097152", Live),
     ignored("locale-collate", Kind::Text, "", Live),
-    ignored("masterauth", Kind::Text, "", Live),
-    ignored("masteruser", Kind::Text, "", Live),
+    ignored("masterauth", Kind::Text, "", Live).alias("primaryauth"),
+    ignored("masteruser", Kind::Text, "", Live).alias("primaryuser"),
     ignored("maxmemory-clients", Kind::BytesOrPercent, "0", Live),
     ignored("maxmemory-eviction-tenacity", int(0, 100), "10", Live),
     ignored("maxmemory-policy", Kind::Choice(EVICTION), "noeviction", Live),
@@ -166,7 +161,7 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("replica-serve-stale-data", Kind::Bool, "yes", Live).alias("slave-serve-stale-data"),
     ignored("sanitize-dump-payload", Kind::Choice(SANITIZE), "no", Live),
     ignored("save", Kind::Words(special::save), "3600 1 300 100 60 10000", Live),
-    ignored("server_cpulist", Kind::Text, "", Fixed),
+    ignored("server_cpulist", Kind::Text, "", Fixed).alias("server-cpulist"),
     ignored("set-max-intset-entries", int(0, LONG), "512", Live),
     ignored("set-max-listpack-entries", int(0, LONG), "128", Live),
     ignored("set-max-listpack-value", int(0, LONG), "64", Live),
@@ -176,7 +171,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("socket-mark-id", int(0, UINT), "0", Fixed),
     ignored("stop-writes-on-bgsave-error", Kind::Bool, "yes", Live),
     ignored("stream-node-max-bytes", bytes(0, LONG), "4096", Live),
-    ignored("stream-node-max-entries", int(0, LONG), "100", Live),
     ignored("syslog-enabled", Kind::Bool, "no", Fixed),
     ignored("syslog-facility", Kind::Choice(FACILITY), "local0", Fixed),
     ignored("syslog-ident", Kind::Text, "redis", Fixed),
@@ -211,8 +205,8 @@ const fn ignored(name: &'static str, kind: Kind, default: &'static str, change: 
     Directive { name, alias: None, kind, default, change, meaning: Meaning::Ignored, doc, hidden: false }
 }
 
-/// As [`ignored`], and listed by no pattern: Redis uses these for its own tests.
-const fn hidden(name: &'static str, kind: Kind, default: &'static str, change: Change) -> Directive {
+/// As [`ignored`], and listed by no pattern: Redis 7.2 does not list these either.
+pub(super) const fn hidden(name: &'static str, kind: Kind, default: &'static str, change: Change) -> Directive {
     Directive { hidden: true, ..ignored(name, kind, default, change) }
 }
 

@@ -123,9 +123,9 @@ impl Settings {
         let changed: Vec<&'static Directive> =
             pairs.iter().map(|(directive, ..)| *directive).filter(|directive| changed(directive)).collect();
         *values = next;
-        self.config.store(Arc::new(config));
+        let before = self.config.swap(Arc::new(config));
         drop(values);
-        self.tell(&changed);
+        self.tell(&changed, &before.doubts);
         Ok(changed.iter().map(|directive| directive.name).collect())
     }
 
@@ -146,13 +146,15 @@ impl Settings {
             .map_err(|error| format!("ERR Rewriting config file: {error}"))
     }
 
-    fn tell(&self, changed: &[&'static Directive]) {
+    /// Tells the log and who watches; of doubts the log knows `known`.
+    fn tell(&self, changed: &[&'static Directive], known: &[String]) {
         for directive in changed.iter().filter(|directive| directive.meaning == Meaning::Ignored) {
             if self.named.lock().insert(directive.name) {
                 tracing::info!("Directive without meaning here, kept and ignored: {}", directive.name);
             }
         }
         let config = self.config();
+        config.doubts.iter().filter(|doubt| !known.contains(doubt)).for_each(|doubt| tracing::warn!("{doubt}"));
         self.watchers.lock().iter().for_each(|watcher| watcher(&config));
     }
 }

@@ -1,4 +1,6 @@
-//! Where values come from, in the order in which one overrides the other: file, standard input, environment, flags.
+//! Where values come from, in the order in which one overrides the other: file, standard input, environment, flags. Before
+//! all of them comes the file that `REDYNAMO_DEFAULTS` names: what an image or a package wants to be so unless somebody says
+//! otherwise.
 
 use std::path::PathBuf;
 
@@ -8,6 +10,9 @@ use super::statement::{self, Statement};
 use super::table::{self, Directive, Meaning};
 use super::typed::{Config, Values};
 use super::words;
+
+/// The end of the variable that names a file which everything else overrides.
+const DEFAULTS: &str = "DEFAULTS";
 
 /// Everything that may give settings a value.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +31,10 @@ impl Sources {
     /// Reads all sources. The first statement that cannot be used is the error.
     pub fn load(self) -> Result<Settings, ConfigError> {
         let mut loader = Loader::default();
+        let names_defaults = |name: &str| name.strip_prefix(super::ENVIRONMENT_PREFIX) == Some(DEFAULTS);
+        if let Some((_, path)) = self.environment.iter().find(|(name, _)| names_defaults(name)) {
+            loader.source(statement::from_file(path.as_ref())?)?;
+        }
         if let Some(path) = &self.file {
             loader.source(statement::from_file(path)?)?;
         }
@@ -33,8 +42,8 @@ impl Sources {
             loader.source(statement::from_stdin(text)?)?;
         }
         let environment = loader.environment(self.environment);
-        loader.source(environment)?;
-        loader.source(flags(&self.flags)?)?;
+        loader.source(statement::follow(environment)?)?;
+        loader.source(statement::follow(flags(&self.flags)?)?)?;
         loader.finish(self.file)
     }
 }
@@ -60,6 +69,21 @@ fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
         statement.words.push(String::new());
     }
     Ok(statements)
+}
+
+/// `arguments` without what they say of directives that are said otherwise: `names`.
+pub fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, ConfigError> {
+    let directive = |name: &str| table::find(name).map_or("", |directive| directive.name);
+    let mut left = Vec::new();
+    for statement in flags(arguments)? {
+        if let [name, values @ ..] = statement.words.as_slice()
+            && !names.contains(&directive(name))
+        {
+            left.push(format!("--{name}"));
+            left.extend_from_slice(values);
+        }
+    }
+    Ok(left)
 }
 
 /// `--save --port 1`: people build command lines from arrays, and Redis reads an empty one as `save ""`.
@@ -136,8 +160,8 @@ impl Loader {
         Ok(())
     }
 
-    /// Keeps the error of a value that is refused, unless a later source takes it back: `--daemonize no` after a file
-    /// with `daemonize yes` is how Debian starts Redis.
+    /// Keeps the error of a value that is refused, unless a later statement takes it back: people override what a file
+    /// says by flags.
     fn judge(&mut self, directive: &'static Directive, statement: &Statement) {
         self.refused.retain(|(name, _)| *name != directive.name);
         if directive.meaning == Meaning::Refused && self.values.text(directive) != directive.default {
@@ -175,6 +199,13 @@ impl Loader {
                     let origin = Origin::Environment(variable.clone());
                     statements.push(Statement::from_words(origin, format!("{variable}={value}"), words));
                 }
+                // Not a setting, but a way to more of them.
+                None if part == "INCLUDE" => {
+                    let origin = Origin::Environment(variable.clone());
+                    let words = vec!["include".to_owned(), value.clone()];
+                    statements.push(Statement::from_words(origin, format!("{variable}={value}"), words));
+                }
+                None if part == DEFAULTS => {}
                 None => self.notes.push(format!("{variable} in the environment names no directive: passed over")),
             }
         }
@@ -292,6 +323,42 @@ mod tests {
     }
 
     #[test]
+    fn files_are_included_from_wherever_settings_come() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("x.conf");
+        std::fs::write(&file, "port 7000\nmaxclients 7\nrename-command KEYS \"\"\n").unwrap();
+        let path = file.to_str().unwrap();
+        let settings = from_flags(&["--maxclients", "5", "--include", path, "--port", "7001"]).unwrap();
+        assert_eq!(["port", "maxclients"].map(|name| value(&settings, name)), ["7001", "7"]);
+        assert_eq!(settings.renamed_commands().len(), 1);
+        let environment = vec![("REDYNAMO_INCLUDE".to_owned(), path.to_owned())];
+        assert_eq!(value(&Sources { environment, ..Sources::default() }.load().unwrap(), "port"), "7000");
+        let error = from_flags(&["--include", "/no/such.conf"]).unwrap_err();
+        assert!(error.why.contains("can't open config file '/no/such.conf'"), "{error}");
+    }
+
+    #[test]
+    fn what_an_image_wants_gives_way_to_every_other_source() {
+        let dir = tempfile::tempdir().unwrap();
+        let (image, own) = (dir.path().join("image.conf"), dir.path().join("redis.conf"));
+        std::fs::write(&image, "dir /data\ntimeout 1\n").unwrap();
+        std::fs::write(&own, "dir /mine\n").unwrap();
+        let environment = vec![("REDYNAMO_DEFAULTS".to_owned(), image.to_str().unwrap().to_owned())];
+        let settings = |file| Sources { environment: environment.clone(), file, ..Sources::default() }.load().unwrap();
+        assert_eq!(["dir", "timeout"].map(|name| value(&settings(None), name)), ["/data", "1"]);
+        assert_eq!(["dir", "timeout"].map(|name| value(&settings(Some(own.clone())), name)), ["/mine", "1"]);
+        assert!(settings(None).notes().is_empty());
+    }
+
+    #[test]
+    fn arguments_can_be_had_without_some_directives() {
+        let given = strings(&["--port", "1", "--save", "--bind", "::1", "127.0.0.1", "--lua-time-limit=5", "--dir x"]);
+        let left = without(&given, &["port", "dir"]).unwrap();
+        assert_eq!(left, ["--save", "", "--bind", "::1", "127.0.0.1", "--lua-time-limit", "5"]);
+        assert_eq!(without(&given, &["busy-reply-threshold"]).unwrap().len(), 9);
+    }
+
+    #[test]
     fn an_existing_redis_conf_loads_and_what_it_cannot_mean_is_named_once() {
         let text = "save 900 1\nsave 300 10\nappendonly yes\nslave-priority 5\nlist-max-ziplist-entries 9\n\
                     rdbcompression yes\ndaemonize no\nappendonly yes\nrename-command FLUSHALL \"\"\nreplicaof no one";
@@ -305,7 +372,6 @@ mod tests {
     #[test]
     fn what_would_be_dangerous_to_ignore_is_refused_with_a_reason() {
         let cases = [
-            ("daemonize yes", "service manager"),
             ("replicaof 10.0.0.1 6379", "join"),
             ("slaveof 10.0.0.1 6379", "join"),
             ("tls-port 6380", "TLS"),
@@ -318,8 +384,8 @@ mod tests {
             assert!(error.why.contains(reason), "{line}: {error}");
             assert_eq!(error.statement, line);
         }
-        let taken_back = from_text("daemonize yes\nreplicaof a 1\ndaemonize no\nreplicaof no one").unwrap();
-        assert_eq!(["daemonize", "slaveof"].map(|name| value(&taken_back, name)), ["no", ""]);
+        let taken_back = from_text("tls-port 6380\nreplicaof a 1\ntls-port 0\nreplicaof no one").unwrap();
+        assert_eq!(["tls-port", "slaveof"].map(|name| value(&taken_back, name)), ["0", ""]);
     }
 
     #[test]
@@ -347,7 +413,6 @@ mod tests {
             ("replicas 1", "read-quorum"),
             ("partitions 100", "partitions"),
             ("port 0", "port"),
-            ("port 60000", "peer-port"),
             ("peer-port 6379", "peer-port"),
             ("bind \"\"", "bind"),
             ("zone \"a b\"", "zone"),

@@ -150,7 +150,8 @@ pub(super) fn percentiles(words: &[String], _previous: &str) -> Result<String, S
     Ok(text.join(" "))
 }
 
-/// `notify-keyspace-events`: classes of events in the order in which Redis prints them, `A` for all of `g$lshzxetd`.
+/// `notify-keyspace-events`: classes of events in the order in which Redis prints them, `A` for all of `g$lshzxetd`. Beside that
+/// Redis prints no `n`; here what is printed is what is kept.
 pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<String, String> {
     const ALL: &str = "g$lshzxetd";
     let [word] = words else { return Err("wrong number of arguments".to_owned()) };
@@ -159,8 +160,8 @@ pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<Strin
     }
     let given = |classes: &str| -> String { classes.chars().filter(|class| word.contains(*class)).collect() };
     let all = word.contains('A') || given(ALL) == ALL;
-    let events = if all { "A".to_owned() } else { given("g$lshzxetdn") };
-    Ok(events + &given("KEm"))
+    let events = if all { "A".to_owned() } else { given(ALL) };
+    Ok(events + &given("nKEm"))
 }
 
 /// `replicaof`: a host and a port; `no one` means none.
@@ -246,7 +247,15 @@ mod tests {
 
     #[test]
     fn classes_of_events_print_as_redis_prints_them() {
-        let cases = [("KEA", "AKE"), ("Elg", "glE"), ("", ""), ("g$lshzxetdKE", "AKE"), ("Kmn", "nKm"), ("AmK", "AKm")];
+        let cases = [
+            ("KEA", "AKE"),
+            ("Elg", "glE"),
+            ("", ""),
+            ("g$lshzxetdKE", "AKE"),
+            ("Kmn", "nKm"),
+            ("AmK", "AKm"),
+            ("KEAn", "AnKE"),
+        ];
         for (given, printed) in cases {
             assert_eq!(run(keyspace_events, given, "").as_deref(), Ok(printed), "{given}");
         }

@@ -34,60 +34,86 @@ impl Statement {
 
 /// The statements of a file and of the files that it includes, in the place of the include.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Statement>, ConfigError> {
-    let text = fs::read_to_string(path).map_err(|error| ConfigError {
+    let text = read_file(path).map_err(|why| ConfigError {
         origin: Origin::File { path: path.to_owned(), line: 0 },
         statement: String::new(),
-        why: cannot_open(path, &error),
+        why,
     })?;
-    let mut statements = Vec::new();
-    read_text(&text, &|line| Origin::File { path: path.to_owned(), line }, 0, &mut statements)?;
-    Ok(statements)
+    follow(parse(&text, &|line| Origin::File { path: path.to_owned(), line })?)
 }
 
 /// The statements of what stands on the standard input.
 pub(super) fn from_stdin(text: &str) -> Result<Vec<Statement>, ConfigError> {
-    let mut statements = Vec::new();
-    read_text(text, &|line| Origin::Stdin { line }, 0, &mut statements)?;
-    Ok(statements)
+    follow(parse(text, &|line| Origin::Stdin { line })?)
 }
 
-fn read_text(
-    text: &str,
-    origin: &dyn Fn(usize) -> Origin,
-    depth: usize,
-    statements: &mut Vec<Statement>,
-) -> Result<(), ConfigError> {
+/// Puts the statements of files into the places of the `include` statements that name them.
+pub(super) fn follow(statements: Vec<Statement>) -> Result<Vec<Statement>, ConfigError> {
+    let mut followed = Vec::with_capacity(statements.len());
+    statements.into_iter().try_for_each(|statement| take(statement, 0, &mut followed))?;
+    Ok(followed)
+}
+
+/// A pattern that matches nothing includes nothing, so that a directory of snippets may be empty; a plain path that is
+/// not there is an error. Relative paths start at the working directory, as in Redis.
+fn take(statement: Statement, depth: usize, followed: &mut Vec<Statement>) -> Result<(), ConfigError> {
+    let path = match statement.words.as_slice() {
+        [name, path] if name.eq_ignore_ascii_case("include") => path,
+        _ => {
+            followed.push(statement);
+            return Ok(());
+        }
+    };
+    if depth >= MAX_INCLUDE_DEPTH {
+        return Err(statement.wrong(format!("Files include each other more than {MAX_INCLUDE_DEPTH} deep")));
+    }
+    for path in expand(path) {
+        let text = read_file(&path).map_err(|why| statement.wrong(why))?;
+        let included = parse(&text, &|line| Origin::File { path: path.clone(), line })?;
+        included.into_iter().try_for_each(|statement| take(statement, depth + 1, followed))?;
+    }
+    Ok(())
+}
+
+fn read_file(path: &Path) -> Result<String, String> {
+    let bytes = fs::read(path);
+    bytes
+        .map(|bytes| decode(&bytes))
+        .map_err(|error| format!("Fatal error, can't open config file '{}': {error}", path.display()))
+}
+
+/// The text of a configuration in whichever encoding and with whichever ends of lines an editor left it: UTF-8 or UTF-16 with
+/// a mark at the front, else UTF-8. What is none of these is U+FFFD in the text, which only comments may contain.
+pub fn decode(bytes: &[u8]) -> String {
+    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, text @ ..] => wide(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => wide(text, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
+    };
+    // Lines that end in CR alone would all belong to the first comment.
+    if text.contains('\n') { text } else { text.replace('\r', "\n") }
+}
+
+fn parse(text: &str, origin: &dyn Fn(usize) -> Origin) -> Result<Vec<Statement>, ConfigError> {
+    let mut statements = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let mut statement = Statement { origin: origin(index + 1), text: line.to_owned(), words: Vec::new() };
+        if line.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(statement.wrong("Configuration line is not UTF-8 text"));
+        }
         statement.words = words::split(line).map_err(|why| statement.wrong(why))?;
-        match statement.words.as_slice() {
-            [] => {}
-            [name, path] if name.eq_ignore_ascii_case("include") => include(&statement, path, depth, statements)?,
-            _ => statements.push(statement),
+        if !statement.words.is_empty() {
+            statements.push(statement);
         }
     }
-    Ok(())
-}
-
-/// A pattern that matches nothing includes nothing, so that a directory of snippets may be empty; a plain path that is
-/// not there is an error. Relative paths start at the working directory, as in Redis.
-fn include(from: &Statement, path: &str, depth: usize, statements: &mut Vec<Statement>) -> Result<(), ConfigError> {
-    if depth >= MAX_INCLUDE_DEPTH {
-        return Err(from.wrong(format!("Files include each other more than {MAX_INCLUDE_DEPTH} deep")));
-    }
-    for path in expand(path) {
-        let text = fs::read_to_string(&path).map_err(|error| from.wrong(cannot_open(&path, &error)))?;
-        read_text(&text, &|line| Origin::File { path: path.clone(), line }, depth + 1, statements)?;
-    }
-    Ok(())
-}
-
-fn cannot_open(path: &Path, error: &std::io::Error) -> String {
-    format!("Fatal error, can't open config file '{}': {error}", path.display())
+    Ok(statements)
 }
 
 /// The paths that a pattern matches, sorted; a path that is no pattern as it is.
@@ -163,6 +189,31 @@ mod tests {
         let error = from_file(&main).unwrap_err();
         assert_eq!(error.origin, Origin::File { path: main, line: 2 });
         assert!(error.why.starts_with("Fatal error, can't open config file '/no/such.conf': No such file"), "{error}");
+    }
+
+    #[test]
+    fn bytes_of_comments_do_not_matter_and_a_statement_that_is_no_text_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.conf");
+        fs::write(&path, b"# caf\xe9\r\nport 1\r\n").unwrap();
+        assert_eq!(lines(&path), ["port 1"]);
+        fs::write(&path, b"port 1\nrequirepass caf\xe9\n").unwrap();
+        let error = from_file(&path).unwrap_err();
+        assert_eq!(error.origin, Origin::File { path, line: 2 });
+        assert_eq!(error.why, "Configuration line is not UTF-8 text");
+    }
+
+    #[test]
+    fn a_mark_that_an_editor_puts_at_the_front_is_no_part_of_the_text() {
+        let text = "port 1\n# \u{e9}\n";
+        let wide =
+            |unit: fn(u16) -> [u8; 2]| std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(unit).collect();
+        let encodings: [Vec<u8>; 4] =
+            [text.into(), format!("\u{feff}{text}").into(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)];
+        for bytes in encodings {
+            assert_eq!(decode(&bytes), text, "{bytes:?}");
+        }
+        assert_eq!(decode(b"# a\rport 1\r"), "# a\nport 1\n");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The table of settings: one row each, in the groups in which the example file shows them. Files, flags, environment,
 //! `CONFIG`, the help and the example file are all derived from it.
 
+use super::later;
 use super::redis;
 use super::special;
 use super::value::Kind;
@@ -97,7 +98,7 @@ pub(super) fn variable_part(name: &str) -> String {
 
 /// Every directive, those with meaning first.
 pub fn all() -> impl Iterator<Item = &'static Directive> {
-    GROUPS.iter().flat_map(|group| group.rows).chain(redis::REFUSED).chain(redis::IGNORED)
+    GROUPS.iter().flat_map(|group| group.rows).chain(redis::REFUSED).chain(redis::IGNORED).chain(later::IGNORED)
 }
 
 /// The directive that has `name` or alias `name`, in any case.
@@ -127,7 +128,7 @@ const OUTPUT_LIMITS: &str = "normal 0 0 0 slave 268435456 67108864 60 pubsub 335
 const PORT: Kind = int(0, 65535);
 
 pub(super) const FSYNC: &[&str] = &["everysec", "always", "no"];
-pub(super) const LOG_FORMAT: &[&str] = &["plain", "json"];
+pub(super) const LOG_FORMAT: &[&str] = &["plain", "json", "legacy", "logfmt"];
 pub(super) const LOG_LEVEL: &[&str] = &["debug", "verbose", "notice", "warning", "nothing"];
 pub(super) const SUPERVISED: &[&str] = &["upstart", "systemd", "auto", "no"];
 
@@ -152,7 +153,7 @@ const NETWORK: &[Directive] = &[
     ours("peer-bind", Kind::Words(special::bind), "", Fixed)
         .doc("Addresses for other nodes. Empty: as bind if there is a cluster-secret, else loopback only."),
     ours("admin-port", Kind::PortOrOff, "0", Fixed)
-        .doc("HTTP port for /metrics and /health, on the addresses of bind. 0: port + 20000. off: none."),
+        .doc("HTTP port for /metrics, /health and /ready, on the addresses of bind. 0: port + 20000 if that is free. off: none."),
     ours("metrics-redis-compat", Kind::Bool, "yes", Live)
         .doc("Show at /metrics also what redis_exporter shows, for dashboards and alerts that were made for Redis."),
     ours("cluster-announce-ip", Kind::Text, "", Fixed)
@@ -169,7 +170,10 @@ const NETWORK: &[Directive] = &[
 
 const CLUSTER: &[Directive] = &[
     ours("join", Kind::Words(special::join), "", Fixed)
-        .doc("A node of the cluster to join, host:peer-port (default 16379). May be repeated; tried for ever."),
+        .doc(
+        "A node of the cluster to join, host:peer-port (default 16379). May be repeated; tried for ever. A node whose own \
+         address comes first founds the cluster if no other answers.",
+    ),
     ours("join-staged", Kind::Bool, "no", Fixed)
         .doc("A node that joins a cluster with data owns some of it only when DYNAMO LAYOUT COMMIT says so."),
     ours("node-name", Kind::Text, "", Fixed)
@@ -218,7 +222,8 @@ const DATA: &[Directive] = &[
         "When writes are forced to disk: always (before they are acknowledged), everysec, no (as the system likes).",
     ),
     ours("disk-free-min", bytes(0, LONG), "67108864", Live).doc(
-        "Room that must be left on the disk: with less only deletions are taken in, with half of it nothing. 0: no limit.",
+        "Room to be kept free on the disk, beside what merging needs: with less only deletions are taken in, with half of it \
+         nothing. 64mb means an eighth of a disk that is smaller than 512 MB. 0: no limit.",
     ),
     ours("disk-stall-timeout", int(0, INT), "30", Live)
         .doc("Seconds without progress of a write after which the disk is taken for broken. 0: never."),
@@ -231,7 +236,8 @@ const BACKGROUND: &[Directive] = &[
     ours("background-throttle", Kind::Bool, "yes", Live)
         .doc("Hold back background work (syncs, hints, clean-ups) while clients' commands are slow."),
     ours("background-limit-ms", int(0, 600_000), "0", Live).doc(
-        "Milliseconds that 99 of 100 commands should not exceed. 0: twice what they take without background work.",
+        "Milliseconds that 99 of 100 commands should not exceed. 0: twice what they take without background work, or three times \
+         and 10 where that does with a quarter of the processors.",
     ),
     ours("background-floor", bytes(1024, LONG), "1048576", Live)
         .doc("Bytes a second that background work may always take, so that it ends."),
@@ -250,14 +256,17 @@ const CLIENTS: &[Directive] = &[
         .doc("Most bytes of replies that may wait for a client, by class: hard, soft, seconds above soft."),
     ours("notify-keyspace-events", Kind::Words(special::keyspace_events), "", Live)
         .doc("Which changes of keys are published to subscribers, as letters. Set it alike on all nodes."),
+    ours("stream-node-max-entries", int(0, LONG), "100", Live)
+        .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it. Set it alike on all nodes."),
     ours("busy-reply-threshold", int(0, LONG), "5000", Live)
         .alias("lua-time-limit")
         .doc("Milliseconds that a script runs before clients that need its keys are told BUSY. 0: they wait."),
     ours("script-timeout-ms", int(0, LONG), "60000", Live)
         .doc("Milliseconds after which a script is ended, whatever it does about that. 0: never."),
     ours("shutdown-timeout", int(0, INT), "10", Live)
-        .doc("Seconds that a node which stops waits for clients that it told to go elsewhere. 0: none are told."),
+        .doc("Seconds that a node may take to stop, most of them for clients that it told to go elsewhere. 0: none are told."),
     ours("slowlog-log-slower-than", int(-1, LONG), "10000", Live)
+        .alias("commandlog-execution-slower-than")
         .doc("Microseconds from which a command is kept in the slow log. 0: every command. -1: none."),
     ours("slowlog-trace", Kind::Bool, "no", Live).doc(
         "Keep with each slow command what became of it, step by step, for DYNAMO.SLOW. Costs every command a little.",
@@ -265,7 +274,9 @@ const CLIENTS: &[Directive] = &[
     ours("trace-collector", Kind::Text, "", Fixed)
         .doc("host:port of an OpenTelemetry collector that takes OTLP over HTTP, usually 127.0.0.1:4318. Empty: none."),
     ours("trace-one-in", int(0, LONG), "1000", Live).doc("The collector gets one command in so many. 0: none."),
-    ours("slowlog-max-len", int(0, LONG), "128", Live).doc("How many commands the slow log keeps."),
+    ours("slowlog-max-len", int(0, LONG), "128", Live)
+        .alias("commandlog-slow-execution-max-len")
+        .doc("How many commands the slow log keeps."),
     ours("latency-monitor-threshold", int(0, LONG), "0", Live)
         .doc("Milliseconds from which LATENCY keeps what took long. 0: nothing."),
     ours("latency-tracking", Kind::Bool, "yes", Live)
@@ -285,10 +296,13 @@ const PROCESS: &[Directive] = &[
     ours("loglevel", Kind::Choice(LOG_LEVEL), "notice", Live)
         .doc("How much is logged: debug, verbose, notice, warning, nothing."),
     ours("logfile", Kind::Text, "", Fixed)
-        .doc("File to log to, opened for each line so that it can be rotated. Empty: standard output."),
+        .doc("File to log to, opened for each line so that it can be rotated. A relative path starts at dir, if that is set. Empty: standard output."),
     ours("log-format", Kind::Choice(LOG_FORMAT), "plain", Fixed)
-        .doc("plain: lines as Redis writes them. json: one object a line."),
-    ours("pidfile", Kind::Text, "", Fixed).doc("File that holds the process id while the node runs. Empty: none."),
+        .doc("plain, or legacy: lines as Redis writes them. json: one object a line. logfmt: as Valkey has it."),
+    ours("pidfile", Kind::Text, "", Fixed)
+        .doc("File that holds the process id while the node runs. A relative path starts at dir, if that is set. Empty: none."),
+    ours("daemonize", Kind::Bool, "no", Fixed)
+        .doc("Run in the background. The command that starts the node ends when it is ready. Not under systemd."),
     ours("supervised", Kind::Choice(SUPERVISED), "no", Fixed)
         .doc("Who is told that the node is ready: systemd, or auto to find out from the environment."),
     ours("io-threads", int(0, 128), "0", Fixed).doc(
@@ -325,8 +339,11 @@ mod tests {
     #[test]
     fn no_name_is_declared_twice() {
         let mut seen = HashSet::new();
-        for name in all().flat_map(|directive| std::iter::once(directive.name).chain(directive.alias)) {
-            assert!(seen.insert(variable_part(name)), "{name}");
+        for directive in all() {
+            // Two names of one directive may be one variable.
+            let names: HashSet<String> =
+                std::iter::once(directive.name).chain(directive.alias).map(variable_part).collect();
+            names.into_iter().for_each(|name| assert!(seen.insert(name.clone()), "{name}"));
         }
     }
 
@@ -341,6 +358,20 @@ mod tests {
         }
         let of_7_2 = ["cluster-announce-human-nodename", "locale-collate", "set-max-listpack-entries"];
         assert!(of_7_2.iter().all(|name| find(name).is_some()));
+    }
+
+    #[test]
+    fn names_that_valkey_gave_to_settings_of_redis_mean_the_same() {
+        let names = [
+            ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
+            ("commandlog-slow-execution-max-len", "slowlog-max-len"),
+            ("primaryauth", "masterauth"),
+            ("primaryuser", "masteruser"),
+            ("server-cpulist", "server_cpulist"),
+        ];
+        for (theirs, ours) in names {
+            assert_eq!(find(theirs).map(|directive| directive.name), Some(ours));
+        }
     }
 
     #[test]

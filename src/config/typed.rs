@@ -1,9 +1,10 @@
 //! The settings as the program reads them: typed, checked together, with derived values filled in.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::facts;
 use super::table::{self, Directive};
 use super::types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback};
 use super::value::Kind;
@@ -32,7 +33,7 @@ impl Values {
         self.given.insert(directive.name, text);
     }
 
-    fn named(&self, name: &'static str) -> &str {
+    pub(super) fn named(&self, name: &'static str) -> &str {
         table::find(name).map_or("", |directive| self.text(directive))
     }
 
@@ -50,6 +51,13 @@ impl Values {
 
     fn optional(&self, name: &'static str) -> Option<String> {
         Some(self.owned(name)).filter(|text| !text.is_empty())
+    }
+
+    /// A file beside the data, as in Redis, which goes to `dir` before it opens one. Without `dir` it stays where it was
+    /// started.
+    fn file(&self, name: &'static str) -> Option<PathBuf> {
+        let path = PathBuf::from(self.optional(name)?);
+        Some(self.given.get("dir").map_or(path.clone(), |dir| Path::new(dir).join(path)))
     }
 
     fn milliseconds(&self, name: &'static str) -> Result<Duration, Unfit> {
@@ -88,8 +96,10 @@ pub struct Config {
     pub peer_bind: Vec<Bind>,
     /// Port for other nodes.
     pub peer_port: u16,
-    /// Port for /metrics and /health; `None`: not served.
+    /// Port for /metrics, /health and /ready; `None`: not served.
     pub admin_port: Option<u16>,
+    /// Whether somebody asked for that port: the node does not start without it then.
+    pub needs_admin_port: bool,
     /// Address that others are told to use for this node; `None`: the one they see.
     pub announce_ip: Option<String>,
     /// Port that cluster clients are told to use; `None`: the one of the cluster face.
@@ -186,6 +196,8 @@ pub struct Config {
     pub trace_one_in: u64,
     /// How many commands the slow log keeps.
     pub slowlog_max_len: usize,
+    /// How many entries of a stream go at a time where a trimming allows that; 0: not bounded by their number.
+    pub stream_block: u64,
     /// Whether it is counted how often keys are used: `maxmemory-policy` names an LFU policy.
     pub counts_uses: bool,
     /// Milliseconds from which LATENCY keeps what took long; 0: nothing.
@@ -210,8 +222,12 @@ pub struct Config {
     pub supervised: Supervised,
     /// Threads that serve clients and peers; `None`: one for every two cores.
     pub io_threads: Option<usize>,
+    /// Run in the background.
+    pub daemonize: bool,
     /// Stop when the standard input closes.
     pub exit_with_stdin: bool,
+    /// What of these settings does not work as in Redis, and what to do: one line each.
+    pub doubts: Vec<String>,
 }
 
 impl Config {
@@ -237,6 +253,7 @@ impl Config {
                 "off" => None,
                 _ => Some(derived_port(values, "admin-port", base, ADMIN_PORT_OFFSET)?),
             },
+            needs_admin_port: values.named("admin-port") != "0",
             announce_ip: values.optional("cluster-announce-ip"),
             announce_port: non_zero(values.number("cluster-announce-port")?),
             metrics_redis_compat: values.yes("metrics-redis-compat"),
@@ -287,6 +304,7 @@ impl Config {
             trace_collector: values.optional("trace-collector"),
             trace_one_in: values.number("trace-one-in")?,
             slowlog_max_len: values.number("slowlog-max-len")?,
+            stream_block: values.number("stream-node-max-entries")?,
             counts_uses: values.named("maxmemory-policy").ends_with("lfu"),
             latency_threshold_ms: values.number("latency-monitor-threshold")?,
             latency_tracking: values.yes("latency-tracking"),
@@ -294,12 +312,14 @@ impl Config {
             protected_mode: values.yes("protected-mode"),
             requirepass: values.optional("requirepass").map(Secret::new),
             log_level: LogLevel::from_text(values.named("loglevel")),
-            log_file: values.optional("logfile").map(PathBuf::from),
+            log_file: values.file("logfile"),
             log_format: LogFormat::from_text(values.named("log-format")),
-            pid_file: values.optional("pidfile").map(PathBuf::from),
+            pid_file: values.file("pidfile"),
             supervised: Supervised::from_text(values.named("supervised")),
             io_threads: Some(values.number("io-threads")?).filter(|threads| *threads > 0),
+            daemonize: values.yes("daemonize"),
             exit_with_stdin: values.yes("exit-with-stdin"),
+            doubts: facts::doubts(values),
         })
     }
 
@@ -380,49 +400,6 @@ impl Config {
         }
         Ok(())
     }
-
-    /// What an operator wants to see when a node starts, one line each: data, names, quorums, addresses.
-    pub fn facts(&self) -> Vec<String> {
-        let mut facts = vec![
-            format!("Node {} of cluster {} in zone {}", self.node_name, self.cluster_name, self.zone),
-            format!("Data in {}", self.dir.display()),
-            format!("{} replicas, reads need {}, writes need {}", self.replicas, self.read_quorum, self.write_quorum),
-        ];
-        for (db, read, write) in &self.database_quorums {
-            facts.push(format!("In database {db} reads need {read}, writes need {write}"));
-        }
-        let faces = [("clients", self.port), ("cluster clients", self.cluster_port)];
-        for (who, port) in faces.into_iter().filter_map(|(who, port)| Some((who, port?))) {
-            facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
-        }
-        facts.push(format!("Serving nodes on {}", addresses(&self.peer_bind, self.peer_port)));
-        if !self.join.is_empty() {
-            facts.push(format!("Joining {}", self.join.join(", ")));
-        }
-        if let Some(url) = self.metrics_url() {
-            facts.push(format!("Metrics at {url}"));
-        }
-        facts
-    }
-
-    /// Where Prometheus finds this node, as seen from this machine.
-    pub fn metrics_url(&self) -> Option<String> {
-        Some(format!("http://{}/metrics", join_port(self.local_host(), self.admin_port?)))
-    }
-
-    /// `host:port` at which a program on this machine reaches the plain face, or the cluster face if that is all.
-    pub fn client_address(&self) -> String {
-        join_port(self.local_host(), self.port.or(self.cluster_port).unwrap_or_default())
-    }
-
-    /// An address of this node that is reachable from this machine.
-    fn local_host(&self) -> &str {
-        match self.bind.first().map_or("", |bind| bind.host.as_str()) {
-            "" | "0.0.0.0" => "127.0.0.1",
-            "::" => "::1",
-            host => host,
-        }
-    }
 }
 
 const NAME_RULE: &str = "must be 1 to 128 letters, digits, '-', '_', '.' or ':'";
@@ -440,8 +417,8 @@ fn derived_port(values: &Values, name: &'static str, base: u16, offset: u16) -> 
     if let Some(port) = non_zero(values.number(name)?) {
         return Ok(port);
     }
-    let why = || Unfit::new(name, format!("{base} + {offset} is no port: give {name} one"));
-    base.checked_add(offset).ok_or_else(why)
+    // Above, or below where that is no port. One of both is.
+    Ok(base.checked_add(offset).unwrap_or(base.saturating_sub(offset)))
 }
 
 fn peer_bind(values: &Values) -> Vec<Bind> {
@@ -458,14 +435,6 @@ fn peer_bind(values: &Values) -> Vec<Bind> {
 
 fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
-}
-
-fn addresses(bind: &[Bind], port: u16) -> String {
-    bind.iter().map(|bind| join_port(&bind.host, port)).collect::<Vec<_>>().join(", ")
-}
-
-fn join_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The default is relative until somebody asks for it.
@@ -530,6 +499,18 @@ mod tests {
         assert_eq!(config("port 0\ncluster-port 7000").admin_port, Some(27000));
         assert_eq!(config("admin-port off").admin_port, None);
         assert_eq!(config("port 60000\npeer-port 1\nadmin-port off").peer_port, 1);
+        assert_eq!((config("port 60000").peer_port, config("port 60000").admin_port), (50000, Some(40000)));
+        assert_eq!((config("port 50000").peer_port, config("port 50000").admin_port), (60000, Some(30000)));
+    }
+
+    #[test]
+    fn files_without_a_path_lie_in_the_directory_that_is_set() {
+        let log = |text: &str| config(text).log_file.clone().unwrap();
+        assert_eq!(log("dir /d\nlogfile x.log"), Path::new("/d/x.log"));
+        assert_eq!(log("logfile x.log\ndir /d"), Path::new("/d/x.log"));
+        assert_eq!(log("dir /d\nlogfile /l/x.log"), Path::new("/l/x.log"));
+        assert_eq!(log("logfile x.log"), Path::new("x.log"));
+        assert_eq!(config("dir /d\npidfile run/x.pid").pid_file.as_deref(), Some(Path::new("/d/run/x.pid")));
     }
 
     #[test]
@@ -567,14 +548,5 @@ mod tests {
         let environment = vec![("REDYNAMO_DATABASE_QUORUM".to_owned(), "1 1 3 2 3 1".to_owned())];
         let settings = Sources { environment, ..Sources::default() }.load().unwrap();
         assert_eq!(settings.config().database_quorums, [(1, 1, 3), (2, 3, 1)]);
-    }
-
-    #[test]
-    fn facts_name_what_an_operator_looks_for() {
-        let facts = config("port 7000\nbind * ::1\njoin localhost\ncluster-name c").facts().join("\n");
-        let parts = ["cluster c", "0.0.0.0:7000, [::1]:7000", "127.0.0.1:17000", "localhost:16379", "27000/metrics"];
-        for part in parts {
-            assert!(facts.contains(part), "{part} in {facts}");
-        }
     }
 }

@@ -109,11 +109,17 @@ pub enum LogFormat {
     Plain,
     /// A JSON object a line.
     Json,
+    /// Names and values, as Valkey writes them.
+    Logfmt,
 }
 
 impl LogFormat {
     pub(super) fn from_text(text: &str) -> LogFormat {
-        if text == "json" { LogFormat::Json } else { LogFormat::Plain }
+        match text {
+            "json" => LogFormat::Json,
+            "logfmt" => LogFormat::Logfmt,
+            _ => LogFormat::Plain,
+        }
     }
 }
 

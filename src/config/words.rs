@@ -21,7 +21,8 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, &'static str> {
 /// A word as a line of a configuration file needs it: bare if it may be, else in double quotes.
 pub(super) fn quote(word: &str) -> String {
     let bare = |b: u8| b.is_ascii_graphic() && !matches!(b, b'"' | b'\'' | b'\\') || b >= 0x80;
-    if !word.is_empty() && !word.starts_with('#') && word.bytes().all(bare) {
+    let readable = !word.starts_with('#') && !word.contains(char::REPLACEMENT_CHARACTER);
+    if !word.is_empty() && readable && word.bytes().all(bare) {
         return word.to_owned();
     }
     let mut quoted = String::from("\"");
@@ -31,6 +32,8 @@ pub(super) fn quote(word: &str) -> String {
             '\n' => quoted.push_str("\\n"),
             '\r' => quoted.push_str("\\r"),
             '\t' => quoted.push_str("\\t"),
+            // Bare, it stands for bytes that are no text.
+            char::REPLACEMENT_CHARACTER => quoted.push_str("\\xef\\xbf\\xbd"),
             c if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(c))),
             c => quoted.push(c),
         }

@@ -12,8 +12,8 @@ use quick_cache::unsync::Cache;
 use super::functions::read_functions;
 use super::json::Json;
 use super::random::Random;
-use super::values::{arguments, from_reply, most_taken, number, strings, to_reply, type_name};
-use super::{Called, Failure, Host, Overseer, Program, REDIS_VERSION, Raised, Run, bits, library, msgpack, structs};
+use super::values::{arguments, from_reply, most_taken, number, strings, to_reply};
+use super::{Called, Host, Overseer, Program, REDIS_VERSION, Raised, Run, bits, msgpack, structs};
 use crate::base::sha1::sha1_hex;
 use crate::resp::{Protocol, Reply};
 
@@ -24,8 +24,8 @@ const COMPILED: u64 = 8 * 1024 * 1024;
 /// After how many instructions a script's overseer is asked: a fraction of a millisecond.
 const PACE: u32 = 10_000;
 
-/// Most values that `unpack` answers: as many as Lua's stack has room for.
-const MAX_UNPACKED: i64 = 7_990;
+/// What a script says that may call a command with thousands of arguments.
+const SPREADS: &[u8] = b"unpack";
 
 /// Bytes that an interpreter may keep between two scripts: the next one is to find nearly all of its memory free.
 const KEPT: usize = MEMORY / 8;
@@ -126,6 +126,8 @@ struct Engine {
     /// What the script speaks with commands.
     protocol: Rc<Cell<Protocol>>,
     native: Table,
+    /// Stands before a number of arguments and a list of them.
+    many: Table,
 }
 
 /// A compiled script, with the size of its text.
@@ -163,7 +165,8 @@ impl Engine {
         look_every(&lua, &watch, PACE)?;
         lua.set_memory_limit(MEMORY)?;
         let compiled = Cache::with_weighter(500, COMPILED, BySize);
-        Ok(Engine { lua, launch, load_library, compiled, watch, json, protocol, native })
+        let many = native.raw_get("many")?;
+        Ok(Engine { lua, launch, load_library, compiled, watch, json, protocol, native, many })
     }
 
     /// What the text of a script, or of a library, has become.
@@ -245,7 +248,8 @@ impl Engine {
                 answer.ok_or_else(|| mlua::Error::runtime(ENDED))
             })?;
             lua.set_memory_limit(MEMORY)?;
-            self.launch.call((body, call, keys, args, run.function.is_some()))
+            let may_give_many = run.program.text.windows(SPREADS.len()).any(|word| word == SPREADS);
+            self.launch.call((body, call, keys, args, run.function.is_some(), may_give_many))
         })?;
         match done {
             true => to_reply(&value, self.protocol.get()),
@@ -257,15 +261,27 @@ impl Engine {
     fn call(&self, lua: &Lua, host: &mut dyn Host, mut args: MultiValue) -> mlua::Result<Option<Value>> {
         let refused =
             |text: &'static str| Err(mlua::Error::external(Raised::Command(Bytes::from_static(text.as_bytes()))));
-        // Only the prelude has this table: it asks whether a command may be called.
-        let asks = matches!(args.front(), Some(Value::Table(table)) if *table == self.native);
-        if asks {
-            args.pop_front();
-        }
-        if args.is_empty() {
-            return refused("ERR Please specify at least one argument for this redis lib call");
-        }
-        let Some(args) = arguments(args) else {
+        // Only the prelude has these tables: it asks whether a command may be called, or gives a list of arguments.
+        let is = |value: &Value, known: &Table| matches!(value, Value::Table(table) if table == known);
+        let (asks, args) = match args.make_contiguous() {
+            [marker, count, Value::Table(list)] if is(marker, &self.many) => {
+                // One after the other: there may not be room for references to all of them either.
+                let given = |at: usize| list.raw_get(at).unwrap_or(Value::Nil);
+                let (asks, count) = (is(&given(1), &self.native), number(count).unwrap_or(0.0) as usize);
+                (asks, arguments((1 + usize::from(asks)..=count).map(given)))
+            }
+            _ => {
+                let asks = args.front().is_some_and(|first| is(first, &self.native));
+                if asks {
+                    args.pop_front();
+                }
+                if args.is_empty() {
+                    return refused("ERR Please specify at least one argument for this redis lib call");
+                }
+                (asks, arguments(args))
+            }
+        };
+        let Some(args) = args else {
             return refused("ERR Lua redis lib command arguments must be strings or integers");
         };
         if asks {
@@ -409,34 +425,8 @@ fn native(lua: &Lua, json: &Json, watch: &Rc<Watch>, protocol: &Rc<Cell<Protocol
         Ok(true)
     })?;
     native.raw_set("speak", speak)?;
-    let list = lua.create_table()?;
-    library(lua, &list, "unpack", unpack)?;
-    native.raw_set("list", list)?;
+    native.raw_set("many", lua.create_table()?)?;
     Ok(native)
-}
-
-/// `unpack`. Lua's own checks the range by an overflow that compilers may take for impossible (CVE-2025-46817).
-fn unpack(_: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
-    let bound = |at: usize| match args.get(at) {
-        None | Some(Value::Nil) => Ok(None),
-        Some(value) => match number(value) {
-            Some(bound) => Ok(Some(bound as i64)),
-            None => {
-                let got = type_name(value);
-                Err(Failure::from(format!("bad argument #{} to 'unpack' (number expected, got {got})", at + 1)))
-            }
-        },
-    };
-    let Some(Value::Table(list)) = args.front() else {
-        let got = args.front().map_or("no value", type_name);
-        return Err(format!("bad argument #1 to 'unpack' (table expected, got {got})").into());
-    };
-    let from = bound(1)?.unwrap_or(1);
-    let to = bound(2)?.unwrap_or_else(|| list.raw_len() as i64);
-    if to.saturating_sub(from) >= MAX_UNPACKED {
-        return Err("too many results to unpack".into());
-    }
-    Ok((from..=to).map(|at| list.raw_get(at)).collect::<mlua::Result<_>>()?)
 }
 
 fn log(level: i64, text: &mlua::LuaString) {

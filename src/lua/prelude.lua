@@ -4,7 +4,7 @@
 -- refused. Errors of functions that are written in Rust are values of their own until somebody catches them: see `reveal`.
 
 local native = ...
-local error, getmetatable, load, loadstring = error, getmetatable, load, loadstring
+local error, getmetatable, load, loadstring, next = error, getmetatable, load, loadstring, next
 local pairs, rawget, rawset, setfenv, setmetatable, tonumber, tostring, type, xpcall, pcall =
   pairs, rawget, rawset, setfenv, setmetatable, tonumber, tostring, type, xpcall, pcall
 local floor, sub = math.floor, string.sub
@@ -52,7 +52,14 @@ local redis = {
   REDIS_VERSION = native.version, REDIS_VERSION_NUM = native.version_number,
 }
 
--- `redis.call` is another function for each script.
+-- `redis.call` is another function for each script. Written in Rust, it has no room for more than some 8,000 arguments: a script that
+-- may give it as many calls it by way of this one, which makes a list of them. To a tail call, that costs the place of an error.
+local run
+local function call_with_many(...)
+  local count = select('#', ...)
+  if count < 1000 then return run(...) end
+  return run(native.many, count, { ... })
+end
 function redis.pcall(...)
   local done, reply = pcall(redis.call, ...)
   if done then return reply end
@@ -115,7 +122,7 @@ end
 
 local globals = {}
 for _, name in ipairs {
-  'assert', 'error', 'gcinfo', 'ipairs', 'next', 'pairs', 'rawequal', 'select', 'tonumber', 'tostring', 'type',
+  'assert', 'error', 'gcinfo', 'ipairs', 'rawequal', 'select', 'tonumber', 'tostring', 'type',
   '_VERSION',
 } do
   globals[name] = _G[name]
@@ -227,9 +234,27 @@ for name, usual in pairs(LISTED) do
     return tell(name, call, ...)
   end
 end
+local each = table.foreach
+function table.foreach(...)
+  local list, call = ...
+  if type(list) == 'table' and type(call) == 'function' then return each(inner[list] or list, call) end
+  return tell('foreach', each, ...)
+end
 getmetatable('').__index = string
 
-globals.unpack = native.list.unpack
+-- Lua's own checks the range by an overflow that compilers may take for impossible (CVE-2025-46817): so it gets none that could.
+local spread = unpack
+-- As many values as a function written in C may have, its arguments among them.
+local ROOM = 8000
+function globals.unpack(...)
+  local list, from, to = ...
+  from, to = from == nil and 1 or tonumber(from), to == nil and type(list) == 'table' and #list or tonumber(to)
+  if type(list) ~= 'table' or not from or not to then return tell('unpack', spread, ...) end
+  if not (from > -2^31 and to < 2^31 and to - from + 1 + select('#', ...) <= ROOM) then
+    error('too many results to unpack', 2)
+  end
+  return spread(...)
+end
 
 function globals.getmetatable(value)
   if inner[value] then return shown[value] end
@@ -246,6 +271,20 @@ function globals.setmetatable(table, metatable)
     error("bad argument #2 to 'setmetatable' (nil or table expected)", 2)
   end
   return setmetatable(table, metatable)
+end
+
+-- What is seen through an empty table is listed through it, too, and never handed out.
+function globals.next(...)
+  local table, key = ...
+  if inner[table] then return next(inner[table], key) end
+  if type(table) ~= 'table' then return tell('next', next, ...) end
+  return next(table, key)
+end
+function globals.pairs(...)
+  local table = ...
+  if inner[table] then return globals.next, table, nil end
+  if type(table) ~= 'table' then return tell('pairs', pairs, ...) end
+  return next, table, nil
 end
 
 function globals.rawget(table, key) return rawget(inner[table] or table, key) end
@@ -410,8 +449,9 @@ end
 
 -- Runs `body` as a script with its keys and arguments: whether it came to its end, and with what. A function of a library is
 -- given them.
-local function launch(body, call, keys, arguments, is_function)
-  redis.call = call
+local function launch(body, call, keys, arguments, is_function, may_give_many)
+  run = call
+  redis.call = may_give_many and call_with_many or call
   if is_function then
     globals.KEYS, globals.ARGV = nil, nil
     return xpcall(function() return body(keys, arguments) end, report)
@@ -420,6 +460,8 @@ local function launch(body, call, keys, arguments, is_function)
   setfenv(body, environment)
   return xpcall(body, report)
 end
+-- By this name Redis has it among what scripts see.
+globals.__redis__err__handler = report
 
 -- Each error takes its interpreter a look through all of these, for names of functions that nobody is told.
 setfenv(0, {})

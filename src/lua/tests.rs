@@ -126,6 +126,34 @@ fn there_is_no_way_out() {
     assert!(refusal("return loadstring('x = 1')()").contains("readonly"));
 }
 
+/// As many as Redis' copy of Lua has room for, and no more.
+#[test]
+fn a_command_may_have_as_many_arguments_as_unpack_answers() {
+    for element in ["at", "'word ' .. at"] {
+        let list = format!("local list = {{}} for at = 1, 8000 do list[at] = {element} end");
+        let Reply::Array(said) = answer(&format!("{list} list[8000] = nil return redis.call('x', 'y', unpack(list))"))
+        else {
+            panic!("{element}")
+        };
+        assert_eq!(said.len(), 8_001);
+        assert!(matches!(&said[8_000], Reply::Bulk(last) if last.ends_with(b"7999")), "{:?}", said[8_000]);
+        assert!(
+            refusal(&format!("{list} local one = unpack(list)")).contains("user_script:1: too many results to unpack")
+        );
+    }
+    assert_eq!(answer("return {unpack({1, 2, 3, 4}, '2', 3)}"), Reply::Array(vec![Reply::Int(2), Reply::Int(3)]));
+    assert_eq!(answer("return {unpack({}, 5, 4)}"), Reply::Array(vec![]));
+    assert!(
+        refusal("local one = unpack(1)")
+            .contains("user_script:1: bad argument #1 to 'unpack' (table expected, got number)")
+    );
+    assert!(refusal("return unpack({}, 'x')").contains("bad argument #2 to 'unpack' (number expected, got string)"));
+    assert!(
+        refusal("local t = {} for at = 1, 2000 do t[at] = {} end return redis.call(unpack(t))")
+            .contains("must be strings")
+    );
+}
+
 #[test]
 fn a_script_ends_when_it_must() {
     for text in [

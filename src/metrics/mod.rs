@@ -251,6 +251,7 @@ counts! {
     TRANSFERRED_PARTITIONS = "redynamo_transferred_partitions_total", "Partitions that this node has pulled in order to own them.";
     TRANSFERRED_ROWS = "redynamo_transferred_rows_total", "Rows that came with them.";
     LAYOUTS_REFUSED = "redynamo_layouts_refused_total", "Layouts that were proposed, and lost to another that somebody else proposed.";
+    SYNC_MISSED_ROWS = "redynamo_sync_missed_rows_total", "Rows that a comparison with a peer had not brought, as was seen before anything was concluded from it; it was begun anew.";
     SYNCED_REGIONS = "redynamo_sync_regions_total", "Regions made equal with a peer.";
     PEER_REQUESTS_REFUSED = "redynamo_peer_requests_refused_total", "Requests that were not sent to another node because too many waited for it.";
     PEER_INPUT_BYTES = "redynamo_peer_input_bytes_total", "Bytes received from other nodes.";

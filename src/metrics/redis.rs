@@ -33,8 +33,8 @@ families! {
     MEMORY_SYSTEM: Gauge = "redis_total_system_memory_bytes" [], "Memory of the machine.";
     FRAGMENTATION: Gauge = "redis_mem_fragmentation_ratio" [], "Resident memory to memory allocated.";
 
-    DB_KEYS: Gauge = "redis_db_keys" ["db"], "Keys by database, of the whole cluster.";
-    DB_KEYS_EXPIRING: Gauge = "redis_db_keys_expiring" ["db"], "Keys that have a deadline, by database.";
+    DB_KEYS: Gauge = "redis_db_keys" ["db"], "Keys by database, of those that this node coordinates: the sum of all nodes is what the cluster has.";
+    DB_KEYS_EXPIRING: Gauge = "redis_db_keys_expiring" ["db"], "Of these, keys that have a deadline.";
     EXPIRED_KEYS: Counter = "redis_expired_keys_total" [], "Keys deleted because their deadline had passed.";
     EVICTED_KEYS: Counter = "redis_evicted_keys_total" [], "Always 0: data is on disk, and never evicted.";
 

@@ -30,6 +30,7 @@ use crate::causality::counter::{Seen, run_of, seen_by_replacing, seen_in, seen_o
 use crate::causality::expiry::{self, Deadline};
 use crate::causality::{Cell, Dot, Expiry, Moment, Payload, RowChange, Run, Stamp, Value, Version};
 use crate::ring::partition::Partitions;
+pub use savepoint::Became;
 use savepoint::Savepoint;
 
 /// What a draft needs to know of where it is made.
@@ -203,6 +204,11 @@ impl<'a> Draft<'a> {
         self.context.moment.now
     }
 
+    /// How many entries of a stream go at a time where somebody allows that.
+    pub fn stream_block(&self) -> u64 {
+        self.heads.stream_block()
+    }
+
     /// The dot of the next version that is written: what is named by it shares its name with nothing else.
     pub fn next_dot(&self) -> Dot {
         Dot::new(self.context.actor, self.context.counter + 1)
@@ -358,12 +364,13 @@ impl<'a> Draft<'a> {
         Ok(row.visible().is_some())
     }
 
-    /// Removes what has expired under `key` (its deadline has passed); says whether there was anything.
-    pub fn reap(&mut self, key: &[u8]) -> Result<bool, Fault> {
+    /// Removes what has expired under `key` (its deadline has passed); says whether there was anything. Of fields that ended by
+    /// themselves only those go that `may`.
+    pub fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
         self.looked = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.reap_collections(key);
+            return self.reap_collections(key, &may);
         }
         let spent = |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
         if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {

@@ -139,7 +139,7 @@ fn a_draft_that_changes_nothing_gives_no_dot_and_no_change() {
     let changed = rows.edit(|draft| {
         assert_eq!(draft.remove(b"k"), Ok(false));
         assert_eq!(draft.expire(b"k", Deadline::Never), Ok(false));
-        assert_eq!(draft.reap(b"k"), Ok(false));
+        assert_eq!(draft.reap(b"k", |_| true), Ok(false));
     });
     assert!(changed.is_empty());
     assert_eq!(rows.counter, 0);
@@ -198,7 +198,7 @@ fn a_deleted_counter_leaves_a_void_only_for_the_runs_of_others() {
     mine.edit(|draft| assert_eq!(draft.remove(b"k"), Ok(true)));
     assert_eq!(mine.payloads("k").len(), 1);
     assert_eq!(mine.text("k"), None);
-    assert!(mine.edit(|draft| assert_eq!(draft.reap(b"k"), Ok(false))).is_empty(), "a void is not reaped");
+    assert!(mine.edit(|draft| assert_eq!(draft.reap(b"k", |_| true), Ok(false))).is_empty(), "a void is not reaped");
 }
 
 #[test]
@@ -217,11 +217,11 @@ fn what_has_expired_is_reaped_once_and_a_new_value_owes_it_nothing() {
     let mut rows = Rows::new(1);
     let until = |draft: &mut Draft, at| draft.set(b"k", "v".into(), Ttl::Set(Deadline::At(at))).unwrap();
     rows.edit(|draft| until(draft, NOW + 10));
-    rows.edit_at(NOW + 10, |draft| assert_eq!(draft.reap(b"k"), Ok(false)));
+    rows.edit_at(NOW + 10, |draft| assert_eq!(draft.reap(b"k", |_| true), Ok(false)));
     rows.edit_at(NOW + 11, |draft| {
         assert_eq!(draft.exists(b"k"), Ok(false));
-        assert_eq!(draft.reap(b"k"), Ok(true));
-        assert_eq!(draft.reap(b"k"), Ok(false));
+        assert_eq!(draft.reap(b"k", |_| true), Ok(true));
+        assert_eq!(draft.reap(b"k", |_| true), Ok(false));
     });
     rows.edit(|draft| until(draft, NOW + 10));
     rows.edit_at(NOW + 11, |draft| {

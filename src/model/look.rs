@@ -7,12 +7,13 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::image::Image;
+use super::order;
 use super::row::RowKey;
 use super::view::{Fault, Scroll, View};
 use super::visible::Visible;
 use crate::base::kind::{Kind, Role, Tag};
 use crate::causality::expiry::{Deadline, of_whole};
-use crate::causality::{Cell, Part};
+use crate::causality::{Cell, Part, Payload, Version};
 
 /// Rows of a page where nobody says how many: enough that most collections are one page.
 pub const PAGE: usize = 256;
@@ -62,6 +63,17 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let last = head.local().and_then(|local| local.parts.iter().rfind(there));
     let text = || Visible::of(head.versions(), now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
+}
+
+/// Whether a key was there until its deadline, and nothing has taken its place.
+pub fn has_ended(head: &Cell, now: u64) -> bool {
+    let may_end = |version: &Version| match &version.payload {
+        Payload::Value(value) => value.deadline.is_some(),
+        Payload::Expiry(expiry) => expiry.deadline.is_some(),
+        _ => false,
+    };
+    // At time 0 nothing has ended: what is there is all that was.
+    head.versions().iter().any(may_end) && kind_of_head(head, now).is_none() && kind_of_head(head, 0).is_some()
 }
 
 /// When something of a key ends next, as far as its head row tells.
@@ -362,11 +374,12 @@ pub trait Look {
     }
 
     /// All that is to be seen of a key's collections, of every kind, a page at a time: `from` is where the one before said
-    /// to go on, empty to begin with.
+    /// to go on, empty to begin with. Those of a page are in the order in which they were put: what is made of them has it too.
     fn parcels(&mut self, key: &[u8], from: &Bytes) -> Result<Parcels, Fault> {
         let (holds, head, now) = (self.holds(key)?, self.head_row(key), self.now());
         let first = if from.is_empty() { RowKey::element(&head, Kind::Hash.tag(), b"") } else { from.clone() };
-        let (rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
+        let (mut rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
+        order::as_put(&mut rows, |(_, cell)| cell);
         let parcels = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, name) = RowKey::split(&row)?;
             let held = holds.part(tag.kind()?).filter(|_| tag.role() != Role::Index)?;

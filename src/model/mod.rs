@@ -9,6 +9,7 @@ pub mod draft;
 pub mod image;
 pub mod look;
 pub mod name;
+pub mod order;
 pub mod rank;
 pub mod reindex;
 pub mod row;
@@ -19,7 +20,7 @@ pub mod visible;
 
 pub use conflict::Fate;
 pub use delta::Delta;
-pub use draft::{Changed, Draft, DraftContext, IncrError, Ttl};
+pub use draft::{Became, Changed, Draft, DraftContext, IncrError, Ttl};
 pub use image::Image;
 pub use look::{Element, Held, Holds, Look, Span};
 pub use row::RowKey;

@@ -1,6 +1,7 @@
 //! Index rows that stand for several versions of an element, of which a clear hides some: what they say may not be so any
 //! more. They are made anew from what is left.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,13 +20,13 @@ type Rows = Vec<(Bytes, Arc<Cell>)>;
 /// the caller.
 pub fn of_key(heads: &mut impl Heads, head: &Bytes, clear: Option<&Clock>, touched: &[Touched]) -> Result<Rows, Fault> {
     let mut anew = Vec::new();
+    let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
     for tag in [Tag::HASH_ENDS, Tag::ZSET_INDEX, Tag::STREAM_PENDING] {
         let (mut from, end) = (Some(RowKey::element(head, tag, b"")), RowKey::after_tag(head, tag));
         while let Some(first) = from {
             let (rows, next) = heads.range(&first, &end, PAGE)?;
             for (row, _) in rows {
-                let element = indexed_by(head, &row);
-                if !touched.iter().any(|touched| Some(&touched.row) == element.as_ref()) {
+                if !indexed_by(head, &row).is_some_and(|element| changes.contains(&element)) {
                     anew.extend(of_row(heads, &row, clear)?);
                 }
             }

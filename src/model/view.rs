@@ -116,6 +116,11 @@ pub trait Heads {
         0
     }
 
+    /// How many entries of a stream go at a time where somebody allows that; Redis' `stream-node-max-entries`.
+    fn stream_block(&self) -> u64 {
+        100
+    }
+
     /// When and how often a key was used, as far as that is known.
     fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> Usage {
         Usage::default()

@@ -3,6 +3,7 @@
 //! A request takes effect before [`Node::answer`] returns, in the order in which requests arrive; only what must wait for
 //! the disk or for others is left to the future it returns.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,8 +11,11 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use tokio::time::Instant;
 
 use super::Node;
+use super::backup::read_frame;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
+use crate::causality::Clock;
+use crate::commands::operate::names_backup;
 use crate::commands::session::Quorum;
 use crate::env::blocking;
 use crate::metrics;
@@ -22,6 +26,7 @@ use crate::replication::admission::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
 use crate::replication::{Started, Task, parcels};
 use crate::storage::Ticket;
+use crate::storage::backup::Place;
 
 /// With so many rows, some tens of milliseconds, a change is applied beside what else there is to do.
 const MANY_ROWS: usize = 10_000;
@@ -49,14 +54,16 @@ impl Node {
             return now(answer);
         }
         match request {
-            Request::Ping { health, sees_you, .. } => {
+            Request::Ping { digest, health, sees_you, outlook } => {
                 self.watch.detector.lock().asked(from, self.watch.now(), health, sees_you);
+                let tells = outlook.is_some();
+                self.note_outlook(from, outlook, &digest);
                 if self.coordinator.view.load().nodes.get(&from).is_some_and(|standing| !standing.live) {
                     // As long as only one of two takes the other for live, both may coordinate.
                     self.env.spawn(Box::pin(self.clone().ping(from)));
                 }
                 self.refresh(false);
-                now(Response::Pong { digest: self.digest(), health: self.health(), now_ms: self.env.now_ms() })
+                now(self.pong(tells))
             }
             Request::Members(theirs) => {
                 self.learn(&theirs);
@@ -69,12 +76,19 @@ impl Node {
                 now(Response::Reply { reply: self.coordinator.heed_will(from, about), wrote: None })
             }
             Request::Errand(number) => now(self.coordinator.errand(number)),
-            Request::Execute { hops, db, quorum, args, errand } => {
-                let answer = self.execute(from, (db, args), quorum, (hops, errand));
+            Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. } if self.is_too_late(until_ms) => {
+                now(Response::Refused("it came when nobody waited for it any more".into()))
+            }
+            Request::Execute { hops, db, quorum, args, errand, until_ms } => {
+                let answer = self.execute(from, (db, args), quorum, (hops, errand, until_ms));
                 self.answer_late(answer)
             }
-            Request::Apply { delta, term, conditional } => self.apply(from, delta, term, conditional),
+            Request::Apply { delta, term, conditional, exact } => self.apply(from, (delta, exact), term, conditional),
             Request::Keep { owner, delta, conditional } => self.keep_hint(from, owner, delta, conditional),
+            Request::Written { region, dots } => {
+                let terms = self.coordinator.written_under(region, &dots);
+                now(terms.map_or_else(|| Response::Refused("forgotten".into()), Response::Terms))
+            }
             Request::Claim(claims) => self.grant(&claims),
             Request::Row { region, row, dots } => match self.replica().knows(region) {
                 // What it lacks would look as if it had never been.
@@ -95,10 +109,14 @@ impl Node {
                 let leaves = branches.iter().flat_map(|branch| self.replica().leaves(region, usize::from(*branch)));
                 now(Response::Leaves(leaves.collect()))
             }
-            Request::Compare { region, stretches, settling } => self.stretches(region, stretches, Work::of(settling)),
+            Request::Compare { region, stretches, settling, names_end } => {
+                self.stretches(region, stretches, Work::of(settling), names_end)
+            }
+            Request::Held { region, leaves, from, due } => self.held_of(region, leaves, from, due),
             Request::LeafRows { region, leaves, from, settling } => {
                 self.leaf_rows(region, leaves, from, Work::of(settling))
             }
+            Request::Backup { name, number, place } => self.frame_of_backup(name, number, place),
             Request::Incarnation(region) => now(Response::Number(self.replica().incarnation(region))),
             Request::Scan { region, from, count, of } => self.scan(region, from, count, of),
             Request::Tally(regions) => {
@@ -106,7 +124,7 @@ impl Node {
                 async move { coordinator.tally_here(&regions).await.map_or_else(Response::Refused, Response::Tally) }
                     .boxed()
             }
-            Request::Clear(regions) => {
+            Request::Clear { regions, .. } => {
                 let coordinator = self.coordinator.clone();
                 async move { coordinator.clear_here(&regions).await.map_or_else(Response::Refused, |()| Response::Done) }
                     .boxed()
@@ -167,14 +185,24 @@ impl Node {
     /// passes on, as one does that is about to end, this node does by what it knows itself: then there is no answer here.
     fn answer_removed(&self, request: &Request) -> Option<Response> {
         match request {
-            Request::Ping { .. } => {
-                Some(Response::Pong { digest: self.digest(), health: self.health(), now_ms: self.env.now_ms() })
-            }
+            Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some())),
             Request::Members(_) => Some(Response::Members(self.membership())),
-            Request::Execute { .. } | Request::Scan { .. } | Request::Tally(_) | Request::Clear(_) => None,
+            Request::Execute { .. } | Request::Scan { .. } | Request::Tally(_) | Request::Clear { .. } => None,
             Request::Publish(_) | Request::Listening(_) => None,
             _ => Some(Response::Refused("you were removed from this cluster".into())),
         }
+    }
+
+    /// How this node is, for whoever asks; what it sees only for those who `can` be told.
+    fn pong(&self, can: bool) -> Response {
+        let outlook = can.then(|| self.outlook());
+        Response::Pong { digest: self.digest(), health: self.health(), now_ms: self.env.now_ms(), outlook }
+    }
+
+    /// Whether what was asked may not be begun any more: it waited in a buffer, or this process stood still, and whoever sent it has
+    /// told its client that the outcome is unknown.
+    fn is_too_late(&self, until_ms: Option<u64>) -> bool {
+        until_ms.is_some_and(|until_ms| until_ms < self.env.uptime_ms())
     }
 
     /// Runs a forwarded command as its coordinator.
@@ -183,7 +211,7 @@ impl Node {
         from: NodeId,
         (db, args): (Db, Vec<Bytes>),
         quorum: Quorum,
-        (hops, errand): (u8, Option<Errand>),
+        (hops, errand, until_ms): (u8, Option<Errand>, Option<u64>),
     ) -> Answer {
         let name = args.first().map(|name| &name[..]).unwrap_or_default();
         let found = parcels::internal(name).or_else(|| crate::commands::resolve(&args).ok());
@@ -193,7 +221,7 @@ impl Node {
             return now(Response::Refused("this node does not know the command".into()));
         };
         let args = args.into_iter().collect();
-        let task = Task { hops: hops.max(1), errand, ..Task::new(spec, args, db, quorum) };
+        let task = Task { hops: hops.max(1), errand, until_ms, ..Task::new(spec, args, db, quorum) };
         let coordinator = self.coordinator.clone();
         if quorum.trace {
             let trace = Trace::begin();
@@ -223,7 +251,13 @@ impl Node {
 
     /// Applies a delta, always; but one of a coordinator that was deposed, or that had not seen all there is, is not
     /// acknowledged as that coordinator wants it.
-    fn apply(self: &Arc<Self>, from: NodeId, delta: Delta, term: Option<Term>, conditional: bool) -> Answer {
+    fn apply(
+        self: &Arc<Self>,
+        from: NodeId,
+        (delta, exact): (Delta, bool),
+        term: Option<Term>,
+        conditional: bool,
+    ) -> Answer {
         let (region, began) = (delta.region, Instant::now());
         if !self.replica().knows(region) {
             return now(stranger(region));
@@ -236,6 +270,9 @@ impl Node {
             Err(fault) => return now(refused(fault)),
         };
         self.coordinator.note_errand(delta.answered.as_deref());
+        if let Some(term) = term.filter(|_| exact) {
+            self.coordinator.note_written(&delta, term);
+        }
         // After it was applied: whoever is granted a later term from now on will read it.
         let known = self.replica().term(region.partition);
         if let Some(term) = term.filter(|term| *term > known) {
@@ -338,7 +375,7 @@ impl Node {
     }
 
     /// Background work of another node, and so of this one.
-    fn stretches(self: &Arc<Self>, region: Region, stretches: Vec<Described>, work: Work) -> Answer {
+    fn stretches(self: &Arc<Self>, region: Region, stretches: Vec<Described>, work: Work, names_end: bool) -> Answer {
         if !self.replica().knows(region) {
             return now(stranger(region));
         }
@@ -347,16 +384,53 @@ impl Node {
             let (replica, read) = (this.replica().clone(), to_read(rows_said(&stretches)));
             let hands = this.coordinator.admission.hands(work).await;
             let page = this.coordinator.admission.page(work);
-            let found = blocking(&*this.env, move || replica.compare(region, &stretches, page)).await;
-            drop(hands);
+            let compare = move || {
+                let found = replica.compare(region, &stretches, page)?;
+                Ok(if names_end { found } else { found.by_row(&stretches) })
+            };
+            let found = blocking(&*this.env, compare).await;
             match found {
                 Some(Ok(found)) => {
                     let (rows, bytes) = found.weight();
                     let (admission, bytes) = (&this.coordinator.admission, bytes + read);
+                    hands.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
                     admission.take_rows_within(work, rows, bytes, this.options.peer_timeout).await;
                     Response::Compared(found)
                 }
+                Some(Err(fault)) => refused(fault),
+                None => Response::Refused("stopping".into()),
+            }
+        }
+        .boxed()
+    }
+
+    fn frame_of_backup(self: &Arc<Self>, name: String, number: u32, place: Place) -> Answer {
+        if !names_backup(name.as_bytes()) {
+            return now(Response::Refused("that is no backup's name".into()));
+        }
+        let this = self.clone();
+        async move {
+            let directory = this.options.backups.join(name);
+            match blocking(&*this.env, move || read_frame(&directory, number, place)).await {
+                Some(Ok(read)) => Response::Backup(read),
+                Some(Err(error)) => Response::Refused(error.to_string()),
+                None => Response::Refused("stopping".into()),
+            }
+        }
+        .boxed()
+    }
+
+    /// Whoever pulls asks at the end whether all has come.
+    fn held_of(self: &Arc<Self>, region: Region, leaves: BTreeSet<u16>, from: Bytes, due: Clock) -> Answer {
+        if !self.replica().knows(region) {
+            return now(stranger(region));
+        }
+        let this = self.clone();
+        async move {
+            let replica = this.replica().clone();
+            match blocking(&*this.env, move || replica.held(region, &leaves, &from, &due)).await {
+                Some(Ok(held)) => Response::Held(held),
                 Some(Err(fault)) => refused(fault),
                 None => Response::Refused("stopping".into()),
             }
@@ -376,10 +450,10 @@ impl Node {
             let read = move || replica.difference(region, &leaves, &from, page);
             let hands = this.coordinator.admission.hands(work).await;
             let found = blocking(&*this.env, read).await;
-            drop(hands);
             match found {
                 Some(Ok(found)) => {
                     let (rows, bytes) = found.weight();
+                    hands.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
                     this.coordinator.admission.take_rows_within(work, rows, bytes, this.options.peer_timeout).await;
                     Response::LeafRows(found)
@@ -419,6 +493,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Will(_)
             | Request::Leave(_)
             | Request::Enough(_)
+            | Request::Backup { .. }
     )
 }
 
@@ -429,6 +504,7 @@ fn wants_rows_of(request: &Request, held: Region) -> bool {
         Request::Row { region, .. }
         | Request::Leaves { region, .. }
         | Request::Compare { region, .. }
+        | Request::Held { region, .. }
         | Request::LeafRows { region, .. }
         | Request::Scan { region, .. }
         | Request::Has { region, .. }
@@ -436,7 +512,7 @@ fn wants_rows_of(request: &Request, held: Region) -> bool {
         | Request::Snapshot(region)
         | Request::Incarnation(region) => *region == held,
         Request::Roots(partitions) => partitions.contains(&held.partition),
-        Request::Tally(regions) | Request::Clear(regions) => regions.contains(&held),
+        Request::Tally(regions) | Request::Clear { regions, .. } => regions.contains(&held),
         _ => false,
     }
 }

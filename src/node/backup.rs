@@ -5,38 +5,32 @@
 //! it goes the ways of everything else: owners pull what is theirs, and what belongs to others only is given back. So a backup
 //! fits a cluster of any size, and several nodes' files of the same data merge.
 //!
-//! What has been deleted in a cluster stays deleted there, whatever is restored: its clocks know of it. So a backup is for
-//! another cluster than the one that it was made in.
+//! What has been deleted in a cluster stays deleted there, whatever is taken in: its clocks know of it. So that is for another
+//! cluster than the one that the backup was made in. Where it was deleted, its keys can be written anew, by ordinary writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod anew;
+mod frame;
+mod history;
+
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
-use futures_util::{StreamExt, stream};
-use tokio::time::sleep;
+use bytes::Bytes;
 
+use self::frame::{Frame, page_of};
 use super::Node;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{ClusterId, Partition, Region};
-use crate::causality::{Cell, Clock};
+use crate::base::id::{Db, Region};
+use crate::causality::Cell;
+use crate::commands::operate::Return;
 use crate::env::blocking;
-use crate::model::delta::{put_region, read_region};
-use crate::model::{Fault, RowKey};
-use crate::replica::{Copied, LeafRows, Snapshot};
+use crate::model::RowKey;
+use crate::replica::Copied;
 use crate::replication::admission::Work;
-use crate::ring::partition::Partitions;
-use crate::storage::backup::{BackupReader, BackupWriter};
+use crate::storage::backup::{BackupReader, BackupWriter, Place};
 
-/// About how many bytes of rows lie in a frame.
-const PAGE_BYTES: usize = 256 << 10;
-/// How often to look whether others have what was restored.
-const PAUSE: Duration = Duration::from_millis(250);
-/// Regions that are pulled side by side.
-const SIDE_BY_SIDE: usize = 8;
 const EXTENSION: &str = "backup";
 
 /// What is being done with backups, or was done last.
@@ -90,47 +84,43 @@ impl Stage {
     }
 }
 
-/// What a frame says.
-enum Frame {
-    /// The first: where all of it is from.
-    Origin { cluster: ClusterId, partitions: Partitions },
-    /// A region begins.
-    Region(Region, Snapshot),
-    /// Rows of the region that began last.
-    Rows(LeafRows),
-}
-
-const ORIGIN: u8 = 0;
-const REGION: u8 = 1;
-const ROWS: u8 = 2;
-
 impl Node {
     /// What is being done with backups, or was done last.
     pub fn backup_status(&self) -> BackupStatus {
         self.backup.lock().clone()
     }
 
-    /// Begins to write all that this node holds into `directory`, as the backup `name`.
+    /// Begins to write all that this node holds into the backup `name`.
     ///
     /// # Errors
     /// The whole text for the client.
-    pub fn begin_backup(self: &Arc<Self>, directory: &Path, name: &str) -> Result<(), String> {
+    pub fn begin_backup(self: &Arc<Self>, name: &str) -> Result<(), String> {
         if self.replica().is_amnesiac() {
             return Err(
                 "ERR this node may have forgotten what it held and has not caught up: back up another one".into()
             );
         }
-        let path = directory.join(name).join(format!("{}.{EXTENSION}", self.me));
+        let path = self.options.backups.join(name).join(format!("{}.{EXTENSION}", self.me));
         self.begin(name, Stage::Writing, move |node| async move { node.write_backup(path).await })
     }
 
-    /// Begins to take in the backup `name` from `directory`: the files of all nodes that are there.
+    /// Begins to take in the backup `name`: the files that are here, or, to write its keys anew, those of all nodes.
     ///
     /// # Errors
-    /// The whole text for the client.
-    pub fn begin_restore(self: &Arc<Self>, directory: &Path, name: &str) -> Result<(), String> {
-        let files =
-            files_of(&directory.join(name)).map_err(|error| format!("ERR there is no backup {name}: {error}"))?;
+    /// The whole text for the client; also if all of it would stay deleted.
+    pub fn begin_restore(self: &Arc<Self>, name: &str, how: Return) -> Result<(), String> {
+        if how == Return::Anew {
+            let of = name.to_owned();
+            return self.begin(name, Stage::Reading, move |node| async move { node.write_keys_of(&of).await });
+        }
+        let files = files_of(&self.options.backups.join(name))
+            .map_err(|error| format!("ERR there is no backup {name}: {error}"))?;
+        if let Some(why) = files.iter().find_map(|file| self.would_stay_deleted(file)) {
+            let why = format!("{why}: 'DYNAMO.RESTORE {name} ANEW' writes its keys anew");
+            let refused = why.clone();
+            self.begin(name, Stage::Reading, move |_| async move { Err(refused) })?;
+            return Err(format!("ERR {why}"));
+        }
         self.begin(name, Stage::Reading, move |node| async move {
             let mut regions = BTreeSet::new();
             for file in files {
@@ -183,7 +173,10 @@ impl Node {
                 io::Result::Ok(writer)
             })
             .await?;
-        for region in self.replica().regions().collect::<Vec<_>>() {
+        let replica = self.replica();
+        // While owners change, what others have by now is kept here until it is written: their backup may have begun before they did.
+        let regions: Vec<_> = replica.regions().map(|region| (region, replica.pin(region))).collect();
+        for (region, _pinned) in regions {
             let replica = self.replica().clone();
             let Some(Copied { known, mut rows }) = self.off(move || replica.copy_region(region)).await? else {
                 continue;
@@ -205,121 +198,31 @@ impl Node {
         self.off(move || writer.finish()).await
     }
 
-    /// Takes in a file; answers which regions it was about.
-    async fn read_backup(self: &Arc<Self>, path: PathBuf) -> Result<BTreeSet<Region>, String> {
-        let mut reader = self.off(move || BackupReader::open(&path)).await?;
-        let (mut theirs, mut open): (_, Option<Restored>) = (None, None);
-        let mut regions = BTreeSet::new();
+    /// Why nothing would come of taking in a file, as far as its beginning tells: what it holds was deleted here since. Damage is
+    /// for whoever reads all of it to find.
+    fn would_stay_deleted(&self, path: &Path) -> Option<String> {
+        let mut reader = BackupReader::open(path).ok()?;
         loop {
-            let (frame, rest) = self.off(move || reader.read().map(|frame| (frame, reader))).await?;
-            reader = rest;
-            let Some(frame) = frame else { break };
-            match Frame::decode(frame).map_err(|error| error.to_string())? {
-                Frame::Origin { cluster, partitions } => {
-                    self.check_origin(cluster, partitions)?;
-                    theirs = Some(partitions);
-                }
-                Frame::Region(region, known) => {
-                    self.close_restored(open.take()).await?;
-                    let theirs = theirs.ok_or("a backup that does not say where it is from")?;
-                    let restored = self.open_restored(theirs, region, known)?;
-                    regions.extend(restored.regions.keys().copied());
-                    open = Some(restored);
+            match Frame::decode(reader.read().ok()??).ok()? {
+                Frame::Origin { cluster, .. } if cluster == self.membership().cluster => {
+                    return Some(
+                        "it was made in this very cluster, where what was deleted since stays deleted".to_owned(),
+                    );
                 }
                 Frame::Rows(rows) => {
-                    let restored = open.as_ref().ok_or("rows of no region")?;
-                    self.restore_rows(restored, rows).await?;
+                    let partitions = self.replica().partitions();
+                    let removed = |(row, cell): &&(Bytes, Cell)| {
+                        let region = RowKey::token_of(row)
+                            .zip(row.first())
+                            .map(|(token, db)| Region { db: Db(*db), partition: partitions.of_token(token) });
+                        region.is_some_and(|region| self.replica().has_removed(region, row, cell).unwrap_or(false))
+                    };
+                    let gone = rows.iter().filter(removed).count();
+                    return (gone * 2 > rows.len())
+                        .then(|| "most of it was deleted here since, and would stay deleted".to_owned());
                 }
+                _ => {}
             }
-        }
-        self.close_restored(open).await?;
-        Ok(regions)
-    }
-
-    fn check_origin(&self, cluster: ClusterId, partitions: Partitions) -> Result<(), String> {
-        let mine = self.replica().partitions();
-        if cluster == self.membership().cluster {
-            return Err("it was made in this very cluster, where what was deleted since stays deleted: \
-                        restore it into a new one"
-                .into());
-        }
-        if partitions.count() > mine.count() {
-            return Err(format!(
-                "it was made with {} partitions and this cluster has {}: found one with as many or more",
-                partitions.count(),
-                mine.count()
-            ));
-        }
-        Ok(())
-    }
-
-    /// Which regions here have what lay in one there: as many as there are more partitions.
-    fn open_restored(&self, theirs: Partitions, region: Region, known: Snapshot) -> Result<Restored, String> {
-        let replica = self.replica();
-        let finer = replica.partitions().count() / theirs.count();
-        let first = region.partition.0.saturating_mul(finer);
-        let regions = (first..first + finer).map(|at| Region { db: region.db, partition: Partition(at) });
-        let regions: BTreeMap<Region, u64> = regions
-            .filter(|region| replica.knows(*region))
-            .map(|region| (region, replica.incarnation(region)))
-            .collect();
-        match regions.len() == usize::from(finer) {
-            true => Ok(Restored { known, regions }),
-            false => Err(format!("it has a database {} and this node has none: raise databases", region.db.0)),
-        }
-    }
-
-    async fn restore_rows(&self, restored: &Restored, rows: LeafRows) -> Result<(), String> {
-        let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
-        self.coordinator.admission.take_rows(Work::Repair, rows.len(), bytes).await;
-        let partitions = self.replica().partitions();
-        let mut by_region: BTreeMap<Region, LeafRows> = BTreeMap::new();
-        let count = rows.len() as u64;
-        for (row, cell) in rows {
-            let token = RowKey::token_of(&row).ok_or("a row of no key")?;
-            let db = restored.regions.keys().next().ok_or("rows of no region")?.db;
-            let region = Region { db, partition: partitions.of_token(token) };
-            if !restored.regions.contains_key(&region) || row.first() != Some(&db.0) {
-                return Err("a row that lies outside of its region".into());
-            }
-            by_region.entry(region).or_default().push((row, cell));
-        }
-        let (replica, known) = (self.replica().clone(), restored.known.clone());
-        self.off(move || {
-            by_region.iter().try_for_each(|(region, rows)| replica.merge_rows(*region, rows, known.known()).map(drop))
-        })
-        .await?;
-        self.replica().keep_up().await;
-        self.backup.lock().rows += count;
-        Ok(())
-    }
-
-    /// Joins what was known of a region, now that all of its rows are here.
-    async fn close_restored(&self, restored: Option<Restored>) -> Result<(), String> {
-        let Some(Restored { known, regions }) = restored else { return Ok(()) };
-        for (region, incarnation) in regions {
-            let joined = self.replica().join(region, &known, incarnation, known.incarnation);
-            let ticket = joined.map_err(|fault| fault.to_string())?;
-            let ticket = ticket.ok_or("a region was dropped meanwhile: begin again")?;
-            self.replica().committer().wait(ticket).await.map_err(|error| error.to_string())?;
-        }
-        self.backup.lock().regions += 1;
-        Ok(())
-    }
-
-    /// Has owners pull what is theirs, and waits until all that are live have and nothing is held here that belongs to others.
-    async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
-        self.backup.lock().stage = Stage::Spreading;
-        while !self.is_stopping() {
-            let pulls = regions.clone().into_iter().map(|region| async move { (region, self.offer(region).await) });
-            let pulled: Vec<_> = stream::iter(pulls).buffer_unordered(SIDE_BY_SIDE).collect().await;
-            let done = pulled.into_iter().filter(|(_, all)| *all).map(|(region, _)| region).collect();
-            regions = &regions - &done;
-            let view = self.coordinator.view.load_full();
-            if regions.is_empty() && self.replica().regions_outside(|region| view.owns_region(region)).is_empty() {
-                return;
-            }
-            sleep(PAUSE).await;
         }
     }
 
@@ -333,13 +236,6 @@ impl Node {
     }
 }
 
-/// A region of a backup that is being taken in.
-struct Restored {
-    known: Snapshot,
-    /// Where its rows go, and the incarnation of each when it began.
-    regions: BTreeMap<Region, u64>,
-}
-
 /// The files of a backup, of all nodes that are there.
 fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
@@ -349,70 +245,14 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     if files.is_empty() { Err(io::Error::new(io::ErrorKind::NotFound, "no file of it is whole")) } else { Ok(files) }
 }
 
-/// The next rows, about a page of them; none at the end.
-fn page_of(rows: &mut (dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send)) -> Result<LeafRows, Fault> {
-    let (mut page, mut bytes) = (LeafRows::new(), 0);
-    while bytes < PAGE_BYTES
-        && let Some(read) = rows.next()
-    {
-        let (row, cell) = read?;
-        let data: usize = cell.versions().iter().map(|version| 32 + version.payload.data_len()).sum();
-        bytes += row.len() + data;
-        page.push((row, cell));
-    }
-    Ok(page)
-}
-
-impl Frame {
-    fn encoded(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        match self {
-            Frame::Origin { cluster, partitions } => {
-                out.put_u8(ORIGIN);
-                out.put_u64(cluster.0);
-                out.put_u16(partitions.count());
-            }
-            Frame::Region(region, known) => {
-                out.put_u8(REGION);
-                put_region(*region, &mut out);
-                out.put_u64(known.incarnation);
-                known.clock.put(&mut out);
-                out.put_u8(known.clear.is_some().into());
-                known.clear.iter().for_each(|clear| clear.put(&mut out));
-            }
-            Frame::Rows(rows) => {
-                out.put_u8(ROWS);
-                put_varint(&mut out, rows.len() as u64);
-                for (row, cell) in rows {
-                    put_bytes(&mut out, row);
-                    cell.put(&mut out);
-                }
-            }
-        }
-        out
-    }
-
-    fn decode(frame: Bytes) -> Decoded<Frame> {
-        let mut reader = Reader::new(frame);
-        let frame = match reader.u8()? {
-            ORIGIN => {
-                let cluster = ClusterId(reader.u64()?);
-                let partitions = Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("number of partitions"))?;
-                Frame::Origin { cluster, partitions }
-            }
-            REGION => {
-                let (region, incarnation) = (read_region(&mut reader)?, reader.u64()?);
-                let clock = Clock::read(&mut reader)?;
-                let clear = if reader.u8()? == 0 { None } else { Some(Clock::read(&mut reader)?) };
-                Frame::Region(region, Snapshot { incarnation, clock, clear, branches: Vec::new() })
-            }
-            ROWS => {
-                let rows = (0..reader.count()?).map(|_| Ok((reader.bytes()?, Cell::read(&mut reader)?)));
-                Frame::Rows(rows.collect::<Decoded<_>>()?)
-            }
-            _ => return Err(DecodeError::Unknown("frame of a backup")),
-        };
-        reader.finish()?;
-        Ok(frame)
-    }
+/// The frame at a place of one of the files of a backup, and where the next one begins; none behind the last, and of a file that
+/// is not there.
+pub(super) fn read_frame(directory: &Path, number: u32, place: Place) -> io::Result<Option<(Bytes, Place)>> {
+    let files = files_of(directory).or_else(|error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(Vec::new()),
+        _ => Err(error),
+    })?;
+    let Some(file) = files.get(number as usize) else { return Ok(None) };
+    let mut reader = BackupReader::resume(file, place)?;
+    Ok(reader.read()?.map(|frame| (frame, reader.place())))
 }

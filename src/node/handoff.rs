@@ -145,7 +145,7 @@ impl Node {
             true => vec![owner],
             false => holders.into_iter().filter(|id| *id != self.me).collect(),
         };
-        let request = Request::Apply { delta, term: None, conditional: false };
+        let request = Request::Apply { delta, term: None, conditional: false, exact: false };
         to.into_iter().map(|peer| self.env.call(peer, &request)).collect()
     }
 

@@ -42,6 +42,13 @@ pub enum Wish {
         /// What it may fail together with.
         zone: Option<String>,
     },
+    /// A member stands in another zone, whether it has a place or not.
+    Zone {
+        /// Which.
+        node: NodeId,
+        /// What it may fail together with.
+        zone: String,
+    },
     /// A member gives all that it has to the others, and ends.
     Leave(NodeId),
     /// A member that is away for good goes, and another gets its place.
@@ -387,11 +394,18 @@ impl Node {
     fn note_wish(&self, next: &mut Membership, wish: &Wish) -> Result<Vec<Subject>, String> {
         match wish {
             Wish::Join { node, weight, zone } => {
-                let member = next.members.get(node).filter(|member| member.is_present()).ok_or("no such member")?;
-                let described = Place { weight: member.weight, zone: member.zone.clone() };
-                let place = next.wished_place(*node).unwrap_or(described);
-                let (weight, zone) = (weight.unwrap_or(place.weight), zone.clone().unwrap_or(place.zone));
+                let own = own_place(next, *node)?;
+                let place = next.wished_place(*node).unwrap_or_else(|| own.clone());
+                // One that was drained joins again as it would for the first time.
+                let usual = if place.weight == 0 { own.weight } else { place.weight };
+                let (weight, zone) = (weight.unwrap_or(usual), zone.clone().unwrap_or(place.zone));
                 next.wish(*node, Some(Place { weight, zone }));
+                Ok(vec![Subject::Member(*node)])
+            }
+            Wish::Zone { node, zone } => {
+                let own = own_place(next, *node)?;
+                let place = next.wished_place(*node).unwrap_or(own);
+                next.wish(*node, Some(Place { zone: zone.clone(), ..place }));
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Leave(node) => {
@@ -471,4 +485,10 @@ impl Node {
 
 fn log_proposal(next: &Layout) {
     tracing::info!("Layout {} ({:032x}) is on its way", next.version(), next.hash());
+}
+
+/// The place that a member names itself.
+fn own_place(members: &Membership, node: NodeId) -> Result<Place, String> {
+    let member = members.members.get(&node).filter(|member| member.is_present()).ok_or("no such member")?;
+    Ok(Place { weight: member.weight, zone: member.zone.clone() })
 }

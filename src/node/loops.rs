@@ -8,9 +8,7 @@ use tokio::time::sleep;
 
 use super::Node;
 use crate::base::id::Region;
-use crate::commands::events::Classes;
 use crate::env::blocking;
-use crate::metrics;
 use crate::model::Fault;
 use crate::replica::Intake;
 use crate::replication::admission::{INTERVAL, Work};
@@ -18,11 +16,11 @@ use crate::replication::admission::{INTERVAL, Work};
 const REAP_PAUSE: Duration = Duration::from_millis(100);
 /// How often it is looked for clients that wait although there is something.
 const QUEUES_PAUSE: Duration = Duration::from_millis(500);
+/// How often it is looked for values beside each other of which one was never acknowledged.
+const SIBLINGS_PAUSE: Duration = Duration::from_millis(500);
 const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Of housekeeping's turns, every how-manieth writes clocks and lets the store tidy itself.
 const TURNS_TO_CHECKPOINT: u32 = 240;
-/// Keys that one turn reaps in one region.
-const REAP_BATCH: usize = 200;
 /// Of the reaper's turns, every how-manieth asks others whether the clocks that ended collections may be forgotten.
 const TURNS_TO_FORGET: u32 = 10;
 /// Rows that one turn of a purge looks at: commands of that partition wait for it.
@@ -35,10 +33,10 @@ impl Node {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
             let takes = self.replica().takes(Intake::Removals);
+            if takes {
+                self.coordinator.reap(self.options.max_skew).await;
+            }
             for region in self.replica().regions().filter(|_| takes).collect::<Vec<_>>() {
-                if let Err(fault) = self.reap(region).await {
-                    tracing::debug!(%region, %fault, "not reaped");
-                }
                 if let Err(fault) = self.purge(region).await {
                     tracing::debug!(%region, %fault, "not purged");
                 }
@@ -48,40 +46,6 @@ impl Node {
             }
             sleep(REAP_PAUSE).await;
         }
-    }
-
-    /// Deletes what has expired, as the region's coordinator: an ordinary causal removal that others are told.
-    async fn reap(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
-        let coordinator = &self.coordinator;
-        let mine = coordinator.view.load().coordinator(region.partition) == Some(self.me);
-        if !mine || !coordinator.is_settled_in(region) {
-            return Ok(());
-        }
-        // Another node's clock may be behind: to it the key is still there.
-        let skew = if coordinator.view.load().is_alone() { Duration::ZERO } else { self.options.max_skew };
-        let now = self.env.now_ms().saturating_sub(skew.as_millis() as u64);
-        let due = self.replica().tally(region).next_deadline;
-        if due == 0 || due > now {
-            return Ok(());
-        }
-        let replica = self.replica().clone();
-        let expired = blocking(&*self.env, move || replica.expired(region, now, REAP_BATCH)).await;
-        let expired = expired.unwrap_or(Ok(Vec::new()))?;
-        // What there is, not what there could be: most looks at a region find a key or two.
-        coordinator.admission.take_rows(Work::Repair, expired.len(), 0).await;
-        for key in expired {
-            let (reaped, _) = self.replica().update(
-                region,
-                now,
-                |draft| draft.reap(&key),
-                Some(|delta, _| coordinator.tell(delta)),
-            )?;
-            if reaped {
-                metrics::EXPIRED_KEYS.increment();
-                coordinator.notify_one(region.db, Classes::EXPIRED, "expired", &key);
-            }
-        }
-        Ok(())
     }
 
     /// Takes rows that a clear has hidden out of the store, then lets the clear go.
@@ -95,7 +59,8 @@ impl Node {
             self.coordinator.admission.take_rows(Work::Repair, PURGE_BATCH, 0).await;
             let replica = self.replica().clone();
             let step = blocking(&*self.env, move || replica.purge(region, ticket, &row, PURGE_BATCH)).await;
-            from = step.unwrap_or(Ok(None))?;
+            let Some(step) = step else { return Ok(()) };
+            from = step?;
         }
         committer.wait(committer.last()).await.map_err(stored)?;
         self.replica().drop_clear(region)
@@ -124,7 +89,9 @@ impl Node {
         while let Some(row) = from {
             let (replica, head) = (self.replica().clone(), head.clone());
             let step = blocking(&*self.env, move || replica.purge_key(region, &head, &row, PURGE_BATCH)).await;
-            from = step.unwrap_or(Ok(None))?;
+            // What was not looked at may be there still.
+            let Some(step) = step else { return Ok(()) };
+            from = step?;
             self.coordinator.admission.take_rows(Work::Repair, if from.is_some() { PURGE_BATCH } else { 0 }, 0).await;
         }
         // What was taken out must be out before nothing says any more that it was hidden.
@@ -144,6 +111,13 @@ impl Node {
         while !self.is_stopping() {
             sleep(QUEUES_PAUSE).await;
             self.coordinator.mend_queues().await;
+        }
+    }
+
+    pub(super) async fn siblings_loop(self: Arc<Self>) {
+        while !self.is_stopping() {
+            sleep(SIBLINGS_PAUSE).await;
+            self.coordinator.mend_siblings().await;
         }
     }
 

@@ -251,14 +251,21 @@ impl Node {
         let own = self.health();
         let opinion = {
             let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-            let of = |id: NodeId| match detector.is_live(id, now) {
-                true => (true, detector.health(id)),
-                false => (false, Health::default()),
+            let ids = || membership.present().map(|member| member.id);
+            let of = |id: NodeId| {
+                if detector.is_live(id, now) {
+                    Seen { live: true, health: detector.health(id), via: None }
+                } else {
+                    Seen { via: detector.way_to(id, now, ids()), ..Seen::default() }
+                }
             };
-            let ids = membership.present().map(|member| member.id);
-            ids.map(|id| (id, if id == self.me { (true, own) } else { of(id) })).collect::<BTreeMap<_, _>>()
+            let own = Seen { live: true, health: own, via: None };
+            ids().map(|id| (id, if id == self.me { own } else { of(id) })).collect::<BTreeMap<_, _>>()
         };
-        let same = |standing: &Standing| opinion.get(&standing.member.id) == Some(&(standing.live, standing.health));
+        let same = |standing: &Standing| {
+            let Standing { live, health, via, .. } = *standing;
+            opinion.get(&standing.member.id) == Some(&Seen { live, health, via })
+        };
         if !members_changed && old.nodes.values().all(same) {
             return;
         }
@@ -270,9 +277,15 @@ impl Node {
         let view = ClusterView::new(self.me, era, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
+        let serves = |view: &ClusterView, id| view.nodes.get(id).is_some_and(|node| node.live && node.health.ready);
+        let is_missed = old.nodes.keys().any(|id| serves(&old, id) && !serves(&view, id));
         self.unsettle(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.coordinator.swap(view);
+        if is_missed {
+            // Others may go on sending this node what is for the one that it does not reach.
+            self.watch.hurry();
+        }
         if moved {
             self.coordinator.slots_moved.notify_one();
         }
@@ -363,16 +376,25 @@ fn era_of(membership: &Membership, old: &ClusterView) -> Arc<Era> {
     if era == *old.era { old.era.clone() } else { Arc::new(era) }
 }
 
-/// Everyone's standing, given how this node is; `others` says of another node whether it is live, and how it is.
+/// How another node looks from here: see [`Standing`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Seen {
+    live: bool,
+    health: Health,
+    via: Option<NodeId>,
+}
+
+/// Everyone's standing, given how this node is; `others` says how another one looks from here.
 pub fn standings(
     membership: &Membership,
     me: NodeId,
     own: Health,
-    others: impl Fn(NodeId) -> (bool, Health),
+    others: impl Fn(NodeId) -> Seen,
 ) -> BTreeMap<NodeId, Standing> {
     let standing = |member: &Member| {
-        let (live, health) = if member.id == me { (true, own) } else { others(member.id) };
-        (member.id, Standing { member: member.clone(), live, health })
+        let seen = if member.id == me { Seen { live: true, health: own, via: None } } else { others(member.id) };
+        let Seen { live, health, via } = seen;
+        (member.id, Standing { member: member.clone(), live, health, via })
     };
     membership.present().map(standing).collect()
 }

@@ -17,6 +17,7 @@ mod verify;
 mod watch;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -67,6 +68,8 @@ pub struct NodeOptions {
     pub sync_interval: Duration,
     /// When this node joins a cluster that holds data, it gets its place only when somebody commits that.
     pub joins_staged: bool,
+    /// Where backups lie.
+    pub backups: PathBuf,
 }
 
 impl Default for NodeOptions {
@@ -82,6 +85,7 @@ impl Default for NodeOptions {
             max_skew: Duration::from_millis(500),
             sync_interval: Duration::from_secs(10),
             joins_staged: false,
+            backups: PathBuf::new(),
         }
     }
 }
@@ -149,7 +153,7 @@ impl Node {
         }
         let own = Health { ready: alone, counted: !replica.is_amnesiac() };
         let view =
-            ClusterView::new(me, era, membership::standings(&membership, me, own, |_| (false, Health::default())));
+            ClusterView::new(me, era, membership::standings(&membership, me, own, |_| membership::Seen::default()));
         let quorums = Quorums::new(options.databases, options.read_quorum, options.write_quorum);
         quorums.set(options.read_quorum, options.write_quorum, &options.database_quorums);
         quorums.set_strict(|db| options.strict.contains(db.0));
@@ -205,6 +209,7 @@ impl Node {
         self.env.spawn(Box::pin(self.clone().reap_loop()));
         self.env.spawn(Box::pin(self.clone().housekeeping_loop()));
         self.env.spawn(Box::pin(self.clone().queues_loop()));
+        self.env.spawn(Box::pin(self.clone().siblings_loop()));
     }
 
     /// Ends the loops at their next turn.

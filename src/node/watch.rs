@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::base::id::NodeId;
-use crate::cluster::{Detector, Digest, Doubt, Opinion};
+use crate::cluster::{Detector, Digest, Doubt, Opinion, Outlook};
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
@@ -44,6 +44,12 @@ impl Watch {
         if self.detector.lock().doubted(peer, self.now(), doubt) {
             self.rung.notify_one();
         }
+    }
+
+    /// There is something that all others have to hear now.
+    pub fn hurry(&self) {
+        self.detector.lock().hurry();
+        self.rung.notify_one();
     }
 
     fn is_live(&self, peer: NodeId) -> bool {
@@ -93,6 +99,10 @@ impl Drop for Waiting {
 impl Env for Watched {
     fn now_ms(&self) -> u64 {
         self.env.now_ms()
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        self.env.uptime_ms()
     }
 
     fn random(&self) -> u64 {
@@ -150,11 +160,13 @@ impl Node {
     /// Asks a member how it is.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let digest = self.digest();
-        let request = Request::Ping { digest, health: self.health(), sees_you: self.watch.is_live(peer) };
+        let outlook = Some(self.outlook());
+        let request = Request::Ping { digest, health: self.health(), sees_you: self.watch.is_live(peer), outlook };
         let asked_ms = self.env.now_ms();
         match timeout(self.options.failure_timeout, self.env.call(peer, &request)).await {
-            Ok(Ok(Response::Pong { digest: theirs, health, now_ms })) => {
+            Ok(Ok(Response::Pong { digest: theirs, health, now_ms, outlook })) => {
                 self.watch.detector.lock().answered(peer, self.watch.now(), health);
+                self.note_outlook(peer, outlook, &theirs);
                 self.compare_clocks(peer, now_ms, asked_ms);
                 self.refresh(false);
                 self.note_dispute(peer, digest.disputes(&theirs));
@@ -168,12 +180,33 @@ impl Node {
         }
     }
 
-    /// A peer's clock showed `theirs_ms` at some moment since `asked_ms`. One that is too far off is worth a line, once: its
-    /// stamps are rejected, or it rejects ours.
+    /// What this node sees.
+    pub(super) fn outlook(&self) -> Outlook {
+        let view = self.coordinator.view.load();
+        let misses = view.nodes.iter().filter(|(_, standing)| !standing.live || !standing.health.ready);
+        Outlook { uptime_ms: self.env.uptime_ms(), misses: misses.map(|(id, _)| *id).collect() }
+    }
+
+    /// A peer says what it sees, and of which members it knows.
+    pub(super) fn note_outlook(&self, peer: NodeId, outlook: Option<Outlook>, theirs: &Digest) {
+        let Some(Outlook { uptime_ms, misses }) = outlook else { return };
+        self.coordinator.uptimes.note(peer, uptime_ms, self.env.uptime_ms());
+        // Whom it has not heard of it does not miss.
+        let misses = (theirs.members == self.digest().members).then_some(misses);
+        self.watch.detector.lock().looked(peer, self.watch.now(), misses);
+    }
+
+    /// A peer's clock showed `theirs_ms` at some moment since `asked_ms`: by how much it is ahead is known as far as that was
+    /// long. One that is too far off is worth a line, once: its stamps are rejected, or it rejects ours.
     fn compare_clocks(&self, peer: NodeId, theirs_ms: u64, asked_ms: u64) {
-        let here_ms = asked_ms.midpoint(self.env.now_ms());
-        let ahead_ms = theirs_ms.cast_signed().saturating_sub(here_ms.cast_signed());
-        let before = self.watch.detector.lock().compared(peer, ahead_ms);
+        let ahead_of = |here_ms: u64| theirs_ms.cast_signed().saturating_sub(here_ms.cast_signed());
+        let possible = [ahead_of(self.env.now_ms()), ahead_of(asked_ms)];
+        let mut detector = self.watch.detector.lock();
+        let known = detector.ahead_ms(peer);
+        // The nearest to what was known that is possible.
+        let ahead_ms = known.unwrap_or(0).max(possible[0].min(possible[1])).min(possible[0].max(possible[1]));
+        let before = detector.compared(peer, ahead_ms);
+        drop(detector);
         let limit = self.options.max_skew.as_millis() as u64;
         if ahead_ms.unsigned_abs() > limit && before.is_none_or(|before| before.unsigned_abs() <= limit) {
             let name = self.name_of(peer);
@@ -274,6 +307,7 @@ impl Node {
 
     /// A link to `peer` was made: it is there. How it is, it says when it answers.
     pub fn met(&self, peer: NodeId) {
+        self.coordinator.uptimes.forget(peer);
         self.watch.detector.lock().heard(peer, self.watch.now());
         self.refresh(false);
     }
@@ -285,7 +319,7 @@ impl Node {
 
     /// No link to `peer` could be made.
     pub fn lost(&self, peer: NodeId) {
-        self.watch.detector.lock().refused(peer);
+        self.watch.detector.lock().refused(peer, self.watch.now());
         self.refresh(false);
     }
 

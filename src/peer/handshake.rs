@@ -22,6 +22,9 @@ pub const VERSION: u16 = 2;
 
 const MAGIC: u32 = 0x5244_594e; // "RDYN"
 
+/// How a refusal ends by which a node says that it belongs to another cluster.
+pub const ELSEWHERE: &str = ": another cluster";
+
 /// Bytes of a nonce.
 pub const NONCE_BYTES: usize = 16;
 
@@ -67,6 +70,8 @@ pub struct Hello {
     pub cluster: Option<ClusterId>,
     /// Itself.
     pub member: Member,
+    /// The name of the member that it expects here; empty if it does not know, or does not say.
+    pub seeks: String,
     /// Fresh.
     pub nonce: [u8; NONCE_BYTES],
 }
@@ -114,7 +119,7 @@ impl Step {
                 out.put_u16(hello.version);
                 put_bytes(out, hello.cluster_name.as_bytes());
                 out.put_u64(hello.cluster.map_or(0, |cluster| cluster.0));
-                hello.member.put(out);
+                hello.member.put_with(hello.seeks.as_bytes(), out);
                 out.put_slice(&hello.nonce);
             }
             Step::Challenge { nonce, proof } => {
@@ -151,13 +156,11 @@ impl Step {
                 if reader.u32()? != MAGIC {
                     return Err(DecodeError::Invalid("magic number"));
                 }
-                Step::Hello(Hello {
-                    version: reader.u16()?,
-                    cluster_name: reader.text()?,
-                    cluster: Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId),
-                    member: Member::read(reader)?,
-                    nonce: array(reader)?,
-                })
+                let (version, cluster_name) = (reader.u16()?, reader.text()?);
+                let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
+                let (member, seeks) = Member::read_with(reader)?;
+                let seeks = String::from_utf8_lossy(&seeks).into_owned();
+                Step::Hello(Hello { version, cluster_name, cluster, member, seeks, nonce: array(reader)? })
             }
             2 => Step::Challenge { nonce: array(reader)?, proof: array(reader)? },
             3 => Step::Proof(array(reader)?),
@@ -183,9 +186,14 @@ impl Hello {
             return Some(format!("this is cluster '{cluster_name}', not '{}'", self.cluster_name));
         }
         match self.cluster {
-            Some(theirs) if theirs != cluster => Some(format!("cluster id {theirs} is not {cluster}: another cluster")),
+            Some(theirs) if theirs != cluster => Some(format!("cluster id {theirs} is not {cluster}{ELSEWHERE}")),
             _ => None,
         }
+    }
+
+    /// Whether a member of another cluster, of the same name, expects the node called `name` here.
+    pub fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
+        self.cluster.is_some_and(|theirs| theirs != cluster) && self.cluster_name == cluster_name && self.seeks == name
     }
 }
 
@@ -217,7 +225,8 @@ mod tests {
             decision: 0,
         };
         let cluster = Some(ClusterId(9));
-        Hello { version: VERSION, cluster_name: "c".into(), cluster, member, nonce: [3; NONCE_BYTES] }
+        let (cluster_name, seeks) = ("c".into(), "b".into());
+        Hello { version: VERSION, cluster_name, cluster, member, seeks, nonce: [3; NONCE_BYTES] }
     }
 
     fn membership() -> Membership {
@@ -237,6 +246,7 @@ mod tests {
     fn steps_survive_their_encoding() {
         for step in [
             Step::Hello(hello()),
+            Step::Hello(Hello { seeks: String::new(), ..hello() }),
             Step::Challenge { nonce: [1; 16], proof: [2; 32] },
             Step::Proof([5; 32]),
             Step::Refused("no".into()),
@@ -266,6 +276,13 @@ mod tests {
         assert_eq!(hello().objection("c", ClusterId(9)), None);
         assert!(hello().objection("d", ClusterId(9)).is_some());
         assert!(hello().objection("c", ClusterId(8)).is_some());
+    }
+
+    #[test]
+    fn a_member_of_another_cluster_claims_whom_it_expects() {
+        assert!(hello().claims("c", ClusterId(8), "b"));
+        assert!(!hello().claims("c", ClusterId(9), "b"), "it is this very cluster");
+        assert!(!hello().claims("d", ClusterId(8), "b") && !hello().claims("c", ClusterId(8), "a"));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Requests and responses.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::awaited::Awaited;
@@ -10,21 +12,22 @@ use super::parts::{
     read_kind, read_option, read_quorum, read_shape, read_snapshot, read_term,
 };
 use super::scripts::{AboutWill, put_notice, put_will, read_notice, read_will};
-use super::stretches::{put_described, put_found, read_described, read_found};
+use super::stretches::{put_described, put_found, put_held, read_described, read_found, read_held};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
-use crate::causality::Dot;
 use crate::causality::cell::{Cell, RowAnswer, RowChange};
 use crate::causality::dot::{put_dots, read_dots};
-use crate::cluster::{Digest, Health, Membership};
+use crate::causality::{Clock, Dot};
+use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
 use crate::commands::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
 use crate::commands::session::Quorum;
 use crate::model::Delta;
 use crate::model::delta::{put_region, read_region};
-use crate::replica::{Described, Difference, Found, LeafHashes, Snapshot, Tally};
+use crate::replica::{Described, Difference, Found, Held, LeafHashes, Snapshot, Tally};
 use crate::resp::{Reply, Shape};
+use crate::storage::backup::Place;
 
 /// What one node asks of another.
 #[derive(Debug, Clone)]
@@ -37,6 +40,8 @@ pub enum Request {
         health: Health,
         /// It takes whom it asks for live.
         sees_you: bool,
+        /// What it sees; nothing from a program that does not say, and is not told.
+        outlook: Option<Outlook>,
     },
     /// These are the members I know.
     Members(Membership),
@@ -52,6 +57,8 @@ pub enum Request {
         args: Vec<Bytes>,
         /// By what it is known again, if it must be done once.
         errand: Option<Errand>,
+        /// Until when it may be begun, as your clock shows it.
+        until_ms: Option<u64>,
     },
     /// Have you heard of this errand, and what was the reply?
     Errand(u64),
@@ -65,6 +72,15 @@ pub enum Request {
         term: Option<Term>,
         /// Whether live versions that it did not see are to be told.
         conditional: bool,
+        /// It was made, or stands, under the term as a strict write.
+        exact: bool,
+    },
+    /// Under which terms were these written, as far as you were told?
+    Written {
+        /// Where.
+        region: Region,
+        /// Which.
+        dots: Vec<Dot>,
     },
     /// A delta of a region whose `owner` is away: apply it, and keep it as a hint.
     Keep {
@@ -114,6 +130,8 @@ pub enum Request {
         stretches: Vec<Described>,
         /// Commands wait for it.
         settling: bool,
+        /// The answer may say in which stretch it ended.
+        names_end: bool,
     },
     /// The same of whole leaves, for programs that know of no stretches: your rows that I do not have as you have them.
     LeafRows {
@@ -125,6 +143,26 @@ pub enum Request {
         from: Bytes,
         /// Commands wait for it.
         settling: bool,
+    },
+    /// What lies at this place of one of your files of a backup?
+    Backup {
+        /// Which backup.
+        name: String,
+        /// Which file of it, from 0 on.
+        number: u32,
+        /// Where a frame begins.
+        place: Place,
+    },
+    /// Which of these versions live in these leaves of a region, and where?
+    Held {
+        /// Where.
+        region: Region,
+        /// In which leaves.
+        leaves: BTreeSet<u16>,
+        /// Encoded row key to go on from.
+        from: Bytes,
+        /// Which versions.
+        due: Clock,
     },
     /// Is the region still the one that I began to sync with?
     Incarnation(Region),
@@ -142,7 +180,12 @@ pub enum Request {
     /// Local facts of regions.
     Tally(Vec<Region>),
     /// Clear these regions, as their coordinator.
-    Clear(Vec<Region>),
+    Clear {
+        /// Which.
+        regions: Vec<Region>,
+        /// Until when it may be begun, as your clock shows it.
+        until_ms: Option<u64>,
+    },
     /// Have you seen this dot; and, if asked for, is it on your disk?
     Has {
         /// Where.
@@ -181,6 +224,8 @@ pub enum Response {
         health: Health,
         /// Its wall time, in milliseconds.
         now_ms: u64,
+        /// What it sees, if whoever asked can be told.
+        outlook: Option<Outlook>,
     },
     /// The members that I know now.
     Members(Membership),
@@ -236,6 +281,10 @@ pub enum Response {
     Leaves(Vec<u128>),
     /// What differs in some stretches, and where to go on.
     Compared(Found),
+    /// What lives of some versions.
+    Held(Held),
+    /// A frame of a backup, and where the next one begins; none behind the last, and of a file that is not there.
+    Backup(Option<(Bytes, Place)>),
     /// Rows, and where to go on.
     LeafRows(Difference),
     /// A number.
@@ -255,11 +304,12 @@ impl Request {
     /// Appends number and content, for a peer that can do `features`.
     pub fn put(&self, features: u64, out: &mut BytesMut) {
         match self {
-            Request::Ping { digest, health, sees_you } => {
+            Request::Ping { digest, health, sees_you, outlook } => {
                 out.put_u8(1);
                 digest.put(out);
                 health.put(out);
                 out.put_u8((*sees_you).into());
+                outlook.iter().filter(|_| features & OUTLOOKS != 0).for_each(|outlook| outlook.put(out));
             }
             Request::Members(members) => {
                 out.put_u8(2);
@@ -273,18 +323,21 @@ impl Request {
                 out.put_u8(41);
                 out.put_u64(*number);
             }
-            Request::Execute { hops, db, quorum, args, errand } => {
-                out.put_u8(3);
+            Request::Execute { hops, db, quorum, args, errand, until_ms } => {
+                let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
+                out.put_u8(if until_ms.is_some() { 43 } else { 3 });
+                until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
                 out.put_u8(*hops);
                 out.put_u8(db.0);
                 put_quorum(*quorum, out);
                 put_all(out, args, |out, arg| put_bytes(out, arg));
                 put_errand(*errand, features, out);
             }
-            Request::Apply { delta, term, conditional } => {
+            Request::Apply { delta, term, conditional, exact } => {
+                let exact = *exact && features & OUTLOOKS != 0;
                 out.put_u8(4);
                 put_option(out, term.as_ref(), put_term);
-                out.put_u8((*conditional).into());
+                out.put_u8(u8::from(*conditional) | u8::from(exact) << 1);
                 put_delta(delta, features, out);
             }
             Request::Row { region, row, dots } => {
@@ -316,11 +369,26 @@ impl Request {
                 put_bytes(out, from);
                 out.put_u8((*settling).into());
             }
-            Request::Compare { region, stretches, settling } => {
+            Request::Compare { region, stretches, settling, names_end } => {
                 out.put_u8(40);
                 put_region(*region, out);
                 put_described(out, stretches);
-                out.put_u8((*settling).into());
+                let names_end = *names_end && features & NAMED_ENDS != 0;
+                out.put_u8(u8::from(*settling) | u8::from(names_end) << 1);
+            }
+            Request::Held { region, leaves, from, due } => {
+                out.put_u8(45);
+                put_region(*region, out);
+                let leaves: Vec<u16> = leaves.iter().copied().collect();
+                put_all(out, &leaves, |out, leaf| out.put_u16(*leaf));
+                put_bytes(out, from);
+                due.put(out);
+            }
+            Request::Backup { name, number, place } => {
+                out.put_u8(47);
+                put_bytes(out, name.as_bytes());
+                out.put_u32(*number);
+                put_place(out, place);
             }
             Request::Incarnation(region) => {
                 out.put_u8(10);
@@ -337,8 +405,10 @@ impl Request {
                 out.put_u8(12);
                 put_all(out, regions, |out, region| put_region(*region, out));
             }
-            Request::Clear(regions) => {
-                out.put_u8(13);
+            Request::Clear { regions, until_ms } => {
+                let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
+                out.put_u8(if until_ms.is_some() { 44 } else { 13 });
+                until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
                 put_all(out, regions, |out, region| put_region(*region, out));
             }
             Request::Has { region, dot, synced } => {
@@ -395,6 +465,11 @@ impl Request {
                 out.put_u8(37);
                 out.put_u64(*number);
             }
+            Request::Written { region, dots } => {
+                out.put_u8(46);
+                put_region(*region, out);
+                put_dots(out, dots);
+            }
         }
     }
 
@@ -407,20 +482,23 @@ impl Request {
                 digest: Digest::read(reader)?,
                 health: Health::read(reader)?,
                 sees_you: reader.u8()? != 0,
+                outlook: read_outlook(reader)?,
             },
             2 => Request::Members(Membership::read(reader)?),
-            3 => Request::Execute {
+            number @ (3 | 43) => Request::Execute {
+                until_ms: (number == 43).then(|| reader.u64()).transpose()?,
                 hops: reader.u8()?,
                 db: Db(reader.u8()?),
                 quorum: read_quorum(reader)?,
                 args: read_all(reader, Reader::bytes)?,
                 errand: read_errand(reader)?,
             },
-            4 => Request::Apply {
-                term: read_option(reader, read_term)?,
-                conditional: reader.u8()? != 0,
-                delta: read_delta(reader)?,
-            },
+            4 => {
+                let (term, how) = (read_option(reader, read_term)?, reader.u8()?);
+                let (conditional, exact) = (how & 1 != 0, how & 2 != 0);
+                Request::Apply { delta: read_delta(reader)?, term, conditional, exact }
+            }
+            46 => Request::Written { region: read_region(reader)?, dots: read_dots(reader)? },
             5 => Request::Row { region: read_region(reader)?, row: reader.bytes()?, dots: read_dots(reader)? },
             6 => Request::Roots(read_all(reader, |reader| reader.u16().map(Partition))?),
             7 => Request::Snapshot(read_region(reader)?),
@@ -433,6 +511,13 @@ impl Request {
                 from: reader.bytes()?,
                 settling: reader.u8()? != 0,
             },
+            45 => Request::Held {
+                region: read_region(reader)?,
+                leaves: read_all(reader, Reader::u16)?.into_iter().collect(),
+                from: reader.bytes()?,
+                due: Clock::read(reader)?,
+            },
+            47 => Request::Backup { name: reader.text()?, number: reader.u32()?, place: read_place(reader)? },
             10 => Request::Incarnation(read_region(reader)?),
             11 => Request::Scan {
                 region: read_region(reader)?,
@@ -441,7 +526,10 @@ impl Request {
                 of: Some(reader.u8()?).filter(|kind| *kind != u8::MAX).map(read_kind).transpose()?,
             },
             12 => Request::Tally(read_all(reader, read_region)?),
-            13 => Request::Clear(read_all(reader, read_region)?),
+            number @ (13 | 44) => Request::Clear {
+                until_ms: (number == 44).then(|| reader.u64()).transpose()?,
+                regions: read_all(reader, read_region)?,
+            },
             14 => Request::Has { region: read_region(reader)?, dot: Dot::read(reader)?, synced: reader.u8()? != 0 },
             15 => Request::Keep {
                 owner: NodeId(reader.u64()?),
@@ -461,11 +549,10 @@ impl Request {
             37 => Request::Enough(reader.u64()?),
             41 => Request::Errand(reader.u64()?),
             42 => Request::Will(read_will(reader)?),
-            40 => Request::Compare {
-                region: read_region(reader)?,
-                stretches: read_described(reader)?,
-                settling: reader.u8()? != 0,
-            },
+            40 => {
+                let (region, stretches, how) = (read_region(reader)?, read_described(reader)?, reader.u8()?);
+                Request::Compare { region, stretches, settling: how & 1 != 0, names_end: how & 2 != 0 }
+            }
             _ => return Err(DecodeError::Unknown("request")),
         };
         if reader.remaining() == 0 { Ok(request) } else { Err(DecodeError::Trailing) }
@@ -476,11 +563,12 @@ impl Response {
     /// Appends number and content.
     pub fn put(&self, out: &mut BytesMut) {
         match self {
-            Response::Pong { digest, health, now_ms } => {
+            Response::Pong { digest, health, now_ms, outlook } => {
                 out.put_u8(1);
                 digest.put(out);
                 health.put(out);
                 out.put_u64(*now_ms);
+                outlook.iter().for_each(|outlook| outlook.put(out));
             }
             Response::Members(members) => {
                 out.put_u8(2);
@@ -537,8 +625,21 @@ impl Response {
                 out.put_u64(*incarnation);
             }
             Response::Compared(found) => {
-                out.put_u8(21);
+                let named = found.reached.as_ref().and_then(|reached| reached.stretch);
+                out.put_u8(if named.is_some() { 23 } else { 21 });
                 put_found(out, found);
+                named.iter().for_each(|stretch| out.put_u32(*stretch));
+            }
+            Response::Held(held) => {
+                out.put_u8(24);
+                put_held(out, held);
+            }
+            Response::Backup(read) => {
+                out.put_u8(25);
+                put_option(out, read.as_ref(), |out, (frame, next)| {
+                    put_bytes(out, frame);
+                    put_place(out, next);
+                });
             }
             Response::Number(number) => {
                 out.put_u8(11);
@@ -600,7 +701,12 @@ impl Response {
         let mut reader = Reader::new(body);
         let reader = &mut reader;
         let response = match reader.u8()? {
-            1 => Response::Pong { digest: Digest::read(reader)?, health: Health::read(reader)?, now_ms: reader.u64()? },
+            1 => Response::Pong {
+                digest: Digest::read(reader)?,
+                health: Health::read(reader)?,
+                now_ms: reader.u64()?,
+                outlook: read_outlook(reader)?,
+            },
             2 => Response::Members(Membership::read(reader)?),
             3 => {
                 let wrote = read_option(reader, |reader| Ok((read_region(reader)?, Dot::read(reader)?)))?;
@@ -624,6 +730,8 @@ impl Response {
                 next: read_option(reader, |reader| Ok((reader.u16()?, reader.bytes()?)))?,
                 incarnation: reader.u64()?,
             }),
+            24 => Response::Held(read_held(reader)?),
+            25 => Response::Backup(read_option(reader, |reader| Ok((reader.bytes()?, read_place(reader)?)))?),
             11 => Response::Number(reader.u64()?),
             12 => Response::Keys {
                 keys: read_all(reader, |reader| Ok((reader.u64()?, reader.bytes()?)))?,
@@ -644,6 +752,12 @@ impl Response {
             19 => Response::Long { shape: read_shape(reader)?, number: reader.u64()? },
             20 => Response::Part { left: reader.u64()?, items: reader.bytes()? },
             21 => Response::Compared(read_found(reader)?),
+            23 => {
+                let mut found = read_found(reader)?;
+                let reached = found.reached.as_mut().ok_or(DecodeError::Invalid("end of a page"))?;
+                reached.stretch = Some(reader.u32()?);
+                Response::Compared(found)
+            }
             22 => Response::Named(read_all(reader, |reader| {
                 Ok((Reply::read(reader)?, read_shape(reader)?, reader.u64()?))
             })?),
@@ -651,6 +765,20 @@ impl Response {
         };
         if reader.remaining() == 0 { Ok(response) } else { Err(DecodeError::Trailing) }
     }
+}
+
+fn put_place(out: &mut BytesMut, place: &Place) {
+    out.put_u64(place.at);
+    out.put_u64(place.frames);
+}
+
+fn read_place(reader: &mut Reader) -> Decoded<Place> {
+    Ok(Place { at: reader.u64()?, frames: reader.u64()? })
+}
+
+/// Comes last in its message, if at all.
+fn read_outlook(reader: &mut Reader) -> Decoded<Option<Outlook>> {
+    if reader.remaining() == 0 { Ok(None) } else { Outlook::read(reader).map(Some) }
 }
 
 #[cfg(test)]
@@ -663,7 +791,7 @@ mod tests {
             for (read, write, report) in [(None, Some(2), true), (Some(3), None, false)] {
                 let quorum = Quorum { read, write, zones: read, strict, report, trace: !report, insists: false };
                 let mut wire = BytesMut::new();
-                Request::Execute { hops: 2, db: Db(3), quorum, args: vec!["get".into()], errand: None }
+                Request::Execute { hops: 2, db: Db(3), quorum, args: vec!["get".into()], errand: None, until_ms: None }
                     .put(0, &mut wire);
                 let Ok(Request::Execute { hops: 2, quorum: read, .. }) = Request::read(wire.freeze()) else {
                     panic!("a command")

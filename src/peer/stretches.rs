@@ -8,7 +8,8 @@ use super::parts::{put_all, put_option, read_all, read_option};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::Cell;
-use crate::replica::{Described, Found, Said, Stretch};
+use crate::causality::dot::{put_dots, read_dots};
+use crate::replica::{Described, Found, Held, Reached, Said, Stretch};
 
 pub(super) fn put_described(out: &mut BytesMut, stretches: &[Described]) {
     let mut last = Bytes::new();
@@ -62,6 +63,7 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     }
 }
 
+/// Without the stretch that the page ended in: see [`super::Response`].
 pub(super) fn put_found(out: &mut BytesMut, found: &Found) {
     put_all(out, &found.rows, |out, (row, cell)| {
         put_bytes(out, row);
@@ -70,7 +72,7 @@ pub(super) fn put_found(out: &mut BytesMut, found: &Found) {
     for places in [&found.lacking, &found.apart, &found.empty] {
         put_all(out, places, |out, place| put_varint(out, (*place).into()));
     }
-    put_option(out, found.next.as_ref(), |out, row| put_bytes(out, row));
+    put_option(out, found.reached.as_ref(), |out, reached| put_bytes(out, &reached.row));
     out.put_u64(found.incarnation);
 }
 
@@ -81,9 +83,29 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<Found> {
         lacking: read_all(reader, place)?,
         apart: read_all(reader, place)?,
         empty: read_all(reader, place)?,
-        next: read_option(reader, Reader::bytes)?,
+        reached: read_option(reader, |reader| Ok(Reached { stretch: None, row: reader.bytes()? }))?,
         incarnation: reader.u64()?,
     })
+}
+
+pub(super) fn put_held(out: &mut BytesMut, held: &Held) {
+    let mut last = Bytes::new();
+    put_all(out, &held.rows, |out, (row, dots)| {
+        put_name(out, &last, row);
+        last = row.clone();
+        put_dots(out, dots);
+    });
+    put_option(out, held.next.as_ref(), |out, row| put_bytes(out, row));
+    out.put_u64(held.incarnation);
+}
+
+pub(super) fn read_held(reader: &mut Reader) -> Decoded<Held> {
+    let mut last = Bytes::new();
+    let rows = read_all(reader, |reader| {
+        last = read_name(reader, &last)?;
+        Ok((last.clone(), read_dots(reader)?))
+    })?;
+    Ok(Held { rows, next: read_option(reader, Reader::bytes)?, incarnation: reader.u64()? })
 }
 
 #[cfg(test)]

@@ -1,16 +1,19 @@
 //! A region as it is at one moment, for a backup.
 //!
 //! A copy is all that a sync could bring over: clock, clear, and every row that others may see. So taking one in is a
-//! sync whose other side is a file ([`Replica::merge_rows`], then [`Replica::join`]), and siblings, counters and whatever
+//! sync whose other side is a file ([`Replica::restore_rows`], then [`Replica::join`]), and siblings, counters and whatever
 //! else concurrent changes left come back as they were.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use super::region::span;
 use super::shown::Hiding;
-use super::{Replica, Snapshot};
+use super::{LeafRows, Replica, Snapshot};
 use crate::base::id::Region;
-use crate::causality::Cell;
+use crate::causality::{Cell, Known};
 use crate::model::{Fault, RowKey};
 use crate::storage::Space;
 
@@ -22,7 +25,42 @@ pub struct Copied {
     pub rows: Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>,
 }
 
+/// Rows that are merged with nothing at once, at most.
+const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
+
 impl Replica {
+    /// Takes in the next rows of a region's copy, ascending; `from` is where those before them ended, and the answer where these do.
+    /// Rows that lie between them here and are not in the copy are merged with nothing: it may have seen them gone, and another copy
+    /// brought them. Where there are no more rows, that is all to the region's end.
+    pub fn restore_rows(&self, region: Region, from: &Bytes, rows: LeafRows, known: Known) -> Result<Bytes, Fault> {
+        let (first, width) = span(self.partitions, region.partition);
+        let end = || RowKey::bound(region.db, first + width);
+        let to = rows.last().map_or_else(end, |(last, _)| [&last[..], &[0]].concat().into());
+        let mut next = Some(from.clone().max(RowKey::bound(region.db, first)));
+        let named: BTreeMap<Bytes, Cell> = rows.into_iter().collect();
+        while let Some(from) = next {
+            let mut gone = LeafRows::new();
+            next = self.each_row(region, (&from, &to), usize::MAX, |row, cell| {
+                if gone.len() >= GONE {
+                    return ControlFlow::Break(());
+                }
+                if !named.contains_key(row) && cell.dots().any(|dot| known.contains(dot)) {
+                    gone.push((Bytes::copy_from_slice(row), Cell::default()));
+                }
+                ControlFlow::Continue(())
+            })?;
+            self.merge_rows(region, &gone, known)?;
+        }
+        self.merge_rows(region, &named.into_iter().collect::<LeafRows>(), known)?;
+        Ok(to)
+    }
+
+    /// Whether a row was here and is gone: all that it says was seen, and nothing of it is left.
+    pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
+        let seen = self.existing(region).is_some_and(|state| said.dots().all(|dot| state.clock.contains(dot)));
+        Ok(seen && self.cell(region, row)?.versions().is_empty())
+    }
+
     /// Copies a region; none if nothing is known of it. Commits what of it is on its way: blocks. Until the copy is
     /// dropped the store keeps what it shows.
     pub fn copy_region(&self, region: Region) -> Result<Option<Copied>, Fault> {

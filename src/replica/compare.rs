@@ -116,6 +116,9 @@ impl Replica {
         }
         if !state.clock.covers(&peer.clock) {
             state.learn();
+            let news = peer.clock.without(&state.clock);
+            // Other pulls may find at their peers what is gone by this one's word.
+            state.pulls.note_gone(&news);
             state.clock.join(&peer.clock);
         }
         self.write_record(&mut state, region).map(Some)

@@ -45,7 +45,7 @@ pub struct Difference {
 impl Difference {
     /// How many rows, and about how many bytes they take.
     pub fn weight(&self) -> (usize, usize) {
-        (self.rows.len(), self.rows.iter().map(|(row, cell)| row.len() + weight(cell)).sum())
+        weigh(&self.rows)
     }
 }
 
@@ -158,6 +158,11 @@ pub const ROW_COST: usize = 256;
 /// What a row costs on a page, in bytes.
 pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
     ROW_COST + row.len() + weight(cell)
+}
+
+/// How many rows, and about how many bytes they take.
+pub fn weigh(rows: &LeafRows) -> (usize, usize) {
+    (rows.len(), rows.iter().map(|(row, cell)| row.len() + weight(cell)).sum())
 }
 
 /// About how many bytes a cell takes.

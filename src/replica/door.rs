@@ -3,7 +3,7 @@
 //!
 //! Changes are submitted first and taken into memory only when the committer has them: a refused change leaves no trace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use crate::base::id::Region;
 use crate::base::kind::{Kind, Role, Tag};
 use crate::base::scratch::carve;
 use crate::causality::dot::{put_dots, read_dots};
-use crate::causality::{Cell, Clock, Dot, Known, RowChange};
+use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
 use crate::model::delta::{put_region, read_region};
 use crate::model::draft::Changed;
@@ -142,11 +142,31 @@ impl Replica {
             return Ok(None);
         }
         state.note_arrival(row, &change, Some(peer.clock));
+        state.pulls.note_dropped(&change.superseded, peer.clock);
         let mut passing = SmallVec::<[Passing; 1]>::new();
         if let Some(after) = after {
             passing.push(self.passing(region, row.clone(), before, Arc::new(after))?);
         }
         self.pass(state, region, passing, gained, None).map(Some)
+    }
+
+    /// Puts versions into a row whatever the clock says of them.
+    pub(super) fn put_back<'v>(
+        &self,
+        region: Region,
+        row: &Bytes,
+        versions: impl Iterator<Item = &'v Version>,
+    ) -> Result<(), Fault> {
+        let mut state = self.region(region);
+        let before = self.heads.of_region(&*self.store, &state).head(row)?;
+        let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
+        for version in versions.filter(|version| !before.holds(version.dot)) {
+            after.insert(version.clone());
+            gained.push(version.dot);
+        }
+        gained.retain(|dot| !state.clock.contains(*dot));
+        let passing = self.passing(region, row.clone(), before, Arc::new(after))?;
+        self.pass(&mut state, region, [passing].into_iter().collect(), gained, None).map(drop)
     }
 
     /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB).
@@ -189,6 +209,7 @@ impl Replica {
     fn hide(&self, state: &mut RegionState, region: Region, clear: &Clock) -> Result<Ticket, Fault> {
         let mut all = state.clear.take().unwrap_or_default();
         all.join(clear);
+        state.pulls.note_gone(clear);
         state.set_clear(Some(all));
         let ticket = self.write_record(state, region)?;
         state.hidden_until = Some(ticket);
@@ -237,6 +258,9 @@ impl Replica {
         gained: Gained,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
+        if !state.pulls.is_empty() {
+            state.pulls.note_gone(&gone_with(&passing, &gained));
+        }
         let (heads, others, moved) = match passing.iter().all(Passing::is_alone) {
             true => (passing, Others::new(), Moved::new()),
             false => self.with_heads(state, passing)?,
@@ -245,7 +269,10 @@ impl Replica {
             (self.heads.hash(row), difference(self.hash_seed, row, before, after))
         });
         let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
-        for Passing { row, after, .. } in &heads {
+        for Passing { row, before, after, .. } in &heads {
+            if after.versions().len() > 1 && after.values().count() > 1 && before.values().count() < 2 {
+                self.note_apart(region, row);
+            }
             // Nearly never: only clearings of collections hide anything.
             if after.is_ended() || !state.ended.is_empty() {
                 state.note_ended(row, after);
@@ -454,6 +481,27 @@ fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowCha
     let split = !others.is_empty();
     let heads = heads.iter().filter(move |(row, _)| !split || RowKey::is_head(row));
     heads.chain(others.iter().filter(|(row, _)| !RowKey::is_head(row)))
+}
+
+/// Rows that are looked through rather than put in order.
+const FEW: usize = 4;
+
+/// What is replaced, removed or hidden with these rows, and what was so before it arrived.
+fn gone_with(passing: &[Passing], gained: &[Dot]) -> Clock {
+    let mut gone = Clock::new();
+    let mut add = |dot: Dot| _ = gone.add(dot);
+    // A pull brings rows one by one, and there are many.
+    let many: BTreeSet<Dot> = match passing.len() {
+        0..=FEW => BTreeSet::new(),
+        _ => passing.iter().flat_map(|passing| passing.after.dots()).collect(),
+    };
+    let stays = |dot: &Dot| match passing.len() {
+        0..=FEW => passing.iter().any(|passing| passing.after.holds(*dot)),
+        _ => many.contains(dot),
+    };
+    passing.iter().flat_map(|passing| passing.before.dots()).filter(|dot| !stays(dot)).for_each(&mut add);
+    gained.iter().copied().filter(|dot| !stays(dot)).for_each(&mut add);
+    gone
 }
 
 /// Dots that a change brings.

@@ -12,9 +12,22 @@ use crate::causality::{Cell, Local};
 use crate::model::Visible;
 use crate::ring::slot::Token;
 
-/// See the module. How many keys of a token end at a time: two keys may share both.
+/// See the module.
 #[derive(Debug, Default)]
-pub struct Ends(BTreeMap<(u64, Token), u32>);
+pub struct Ends {
+    /// How many keys of a token end at a time: two keys may share both.
+    keys: BTreeMap<(u64, Token), u32>,
+    sum: EndsSum,
+}
+
+/// How many keys end, and the sum of when they do, from which follows the mean.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct EndsSum {
+    /// Keys.
+    pub keys: u64,
+    /// Their times, in milliseconds since the epoch.
+    pub ms: u128,
+}
 
 impl Ends {
     /// A row of `token` ended with `before` and ends with `after`, in milliseconds since the epoch.
@@ -23,26 +36,35 @@ impl Ends {
             return;
         }
         if let Some(end) = after {
-            *self.0.entry((end, token)).or_default() += 1;
+            *self.keys.entry((end, token)).or_default() += 1;
+            self.sum.keys += 1;
+            self.sum.ms += u128::from(end);
         }
         if let Some(end) = before
-            && let Some(keys) = self.0.get_mut(&(end, token))
+            && let Some(keys) = self.keys.get_mut(&(end, token))
         {
             *keys = keys.saturating_sub(1);
             if *keys == 0 {
-                self.0.remove(&(end, token));
+                self.keys.remove(&(end, token));
             }
+            self.sum.keys = self.sum.keys.saturating_sub(1);
+            self.sum.ms = self.sum.ms.saturating_sub(end.into());
         }
+    }
+
+    /// All of them together.
+    pub fn sum(&self) -> EndsSum {
+        self.sum
     }
 
     /// When the first of them ends.
     pub fn first(&self) -> Option<u64> {
-        self.0.first_key_value().map(|((end, _), _)| *end)
+        self.keys.first_key_value().map(|((end, _), _)| *end)
     }
 
     /// Tokens of keys that have ended at `now`: of the `limit` that ended first.
     pub fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
-        self.0.keys().take_while(|(end, _)| *end < now).take(limit).map(|(_, token)| *token).collect()
+        self.keys.keys().take_while(|(end, _)| *end < now).take(limit).map(|(_, token)| *token).collect()
     }
 }
 

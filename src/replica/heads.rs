@@ -14,6 +14,7 @@
 
 mod ranges;
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hasher};
 use std::hint::black_box;
 use std::sync::Arc;
@@ -63,6 +64,8 @@ pub struct HeadCache {
     draws: AtomicU64,
     /// When and how often keys were used.
     pub uses: Uses,
+    /// How many entries of a stream go at a time, as it is set.
+    pub stream_block: AtomicU64,
 }
 
 /// A part of the cache, on lines of memory of its own.
@@ -153,7 +156,8 @@ impl HeadCache {
         let shard = |_| Shard(RwLock::new(Cache::with(items, bytes, CellWeight, Folded, keeper.clone())));
         let shards = (0..count).map(shard).collect();
         let (misses, draws) = (AtomicU64::new(0), AtomicU64::new(0));
-        HeadCache { shards, committer, seed, complete, hits: Lanes::default(), misses, draws, uses: Uses::default() }
+        let (hits, uses, stream_block) = (Lanes::default(), Uses::default(), AtomicU64::new(100));
+        HeadCache { shards, committer, seed, complete, hits, misses, draws, uses, stream_block }
     }
 
     /// Takes in a stored row, as long as all of them fit.
@@ -351,6 +355,10 @@ impl Heads for RegionHeads<'_> {
     fn usage(&self, db: Db, key: &[u8], now: u64) -> Usage {
         self.cache.uses.of(db, key, now)
     }
+
+    fn stream_block(&self) -> u64 {
+        self.cache.stream_block.load(Ordering::Relaxed)
+    }
 }
 
 impl RegionHeads<'_> {
@@ -392,10 +400,11 @@ impl RegionHeads<'_> {
             settle::count_row(&mut local, row, &left, |row, cell| row_hash(self.cache.seed, row, cell));
         };
         let (mut from, end) = (RowKey::element(row, Kind::Hash.tag(), b""), RowKey::after_key(row));
+        // There may be as many of them as rows.
+        let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
             let (page, next) = self.shown(before, self.stored(Side::First, &from, &end, RECOUNTED_AT_ONCE)?);
-            let untouched = |row: &Bytes| !touched.iter().any(|touched| touched.row == *row);
-            page.iter().filter(|(row, _)| untouched(row)).for_each(|(row, cell)| count(row, cell));
+            page.iter().filter(|(row, _)| !changes.contains(row)).for_each(|(row, cell)| count(row, cell));
             match next {
                 Some(next) => from = next,
                 None => break,

@@ -30,6 +30,7 @@ mod intake;
 mod look;
 mod open;
 mod pending;
+mod proof;
 mod pulls;
 mod ranks;
 mod reconsider;
@@ -43,7 +44,7 @@ mod uses;
 
 use std::sync::Arc;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -59,8 +60,9 @@ use crate::storage::{Committer, Store, SyncPolicy, Ticket};
 
 pub use self::backup::Copied;
 pub use self::compare::{LeafRows, Snapshot};
-pub use self::differ::{Difference, Hashed, LeafHashes, ROW_COST};
+pub use self::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
 use self::doubt::delta_names_unborn;
+pub use self::ends::EndsSum;
 pub use self::forget::Pinned;
 use self::heads::HeadCache;
 pub use self::hints::{Hint, HintStats};
@@ -69,10 +71,13 @@ use self::identity::Identity;
 pub use self::identity::LAST_KEY;
 pub use self::intake::Intake;
 pub use self::open::{Options, StartError};
+pub use self::proof::{DueRows, Held};
+pub use self::pulls::Pulling;
 use self::region::RegionState;
 pub use self::region::Tally;
-pub use self::stretches::{Comparison, Described, Found, Next, Said, Stretch, rows_said};
-pub use self::sweep::ScannedKey;
+pub use self::shown::Hiding;
+pub use self::stretches::{Comparison, Described, Found, Next, Reached, Said, Stretch, rows_said};
+pub use self::sweep::{Expired, ScannedKey};
 use self::terms::Terms;
 use self::uses::Uses;
 
@@ -99,7 +104,14 @@ pub struct Replica {
     /// What is taken in, if not everything, and why.
     intake: ArcSwapOption<(Intake, String)>,
     busy: OnceLock<Busy>,
+    /// Rows that pulls should have brought and had not.
+    missed: AtomicU64,
+    /// Head rows of keys that have several values since a moment ago.
+    apart: Mutex<Vec<(Region, bytes::Bytes)>>,
 }
+
+/// How many of those are kept until somebody looks.
+const MOST_APART: usize = 1_000;
 
 /// What those are told who wait for a region that a script has held for too long.
 pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
@@ -170,6 +182,16 @@ impl Replica {
     /// When and how often keys were used.
     pub fn uses(&self) -> &Uses {
         &self.heads.uses
+    }
+
+    /// What a row adds to the digest of its key.
+    pub fn row_hash(&self, row: &[u8], cell: &Cell) -> u128 {
+        region::row_hash(self.hash_seed, row, cell)
+    }
+
+    /// So many entries of a stream go at a time where a trimming allows that.
+    pub fn set_stream_block(&self, entries: u64) {
+        self.heads.stream_block.store(entries, Ordering::Relaxed);
     }
 
     /// Who gives this node's dots.
@@ -325,6 +347,24 @@ impl Replica {
         }
     }
 
+    /// Head rows of keys of which several values came to lie beside each other since this was asked last.
+    pub fn take_apart(&self) -> Vec<(Region, bytes::Bytes)> {
+        std::mem::take(&mut *self.apart.lock())
+    }
+
+    /// Has the next [`Replica::take_apart`] name this row.
+    pub fn note_apart(&self, region: Region, row: &bytes::Bytes) {
+        let mut apart = self.apart.lock();
+        if apart.len() < MOST_APART {
+            apart.push((region, row.clone()));
+        }
+    }
+
+    /// What has been seen of a region.
+    pub fn clock(&self, region: Region) -> Clock {
+        self.existing(region).map(|state| state.clock.clone()).unwrap_or_default()
+    }
+
     /// Whether the effect of `dot` is here.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
         self.existing(region).is_some_and(|state| {
@@ -342,6 +382,11 @@ impl Replica {
     /// Local facts of one region.
     pub fn tally(&self, region: Region) -> Tally {
         self.existing(region).map(|state| state.tally()).unwrap_or_default()
+    }
+
+    /// When the keys of one region end, together.
+    pub fn ends(&self, region: Region) -> EndsSum {
+        self.existing(region).map(|state| state.ends.sum()).unwrap_or_default()
     }
 
     /// Regions that have ever held something.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
@@ -97,6 +97,8 @@ impl Replica {
             wanted_policy: Mutex::default(),
             retired: AtomicBool::new(false),
             busy: OnceLock::new(),
+            missed: AtomicU64::new(0),
+            apart: Mutex::default(),
             intake: ArcSwapOption::empty(),
             terms: Terms::open(&*store, options.partitions)?,
             hints: Hints::open(&*store, options.partitions)?,

@@ -22,13 +22,42 @@ const MOST: usize = 1_000;
 pub struct Pulls(Vec<Pull>);
 
 #[derive(Debug)]
-struct Pull {
-    peer: Arc<Snapshot>,
+pub(super) struct Pull {
+    pub peer: Arc<Snapshot>,
+    /// What was seen here when it began.
+    pub had: Clock,
+    /// What was replaced, removed or hidden here since.
+    pub gone: Clock,
+    /// What was removed because this peer was said not to have it.
+    pub dropped: Clock,
     /// None once there were too many: which they were is not known any more.
     doubtful: Option<BTreeSet<Bytes>>,
 }
 
+impl Pull {
+    fn new(peer: Arc<Snapshot>, had: Clock) -> Pull {
+        Pull { peer, had, gone: Clock::new(), dropped: Clock::new(), doubtful: Some(BTreeSet::new()) }
+    }
+}
+
 impl Pulls {
+    /// That of a peer's snapshot.
+    pub(super) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
+        self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
+    }
+
+    /// Versions are not here any more, or not to come.
+    pub fn note_gone(&mut self, dots: &Clock) {
+        self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
+    }
+
+    /// Versions are removed since a peer does not have them, which was read when its clock was `by`.
+    pub fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
+        for pull in self.0.iter_mut().filter(|pull| std::ptr::eq(by, &pull.peer.clock)) {
+            dots.iter().for_each(|dot| _ = pull.dropped.add(*dot));
+        }
+    }
+
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -37,7 +66,7 @@ impl Pulls {
     /// Notes a row that gets versions which were not here. `by` is the clock of the peer that they are pulled from, if they
     /// are: the very one, since that is how a pull is told from another.
     pub fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
-        for Pull { peer, doubtful } in &mut self.0 {
+        for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));
             if is_its_own || !dots.iter().any(|dot| peer.clock.contains(*dot)) {
                 continue;
@@ -65,20 +94,28 @@ impl Pulls {
 
 /// A pull that is under way, until it is dropped.
 pub struct Pulling {
-    replica: Arc<Replica>,
-    region: Region,
-    peer: Arc<Snapshot>,
+    pub(super) replica: Arc<Replica>,
+    pub(super) region: Region,
+    pub(super) peer: Arc<Snapshot>,
 }
 
 impl Replica {
     /// From now on what others bring is noted; to be called before anything is compared.
     pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
-        self.region(region).pulls.0.push(Pull { peer: peer.clone(), doubtful: Some(BTreeSet::new()) });
+        let mut state = self.region(region);
+        let had = state.clock.clone();
+        state.pulls.0.push(Pull::new(peer.clone(), had));
+        drop(state);
         Pulling { replica: self.clone(), region, peer: peer.clone() }
     }
 }
 
 impl Pulling {
+    /// None if the region was forgotten meanwhile.
+    pub(super) fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
+        self.replica.region(self.region).pulls.of(&self.peer).map(look)
+    }
+
     /// Whether anything is noted.
     pub fn is_doubtful(&self) -> bool {
         self.replica.region(self.region).pulls.has_doubts(&self.peer)
@@ -112,7 +149,7 @@ mod tests {
         let mut clock = Clock::default();
         clock.add(dot);
         let peer = Arc::new(Snapshot { incarnation: 1, clock, clear: None, branches: Vec::new() });
-        let mut pulls = Pulls(vec![Pull { peer: peer.clone(), doubtful: Some(BTreeSet::new()) }]);
+        let mut pulls = Pulls(vec![Pull::new(peer.clone(), Clock::new())]);
         let row = |at: usize| Bytes::from(at.to_string());
         let note = |pulls: &mut Pulls, rows: std::ops::Range<usize>| {
             rows.for_each(|at| pulls.note(&row(at), &[dot], None));

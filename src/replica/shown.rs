@@ -77,8 +77,8 @@ fn is_index(row: &[u8]) -> bool {
 }
 
 /// What the key whose rows are being walked hides of them.
-#[derive(Default)]
-pub(super) struct Hiding(Option<(Vec<u8>, Clock)>);
+#[derive(Debug, Default)]
+pub struct Hiding(Option<(Vec<u8>, Clock)>);
 
 impl Hiding {
     /// What others may see of a stored row; none if that is nothing. `clear` hides rows of the whole region.
@@ -89,7 +89,7 @@ impl Hiding {
     }
 
     /// Takes what is hidden out of a row's cell; says whether there is something left that travels.
-    fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
+    pub fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
         let Some((tag, _)) = RowKey::split(row) else { return false };
         match (tag.role(), &self.0) {
             (Role::Head, _) => {

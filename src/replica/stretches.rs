@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::compare::LeafRows;
-use super::differ::{cost, weight};
+use super::differ::{cost, weigh};
 use super::region::{row_hash, tokens_of_leaf};
 use super::{Replica, Snapshot};
 use crate::base::id::Region;
@@ -69,6 +69,15 @@ pub fn rows_said(stretches: &[Described]) -> usize {
     stretches.iter().map(rows).sum()
 }
 
+/// How far a page came: stretches before this one were compared as a whole, those behind it not at all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reached {
+    /// The stretch that it ends in, by its place among those asked about. Programs of before name the row alone.
+    pub stretch: Option<u32>,
+    /// The row that it ends before.
+    pub row: Bytes,
+}
+
 /// What a peer finds when it compares stretches with its own rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Found {
@@ -80,17 +89,29 @@ pub struct Found {
     pub apart: Vec<u32>,
     /// The same where it has nothing.
     pub empty: Vec<u32>,
-    /// The row that the page ends before: from there on nothing was said.
-    pub next: Option<Bytes>,
+    /// What the page came to, if not to the end: of all behind it nothing was said.
+    pub reached: Option<Reached>,
     /// The region's incarnation after all that was read: rows of another one than the sync began with say nothing, nor do
     /// those that are missing.
     pub incarnation: u64,
 }
 
 impl Found {
+    /// The same for a program that concludes from the row which a page ended before that all in front of it was compared. One
+    /// that has not asked in order would take for equal, and in the end for gone, what the page did not come to: it is told
+    /// that the region is another one now, and so begins anew, without the rows that it has got meanwhile.
+    pub fn by_row(mut self, asked: &[Described]) -> Found {
+        let in_order = asked.is_sorted_by(|one, next| one.stretch.to <= next.stretch.from);
+        if let Some(reached) = &mut self.reached {
+            reached.stretch = None;
+            self.incarnation = if in_order { self.incarnation } else { !self.incarnation };
+        }
+        self
+    }
+
     /// How many rows, and about how many bytes they take.
     pub fn weight(&self) -> (usize, usize) {
-        (self.rows.len(), self.rows.iter().map(|(row, cell)| row.len() + weight(cell)).sum())
+        weigh(&self.rows)
     }
 }
 
@@ -106,12 +127,26 @@ pub enum Next {
 }
 
 /// What the side that pulls has still to compare.
+///
+/// Everything lies in one stack, what comes first on top, so questions ascend whatever the answers were: whoever answers is
+/// told so, and programs of before conclude from a row that all before it was compared.
 #[derive(Debug, Clone, Default)]
 pub struct Comparison {
-    /// Stretches to be read here, the first one last; of some it is known that the peer has nothing there.
-    left: Vec<(Stretch, bool)>,
-    /// What the peer was asked and has not answered yet, ascending.
+    /// What is left.
+    left: Vec<Left>,
+    /// What the peer was asked and has not answered yet.
     asked: Vec<Piece>,
+}
+
+/// A stretch that is still to be compared.
+#[derive(Debug, Clone)]
+enum Left {
+    /// It has to be read here.
+    Unread(Stretch),
+    /// It was read, and asked about; a page did not come to it.
+    Unsaid(Piece),
+    /// The peer has nothing there.
+    Gone(Stretch),
 }
 
 /// A stretch as it was read here.
@@ -169,7 +204,7 @@ impl Piece {
 impl Comparison {
     /// Of some stretches, ascending.
     pub fn of(stretches: impl IntoIterator<Item = Stretch>) -> Comparison {
-        let mut left: Vec<(Stretch, bool)> = stretches.into_iter().map(|stretch| (stretch, false)).collect();
+        let mut left: Vec<Left> = stretches.into_iter().map(Left::Unread).collect();
         left.reverse();
         Comparison { left, asked: Vec::new() }
     }
@@ -177,33 +212,34 @@ impl Comparison {
     /// Reads here what is to be compared next. What is in memory only must be stored before the first time.
     pub fn next(&mut self, replica: &Replica, region: Region, theirs: &Snapshot) -> Result<Next, Fault> {
         let (mut said, mut read) = (0, 0);
-        // What a full page did not come to is asked about once more, as it is.
-        let mut asked = std::mem::take(&mut self.asked);
-        while asked.is_empty() || (read > 0 && read < READ / 2 && said < SAID) {
-            match self.left.pop() {
-                None if asked.is_empty() => return Ok(Next::Done),
+        while self.asked.is_empty() || (read < READ / 2 && said < SAID) {
+            let pieces = match self.left.pop() {
+                None if self.asked.is_empty() => return Ok(Next::Done),
                 None => break,
-                Some((stretch, true)) if asked.is_empty() => return self.gone(replica, region, stretch, theirs),
-                Some(gone @ (_, true)) => {
+                Some(Left::Gone(stretch)) if self.asked.is_empty() => {
+                    return self.gone(replica, region, stretch, theirs);
+                }
+                Some(gone @ Left::Gone(_)) => {
                     self.left.push(gone);
                     break;
                 }
-                Some((stretch, false)) => {
+                Some(Left::Unsaid(piece)) => vec![piece],
+                Some(Left::Unread(stretch)) => {
                     let (pieces, rest) = replica.cut(region, stretch)?;
                     // Much was read then, hidden rows among it.
                     read += if rest.is_some() { READ } else { 0 };
-                    self.left.extend(rest.map(|rest| (rest, false)));
-                    for mut piece in pieces {
-                        read += piece.read();
-                        said += piece.weight();
-                        if !asked.last_mut().is_some_and(|last: &mut Piece| last.join(&mut piece)) {
-                            asked.push(piece);
-                        }
-                    }
+                    self.left.extend(rest.map(Left::Unread));
+                    pieces
+                }
+            };
+            for mut piece in pieces {
+                read += piece.read();
+                said += piece.weight();
+                if !self.asked.last_mut().is_some_and(|last| last.join(&mut piece)) {
+                    self.asked.push(piece);
                 }
             }
         }
-        self.asked = asked;
         Ok(Next::Ask(self.asked.iter().map(Piece::described).collect()))
     }
 
@@ -219,36 +255,73 @@ impl Comparison {
             }
             ControlFlow::Continue(())
         })?;
-        self.left.extend(rest.map(|from| (Stretch { from, to: at.to }, true)));
+        self.left.extend(rest.map(|from| Left::Gone(Stretch { from, to: at.to })));
         Ok(Next::Merge(rows))
     }
 
-    /// Takes in an answer: what is to be merged, ascending. None if the peer does not get on, which would go on for ever.
+    /// Takes in an answer: what is to be merged, ascending. None if it is about something else than what was asked, or the
+    /// peer does not get on, which would go on for ever.
     pub fn hear(&mut self, found: Found) -> Option<LeafRows> {
-        let next = found.next;
-        if next.as_ref().is_some_and(|next| self.asked.first().is_none_or(|first| *next <= first.stretch.from)) {
+        let asked = std::mem::take(&mut self.asked);
+        let end = match found.reached {
+            Some(reached) => Some(End::of(reached, &asked)?),
+            None => None,
+        };
+        let is_said = |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
+        let is_answer = |(row, _): &(Bytes, Cell)| {
+            let at = asked.partition_point(|piece| piece.stretch.to <= *row);
+            asked.get(at).is_some_and(|piece| piece.stretch.from <= *row) && is_said(at, row)
+        };
+        if !found.rows.iter().all(is_answer) {
             return None;
         }
-        let is_said = |row: &Bytes| next.as_ref().is_none_or(|next| row < next);
-        let named: Vec<&Bytes> =
-            self.asked.iter().flat_map(|piece| &piece.named).flatten().map(|(row, _)| row).collect();
-        let lacking = found.lacking.iter().filter_map(|at| named.get(*at as usize));
-        let lacking = lacking.filter(|row| is_said(row)).map(|row| (Bytes::clone(row), Cell::default()));
+        let named =
+            (0..).zip(&asked).flat_map(|(at, piece)| piece.named.iter().flatten().map(move |(row, _)| (at, row)));
+        let named: Vec<(usize, &Bytes)> = named.collect();
+        let lacking = found.lacking.iter().filter_map(|place| named.get(*place as usize));
+        let lacking =
+            lacking.filter(|(at, row)| is_said(*at, row)).map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
         // A row that it has otherwise is lacking and sent.
         rows.extend(found.rows);
         let (apart, empty): (BTreeSet<u32>, BTreeSet<u32>) =
             (found.apart.into_iter().collect(), found.empty.into_iter().collect());
-        let digested =
-            (0..).zip(&self.asked).filter(|(_, piece)| piece.named.is_none() && is_said(&piece.stretch.from));
-        let differing = digested.filter(|(at, _)| apart.contains(at) || empty.contains(at));
-        let differing: Vec<_> = differing.map(|(at, piece)| (piece.stretch.clone(), empty.contains(&at))).collect();
-        self.left.extend(differing.into_iter().rev());
-        match &next {
-            Some(next) => self.asked.retain_mut(|piece| piece.go_on_at(next)),
-            None => self.asked.clear(),
+        for (at, mut piece) in asked.into_iter().enumerate().rev() {
+            let left = match &end {
+                Some(end) if at > end.at => Some(Left::Unsaid(piece)),
+                Some(end) if at == end.at => piece.go_on_at(&end.row).then_some(Left::Unsaid(piece)),
+                _ if piece.named.is_some() => None,
+                _ if empty.contains(&(at as u32)) => Some(Left::Gone(piece.stretch)),
+                _ if apart.contains(&(at as u32)) => Some(Left::Unread(piece.stretch)),
+                _ => None,
+            };
+            self.left.extend(left);
         }
         Some(rows.into_iter().collect())
+    }
+}
+
+/// Where an answer ended.
+struct End {
+    /// The piece that it came to.
+    at: usize,
+    /// The row there that it ended before.
+    row: Bytes,
+}
+
+impl End {
+    /// None if that is no place in what was asked, or nothing was compared.
+    fn of(Reached { stretch, row }: Reached, asked: &[Piece]) -> Option<End> {
+        // Questions ascend, so the row tells the stretch where nobody names it.
+        let at = stretch.map_or_else(|| asked.partition_point(|piece| piece.stretch.to <= row), |at| at as usize);
+        let Stretch { from, to } = &asked.get(at)?.stretch;
+        let gets_on = at > 0 || *from < row;
+        (gets_on && *from <= row && row < *to).then_some(End { at, row })
+    }
+
+    /// Whether a row of a piece was compared.
+    fn is_behind(&self, at: usize, row: &Bytes) -> bool {
+        at < self.at || (at == self.at && *row < self.row)
     }
 }
 
@@ -285,7 +358,7 @@ impl Replica {
                 Said::Rows(hashes) => {
                     let mut lacking: BTreeMap<u128, u32> = hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
-                    found.next = self.each_row(region, range, READ, |row, cell| {
+                    let stopped = self.each_row(region, range, READ, |row, cell| {
                         if lacking.remove(&row_hash(self.hash_seed, row, &cell)).is_some() {
                             return ControlFlow::Continue(());
                         }
@@ -297,9 +370,10 @@ impl Replica {
                         ControlFlow::Continue(())
                     })?;
                     found.lacking.extend(lacking.into_values());
+                    found.reached = stopped.map(|row| Reached { stretch: Some(at), row });
                 }
             }
-            if found.next.is_some() {
+            if found.reached.is_some() {
                 break;
             }
         }

@@ -14,8 +14,8 @@ use super::{Intake, Replica};
 use crate::base::id::Region;
 use crate::base::kind::{Kind, Role, Tag};
 use crate::causality::{Cell, Clock, Dot, Local, Part};
-use crate::model::look::kind_of_head;
-use crate::model::{Fault, Heads, RowKey};
+use crate::model::look::{PAGE, kind_of_head};
+use crate::model::{Fault, Heads, Look, RowKey};
 use crate::ring::slot::Token;
 use crate::storage::{Space, StoreError, Ticket};
 
@@ -26,6 +26,15 @@ pub struct ScannedKey {
     pub token: Token,
     /// Its name.
     pub key: Bytes,
+}
+
+/// A key that has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expired {
+    /// Its name.
+    pub key: Bytes,
+    /// Fields that have ended by themselves; none where the key has as a whole.
+    pub fields: BTreeSet<Bytes>,
 }
 
 impl Replica {
@@ -54,9 +63,9 @@ impl Replica {
         Ok((keys, next))
     }
 
-    /// Keys of a region that have expired, or of which elements have, about `limit` at most, first those that ended first.
+    /// Keys of a region that have expired, or of which fields have, about `limit` at most, first those that ended first.
     /// Costs what is due, however many rows there are.
-    pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Bytes>, Fault> {
+    pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
         let due = self.existing(region).map(|state| state.ends.due(now, limit)).unwrap_or_default();
         if due.is_empty() {
             return Ok(Vec::new());
@@ -68,7 +77,7 @@ impl Replica {
             self.walk(region, token.raw(), token.raw() + 1, |_, key, cell| {
                 let is_due = |part: &Part| part.ending > 0 && part.next_end < now;
                 if kind_of_head(cell, now).is_none() && kind_of_head(cell, 0).is_some() {
-                    keys.push(key);
+                    keys.push(Expired { key, fields: BTreeSet::new() });
                 } else if cell.local().is_some_and(|local| local.parts.iter().any(is_due)) {
                     doubtful.push(key);
                 }
@@ -77,7 +86,8 @@ impl Replica {
         }
         for key in doubtful {
             if self.has_ended_fields(region, &key, now)? {
-                keys.push(key);
+                let fields = self.view(region, now, |view| view.ended(&key, Kind::Hash, PAGE as u64))?;
+                keys.push(Expired { key, fields: fields.into_iter().collect() });
             }
         }
         Ok(keys)

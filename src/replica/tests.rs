@@ -14,6 +14,7 @@ use crate::causality::context::{Context, ContextKey};
 use crate::causality::expiry::Deadline;
 use crate::causality::{Clock, Payload, RowChange, Version};
 use crate::model::{Fate, RowKey, Ttl, Visible};
+use crate::storage::tree::LEAVES;
 use crate::storage::{Change, Durability, MemoryStore, Space};
 
 const REGION: Region = Region { db: Db(0), partition: Partition(0) };
@@ -578,7 +579,10 @@ fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well()
     // Whichever comes first in the order of stamps: the one that ends first is to be the winner.
     sibling.rows[0].1.new[0].stamp = crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();
-    assert_eq!(here.expired(REGION, 15_000, 9).unwrap(), Vec::<Bytes>::new(), "its sibling is there");
+    assert_eq!(here.expired(REGION, 15_000, 9).unwrap(), [], "its sibling is there");
     assert_eq!(here.tally(REGION).next_deadline, 20_000);
-    assert_eq!(here.expired(REGION, 25_000, 9).unwrap(), [Bytes::from_static(b"k")]);
+    let expired = Expired { key: Bytes::from_static(b"k"), fields: BTreeSet::new() };
+    assert_eq!(here.expired(REGION, 25_000, 9).unwrap(), [expired]);
 }
+#[path = "tests_proof.rs"]
+mod proof;

@@ -62,7 +62,7 @@ impl Side {
                 Step::Set(end) => draft.set(key, "v".into(), Ttl::Set(end.into()))?,
                 Step::Increment => drop(draft.increment(key, 1)),
                 Step::Expire(end) => drop(draft.expire(key, end.into())?),
-                Step::Reap => drop(draft.reap(key)?),
+                Step::Reap => drop(draft.reap(key, |_| true)?),
                 _ => drop(draft.remove(key)?),
             }
             Ok::<(), Fault>(())
@@ -101,7 +101,7 @@ proptest! {
         for side in &sides {
             for now in &moments {
                 let found = side.replica.expired(REGION, *now, usize::MAX).unwrap();
-                prop_assert_eq!(found.iter().cloned().collect::<BTreeSet<_>>(), side.scan(*now));
+                prop_assert_eq!(found.iter().map(|expired| expired.key.clone()).collect::<BTreeSet<_>>(), side.scan(*now));
                 prop_assert_eq!(found.len(), side.scan(*now).len(), "each once");
             }
             let first = side.replica.tally(REGION).next_deadline;

@@ -7,7 +7,9 @@
 //! is believed, and it may fall at once but rises only slowly: what work has left behind (compactions, other nodes that are
 //! at it as well) is in them, and two nodes that took each other's load for the normal state would drive each other up.
 //!
-//! However slow the foreground is, there is a floor, so that everything ends.
+//! However slow the foreground is, there is a floor, so that everything ends. And as long as clients do not really suffer, a
+//! quarter of the processors is background work's whatever the limit says: of a machine that idles most commands take so
+//! little that anything at all doubles it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -62,6 +64,13 @@ const LEAST_LIMIT: Duration = Duration::from_millis(1);
 const MARGIN: f64 = 0.3;
 /// By how much the slice changes in one decision, at most.
 const CHANGE: (f64, f64) = (0.5, 1.25);
+/// The part of the processors that background work has while clients do not suffer.
+const SHARE: f64 = 0.25;
+/// When they do: their percentile is above this, and so many times what it is in calm.
+const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
+/// Seconds of work from which it is known what a processor moves in one.
+const PACED: f64 = 1.0;
+
 /// By how much what is taken for calm rises with a measurement in idleness, and with one in listening.
 const RISE: (f64, f64) = (1.05, 1.02);
 
@@ -100,11 +109,15 @@ pub struct Rules {
     pub limit: Option<Duration>,
     /// The least slice, in bytes a second.
     pub floor: u64,
+    /// What the rows of one message may cost at most, in bytes.
+    pub page: u64,
+    /// How many processors there are.
+    pub processors: usize,
 }
 
 impl Default for Rules {
     fn default() -> Self {
-        Rules { throttle: true, limit: None, floor: 1 << 20 }
+        Rules { throttle: true, limit: None, floor: 1 << 20, page: PAGE.1, processors: 1 }
     }
 }
 
@@ -117,7 +130,7 @@ pub enum Reason {
     Growing,
     /// The foreground is near its limit, or over it.
     Latency,
-    /// The foreground is over its limit and less is not given.
+    /// The foreground is over its limit and less is not given, or over none at which clients suffer.
     Floor,
     /// Held back to see how fast the foreground is without.
     Listening,
@@ -175,6 +188,28 @@ pub struct Controller {
     listen: u32,
     /// How often this work has been held back to listen.
     listened: u32,
+    pace: Pace,
+}
+
+/// What one processor moves, as far as it was seen doing so.
+#[derive(Debug, Default)]
+struct Pace {
+    bytes: f64,
+    seconds: f64,
+}
+
+impl Pace {
+    fn note(&mut self, bytes: u64, took: Duration) {
+        (self.bytes, self.seconds) = (self.bytes + bytes as f64, self.seconds + took.as_secs_f64());
+        if self.seconds > PACED {
+            (self.bytes, self.seconds) = (self.bytes / 2.0, self.seconds / 2.0);
+        }
+    }
+
+    /// Bytes a second; none where work takes no time, as in a simulation.
+    fn bytes_per_s(&self) -> f64 {
+        if self.seconds > 0.0 { self.bytes / self.seconds } else { 0.0 }
+    }
 }
 
 /// What the foreground's percentile is without background work.
@@ -223,6 +258,7 @@ impl Controller {
             worked: 0,
             listen: 0,
             listened: 0,
+            pace: Pace::default(),
         }
     }
 
@@ -306,15 +342,23 @@ impl Controller {
         };
         // What is not used is not known to be bearable.
         let used_up = used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
-        if change < 1.0 || used_up {
-            self.slice *= change;
-        }
-        let floor = self.rules.floor as f64;
-        self.slice = self.slice.clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
+        let grown = if used_up { self.slice * CHANGE.1 } else { self.slice };
+        let (floor, free) = (self.rules.floor as f64, self.free());
+        let next = if change < 1.0 || used_up { self.slice * change } else { self.slice };
+        self.slice = next.max(grown.min(free)).clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
         match change < 1.0 {
-            true if self.slice <= floor => Reason::Floor,
+            true if self.slice <= floor.max(free) => Reason::Floor,
             true => Reason::Latency,
             false => Reason::Growing,
+        }
+    }
+
+    /// What background work may take although the foreground is near its limit, in bytes a second. Who sets a limit means it.
+    fn free(&self) -> f64 {
+        let most = SUFFERING.0.max(self.calm.believed.unwrap_or_default() * SUFFERING.1);
+        match self.rules.limit.is_some() || self.foreground().is_some_and(|now| now > most) {
+            true => 0.0,
+            false => self.pace.bytes_per_s() * self.rules.processors as f64 * SHARE,
         }
     }
 
@@ -417,11 +461,12 @@ impl Admission {
 
     /// To be held while a piece is read, compared or merged. Repairs do that one at a time, however many wait for others:
     /// what a piece takes of a processor no slice can take back.
-    pub async fn hands(&self, work: Work) -> Option<MutexGuard<'_, ()>> {
-        match work {
+    pub async fn hands(&self, work: Work) -> Hands<'_> {
+        let turn = match work {
             Work::Repair => Some(self.hands.lock().await),
             Work::Settling => None,
-        }
+        };
+        Hands { _turn: turn, began: Instant::now(), state: &self.state }
     }
 
     /// Takes the bytes, or says how long to wait before asking again.
@@ -459,12 +504,28 @@ impl Admission {
     /// What the rows of one message may cost.
     pub fn page(&self, work: Work) -> usize {
         let least = if work == Work::Settling { SETTLING } else { 0 };
-        (self.slice().bytes_per_s.max(least) / PAGES_PER_S).clamp(PAGE.0, PAGE.1) as usize
+        let state = self.state.lock();
+        let most = state.controller.rules.page;
+        (state.controller.slice().bytes_per_s.max(least) / PAGES_PER_S).clamp(PAGE.0.min(most), most) as usize
     }
 
     /// How long background work has waited here, all pieces together.
     pub fn throttled(&self) -> Duration {
         Duration::from_micros(self.throttled_micros.load(Ordering::Relaxed))
+    }
+}
+
+/// See [`Admission::hands`].
+pub struct Hands<'a> {
+    _turn: Option<MutexGuard<'a, ()>>,
+    began: Instant,
+    state: &'a Mutex<State>,
+}
+
+impl Hands<'_> {
+    /// The piece is done, and it was so many rows of so many bytes together.
+    pub fn moved(self, rows: usize, bytes: usize) {
+        self.state.lock().controller.pace.note(cost(rows, bytes), self.began.elapsed());
     }
 }
 

@@ -97,6 +97,30 @@ fn there_is_a_floor_however_slow_the_foreground_is() {
     assert!(last.used > 0, "and work goes on");
 }
 
+/// An idle machine whose commands take 0.3 ms, and up to `busy` beside work, however little; a processor moves 40 MiB a second.
+fn idling(busy: Duration, rules: Rules) -> Controller {
+    let mut controller = Controller::new(rules);
+    controller.pace.note(40 * MIB, Duration::from_secs(1));
+    let times = |took: Duration| std::iter::repeat_n(took, 50).collect::<Counts>();
+    (0..50).for_each(|_| controller.step(&times(Duration::from_micros(300)), 0, false));
+    for _ in 0..100 {
+        let slice = controller.slice().bytes_per_s;
+        let used = (slice as f64 * INTERVAL.as_secs_f64()) as u64;
+        controller.step(&times(if used > 0 { busy } else { Duration::from_micros(300) }), used, true);
+    }
+    controller
+}
+
+#[test]
+fn a_quarter_of_the_processors_is_free_until_clients_suffer() {
+    let rules = Rules { processors: 2, ..Rules::default() };
+    let slice = |busy, rules| idling(Duration::from_millis(busy), rules).slice.round() as u64;
+    assert_eq!(slice(2, rules), 20 * MIB, "seven times as long is next to nothing");
+    assert_eq!(slice(25, rules), rules.floor);
+    let limited = Rules { limit: Some(Duration::from_millis(1)), ..rules };
+    assert_eq!(slice(2, limited), limited.floor, "who sets a limit means it");
+}
+
 #[test]
 fn without_a_foreground_it_grows_as_far_as_it_is_used() {
     let mut machine = Machine::new(100 * MIB, 0, Rules::default());

@@ -96,18 +96,17 @@ impl Coordinator {
         self.clocks_of(region, owners.into_iter()).await
     }
 
-    /// The same of those who own none of it and may have stood in. Who has nothing refuses.
+    /// The same of those who own none of it and may have stood in. Who refuses may have something all the same.
     async fn clocks_of_others(&self, region: Region) -> Option<Vec<Clock>> {
         let (view, owners) = (self.view.load_full(), self.view.load().holders(region));
         self.clocks_of(region, view.nodes.keys().copied().filter(|node| !owners.contains(node))).await
     }
 
     async fn clocks_of(&self, region: Region, nodes: impl Iterator<Item = NodeId>) -> Option<Vec<Clock>> {
-        let (me, owners) = (self.view.load().me, &self.view.load().holders(region));
+        let me = self.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
             match timeout(self.patience, self.env.call(node, &Request::Snapshot(region))).await {
                 Ok(Ok(Response::Snapshot(snapshot))) => Some(snapshot.clock),
-                Ok(Ok(Response::Refused(_))) if !owners.contains(&node) => Some(Clock::new()),
                 _ => None,
             }
         });

@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::Coordinator;
+use super::{Coordinator, Task};
 use super::{script, transaction};
-use crate::base::id::Db;
+use crate::base::id::{Db, Region};
 use crate::commands::events::{self, Classes, Event};
 use crate::commands::pubsub::News;
 use crate::commands::{Answer, Call};
-use crate::model::{Draft, RowKey};
+use crate::metrics;
+use crate::model::{Draft, Fault};
 
 /// Which events are published.
 #[derive(Default)]
@@ -31,11 +32,13 @@ impl Notified {
     }
 }
 
-/// What is to be published once a change is in memory.
+/// What is to be told of once a change is in memory.
 #[derive(Default)]
 pub(super) struct Noted {
     events: Vec<Event>,
     news: Vec<News>,
+    /// How many keys were written that had ended and had not been taken out yet: nobody else will count them.
+    expired: usize,
 }
 
 impl Coordinator {
@@ -47,33 +50,77 @@ impl Coordinator {
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Answer {
-        if transaction::is(call.spec) {
-            return transaction::perform(call, draft, &mut |call, command, draft| {
-                self.change(call, command, draft, noted)
-            });
-        }
-        let (told, Noted { events, news }) = (self.notified.classes().any(), noted);
+        let answer = match transaction::is(call.spec) {
+            true => {
+                let apart = |head: &Bytes| self.watched.apart(head);
+                transaction::perform(call, draft, &apart, &mut |call, command, draft| {
+                    self.change_one(call, command, draft, noted)
+                })
+            }
+            false => self.change_one(call, command, draft, noted),
+        };
+        noted.expired = draft.outlived();
+        answer
+    }
+
+    /// The same of a command that is no transaction.
+    fn change_one(
+        &self,
+        call: &Call,
+        command: super::write::WriteCommand,
+        draft: &mut Draft,
+        Noted { events, news, .. }: &mut Noted,
+    ) -> Answer {
+        let told = self.notified.classes().any();
+        let mut note = |call: &Call, draft: &Draft| {
+            if told {
+                events.extend(events::of(call, draft));
+            }
+            if self.may_note_nothing(call, draft) {
+                self.note_nothing(call, draft);
+            }
+        };
         if script::is(call.spec) {
-            let mut note = |call: &Call, draft: &Draft| {
-                if told {
-                    note(call, draft, events);
-                }
-            };
             return self.run_held(call, draft, &mut note, news);
         }
-        if !told {
+        if !told && !self.may_note_nothing(call, draft) {
             return command(call, draft);
         }
         draft.save();
         let answer = command(call, draft);
         if answer.is_ok() {
-            note(call, draft, events);
+            note(call, draft);
         }
         answer
     }
 
-    /// Publishes what a change in a database has to tell of.
+    /// Has `reap` delete what has ended of a key, or of its fields, tells the other owners of that, and subscribers.
+    pub fn reap_key(
+        &self,
+        region: Region,
+        now: u64,
+        reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
+    ) -> Result<(), Fault> {
+        let (told, mut noted) = (self.notified.classes().any(), Noted::default());
+        let reap = |draft: &mut Draft| {
+            if told {
+                draft.save();
+            }
+            reap(draft)?;
+            noted.expired = draft.outlived();
+            noted.events = events::of_reaping(draft);
+            Ok(())
+        };
+        self.replica.update(region, now, reap, Some(|delta, _| self.tell(delta)))?;
+        self.tell_of(region.db, noted);
+        Ok(())
+    }
+
+    /// Counts and publishes what a change in a database has to tell of.
     pub(super) fn tell_of(&self, db: Db, noted: Noted) {
+        if noted.expired > 0 {
+            metrics::EXPIRED_KEYS.add(noted.expired as u64);
+        }
         self.notify(db, noted.events);
         noted.news.into_iter().for_each(|news| _ = self.publish(news));
     }
@@ -96,29 +143,19 @@ impl Coordinator {
         }
     }
 
+    /// Publishes that a command has written a key, whose work was done by commands between nodes.
+    pub(super) fn notify_own(&self, task: &Task, key: &Bytes) {
+        if self.notified.classes().any() {
+            self.notify(task.db, [events::own(task.spec, key)]);
+        }
+    }
+
     /// Publishes one.
     pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
         if self.notified.classes().any() {
             let name = Bytes::from_static(name.as_bytes());
             self.notify(db, [Event { class, name, key: key.clone() }]);
         }
-    }
-}
-
-/// What a command has changed since the draft was saved. What nodes send each other is named by who asked for it.
-fn note(call: &Call, draft: &Draft, noted: &mut Vec<Event>) {
-    if call.spec.name.starts_with('.') {
-        return;
-    }
-    let already = noted.len();
-    for (row, before, after) in draft.changed_since() {
-        if let Ok(row) = RowKey::decode(row.clone()) {
-            noted.extend(events::of(call, draft.now(), &row.key, &before, &after));
-        }
-    }
-    // Rows stand in the order in which they were changed; what is renamed leaves its old name first, to whoever listens.
-    if let Some(own) = noted.get_mut(already..) {
-        own.sort_by_key(|event| event.name != "rename_from");
     }
 }
 

@@ -5,6 +5,8 @@
 //! any write is. Together they are not atomic: what is copied is there before its source goes, and the source goes by the
 //! dots that were read, so that a write which came in between stays.
 
+mod anew;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -153,8 +155,22 @@ impl Coordinator {
             let image = Image { winner: (Bytes::new(), Deadline::Never), siblings: Vec::new() };
             parcels::encode(&Parcel { tag: Kind::Set.tag(), name: element.name, image })
         });
-        let head = [arg(task, 1), "1".into(), "-".into(), "0".into()];
-        self.step(task, task.db, ".FILL", head.into_iter().chain(parcels).collect()).await
+        self.store_rows(task, &arg(task, 1), parcels).await
+    }
+
+    /// Writes rows of a collection in place of all that a key holds.
+    pub(super) async fn store_rows(
+        self: &Arc<Self>,
+        task: &Task,
+        target: &Bytes,
+        parcels: impl Iterator<Item = Bytes>,
+    ) -> Result<Finished, Finished> {
+        let head = [target.clone(), "1".into(), "-".into(), "0".into()];
+        let done = self.step(task, task.db, ".FILL", head.into_iter().chain(parcels).collect()).await?;
+        if done.reply != Reply::Int(0) {
+            self.notify_own(task, target);
+        }
+        Ok(done)
     }
 
     /// The same of sorted sets: `combine` says what is written in place of the key that is written to, which comes first or,
@@ -174,8 +190,7 @@ impl Coordinator {
             let image = Image { winner: (to_value(score), Deadline::Never), siblings: Vec::new() };
             parcels::encode(&Parcel { tag: Kind::Zset.tag(), name: name_of(&member), image })
         });
-        let head = [(*target).clone(), "1".into(), "-".into(), "0".into()];
-        self.step(task, task.db, ".FILL", head.into_iter().chain(parcels).collect()).await
+        self.store_rows(task, target, parcels).await
     }
 
     /// Runs a command that changes nothing over what all its keys hold.
@@ -293,7 +308,7 @@ impl Coordinator {
         let mut rows = self.gather_rows(task, keys.iter()).await?;
         let merged = self.over(&mut rows, task, |view| hyperloglog::merged(keys, view)).map_err(refused)?;
         let done = self.step(task, task.db, ".PFMERGE", vec![arg(task, 1), merged]).await?;
-        self.notify_one(task.db, Classes::STRING, "pfadd", &arg(task, 1));
+        self.notify_own(task, &arg(task, 1));
         Ok(done)
     }
 

@@ -29,6 +29,7 @@ pub mod publish;
 pub mod queues;
 pub mod quorum;
 mod read;
+mod reap;
 mod reconsider;
 mod report;
 mod route;
@@ -45,8 +46,10 @@ pub mod trace;
 pub mod transaction;
 pub mod wait;
 pub mod waiting;
+mod watched;
 pub mod wills;
 mod write;
+mod written;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -66,10 +69,10 @@ use self::pace::Paces;
 use self::publish::Audience;
 use self::queues::Queues;
 use self::script::Scripts;
-use crate::base::id::{Db, Region};
+use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::{MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_TOLD_BEHIND};
 use crate::causality::Dot;
-use crate::cluster::ClusterView;
+use crate::cluster::{ClusterView, Uptimes};
 use crate::commands::Spec;
 use crate::commands::session::Quorum;
 use crate::env::Env;
@@ -101,12 +104,14 @@ pub struct Task {
     pub hops: u8,
     /// By what it is known again, if it must be done once.
     pub errand: Option<Errand>,
+    /// Until when it may be begun, by this node's [`Env::uptime_ms`]; as long as anybody waits, if nothing is said.
+    pub until_ms: Option<u64>,
 }
 
 impl Task {
     /// A command that begins here.
     pub fn new(spec: &'static Spec, args: Arguments, db: Db, quorum: Quorum) -> Task {
-        Task { spec, args, db, quorum, hops: 0, errand: None }
+        Task { spec, args, db, quorum, hops: 0, errand: None, until_ms: None }
     }
 }
 
@@ -154,6 +159,8 @@ pub struct Coordinator {
     pub admission: Admission,
     /// How fast peers answer.
     pub paces: Paces,
+    /// What their clocks show.
+    pub uptimes: Uptimes,
     /// What is being coordinated or forwarded.
     pub load: Arc<Load>,
     /// What is told on behind its reply.
@@ -164,6 +171,8 @@ pub struct Coordinator {
     pub libraries: Libraries,
     /// Which keyspace events are published.
     pub notified: Notified,
+    /// Keys that somebody watches, and to which nothing was done by being written.
+    watched: watched::Watched,
     /// Who waits for keys that this node coordinates.
     pub queues: Arc<Queues>,
     /// Long replies that clients of other nodes are reading.
@@ -172,6 +181,8 @@ pub struct Coordinator {
     /// Scripts that another node finishes if theirs ends.
     wills: Wills,
     terms: Terms,
+    /// Under which terms strict writes were made.
+    written: written::Written,
     /// Who listens at this node.
     audience: OnceLock<Arc<dyn Audience>>,
 }
@@ -188,9 +199,11 @@ impl Coordinator {
     ) -> Self {
         let scripts = Scripts::default();
         replica.set_busy(scripts.running.busy());
+        let partitions = usize::from(replica.partitions().count());
         Coordinator {
+            written: written::Written::new(&replica),
             env,
-            terms: Terms::new(replica.partitions().count().into()),
+            terms: Terms::new(partitions),
             replica,
             view: ArcSwap::from_pointee(view),
             swapped: Mutex::new(Instant::now()),
@@ -200,12 +213,14 @@ impl Coordinator {
             patience,
             admission: Admission::new(admission::Rules::default()),
             paces: Paces::new(patience),
+            uptimes: Uptimes::default(),
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
             behind: Load::new(MAX_TOLD_BEHIND, MAX_BYTES_BEHIND),
             audience: OnceLock::new(),
             scripts,
             libraries: Libraries::default(),
             notified: Notified::default(),
+            watched: watched::Watched::default(),
             queues: Arc::default(),
             kept: long::Kept::default(),
             errands: Errands::new(),
@@ -229,6 +244,13 @@ impl Coordinator {
     pub(crate) fn patience_for(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(Bytes::len).sum();
         self.patience + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+    }
+
+    /// Until when `node` may begin what is waited for here as long as `patience` says, or no longer than `until_ms`; as its clock
+    /// shows it. Nothing where that is not known: its program is older, or it has not answered yet.
+    pub(super) fn until(&self, node: NodeId, patience: Duration, until_ms: Option<u64>) -> Option<u64> {
+        let latest = self.env.uptime_ms() + patience.as_millis() as u64;
+        self.uptimes.of(node, until_ms.map_or(latest, |until_ms| until_ms.min(latest)))
     }
 
     /// Lets a command of several steps go on to its end, even if the client that asked for it leaves in between.

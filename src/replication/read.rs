@@ -16,7 +16,7 @@ use tokio::time::{Duration, Instant, timeout_at};
 use super::quorum::Need;
 use super::telling::Nodes;
 use super::trace::{self, Step};
-use super::{Coordinator, Finished, Started, Task, telling};
+use super::{Coordinator, Finished, Started, Task, telling, transaction};
 use crate::base::id::{NodeId, Region};
 use crate::causality::{Cell, Dot, RowAnswer};
 use crate::cluster::ClusterView;
@@ -175,7 +175,7 @@ impl Coordinator {
         let call = Call { spec: task.spec, args: &task.args };
         let answer = self.replica.view_in_turns(region, self.env.now_ms(), |view| {
             trace::note(Step::Locked);
-            command(&call, view)
+            if transaction::sees(call.spec) { self.see(&call, view) } else { command(&call, view) }
         });
         trace::note(Step::Evaluated);
         answer.unwrap_or_else(|error| error.into_reply()).into()
@@ -357,7 +357,7 @@ impl Coordinator {
             }
         }
         let is_sent = !repair.is_empty() && self.view.load().holders(region).contains(&peer);
-        let request = Request::Apply { delta: repair, term: None, conditional: false };
+        let request = Request::Apply { delta: repair, term: None, conditional: false, exact: false };
         let repair = is_sent.then(|| self.env.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);

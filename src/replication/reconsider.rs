@@ -18,7 +18,8 @@ use super::script;
 use super::telling::{Telling, Under};
 use super::transaction;
 use super::write::{Attempt, Writing};
-use crate::base::id::Term;
+use super::written::{Gone, Told, remembered};
+use crate::base::id::{Region, Term};
 use crate::causality::counter::run_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
 use crate::cluster::view::Seats;
@@ -66,19 +67,45 @@ impl Coordinator {
         let seats = self.view.load().seats(region);
         let fate =
             self.replica.fate(region, attempt.telling.delta(), self.env.now_ms()).map_err(|fault| fault.to_string())?;
-        *attempt = match self.judge(writing, attempt, fate) {
-            Judgement::Stands => self.told_again(&seats, attempt, term, None),
-            Judgement::Replies(reply) => self.told_again(&seats, attempt, term, Some(reply)),
+        // What is not there any more stands under nobody's term; and what lies beside another value under none but that under which it
+        // was written: the other one may have been acknowledged under a later one.
+        let stands = fate == Fate::Stands || fate == Fate::Contested && term == attempt.term;
+        let exact = stands && self.is_exact(writing);
+        let under = Under { term: Some(term), stand_ins_look: false, exact };
+        let is_built_on = match wrote_runs(writing, attempt) {
+            Some(dots) => self.is_built_on(region, &dots, attempt.term).await,
+            None => false,
+        };
+        *attempt = match self.judge(writing, attempt, fate, is_built_on) {
+            Judgement::Stands => self.told_again(&seats, attempt, under, None),
+            Judgement::Replies(reply) => self.told_again(&seats, attempt, under, Some(reply)),
             Judgement::Again => self.evaluate_again(writing, &seats, attempt, term)?,
             Judgement::Unknown => return Err("it was replaced before it was acknowledged".into()),
         };
         Ok(())
     }
 
-    fn judge(&self, writing: &Writing, attempt: &Attempt, fate: Fate) -> Judgement {
+    /// Whether who coordinates later has seen all of this that was acknowledged: only owners count, and no fewer than are set.
+    /// What a client's context leaves beside it is to stay there.
+    pub(super) fn is_exact(&self, writing: &Writing) -> bool {
+        let Writing { region, need, .. } = writing;
+        let set = self.view.load().ring.owner_count(*region).min(self.quorums.write_of(region.db).into());
+        need.strict && need.replicas >= set && !names_its_context(writing)
+    }
+
+    /// Whether somebody who coordinated later than `term` had seen what was written under it, or nobody can tell.
+    async fn is_built_on(&self, region: Region, dots: &[Dot], term: Term) -> bool {
+        match self.ask_for_terms(region, dots).await {
+            Told::Terms(terms) => terms.iter().any(|later| *later > remembered(term)),
+            Told::Forgotten | Told::TooFew => true,
+        }
+    }
+
+    fn judge(&self, writing: &Writing, attempt: &Attempt, fate: Fate, is_built_on: bool) -> Judgement {
         let delta = attempt.telling.delta();
         let (conditional, strict) = (attempt.telling.is_conditional(), self.quorums.is_strict(writing.region.db));
         let went_on = delta.rows.iter().any(|(_, change)| !change.superseded.is_empty());
+        let gone = self.written.fate(delta);
         let went_on_for_good = attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
         match fate {
             // A client's context says what a PUT replaces, whatever else is there: siblings are its answer, and whoever has
@@ -96,6 +123,8 @@ impl Coordinator {
             fate if transaction::is(writing.task.spec) || script::is(writing.task.spec) => {
                 self.judge_transaction(writing, attempt, fate)
             }
+            // Who has counted on from it may have been given the number that it would be given now.
+            _ if delta.only_runs() && is_built_on => Judgement::Unknown,
             _ if delta.only_runs() => self.count_again(delta).map_or(Judgement::Stands, Judgement::Replies),
             _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, fate),
             // Who coordinated meanwhile may have replaced what it went on from, and removed that: of which nothing is left, and
@@ -108,6 +137,10 @@ impl Coordinator {
                 }
             }
             Fate::Stands => Judgement::Stands,
+            Fate::Replaced if writing.need.strict && !writing.abandoned && gone != Gone::Replaced => match gone {
+                Gone::Removed => Judgement::Again,
+                _ => Judgement::Unknown,
+            },
             Fate::Replaced if writing.abandoned || !conditional || !writing.need.strict => Judgement::Stands,
             Fate::Replaced => Judgement::Unknown,
             // Taken back, it would take what it had replaced with it, which may have been acknowledged: what is beside it may
@@ -185,14 +218,14 @@ impl Coordinator {
 
     /// Tells the same again, under another term. What has become known of its rows meanwhile is nothing new to it: it was
     /// decided that both stay, and owners that hold both must not say "conflict" for ever.
-    fn told_again(&self, seats: &Seats, attempt: &Attempt, term: Term, reply: Option<Reply>) -> Attempt {
+    fn told_again(&self, seats: &Seats, attempt: &Attempt, under: Under, reply: Option<Reply>) -> Attempt {
         let Attempt { reply: former, last, took_sums, telling, .. } = attempt;
+        let term = under.term.unwrap_or(attempt.term);
         let (mut delta, conditional) = (telling.delta().clone(), telling.is_conditional());
         if conditional {
             self.keep_what_is_known(&mut delta);
         }
         let region = delta.region;
-        let under = Under { term: Some(term), stand_ins_look: false };
         let mut telling = self.tell_as_seated(seats, delta, under, conditional);
         // It is committed here since long, or will be with what is committed now.
         telling.commit_here(self, self.seat_here(seats), self.replica.committer().last());
@@ -222,7 +255,7 @@ impl Coordinator {
         let call = Call { spec: writing.task.spec, args: &writing.task.args };
         // What is to be told of has been told.
         let change = |draft: &mut Draft| self.change(&call, writing.command, draft, &mut Noted::default());
-        let under = Under { term: Some(term), stand_ins_look: false };
+        let under = Under { term: Some(term), stand_ins_look: false, exact: self.is_exact(writing) };
         let tell = |delta, conditional| self.tell_as_seated(seats, delta, under, conditional);
         let now = self.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
@@ -248,13 +281,20 @@ impl Coordinator {
         term: Term,
         error: CommandError,
     ) -> Result<(Reply, Option<Commit<Telling>>), String> {
-        let under = Under { term: Some(term), stand_ins_look: false };
+        let under = Under { term: Some(term), stand_ins_look: false, exact: false };
         let tell = |delta, conditional| self.tell_as_seated(seats, delta, under, conditional);
         let nothing = |_: &mut Draft| Ok::<(), Fault>(());
         let withdrawn = self.replica.update_again(former.region, self.env.now_ms(), former, nothing, Some(tell));
         let ((), commit) = withdrawn.map_err(|fault| fault.to_string())?;
         Ok((error.into_reply(), commit))
     }
+}
+
+/// What a strict increment wrote that a client waits for.
+fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
+    let delta = attempt.telling.delta();
+    let new = || delta.rows.iter().flat_map(|(_, change)| &change.new).map(|version| version.dot).collect();
+    (writing.need.strict && !writing.abandoned && delta.only_runs()).then(new)
 }
 
 /// Whether a change takes away what it found and writes nothing in its place.

@@ -130,7 +130,7 @@ impl Coordinator {
             return Onwards::Here;
         }
         // Whoever sent it here does not see that node, or sees another one first: this node may know better.
-        let ready = view.nodes.get(&coordinator).is_some_and(|standing| standing.health.ready);
+        let ready = view.nodes.get(&coordinator).is_some_and(|node| node.health.ready || node.via.is_some());
         if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
             return Onwards::Elsewhere;
         }
@@ -158,7 +158,10 @@ impl Coordinator {
             metrics::SECOND_HOPS.increment();
         }
         let quorum = Quorum { trace: trace::is_kept(), ..task.quorum };
-        let request = Request::Execute { hops, db: task.db, quorum, args: task.args.to_vec(), errand: task.errand };
+        let request = |until_ms| {
+            let (args, errand) = (task.args.to_vec(), task.errand);
+            Request::Execute { hops, db: task.db, quorum, args, errand, until_ms }
+        };
         let writes = task.spec.flags.has(Flags::WRITE);
         // As long as it takes to claim, to hear and to be acknowledged there.
         let patience = self.patience + self.patience_for(&task.args);
@@ -176,6 +179,7 @@ impl Coordinator {
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));
+            let request = request(self.until(node, patience, task.until_ms));
             match timeout(patience, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Reply { reply, wrote })) => {
                     let reply = if quorum.trace { self.unfold(reply) } else { reply };
@@ -202,7 +206,7 @@ impl Coordinator {
     fn next_to_try(&self, region: Region, task: &Task, tried: &[NodeId]) -> Option<NodeId> {
         let view = self.view.load();
         let untried = |node: &NodeId| !tried.contains(node);
-        let first = view.coordinator(region.partition).filter(untried);
+        let first = view.coordinator(region.partition).map(|node| view.way_to(node)).filter(untried);
         first.or_else(|| {
             let (owners, strict) = (view.ring.owners_of(region), self.is_strict(task));
             let list = if strict { owners } else { view.ring.preference(region.partition) };

@@ -13,7 +13,6 @@ use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Dot, Position};
 use crate::commands::Call;
-use crate::commands::events::Classes;
 use crate::commands::generic::sort::{Pattern, Sort};
 use crate::model::Image;
 use crate::model::look::Parcel;
@@ -84,13 +83,7 @@ impl Coordinator {
             parcels.push(parcels::encode(&Parcel { tag: Kind::List.tag(), name: position.encode(), image }));
             last = Some(position);
         }
-        let head = [target.clone(), "1".into(), "-".into(), "0".into()];
-        let stored = !parcels.is_empty();
-        let done = self.step(task, task.db, ".FILL", head.into_iter().chain(parcels).collect()).await?;
-        if stored {
-            self.notify_one(task.db, Classes::LIST, "sortstore", target);
-        }
-        Ok(done)
+        self.store_rows(task, target, parcels.into_iter()).await
     }
 }
 

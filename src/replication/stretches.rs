@@ -47,14 +47,13 @@ impl Coordinator {
                 Next::Done => return Ok(changed),
             };
             let read = to_read(rows_said(&stretches));
-            let request = Request::Compare { region, stretches, settling: work == Work::Settling };
+            let request = Request::Compare { region, stretches, settling: work == Work::Settling, names_end: true };
             let Response::Compared(found) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
             if found.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.weight();
             self.admission.take_rows(work, rows, bytes + read).await;
-            // A peer that does not get on would keep this going for ever.
             let rows = comparison.hear(found).ok_or(SyncError::Away)?;
             changed += Brought { rows: self.merge((region, work), rows, theirs).await?, bytes: bytes as u64 };
         }

@@ -29,6 +29,10 @@ use crate::ring::{Role, Slot, Token};
 /// Keys that one step of a scan of everything asks for.
 const PAGE: u32 = 10_000;
 
+/// How many patiences clearing may take: it is acknowledged behind all that was written before, by every region's owners. Whoever
+/// empties a database waits for that rather than not know whether it is empty.
+const CLEARING: u32 = 15;
+
 /// Which partitions a sweep goes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
@@ -168,7 +172,12 @@ impl Coordinator {
         let region = Region { db, partition };
         let (me, node, asked, _era) = {
             let view = self.view.load();
-            (view.me, view.coordinator(partition), is_asked(scope, &view, partition), view.era.clone())
+            (
+                view.me,
+                view.coordinator(partition).map(|node| view.way_to(node)),
+                is_asked(scope, &view, partition),
+                view.era.clone(),
+            )
         };
         let node = node.ok_or("a partition has no reachable replica")?;
         let (keys, next) = if !asked {
@@ -286,7 +295,9 @@ impl Coordinator {
                 if node == this.view.load().me {
                     return this.clear_here(&regions).await;
                 }
-                match timeout(this.patience * 5, this.env.call(node, &Request::Clear(regions))).await {
+                let until_ms = this.until(node, this.patience * 5, None);
+                let request = Request::Clear { regions, until_ms };
+                match timeout(this.patience * (CLEARING + 5), this.env.call(node, &request)).await {
                     Ok(Ok(Response::Done)) => Ok(()),
                     Ok(Ok(Response::Refused(why))) => Err(why),
                     _ => Err(format!("node {node} did not answer: some keys may be left")),
@@ -301,10 +312,17 @@ impl Coordinator {
     /// Clears regions as their coordinator, acknowledged as a write is.
     pub async fn clear_here(self: &Arc<Self>, regions: &[Region]) -> Result<(), String> {
         let known: Vec<Region> = regions.iter().copied().filter(|region| self.replica.knows(*region)).collect();
-        let (deadline, _era) = (Instant::now() + self.patience * 5, self.view.load().era.clone());
+        let (deadline, _era) = (Instant::now() + self.patience * CLEARING, self.view.load().era.clone());
         let (_pinned, mut left) = (self.pin(&known), known);
         for tried in 0.. {
-            self.catch_up(&left, true).await?;
+            match self.catch_up(&left, true).await {
+                // It may have taken others for dead for a moment, and have much to pull since.
+                Err(_) if Instant::now() < deadline => {
+                    self.step_back(tried).await;
+                    continue;
+                }
+                caught_up => caught_up?,
+            }
             left = self.clear_once(&left, deadline).await?;
             if left.is_empty() {
                 break;
@@ -330,7 +348,8 @@ impl Coordinator {
                 deposed.push(*region);
                 continue;
             }
-            let tell = |delta| self.tell_as_seated(&seats, delta, Under { term, stand_ins_look: false }, false);
+            let tell =
+                |delta| self.tell_as_seated(&seats, delta, Under { term, stand_ins_look: false, exact: false }, false);
             let cleared = self.replica.clear(*region, tell).map_err(|fault| fault.to_string())?;
             match cleared {
                 Some((ticket, mut telling)) => {
@@ -380,6 +399,7 @@ impl Coordinator {
         for db in dbs {
             for partition in view.ring.partitions().iter().filter(|at| is_asked(scope, &view, *at)) {
                 let node = view.coordinator(partition).ok_or("a partition has no reachable replica")?;
+                let node = view.way_to(node);
                 nodes.entry(node).or_default().push(Region { db, partition });
             }
         }

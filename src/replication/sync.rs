@@ -17,11 +17,12 @@ use tokio::time::timeout;
 use super::admission::Work;
 use super::{Coordinator, Hold};
 use crate::base::id::{NodeId, Partition, Region};
+use crate::cluster::OUTLOOKS;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response};
-use crate::replica::{Comparison, LeafRows, Pinned, Snapshot, Stretch};
+use crate::replica::{Comparison, LeafRows, Pinned, Pulling, Snapshot, Stretch, weigh};
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Partitions whose roots are asked for in one message.
@@ -73,6 +74,9 @@ pub enum SyncError {
     /// The region was dropped or rolled back on one side meanwhile.
     #[error("the region changed its incarnation")]
     Changed,
+    /// Not all rows had come.
+    #[error("rows were missed")]
+    Missed,
     /// This node's rows could not be read or changed.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -223,7 +227,8 @@ impl Coordinator {
             _ => return Err(SyncError::Away),
         };
         let pulling = self.replica.begin_pull(region, &theirs);
-        let changed = self.merge_differing(peer, region, &theirs, work).await?;
+        let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
+        self.prove((peer, region), &theirs, &pulling, &differed).await?;
         let ticket = loop {
             let doubtful = pulling.take_doubtful().ok_or(SyncError::Changed)?;
             try_join_all(doubtful.iter().map(|row| self.compare_row(peer, region, row))).await?;
@@ -242,6 +247,48 @@ impl Coordinator {
         Ok(changed)
     }
 
+    /// Sees to it that all rows have come, before anything is concluded from those that are not here. What is missing is put back.
+    /// `differed` are the leaves that were not the same when the pull began, with their hashes at the peer.
+    async fn prove(
+        &self,
+        (peer, region): (NodeId, Region),
+        theirs: &Snapshot,
+        pulling: &Pulling,
+        differed: &[(u16, u128)],
+    ) -> Result<(), SyncError> {
+        let (due, leaves) = (pulling.due(), self.replica.unlike(region, differed));
+        if due.is_empty() || leaves.is_empty() || !self.view.load().can(peer, OUTLOOKS) {
+            return Ok(());
+        }
+        let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(from) = next {
+            let request = Request::Held { region, leaves: leaves.clone(), from: from.clone(), due: due.clone() };
+            let Response::Held(held) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
+            if held.incarnation != theirs.incarnation {
+                return Err(SyncError::Changed);
+            }
+            missing.extend(pulling.missing(&held.rows)?);
+            next = held.next;
+            if next.as_ref().is_some_and(|next| *next <= from) {
+                return Err(SyncError::Away);
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let count = missing.len();
+        self.replica.note_missed(count);
+        tracing::error!(
+            "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
+        );
+        for row in &missing {
+            let request = Request::Row { region, row: row.clone(), dots: Vec::new() };
+            let Response::Row(answer) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
+            pulling.restore(row, &answer.change.new)?;
+        }
+        Err(SyncError::Missed)
+    }
+
     /// Takes over what a peer knows of a row and this node does not.
     pub async fn compare_row(&self, peer: NodeId, region: Region, row: &Bytes) -> Result<(), SyncError> {
         let dots = self.replica.cell(region, row)?.dots().collect();
@@ -251,20 +298,21 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Answers as well which leaves were not the same, with their hashes at the peer.
     async fn merge_differing(
         self: &Arc<Self>,
         peer: NodeId,
         region: Region,
         theirs: &Arc<Snapshot>,
         work: Work,
-    ) -> Result<Brought, SyncError> {
+    ) -> Result<(Brought, Vec<(u16, u128)>), SyncError> {
         let mine = self.replica.branches(region);
         let branches: Vec<u8> = (0..theirs.branches.len())
             .filter(|at| mine.get(*at) != theirs.branches.get(*at))
             .map(|at| at as u8)
             .collect();
         if branches.is_empty() {
-            return Ok(Brought::default());
+            return Ok((Brought::default(), Vec::new()));
         }
         let hashes = match self.ask_peer(peer, &Request::Leaves { region, branches: branches.clone() }).await? {
             Response::Leaves(hashes) => hashes,
@@ -273,17 +321,19 @@ impl Coordinator {
         // Rows of this side are listed from the store: what is in memory now must be there.
         let committer = self.replica.committer();
         committer.wait(committer.last()).await.map_err(|error| Fault::Store(error.to_string()))?;
-        let mut leaves: Vec<u16> = Vec::new();
+        let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
             let mine = self.replica.leaves(region, usize::from(*branch));
-            let differing = (0..LEAVES_PER_BRANCH).filter(|at| mine.get(*at) != theirs.get(*at));
-            leaves.extend(differing.map(|at| (usize::from(*branch) * LEAVES_PER_BRANCH + at) as u16));
+            let leaves = theirs.iter().enumerate().filter(|(at, hash)| mine.get(*at).unwrap_or(&0) != *hash);
+            differing.extend(leaves.map(|(at, hash)| ((usize::from(*branch) * LEAVES_PER_BRANCH + at) as u16, *hash)));
         }
+        let leaves: Vec<u16> = differing.iter().map(|(leaf, _)| *leaf).collect();
         let stretches = leaves.iter().map(|leaf| self.replica.stretch_of_leaf(region, *leaf));
-        match self.compares_stretches(peer) {
+        let brought = match self.compares_stretches(peer) {
             true => self.merge_stretches((peer, work), region, Comparison::of(stretches), theirs).await,
             false => self.merge_leaves((peer, work), region, &leaves, theirs).await,
-        }
+        };
+        Ok((brought?, differing))
     }
 
     /// Takes over what a peer has of the keys of these head rows, and whatever lies beside them: a command waits for it.
@@ -328,9 +378,11 @@ impl Coordinator {
         }
         metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
         let (replica, theirs) = (self.replica.clone(), theirs.clone());
-        let _hands = self.admission.hands(work).await;
-        let merged = blocking(&*self.env, move || replica.merge_rows(region, &rows, theirs.known()));
-        Ok(merged.await.ok_or(SyncError::Away)??)
+        let (count, bytes) = weigh(&rows);
+        let hands = self.admission.hands(work).await;
+        let merged = blocking(&*self.env, move || replica.merge_rows(region, &rows, theirs.known())).await;
+        hands.moved(count, bytes);
+        Ok(merged.ok_or(SyncError::Away)??)
     }
 
     /// Roots and clock hashes of this node's regions of some partitions.

@@ -41,6 +41,8 @@ pub(super) struct Under {
     /// Whether stand-ins are to look for what a conditional command had not seen. They hold what they were given to keep,
     /// which often was replaced since: where they do not count nobody asks them, and where they do they are asked once.
     pub stand_ins_look: bool,
+    /// Whether it is a strict write that was decided under that term, see [`written`](super::written).
+    pub exact: bool,
 }
 
 /// A call on its way.
@@ -87,7 +89,10 @@ impl Coordinator {
     /// Tells every seat but this node's own, in the order in which they sit. The calls leave before this returns.
     pub(super) fn tell_seats(&self, seats: &Seats, delta: Delta, under: Under, conditional: bool) -> Telling {
         let (me, now) = (self.view.load().me, Instant::now());
-        let request = Request::Apply { delta, term: under.term, conditional };
+        if let Some(term) = under.term.filter(|_| under.exact) {
+            self.note_written(&delta, term);
+        }
+        let request = Request::Apply { delta, term: under.term, conditional, exact: under.exact };
         let owners = seats.iter().filter(|seat| seat.node != me && seat.stands_in_for.is_none());
         let calls: SmallVec<[(Seat, _); 4]> = owners.map(|seat| (*seat, self.env.call(seat.node, &request))).collect();
         let mut telling = Telling {

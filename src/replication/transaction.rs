@@ -26,7 +26,7 @@ use crate::commands::spec::{Group, Keys, Run, Spec};
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::model::look::kind_of_head;
-use crate::model::{Draft, View};
+use crate::model::{Draft, RowKey, View};
 use crate::resp::{Arguments, Reply};
 
 /// Commands that only nodes send: no client can name them.
@@ -40,6 +40,11 @@ pub(super) static INTERNAL: [Spec; 2] = [
 /// Whether a command is a transaction.
 pub(super) fn is(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[0])
+}
+
+/// Whether a command asks by what WATCH knows a key again.
+pub(super) fn sees(spec: &Spec) -> bool {
+    std::ptr::eq(spec, &INTERNAL[1])
 }
 
 /// The transaction of some commands, to be run in the database of all their keys.
@@ -101,20 +106,22 @@ pub(super) fn has_scripts(task: &Task) -> bool {
 }
 
 fn exec(call: &Call, draft: &mut Draft) -> Answer {
-    perform(call, draft, &mut |call, command, draft| command(call, draft))
+    perform(call, draft, &|_| 0, &mut |call, command, draft| command(call, draft))
 }
 
-/// Runs a transaction, of which `change` does what may change rows. A command that fails changes nothing, and the others
+/// Runs a transaction, of which `change` does what may change rows. `apart` says by what a watched key's digest differs from the
+/// one by which it is known again. A command that fails changes nothing, and the others
 /// are done all the same, as in Redis. A script that cannot come to its end here leaves nothing of all.
 pub(super) fn perform(
     call: &Call,
     draft: &mut Draft,
+    apart: &dyn Fn(&Bytes) -> u128,
     change: &mut dyn FnMut(&Call, WriteCommand, &mut Draft) -> Answer,
 ) -> Answer {
     let parts = Parts::read(call.args).ok_or(SYNTAX)?;
     for [key, seen] in parts.watched.as_chunks::<2>().0 {
         let cell = draft.cell(key)?;
-        if fingerprint(&cell, draft.now()) != *seen {
+        if fingerprint(&cell, draft.now(), apart(&RowKey::head(draft.db(), key))) != *seen {
             return Ok(Reply::NilArray);
         }
     }
@@ -146,11 +153,11 @@ pub(super) fn perform(
 fn seen(call: &Call, view: &mut View) -> Answer {
     let (key, now) = (call.arg(1), view.now());
     let cell = view.cell(key)?;
-    Ok(Reply::Bulk(fingerprint(&cell, now)))
+    Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }
 
-/// By what a watched key is known again: nothing if it is absent.
-pub(super) fn fingerprint(cell: &Cell, now: u64) -> Bytes {
+/// By what a watched key is known again, whose digest is `apart` from the one that it is known by: nothing if it is absent.
+pub(super) fn fingerprint(cell: &Cell, now: u64, apart: u128) -> Bytes {
     if kind_of_head(cell, now).is_none() {
         return Bytes::new();
     }
@@ -160,7 +167,7 @@ pub(super) fn fingerprint(cell: &Cell, now: u64) -> Bytes {
     let mut out = Vec::new();
     put_dots(&mut out, &dots);
     // Of a collection the other rows count as well.
-    out.put_u128(cell.local().map_or(0, Local::digest));
+    out.put_u128(cell.local().map_or(0, Local::digest) ^ apart);
     Bytes::copy_from_slice(&xxh3_128(&out).to_be_bytes())
 }
 

@@ -31,8 +31,9 @@ use tokio::time::{sleep, timeout};
 use super::queues::{ALL, Queues, Wanted, Who};
 use super::transaction::fingerprint;
 use super::{Coordinator, Finished, Started, Task, script, transaction};
-use crate::base::id::{Db, NodeId};
+use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
+use crate::cluster::ClusterView;
 use crate::commands::Call;
 use crate::commands::waiting::Waits;
 use crate::env::Env;
@@ -145,7 +146,7 @@ impl Coordinator {
     }
 
     fn seen_of(&self, (db, key, _): &Wanted) -> Bytes {
-        fingerprint(&self.head_of(*db, key), self.env.now_ms())
+        fingerprint(&self.head_of(*db, key), self.env.now_ms(), 0)
     }
 
     /// Serves keys that have changed without anybody having been served, and forgets those who wait at nodes that are
@@ -171,7 +172,7 @@ impl Coordinator {
         let (mut places, waiter) = (Vec::<Place>::new(), self.env.random());
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
-            let node = view.coordinator(self.region_of(task.db, key).partition).unwrap_or(view.me);
+            let node = self.queue_of(&view, self.region_of(task.db, key));
             let known = places.iter().position(|place| place.node == node).unwrap_or_else(|| {
                 let here = (node == view.me).then(|| self.queues.clone());
                 let awaited = Awaited { waiter, db: task.db, keys: Vec::new(), kind: waits.kind, again: false };
@@ -191,8 +192,14 @@ impl Coordinator {
         let view = self.view.load();
         places.0.iter().all(|place| {
             let regions = place.awaited.keys.iter().map(|key| self.region_of(place.awaited.db, key));
-            regions.into_iter().all(|region| view.coordinator(region.partition).unwrap_or(view.me) == place.node)
+            regions.into_iter().all(|region| self.queue_of(&view, region) == place.node)
         })
+    }
+
+    /// At which node clients wait for keys of a region: where they are coordinated, or, if this node does not reach that one,
+    /// where changes of it are seen.
+    fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
+        view.coordinator(region.partition).map_or(view.me, |node| view.way_to(node))
     }
 }
 

@@ -33,7 +33,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::view::{Seat, Seats, Side};
 use crate::commands::{Answer, Call, CommandError};
 use crate::metrics::{self, Acknowledged};
-use crate::model::{Delta, Draft};
+use crate::model::{Delta, Draft, Fault};
 use crate::peer::Request;
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
@@ -104,7 +104,8 @@ impl Coordinator {
         let (deadline, _pinned) = (Instant::now() + insists.max(self.patience_for(&task.args)), self.pin(&[region]));
         let (abandoned, heard, _entered) = (false, false, entered);
         let writing = Writing { region, task, command, need, deadline, abandoned, heard, _entered, _pinned };
-        let hears = again || need.strict && self.has_unheard(region.partition);
+        let hears =
+            again || need.strict && (self.has_unheard(region.partition) || self.has_siblings(region, &writing.task));
         let settled = self.settled_in(view, region).filter(|_| seated.is_ok() && !hears && self.may_give_dots());
         let Some(term) = settled else {
             let this = self.clone();
@@ -149,6 +150,7 @@ impl Coordinator {
         let mut noted = Noted::default();
         let change = |draft: &mut Draft| {
             trace::note(Step::Locked);
+            self.check_time(task)?;
             self.change(&call, command, draft, &mut noted)
         };
         match self.replica.update(region, self.env.now_ms(), change, nobody) {
@@ -285,6 +287,9 @@ impl Coordinator {
         let rows = self.rows_of(region, &writing.task);
         let heard = self.hear_rows(region, &rows, &asking).await.map_err(|fault| fault.to_string())?;
         if heard.len() >= asking.others {
+            if strict && !self.remove_deposed(region, &rows).await.map_err(|fault| fault.to_string())? {
+                return Err("too few of the other replicas tell who wrote what is there".into());
+            }
             return Ok(hold.term);
         }
         // Others must be asked to grant it, next time.
@@ -318,7 +323,7 @@ impl Coordinator {
     /// Runs the command over a draft, commits it here and tells the other seats, in the order of changes.
     fn evaluate(&self, writing: &Writing, seats: &Seats, term: Term) -> Result<(Reply, Option<Attempt>), CommandError> {
         let call = Call { spec: writing.task.spec, args: &writing.task.args };
-        let under = Under { term: Some(term), stand_ins_look: !writing.need.strict };
+        let under = Under { term: Some(term), stand_ins_look: !writing.need.strict, exact: self.is_exact(writing) };
         let (mut noted, said) = (Noted::default(), Cell::new(None));
         let tell = |delta, conditional| {
             let delta = Delta { answered: said.take(), ..delta };
@@ -327,6 +332,7 @@ impl Coordinator {
         };
         let change = |draft: &mut Draft| {
             trace::note(Step::Locked);
+            self.check_time(&writing.task)?;
             let answer = self.change(&call, writing.command, draft, &mut noted);
             trace::note(Step::Evaluated);
             said.set(answer.as_ref().ok().and_then(|reply| errands::answered(writing.task.errand, reply)));
@@ -335,6 +341,16 @@ impl Coordinator {
         let (reply, commit) = self.replica.update(writing.region, self.env.now_ms(), change, Some(tell))?;
         self.tell_of(writing.region.db, noted);
         Ok(self.attempted(writing.region, seats, term, reply, commit))
+    }
+
+    /// Refuses to begin what nobody waits for any more: whoever sent it was told that the outcome is unknown, and may have looked.
+    fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+        match task.until_ms {
+            Some(until_ms) if until_ms < self.env.uptime_ms() => {
+                Err(Fault::Busy("UNAVAILABLE not done: it waited for too long".into()).into())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// What was evaluated, as an attempt.
@@ -365,7 +381,7 @@ impl Coordinator {
     /// Tells the other live owners of something that nobody waits for, and that needs no term.
     pub fn tell(&self, delta: Delta) {
         let peers = self.view.load().live_holders(delta.region);
-        let request = Request::Apply { delta, term: None, conditional: false };
+        let request = Request::Apply { delta, term: None, conditional: false, exact: false };
         peers.iter().for_each(|peer| drop(self.env.call(*peer, &request)));
     }
 

@@ -144,10 +144,11 @@ impl Decoder {
         self.limits
     }
 
-    /// Bytes of arguments that have been taken off the buffer for a request that is not complete. With the buffer's
-    /// length this is what Redis limits as `client-query-buffer-limit`, which is the caller's to hold.
+    /// Bytes that arguments take which have been taken off the buffer for a request that is not complete: their own, and what
+    /// each needs beside them. With the buffer's length this is what Redis limits as `client-query-buffer-limit`, which is the
+    /// caller's to hold.
     pub fn held(&self) -> usize {
-        self.held
+        self.held.saturating_add(self.arguments.len().saturating_mul(size_of::<Bytes>()))
     }
 
     /// The next request, taken off the front of `buffer`; `None` when more bytes are needed. Call again until then:
@@ -434,7 +435,7 @@ mod tests {
             (b"*\r\n".to_vec(), "invalid multibulk length"),
             (b"*01\r\n".to_vec(), "invalid multibulk length"),
             (b"*+1\r\n".to_vec(), "invalid multibulk length"),
-            (b"*1048577\r\n".to_vec(), "invalid multibulk length"),
+            (b"*2147483648\r\n".to_vec(), "invalid multibulk length"),
             (b"*99999999999999999999\r\n".to_vec(), "invalid multibulk length"),
             (b"*1\r\n$x\r\n".to_vec(), "invalid bulk length"),
             (b"*1\r\n$-1\r\n".to_vec(), "invalid bulk length"),
@@ -517,7 +518,7 @@ mod tests {
         let (mut decoder, mut buffer) =
             (Decoder::new(Limits::default()), BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe"));
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
-        assert_eq!((decoder.held(), &buffer[..]), (3, &b"he"[..]));
+        assert_eq!((decoder.held(), &buffer[..]), (3 + size_of::<Bytes>(), &b"he"[..]));
         buffer.extend_from_slice(b"llo\r\n$1\r\nx\r\n");
         assert_eq!(decoder.decode(&mut buffer).unwrap().unwrap().to_vec(), ["SET", "hello", "x"]);
         assert_eq!((decoder.held(), buffer.len()), (0, 0));

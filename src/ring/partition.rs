@@ -11,6 +11,9 @@ use crate::base::id::Partition;
 pub struct Partitions(u16);
 
 impl Partitions {
+    /// One that everything lies in.
+    pub const ONE: Partitions = Partitions(1);
+
     /// `count` partitions; none if that is not a power of two up to 16384.
     pub fn new(count: u16) -> Option<Partitions> {
         (count.is_power_of_two() && count <= SLOTS).then_some(Partitions(count))

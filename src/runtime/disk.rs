@@ -1,4 +1,4 @@
-//! The disk below the data directory, asked from outside of the store: how much room it has, and whether it takes writes.
+//! The disk below the data directory, asked from outside of the store, which may hang: whether it takes writes.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,12 +11,6 @@ use tokio::time::timeout;
 /// What a probe writes.
 const PROBE: &str = "PROBE";
 const PROBE_BYTES: usize = 256 * 1024;
-
-/// Bytes that this process may still write to the disk that `dir` lies on, and bytes that the disk has.
-pub fn free_and_size(dir: &Path) -> io::Result<(u64, u64)> {
-    let stat = rustix::fs::statvfs(dir)?;
-    Ok((stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
-}
 
 /// Writes, syncs and removes a file in `dir`.
 pub fn probe(dir: &Path) -> io::Result<()> {
@@ -59,9 +53,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         probe(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-        let (free, size) = free_and_size(dir.path()).unwrap();
-        assert!(free > 0 && free <= size);
-        assert!(probe(&dir.path().join("missing")).is_err() && free_and_size(&dir.path().join("missing")).is_err());
+        assert!(probe(&dir.path().join("missing")).is_err());
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::links::Links;
@@ -31,6 +32,10 @@ impl TokioEnv {
 impl Env for TokioEnv {
     fn now_ms(&self) -> u64 {
         wall_ms()
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        uptime_ms()
     }
 
     fn random(&self) -> u64 {
@@ -63,6 +68,16 @@ impl Env for TokioEnv {
 /// Milliseconds since the Unix epoch; 0 for a clock before it.
 pub fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Milliseconds since the machine began, sleep included where the system counts it.
+fn uptime_ms() -> u64 {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    const CLOCK: ClockId = ClockId::Boottime;
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    const CLOCK: ClockId = ClockId::Monotonic;
+    let shown = clock_gettime(CLOCK);
+    (shown.tv_sec.cast_unsigned() * 1_000).saturating_add(shown.tv_nsec.cast_unsigned() / 1_000_000)
 }
 
 /// A number that nobody can guess.

@@ -1,4 +1,4 @@
-//! Open files: enough of them for all clients that may come, and their order.
+//! The order of open files.
 //!
 //! When a process dies, Linux closes its files from the last place of their table to the first. Clients then learn of the death
 //! one after another, and some turn to another node before that one knows: it sends on what they ask, and cannot tell any more
@@ -7,27 +7,11 @@
 use std::net::TcpStream as Socket;
 
 use rustix::io::fcntl_dupfd_cloexec;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 
-/// Files beside clients' connections: those of the store, and peers.
-const OWN_FILES: u64 = 4096;
 /// Places beyond this one would only make the table larger.
 const MOST_PLACES: u64 = 1 << 16;
-
-/// Lets this process open as many files as it needs for so many clients, as far as it may.
-pub fn allow(clients: u32) {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let needed = u64::from(clients) + OWN_FILES;
-    let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));
-    let Some(before) = current.filter(|current| *current < allowed) else { return };
-    match setrlimit(Resource::Nofile, Rlimit { current: Some(allowed), maximum }) {
-        Ok(()) => {
-            tracing::info!("Increased maximum number of open files to {allowed} (it was originally set to {before})")
-        }
-        Err(error) => tracing::warn!("The number of open files stays at {before}: {error}"),
-    }
-}
 
 /// Moves a peer's connection behind those of clients. Where there is no such place, it stays where it is.
 pub fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {

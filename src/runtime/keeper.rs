@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 use super::closable::ClosableStore;
-use super::disk::{Questions, free_and_size, probe};
+use super::disk::{Questions, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
-use super::watch::intake;
+use super::watch::{Needs, mb};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
 use crate::cluster::Membership;
@@ -32,12 +32,11 @@ use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::replica::{Intake, Replica};
 use crate::server::{Disk, Server};
-use crate::storage::{Committer, Store, StoreError};
+use crate::storage::room::Room;
+use crate::storage::{Committer, Store, StoreError, Usage};
 
 /// How often to look.
 const LOOK: Duration = Duration::from_millis(100);
-/// How often room is looked at, in looks.
-const LOOKS_TO_ROOM: u32 = 3;
 /// How often it is said that lines were left out of the log, in looks.
 const LOOKS_TO_MENTION: u32 = 100;
 /// Pauses between probes of a sick disk: at first; at most, when it fails again and again.
@@ -67,13 +66,10 @@ pub enum Ended {
     Lost(StartError),
 }
 
-/// What is left of the disk, and what the store will need of it.
-struct Room {
-    free: u64,
-    /// Bytes of the whole disk.
-    size: u64,
-    /// Bytes that the store has in memory and must still write out.
-    unwritten: u64,
+/// What is left of the disk, and what there is to be left of it.
+struct Left {
+    room: Room,
+    needs: Needs,
 }
 
 /// See the module.
@@ -85,7 +81,7 @@ pub struct Keeper {
     links: Arc<Links>,
     life: Life,
     recovered: Option<Instant>,
-    room: Questions<std::io::Result<Room>>,
+    room: Questions<std::io::Result<(Room, Usage)>>,
     probes: Questions<std::io::Result<()>>,
     intake: Intake,
     pause: Duration,
@@ -123,9 +119,7 @@ impl Keeper {
                 () = sleep(LOOK) => drop(node),
             }
             looks = looks.wrapping_add(1);
-            if looks.is_multiple_of(LOOKS_TO_ROOM) {
-                self.look_at_room().await;
-            }
+            self.look_at_room().await;
             if looks.is_multiple_of(LOOKS_TO_MENTION) {
                 self.mention_what_was_left_out();
             }
@@ -158,25 +152,27 @@ impl Keeper {
 
     /// Takes in less when room runs out, and all again when there is some.
     async fn look_at_room(&mut self) {
-        let Some(room) = self.room().await else { return };
-        let (free, margin) = (room.free, self.margin(&room));
-        let next = match (self.intake, intake(free, margin, self.intake)) {
+        let Some(Left { room, needs }) = self.room().await else { return };
+        let next = match (self.intake, needs.intake(room.free, self.intake)) {
             // Others learn first: what they coordinate then is not refused here.
             (Intake::All, Intake::Removals) => Intake::Leaving,
             (_, next) => next,
         };
+        if next == Intake::All && self.intake == next {
+            return;
+        }
+        let (node, why) = (self.current.get(), needs.complaint(room.free));
+        // Also when nothing else has changed: what counts may have.
+        node.replica().set_intake(next, why.clone());
         if next == self.intake {
             return;
         }
-        let node = self.current.get();
-        let why = format!("only {} of the disk are free ('disk-free-min': {})", mb(free), mb(margin));
         match next {
-            Intake::All => tracing::info!("There is room on the disk again: {} are free", mb(free)),
+            Intake::All => tracing::info!("There is room on the disk again: {} are free", mb(room.free)),
             Intake::Leaving => tracing::warn!("This node leaves the quorums: {why}"),
             Intake::Removals => tracing::warn!("Nothing but deletions is taken in: {why}"),
             Intake::Nothing => tracing::warn!("No changes are taken in: {why}"),
         }
-        node.replica().set_intake(next, why);
         self.intake = next;
         if next == Intake::All {
             node.catch_up_again();
@@ -225,9 +221,11 @@ impl Keeper {
             }
             let dir = self.dir();
             let writes = self.probes.ask(PATIENCE.1, move || probe(&dir)).await;
-            let room = self.room().await;
-            let has_room =
-                room.is_some_and(|room| intake(room.free, self.margin(&room), Intake::Nothing) == Intake::All);
+            // Room for deletions is enough: they make more.
+            let has_room = self
+                .room()
+                .await
+                .is_some_and(|Left { room, needs }| needs.intake(room.free, Intake::Nothing) != Intake::Nothing);
             match writes {
                 Some(Ok(())) if left && has_room => return Ok(()),
                 Some(Err(error)) => tracing::debug!(%error, "the disk takes no writes"),
@@ -273,23 +271,13 @@ impl Keeper {
         self.server.go_over_to(node);
     }
 
-    async fn room(&mut self) -> Option<Room> {
+    async fn room(&mut self) -> Option<Left> {
         let (dir, store) = (self.dir(), self.life.store.clone());
-        let look = move || {
-            let (free, size) = free_and_size(&dir)?;
-            Ok(Room { free, size, unwritten: store.usage().memtable_bytes })
-        };
-        let room = self.room.ask(PATIENCE.0, look).await?.ok()?;
-        self.server.note_disk(Disk { free: room.free, size: room.size, least: self.margin(&room) });
-        Some(room)
-    }
-
-    /// Room that there should be: what is set, and what the store will need to write out what it has in memory.
-    fn margin(&self, room: &Room) -> u64 {
-        match self.settings.config().disk_free_min {
-            0 => 0,
-            least => least.saturating_add(room.unwritten),
-        }
+        let look = move || Ok((Room::at(&dir)?, store.usage()));
+        let (room, usage) = self.room.ask(PATIENCE.0, look).await?.ok()?;
+        let needs = Needs::of(self.settings.config().disk_free_min, room.size, &usage);
+        self.server.note_disk(Disk { free: room.free, size: room.size, least: needs.all() });
+        Some(Left { room, needs })
     }
 
     fn dir(&self) -> PathBuf {
@@ -325,8 +313,4 @@ fn open(config: &Config, membership: &Membership, committed: u64) -> Result<(Arc
 /// Nobody is to wait for the next ping to learn how this node is.
 fn tell_everyone(node: Arc<Node>) {
     tokio::spawn(async move { node.ping_all().await });
-}
-
-fn mb(bytes: u64) -> String {
-    format!("{:.1} MB", bytes as f64 / (1024.0 * 1024.0))
 }

@@ -14,10 +14,11 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::meeting::{DISMISSED, Introduction, Welcome, dial};
+use super::meeting::{DISMISSED, Introduction, STRANGER, Welcome, abandon, dial};
 use crate::base::id::NodeId;
 use crate::cluster::{FEATURES, Member};
 use crate::env::CallError;
@@ -37,7 +38,12 @@ const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 /// How often first attempts are looked at.
 const LOOK: Duration = Duration::from_millis(5);
 /// Pauses between attempts: at first, at most.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+/// A link that has brought no answer for so long, although there are pings to be answered, is made anew. TCP would wait longer
+/// before each attempt to send again, so that after a cut of a minute it took nearly another one.
+const SILENCE: Duration = Duration::from_secs(3);
+/// Bytes that a peer takes in a microsecond, at least, before it gets to the pings behind them.
+const TAKEN_PER_MICRO: u64 = 4;
 
 type Answer = Result<Response, CallError>;
 
@@ -69,6 +75,10 @@ struct LinkState {
     /// The last request that was taken out of the buffer to be written.
     last_taken: u64,
     waiting: HashMap<u64, oneshot::Sender<Answer>>,
+    /// Since when an answer is waited for, and none came.
+    silent_since: Option<Instant>,
+    /// Until when the peer may be busy with what it was sent last.
+    busy_until: Option<Instant>,
     /// How many may wait before those are thrown out whose callers have left.
     sweep_at: usize,
 }
@@ -158,11 +168,25 @@ impl LinkState {
         std::mem::take(&mut self.out)
     }
 
+    /// Whether the peer should have answered something by now.
+    fn is_silent(&self) -> bool {
+        let late = |since: Instant| since.elapsed() > SILENCE;
+        self.silent_since.is_some_and(late) && self.busy_until.is_none_or(|until| until < Instant::now())
+    }
+
+    /// A request was answered: who waits for that, if anybody still does.
+    fn hear(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
+        let waiting = self.waiting.remove(&id);
+        self.silent_since = (!self.waiting.is_empty()).then(Instant::now);
+        waiting
+    }
+
     /// Nothing that was asked will be answered any more. What is still in the buffer has not left: the peer has not done it.
     fn fall(&mut self) {
         self.up = false;
         self.tried = true;
         self.out.clear();
+        self.silent_since = None;
         for (id, sender) in self.waiting.drain() {
             let error = if id > self.last_taken { CallError::NotSent } else { CallError::NoAnswer };
             let _ = sender.send(Err(error));
@@ -183,6 +207,7 @@ impl Link {
         let features = state.features;
         put_frame(&mut state.out, id, |out| request.put(features, out));
         state.waiting.insert(id, sender);
+        state.silent_since.get_or_insert_with(Instant::now);
         drop(state);
         if was_empty {
             self.bell.notify_one();
@@ -196,9 +221,9 @@ impl Link {
         let mut said = String::new();
         loop {
             let node = current.get();
-            let addr = node.coordinator.view.load().nodes.get(&id).map(|standing| standing.member.peer_addr());
-            let Some(addr) = addr else { return };
-            let greeting = introduction.hello(&node);
+            let peer = node.coordinator.view.load().nodes.get(&id).map(|standing| standing.member.clone());
+            let Some(peer) = peer else { return };
+            let (addr, greeting) = (peer.peer_addr(), introduction.hello(&node).seeking(Some(peer.name)));
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
             match timeout(CONNECT_PATIENCE, dial(&addr, &greeting)).await {
@@ -222,7 +247,9 @@ impl Link {
                 }
                 Ok(Err(error)) if error.kind() == DISMISSED => return current.get().dismiss(&error.to_string()),
                 // Whoever answers there will not change its mind by itself: worth a line, once.
-                Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied && said != error.to_string() => {
+                Ok(Err(error))
+                    if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind()) && said != error.to_string() =>
+                {
                     tracing::warn!("No link to node {id} at {addr}: {error}");
                     said = error.to_string();
                     self.give_up(&current.get(), id);
@@ -249,8 +276,7 @@ impl Link {
                 if out.is_empty() {
                     self.bell.notified().await;
                 } else {
-                    writing.write_all(&out).await?;
-                    metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
+                    self.write(&mut writing, &out).await?;
                 }
             }
         };
@@ -265,17 +291,46 @@ impl Link {
                 metrics::PEER_INPUT_BYTES.add(read as u64);
                 while let Some(frame) = take_frame(&mut input).map_err(invalid)? {
                     let response = Response::read(frame.body).map_err(invalid)?;
-                    if let Some(sender) = self.state.lock().waiting.remove(&frame.id) {
+                    if let Some(sender) = self.state.lock().hear(frame.id) {
                         let _ = sender.send(Ok(response));
                     }
                 }
             }
         };
-        tokio::select! {
+        let watch = async {
+            loop {
+                sleep(SILENCE / 8).await;
+                if self.state.lock().is_silent() {
+                    return Err(ErrorKind::TimedOut.into());
+                }
+            }
+        };
+        let ended = tokio::select! {
             biased;
+            // What has arrived while this process stood still is heard first.
             ended = read => ended,
             ended = write => ended,
+            ended = watch => ended,
+        };
+        if ended.as_ref().is_err_and(|error: &std::io::Error| error.kind() == ErrorKind::TimedOut) {
+            abandon(reading.as_ref());
         }
+        ended
+    }
+
+    /// Writes all of it. Whenever there is room for more, the peer has taken some: it is there, though it answers nothing meanwhile.
+    async fn write(&self, writing: &mut OwnedWriteHalf, out: &[u8]) -> std::io::Result<()> {
+        let mut left = out;
+        while !left.is_empty() {
+            let written = writing.write(left).await?;
+            left = left.get(written..).unwrap_or_default();
+            if !left.is_empty() {
+                self.state.lock().silent_since = Some(Instant::now());
+            }
+        }
+        metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
+        self.state.lock().busy_until = Some(Instant::now() + Duration::from_micros(out.len() as u64 / TAKEN_PER_MICRO));
+        Ok(())
     }
 
     /// No link could be made: the peer is away.

@@ -4,15 +4,17 @@ use std::io::{Error, ErrorKind};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use super::founding::{Claim, Claims};
 use super::links::invalid;
 use crate::cluster::{Member, Membership};
 use crate::node::{CurrentNode, Entry, Node};
 use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::handshake::{Hello, LinkSecret, NONCE_BYTES, Side, Step, VERSION};
+use crate::peer::handshake::{ELSEWHERE, Hello, LinkSecret, NONCE_BYTES, Side, Step, VERSION};
 
 /// How long one attempt to join may take.
 const JOIN_PATIENCE: Duration = Duration::from_secs(3);
@@ -20,19 +22,29 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(3);
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// How often a member that sees nobody asks where everyone is.
 const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
+const OTHER_SECRET: &str = "the two sides do not have the same 'cluster-secret', or one has none";
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
+/// How long somebody may take to say that it is no node.
+const LOOK_PATIENCE: Duration = Duration::from_millis(500);
+
 /// The kind of error by which a dialler learns that it is no member any more.
 pub const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
+/// The kind of error by which it learns that the other side belongs to another cluster.
+pub const STRANGER: ErrorKind = ErrorKind::Unsupported;
 
 /// What a node says of itself on every link.
 #[derive(Clone)]
 pub struct Introduction {
     /// What its cluster is called.
     pub cluster_name: String,
+    /// What the node is called.
+    pub name: String,
     /// What proofs are made with.
     pub secret: LinkSecret,
+    /// Whether others took this node for one of theirs.
+    pub claims: Claims,
 }
 
 impl Introduction {
@@ -40,7 +52,7 @@ impl Introduction {
     pub fn hello(&self, node: &Node) -> Greeting {
         let membership = node.membership();
         let member = membership.members.get(&node.me).cloned();
-        Greeting { introduction: self.clone(), cluster: Some(membership.cluster), member }
+        Greeting { introduction: self.clone(), cluster: Some(membership.cluster), member, seeks: String::new() }
     }
 }
 
@@ -49,6 +61,14 @@ pub struct Greeting {
     introduction: Introduction,
     cluster: Option<crate::base::id::ClusterId>,
     member: Option<Member>,
+    seeks: String,
+}
+
+impl Greeting {
+    /// The same to where the member of this name is expected.
+    pub fn seeking(self, name: Option<String>) -> Greeting {
+        Greeting { seeks: name.unwrap_or_default(), ..self }
+    }
 }
 
 /// What whoever dialled gets of a link that both sides trust.
@@ -61,17 +81,41 @@ pub struct Welcome {
     pub former: Option<u64>,
 }
 
+/// How long a peer's system may leave what was sent unacknowledged, and how long a link may be idle before it is asked for a sign
+/// of life: this often, so many times.
+const UNACKNOWLEDGED: Duration = Duration::from_secs(10);
+const IDLE: (Duration, Duration, u32) = (Duration::from_secs(10), Duration::from_secs(3), 3);
+
+/// Sets a socket up for a link between nodes. Where the system does not know of something it goes without.
+pub(super) fn tune(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let socket = SockRef::from(stream);
+    let (idle, pause, times) = IDLE;
+    let keepalive = TcpKeepalive::new().with_time(idle);
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos"))]
+    let keepalive = keepalive.with_interval(pause).with_retries(times);
+    let _ = socket.set_tcp_keepalive(&keepalive);
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+}
+
+/// Ends a link that carries nothing: what it has not sent is dropped, so that it does not arrive when the network is whole again.
+pub(super) fn abandon(stream: &TcpStream) {
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}
+
 /// Dials a peer.
 pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     let mut stream = TcpStream::connect(addr).await?;
-    let _ = stream.set_nodelay(true);
+    tune(&stream);
     let member = greeting.member.clone().ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is no member"))?;
-    let Introduction { cluster_name, secret } = &greeting.introduction;
+    let Introduction { cluster_name, secret, .. } = &greeting.introduction;
     let hello = Hello {
         version: VERSION,
         cluster_name: cluster_name.clone(),
         cluster: greeting.cluster,
         member,
+        seeks: greeting.seeks.clone(),
         nonce: nonce(),
     };
     let mut input = BytesMut::new();
@@ -80,7 +124,7 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
         Step::Challenge { nonce, proof } if secret.accepts(&proof, Side::Acceptor, &hello, &nonce) => {
             send(&mut stream, &Step::Proof(secret.proof(Side::Dialler, &hello, &nonce))).await?;
         }
-        Step::Challenge { .. } => return Err(refusal("the other side does not know the cluster's secret")),
+        Step::Challenge { .. } => return Err(refusal(OTHER_SECRET)),
         Step::Refused(why) => return Err(refusal(&why)),
         _ => return Err(refusal("an unexpected step")),
     }
@@ -104,20 +148,26 @@ pub async fn accept(
         return Err(refusal("an unexpected step"));
     };
     let membership = node.membership();
-    if let Some(why) = hello.objection(&introduction.cluster_name, membership.cluster) {
-        return Err(refuse(stream, &why).await);
+    let objection = hello.objection(&introduction.cluster_name, membership.cluster);
+    let claims = hello.claims(&introduction.cluster_name, membership.cluster, &introduction.name);
+    if let Some(why) = objection.as_ref().filter(|_| !claims) {
+        return Err(refuse(stream, why).await);
     }
     let nonce = nonce();
     let proof = introduction.secret.proof(Side::Acceptor, &said, &nonce);
     send(stream, &Step::Challenge { nonce, proof }).await?;
     match receive(stream, &mut input).await? {
         Step::Proof(proof) if introduction.secret.accepts(&proof, Side::Dialler, &said, &nonce) => {}
-        _ => return Err(refuse(stream, "the cluster's secret is another").await),
+        _ => return Err(refuse(stream, OTHER_SECRET).await),
     }
     let mut member = hello.member;
     if member.host.is_empty() {
         // It listens everywhere: others reach it where this node sees it.
         member.host = stream.peer_addr()?.ip().to_canonical().to_string();
+    }
+    if let Some(clusters) = objection {
+        introduction.claims.make(Claim { at: member.peer_addr(), clusters: clusters.clone() });
+        return Err(refuse(stream, &clusters).await);
     }
     let former = match node.admit(member.clone(), hello.cluster.is_none()).await {
         Ok(Entry::New) => None,
@@ -138,24 +188,75 @@ pub async fn accept(
     }
 }
 
-/// Joins a cluster through whichever of `seeds` answers; tries for ever, and says so.
-pub async fn join(seeds: &[String], introduction: &Introduction, me: &Member) -> Welcome {
+/// Joins a cluster through whichever of `seeds` answers; tries for ever, and says so. None if this node `founds` one when nobody
+/// is there.
+pub async fn join(seeds: &[String], introduction: &Introduction, me: &Member, founds: bool) -> Option<Welcome> {
     let mut said: Option<String> = None;
     loop {
+        let mut nobody = true;
         for seed in seeds {
-            let greeting = Greeting { introduction: introduction.clone(), cluster: None, member: Some(me.clone()) };
+            let (introduction, member) = (introduction.clone(), Some(me.clone()));
+            let greeting = Greeting { introduction, cluster: None, member, seeks: String::new() };
             let why = match timeout(JOIN_PATIENCE, dial(seed, &greeting)).await {
-                Ok(Ok(welcome)) => return welcome,
-                Ok(Err(error)) => format!("{seed}: {error}"),
-                Err(_) => format!("{seed}: no answer"),
+                Ok(Ok(welcome)) => return Some(welcome),
+                Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                    nobody = false;
+                    error.to_string()
+                }
+                Ok(Err(error)) => what_is_at(seed).await.unwrap_or_else(|| error.to_string()),
+                Err(_) => {
+                    what_is_at(seed).await.unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned())
+                }
             };
+            let why = format!("{seed}: {why}");
             if said.as_ref() != Some(&why) {
                 tracing::info!("Not joined yet, trying again: {why}");
                 said = Some(why);
             }
         }
+        if nobody && founds {
+            return None;
+        }
         sleep(JOIN_PAUSE).await;
     }
+}
+
+/// What is at an address where no node answers as nodes do, if that can be told.
+async fn what_is_at(address: &str) -> Option<String> {
+    let asking = async {
+        let mut stream = TcpStream::connect(address).await.ok()?;
+        stream.write_all(b"PING\r\n").await.ok()?;
+        let mut said = [0; 16];
+        let read = stream.read(&mut said).await.ok()?;
+        said.get(..read).and_then(|said| said.first().copied())
+    };
+    let port = match timeout(LOOK_PATIENCE, asking).await.ok()?? {
+        b'+' | b'-' => "for clients",
+        b'H' => "for HTTP",
+        _ => return None,
+    };
+    Some(format!(
+        "this is a port {port}: nodes are joined at their port for nodes, which is the client port plus 10000"
+    ))
+}
+
+/// For a member that is by itself: the first of `seeds` that belongs to another cluster.
+pub async fn find_strangers(
+    seeds: &[String],
+    introduction: &Introduction,
+    membership: &Membership,
+    me: &Member,
+) -> Option<Claim> {
+    for seed in seeds {
+        let (introduction, member) = (introduction.clone(), Some(me.clone()));
+        let greeting = Greeting { introduction, cluster: Some(membership.cluster), member, seeks: String::new() };
+        if let Ok(Err(error)) = timeout(LOOK_PATIENCE, dial(seed, &greeting)).await
+            && error.kind() == STRANGER
+        {
+            return Some(Claim { at: seed.clone(), clusters: error.to_string() });
+        }
+    }
+    None
 }
 
 /// Tells one of `seeds` where this member is now, and learns from it where the others are. Whether any of them answered.
@@ -173,13 +274,19 @@ pub async fn announce(seeds: &[String], introduction: &Introduction, node: &Node
     false
 }
 
-/// A member that sees nobody may have moved, or all others have: it goes on asking where it once joined.
+/// A member that sees nobody may have moved, or all others have: it goes on asking where it once joined. One that never had
+/// others may be told to join a cluster that was not there when it started.
 pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, current: CurrentNode) {
     while !seeds.is_empty() {
         sleep(ANNOUNCE_PAUSE).await;
         let node = current.get();
         if node.sees_nobody() {
             announce(&seeds, &introduction, &node).await;
+        } else if node.coordinator.view.load().is_alone()
+            && let Some(me) = node.member()
+            && let Some(claim) = find_strangers(&seeds, &introduction, &node.membership(), &me).await
+        {
+            introduction.claims.make(claim);
         }
     }
 }
@@ -218,7 +325,8 @@ async fn refuse(stream: &mut TcpStream, why: &str) -> Error {
 }
 
 fn refusal(why: &str) -> Error {
-    Error::new(ErrorKind::PermissionDenied, why.to_owned())
+    let kind = if why.ends_with(ELSEWHERE) { STRANGER } else { ErrorKind::PermissionDenied };
+    Error::new(kind, why.to_owned())
 }
 
 fn nonce() -> [u8; NONCE_BYTES] {

@@ -1,8 +1,8 @@
 //! A node as a process: threads, sockets, signals, and the order in which things begin and end.
 //!
 //! ```text
-//! begin: listeners (a port in use is said first) → pid file → store → identity, members (or join) → rows
-//!        → committer threads → links → node → clients → supervisor is told
+//! begin: listeners (a port in use is said first) → pid file → clients are told to wait → store → identity, members (or join)
+//!        → rows → committer threads → links → node → clients are served → supervisor is told
 //! end:   others coordinate, and clients go to them → node's loops → clocks written → committer drained and synced
 //!        → mark says "in order"
 //! ```
@@ -11,6 +11,7 @@ mod closable;
 mod disk;
 pub mod env;
 mod files;
+mod founding;
 mod guard;
 mod keeper;
 pub mod lifeline;
@@ -19,7 +20,8 @@ mod meeting;
 mod peers;
 mod pidfile;
 mod sockets;
-mod supervisor;
+pub mod supervisor;
+mod vacant;
 mod watch;
 
 use std::fmt;
@@ -33,12 +35,14 @@ use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
+use self::founding::{Claim, Claims, Halt};
 use self::keeper::{Ended, Keeper, Life};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
 use self::pidfile::PidFile;
 use self::sockets::Listeners;
-use self::supervisor::{SOCKET_VARIABLE, Supervisor};
+use self::supervisor::Supervisor;
+use self::vacant::vacant_node;
 use crate::base::id::{ActorId, ClusterId, NodeId};
 use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
@@ -48,7 +52,8 @@ use crate::peer::handshake::LinkSecret;
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
 use crate::server::rename::Renames;
-use crate::server::{Server, system};
+use crate::server::{self, Server, system};
+use crate::storage::format::BACKUPS;
 use crate::storage::{Committer, DiskOptions, DiskStore, Space, Store, StoreError, SyncPolicy};
 
 /// The key in [`Space::Node`] under which the node's id is stored.
@@ -60,6 +65,10 @@ const BLOCKING_THREADS: usize = 32;
 /// How long a node that starts waits for others to notice it, and how often it looks.
 const BE_KNOWN_PATIENCE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(5);
+
+/// How long a node that has founded a cluster of several machines waits for members of another one that take it for one of
+/// theirs: they look for it once a second.
+const BE_CLAIMED_PATIENCE: Duration = Duration::from_millis(1500);
 
 /// How long the threads of a store that has failed may take to leave it, at the end.
 const HANG_PATIENCE: Duration = Duration::from_secs(5);
@@ -88,9 +97,9 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
     tracing::info!("redynamo is starting: version {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id());
     settings.notes().iter().for_each(|note| tracing::info!("{note}"));
     config.facts().iter().for_each(|fact| tracing::info!("{fact}"));
+    config.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     let renames = Renames::of(settings.renamed_commands()).map_err(StartError)?;
-    files::allow(config.maxclients);
-    settings.watch(|config| files::allow(config.maxclients));
+    lower_maxclients(&settings);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.io_threads.unwrap_or_else(io_threads))
         .enable_all()
@@ -101,7 +110,26 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
     let ended = runtime.block_on(serve(settings, renames));
     // Whatever still runs on these threads has nothing left to say.
     runtime.shutdown_background();
-    ended
+    match ended {
+        Ok(()) => Ok(()),
+        Err(Halt::Failed(error)) => Err(error),
+        Err(Halt::BeginAnew(join)) => Err(founding::begin_anew(&config, join)),
+    }
+}
+
+/// Clients that there are no files for would take those of the store.
+fn lower_maxclients(settings: &Settings) {
+    let wanted = settings.config().maxclients;
+    let most = server::files::allow(wanted);
+    if most < wanted {
+        tracing::warn!(
+            "maxclients has been reduced from {wanted} to {most} to compensate for low ulimit. If you need higher maxclients \
+             increase 'ulimit -n'."
+        );
+        if let Err(error) = settings.set(&[("maxclients", most.to_string())]) {
+            tracing::warn!("{error}");
+        }
+    }
 }
 
 /// Half of the cores. The other half is for what is not on these threads (rows carried over, tables merged, syncs) and for
@@ -111,45 +139,54 @@ fn io_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
-async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), StartError> {
+async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), Halt> {
     let config = settings.config();
     let stop = Arc::new(Notify::new());
     watch_for_the_end(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
+    // The file with the process id may lie in it.
+    std::fs::create_dir_all(&config.dir).map_err(|error| StartError(format!("{}: {error}", config.dir.display())))?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
-    let supervisor = Supervisor::of(config.supervised, std::env::var_os(SOCKET_VARIABLE).as_deref());
+    let supervisor = Supervisor::find(config.supervised);
+    let links = Arc::new(Links::default());
+    let env = Arc::new(TokioEnv::new(links.clone()));
+    let current = CurrentNode::new(vacant_node(&config, env.clone())?);
+    let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
+    server.keep_closed();
+    listeners.serve(&server);
     let store = open_store(&config)?;
     let introduction = Introduction {
         cluster_name: config.cluster_name.clone(),
+        name: config.node_name.clone(),
+        claims: Claims::default(),
         secret: LinkSecret::derive(config.cluster_secret.as_ref().map_or("", |secret| secret.as_str()).as_bytes()),
     };
     let me = Whoami::take_up(&*store, &config)?;
+    let (seeds, founds) = founding::others(&config);
     let joined = tokio::select! {
         biased;
         () = stop.notified() => return Ok(()),
-        joined = members(&*store, &config, &introduction, me.member) => joined?,
+        joined = members(&*store, &config, &introduction, me.member, &seeds, founds) => joined?,
     };
-    let Joined { membership, me, last_life, returning } = joined;
+    let Joined { membership, me, last_life, returning, founded } = joined;
     let replica = Arc::new(open_replica(&config, store.clone(), &membership, returning)?);
     let life = Life { committing: start_committing(replica.committer())?, store };
-    let links = Arc::new(Links::default());
-    let env = Arc::new(TokioEnv::new(links.clone()));
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
     node.remembers(last_life);
     node.keep_membership();
-    let current = CurrentNode::new(node.clone());
-    let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
+    server.go_over_to(node.clone());
     node.start();
     listeners.serve_peers(&current, &links, &introduction);
     tokio::select! {
         biased;
-        () = stop.notified() => return end(&node, life),
-        why = node.dismissed() => return end_dismissed(&node, life, why),
-        () = look_around(&current, &links, &introduction, &config.join) => {}
+        () = stop.notified() => return Ok(end(&node, life)?),
+        why = node.dismissed() => return Ok(end_dismissed(&node, life, why)?),
+        claim = introduction.claimed(&current) => return Err(end_claimed(&node, life, &config, claim)?),
+        () = look_around(&current, &links, &introduction, &seeds, founded) => {}
     }
-    tokio::spawn(meeting::keep_announced(config.join.clone(), introduction.clone(), current.clone()));
+    tokio::spawn(meeting::keep_announced(seeds, introduction.clone(), current.clone()));
     tokio::spawn(links.clone().keep(current.clone(), introduction.clone()));
-    listeners.serve(&server);
+    server.open();
     tokio::spawn(server.clone().sample_loop());
     tokio::spawn(server.clone().watch_slots());
     tokio::spawn(server.clone().finish_orphans());
@@ -168,6 +205,9 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         biased;
         () = stop.notified() => None,
         ended = keeper.run() => Some(ended),
+        claim = introduction.claimed(&current) => {
+            return Err(end_claimed(&current.get(), keeper.into_life(), &config, claim)?);
+        }
     };
     supervisor.stopping();
     if !matches!(ended, Some(Ended::Lost(_))) {
@@ -180,15 +220,25 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     }
     let node = current.get();
     match ended {
-        None => end(&node, keeper.into_life()),
-        Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_life(), why),
-        Some(Ended::Lost(error)) => Err(error),
+        None => end(&node, keeper.into_life())?,
+        Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_life(), why)?,
+        Some(Ended::Lost(error)) => return Err(error.into()),
     }
+    Ok(())
 }
 
 /// Learns who is there and who is ready before a client is served: a node that knows nobody yet would take the others for
 /// dead and itself for every key's coordinator. And lets those who are there learn of this node.
-async fn look_around(current: &CurrentNode, links: &Links, introduction: &Introduction, seeds: &[String]) {
+async fn look_around(
+    current: &CurrentNode,
+    links: &Links,
+    introduction: &Introduction,
+    seeds: &[String],
+    founded: bool,
+) {
+    if founded {
+        sleep(BE_CLAIMED_PATIENCE).await;
+    }
     links.first_attempts(current, introduction).await;
     let node = current.get();
     if node.sees_nobody() && meeting::announce(seeds, introduction, &node).await {
@@ -235,6 +285,14 @@ fn end(node: &Node, life: Life) -> Result<(), StartError> {
     Ok(())
 }
 
+/// The same for one that another cluster has claimed; answers what is to become of it. Nobody writes here any more when it is
+/// looked whether anything was written.
+fn end_claimed(node: &Node, life: Life, config: &Config, claim: Claim) -> Result<Halt, StartError> {
+    let store = life.store.clone();
+    end(node, life)?;
+    Ok(founding::judge(node, &*store, config, claim))
+}
+
 /// The same for one that is no member any more: nobody is to start it again as if it were. One that was told to leave did
 /// as it was told.
 fn end_dismissed(node: &Node, life: Life, why: String) -> Result<(), StartError> {
@@ -258,6 +316,14 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
             }
         });
     }
+    // Who closes the terminal that a node was started in, or has just moved its log away, does not want it to end. There is
+    // nothing to open anew: the log file is opened for each line.
+    let mut hangups = signal(SignalKind::hangup()).map_err(StartError::because)?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!("Received SIGHUP, which is ignored");
+        }
+    });
     if config.exit_with_stdin {
         let stop = stop.clone();
         lifeline::when_stdin_closes(move || stop.notify_one()).map_err(StartError::because)?;
@@ -279,6 +345,18 @@ fn open_replica(
     returning: bool,
 ) -> Result<Replica, StartError> {
     let began = Instant::now();
+    let replica = replica_over(config, store, membership, returning)?;
+    let keys: u64 = replica.regions().map(|region| replica.tally(region).keys).sum();
+    tracing::info!("DB loaded: {keys} keys in {:.3} seconds", began.elapsed().as_secs_f64());
+    Ok(replica)
+}
+
+fn replica_over(
+    config: &Config,
+    store: Arc<dyn Store>,
+    membership: &Membership,
+    returning: bool,
+) -> Result<Replica, StartError> {
     let hash_seed = blake3::derive_key("redynamo 2026-11 hash tree seed", &membership.key);
     let options = Options {
         databases: databases(config),
@@ -295,14 +373,11 @@ fn open_replica(
             Fsync::No => SyncPolicy::No,
         },
     };
-    let replica = Replica::open(store, options).map_err(|error| match error {
+    Replica::open(store, options).map_err(|error| match error {
         replica::StartError::Store(error) => unreadable(config, &error),
         replica::StartError::Damaged(what) => damaged(config, what),
         error @ replica::StartError::Database(_) => StartError(format!("{}: {error}", config.dir.display())),
-    })?;
-    let keys: u64 = replica.regions().map(|region| replica.tally(region).keys).sum();
-    tracing::info!("DB loaded: {keys} keys in {:.3} seconds", began.elapsed().as_secs_f64());
-    Ok(replica)
+    })
 }
 
 /// What the store says of itself, and where it is.
@@ -387,6 +462,8 @@ struct Joined {
     last_life: u64,
     /// The cluster knew this node, or one in whose place it comes, and its directory is empty.
     returning: bool,
+    /// This node has made the cluster just now, and others may be reached from here.
+    founded: bool,
 }
 
 /// The members: as stored, as told by the cluster that this node joins, or this node alone.
@@ -395,20 +472,26 @@ async fn members(
     config: &Config,
     introduction: &Introduction,
     me: Member,
-) -> Result<Joined, StartError> {
+    seeds: &[String],
+    founds: bool,
+) -> Result<Joined, Halt> {
     let stored = store.get(Space::Node, MEMBERSHIP_KEY).map_err(|error| unreadable(config, &error))?;
     if let Some(raw) = stored {
         let mut reader = crate::base::codec::Reader::new(raw);
         let mut membership =
             Membership::read(&mut reader).map_err(|error| damaged(config, format!("the members: {error}")))?;
         note_fixed(config, &membership);
+        if membership.present().all(|member| member.id == me.id) {
+            check_alone(store, config, introduction, &membership, &me, seeds).await?;
+        }
         let id = me.id;
         let last_life = membership.members.get(&id).map_or(0, |former| former.incarnation);
         take_place(&mut membership, me)?;
-        return Ok(Joined { membership, me: id, last_life, returning: false });
+        return Ok(Joined { membership, me: id, last_life, returning: false, founded: false });
     }
-    if !config.join.is_empty() {
-        let Welcome { mut membership, former, .. } = meeting::join(&config.join, introduction, &me).await;
+    if !config.join.is_empty()
+        && let Some(Welcome { mut membership, former, .. }) = meeting::join(seeds, introduction, &me, founds).await
+    {
         tracing::info!("Joined cluster {} with {} members", membership.cluster, membership.members.len());
         note_fixed(config, &membership);
         let me = adopt(store, &membership, me)?;
@@ -416,7 +499,7 @@ async fn members(
         if former.is_some() {
             take_place(&mut membership, me)?;
         }
-        return Ok(Joined { membership, me: id, last_life: u64::MAX, returning: former.is_some() });
+        return Ok(Joined { membership, me: id, last_life: u64::MAX, returning: former.is_some(), founded: false });
     }
     let partitions = Partitions::new(config.partitions)
         .ok_or_else(|| StartError(format!("{} partitions: not a power of two", config.partitions)))?;
@@ -433,7 +516,28 @@ async fn members(
         members: [(id, me)].into(),
         layouts: Layouts::default(),
     };
-    Ok(Joined { membership, me: id, last_life: 0, returning: false })
+    let founded = config.cluster_secret.is_some();
+    Ok(Joined { membership, me: id, last_life: 0, returning: false, founded })
+}
+
+/// A member that is by itself may have been told meanwhile to join another cluster, or been claimed by one.
+async fn check_alone(
+    store: &dyn Store,
+    config: &Config,
+    introduction: &Introduction,
+    membership: &Membership,
+    me: &Member,
+    seeds: &[String],
+) -> Result<(), Halt> {
+    let unreadable = |error: StoreError| unreadable(config, &error);
+    let rival = founding::rival(store).map_err(unreadable)?;
+    let asked: Vec<String> = rival.into_iter().chain(seeds.iter().cloned()).collect();
+    let Some(claim) = meeting::find_strangers(&asked, introduction, membership, me).await else { return Ok(()) };
+    if store.range(Space::Data, b"", b"", 1).map_err(unreadable)?.is_empty() {
+        let join = Some(claim.at).filter(|at| !seeds.contains(at));
+        return Err(Halt::BeginAnew(join));
+    }
+    Err(Halt::Failed(founding::two_truths(config, &claim, "data")))
 }
 
 /// A node whose directory is empty comes back as the member of its name, if the cluster let it join in that place.
@@ -488,6 +592,7 @@ fn node_options(config: &Config) -> NodeOptions {
         max_skew: config.max_clock_skew,
         sync_interval: config.sync_interval,
         joins_staged: config.join_staged,
+        backups: config.dir.join(BACKUPS),
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::time::{Duration, timeout};
 
 use super::files::place_last;
 use super::links::{Links, invalid};
-use super::meeting::{Introduction, accept};
+use super::meeting::{Introduction, accept, tune};
 use crate::base::id::NodeId;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
@@ -83,7 +83,7 @@ async fn serve(
     introduction: Introduction,
     place: OwnedSemaphorePermit,
 ) -> std::io::Result<()> {
-    let _ = stream.set_nodelay(true);
+    tune(&stream);
     let met = timeout(HANDSHAKE_PATIENCE, accept(&mut stream, &current.get(), &introduction)).await;
     let (member, input) = met.map_err(|_| std::io::ErrorKind::TimedOut)??;
     drop(place);

@@ -31,7 +31,17 @@ impl Listeners {
             clients: bind_all(&config.bind, config.port, backlog)?,
             cluster_clients: bind_all(&config.bind, config.cluster_port, backlog)?,
             peers: bind_all(&config.peer_bind, Some(config.peer_port), backlog)?,
-            admin: bind_all(&config.bind, config.admin_port, backlog)?,
+            admin: match bind_all(&config.bind, config.admin_port, backlog) {
+                // Nobody asked for this port, and Sentinel of Redis has the same one if nobody says otherwise.
+                Err(error) if !config.needs_admin_port => {
+                    let url = config.metrics_url().unwrap_or_default();
+                    tracing::warn!(
+                        "There is nothing at {url}, nor /health and /ready: {error}. Set admin-port to a free one"
+                    );
+                    Vec::new()
+                }
+                admin => admin?,
+            },
         })
     }
 
@@ -43,14 +53,14 @@ impl Listeners {
     }
 
     /// Serves everyone else.
-    pub fn serve(self, server: &Arc<Server>) {
-        for listener in self.admin {
+    pub fn serve(&mut self, server: &Arc<Server>) {
+        for listener in self.admin.drain(..) {
             tokio::spawn(admin::serve(listener, server.clone()));
         }
-        for listener in self.clients {
+        for listener in self.clients.drain(..) {
             tokio::spawn(server.clone().accept(listener, Face::Plain));
         }
-        for listener in self.cluster_clients {
+        for listener in self.cluster_clients.drain(..) {
             tokio::spawn(server.clone().accept(listener, Face::Cluster));
         }
     }

@@ -1,8 +1,8 @@
 //! Whoever started this node and wants to know when it is ready: systemd, over the datagram socket that `NOTIFY_SOCKET`
-//! names (sd_notify(3)). Deliberately absent: watchdogs, and upstart.
+//! names (sd_notify(3)), or the command that sent it into the background. Deliberately absent: watchdogs, and upstart.
 
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
@@ -11,25 +11,57 @@ use crate::config::Supervised;
 /// The variable in which systemd names its socket: a path, or `@` and an abstract name.
 pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
+/// The variable that tells a node that it was sent into the background, and that its standard error is listened to.
+pub const STARTER_VARIABLE: &str = "_REDYNAMO_STARTER";
+
+/// What is said there when clients are served.
+pub const READY: &str = "ready";
+
 /// A supervisor, or nobody.
 #[derive(Debug)]
-pub struct Supervisor(Option<SocketAddr>);
+pub enum Supervisor {
+    /// Nobody wants to know.
+    Nobody,
+    /// systemd, or who speaks as it does.
+    Systemd(SocketAddr),
+    /// The command that sent this process into the background.
+    Starter,
+}
 
 impl Supervisor {
+    /// The one that the settings ask for and the environment names.
+    pub fn find(supervised: Supervised) -> Supervisor {
+        match Supervisor::of(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
+            Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => Supervisor::Starter,
+            found => found,
+        }
+    }
+
     /// The one that the settings ask for and that `socket`, the value of [`SOCKET_VARIABLE`], leads to.
-    pub fn of(supervised: Supervised, socket: Option<&OsStr>) -> Supervisor {
+    fn of(supervised: Supervised, socket: Option<&OsStr>) -> Supervisor {
         match (supervised, socket) {
-            (Supervised::Systemd | Supervised::Auto, Some(socket)) => Supervisor(address(socket)),
+            (Supervised::Systemd | Supervised::Auto, Some(socket)) => {
+                address(socket).map_or(Supervisor::Nobody, Supervisor::Systemd)
+            }
             (Supervised::Upstart, _) => {
                 tracing::info!("supervised upstart: upstart is not told anything, only systemd is");
-                Supervisor(None)
+                Supervisor::Nobody
             }
-            _ => Supervisor(None),
+            _ => Supervisor::Nobody,
         }
+    }
+
+    /// Whether it is systemd, which keeps the processes that it starts.
+    pub fn is_systemd(&self) -> bool {
+        matches!(self, Supervisor::Systemd(_))
     }
 
     /// Clients are served.
     pub fn ready(&self) {
+        if let Supervisor::Starter = self {
+            // It may have waited long enough.
+            let _ = writeln!(io::stderr(), "{READY}");
+        }
         self.tell("READY=1\nSTATUS=Ready to accept connections\n");
     }
 
@@ -39,7 +71,7 @@ impl Supervisor {
     }
 
     fn tell(&self, state: &str) {
-        if let Some(address) = &self.0
+        if let Supervisor::Systemd(address) = self
             && let Err(error) = send(address, state)
         {
             tracing::warn!("the supervisor was not told: {error}");
@@ -109,7 +141,7 @@ mod tests {
     #[test]
     fn nobody_is_told_who_did_not_ask() {
         let path = OsStr::new("/run/notify");
-        assert!(Supervisor::of(Supervised::Systemd, Some(path)).0.is_some());
+        assert!(Supervisor::of(Supervised::Systemd, Some(path)).is_systemd());
         let cases = [
             (Supervised::No, Some(path)),
             (Supervised::Upstart, Some(path)),
@@ -117,7 +149,7 @@ mod tests {
             (Supervised::Auto, Some(OsStr::new(""))),
         ];
         for (supervised, socket) in cases {
-            assert!(Supervisor::of(supervised, socket).0.is_none(), "{supervised:?}");
+            assert!(!Supervisor::of(supervised, socket).is_systemd(), "{supervised:?}");
         }
     }
 

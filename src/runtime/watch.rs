@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::replica::Intake;
+use crate::storage::Usage;
 
 /// The most that one look may add to a standstill: a process that was stopped for a minute has not hung for a minute.
 const LONGEST_LOOK: Duration = Duration::from_secs(1);
@@ -28,17 +29,72 @@ impl Watchdog {
     }
 }
 
-/// What to take in when `free` bytes are left of a disk on which `margin` should be, if it was `before` until now. What was
-/// given up is taken up again only with a quarter more than its bound, so that it does not come and go.
-pub fn intake(free: u64, margin: u64, before: Intake) -> Intake {
-    let bound = |bound: u64, given_up: bool| if given_up { bound + bound / 4 } else { bound };
-    if free < bound(margin / 2, before == Intake::Nothing) {
-        Intake::Nothing
-    } else if free < bound(margin, before != Intake::All) {
-        Intake::Removals
-    } else {
-        Intake::All
+/// `disk-free-min` as it is if nobody sets it. Of a small disk an eighth is enough then.
+const USUAL_LEAST: u64 = 64 << 20;
+
+/// What there should be of free disk, and for what.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Needs {
+    /// What is set.
+    set: u64,
+    /// What counts of it. Only what makes room may use it: deletions the first half, merging and moving rows all of it.
+    least: u64,
+    /// For rows that are not in tables yet.
+    unwritten: u64,
+    /// For the next merge.
+    merging: u64,
+}
+
+impl Needs {
+    /// Of a store that is used so, on a disk of `size` bytes.
+    pub fn of(set: u64, size: u64, usage: &Usage) -> Needs {
+        let least = if set == USUAL_LEAST { set.min(size / 8) } else { set };
+        Needs { set, least, unwritten: usage.memtable_bytes, merging: usage.merge_bytes }
     }
+
+    /// Bytes below which nothing but deletions is taken in; 0 if that does not matter.
+    pub fn all(&self) -> u64 {
+        match self.least {
+            0 => 0,
+            least => least.saturating_add(self.unwritten).saturating_add(self.merging),
+        }
+    }
+
+    /// What to take in when `free` bytes are left, if it was `before` until now. What was given up is taken up again only with
+    /// some to spare, so that it does not come and go.
+    pub fn intake(&self, free: u64, before: Intake) -> Intake {
+        let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
+        if free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
+            Intake::Nothing
+        } else if free < self.all() + spare(before != Intake::All) {
+            Intake::Removals
+        } else {
+            Intake::All
+        }
+    }
+
+    /// Why less is taken in.
+    pub fn complaint(&self, free: u64) -> String {
+        let part = if self.least < self.set {
+            format!(", of which an eighth of the disk counts, {}", mb(self.least))
+        } else {
+            String::new()
+        };
+        let work = self.unwritten.saturating_add(self.merging);
+        format!(
+            "only {} of the disk are free, and {} should be: 'disk-free-min' is {}{part}, and {} are for writing out and merging \
+             what is stored",
+            mb(free),
+            mb(self.all().saturating_add(self.least / 4)),
+            mb(self.set),
+            mb(work)
+        )
+    }
+}
+
+/// Bytes for people.
+pub fn mb(bytes: u64) -> String {
+    format!("{:.1} MB", bytes as f64 / (1024.0 * 1024.0))
 }
 
 #[cfg(test)]
@@ -70,32 +126,48 @@ mod tests {
         assert_eq!(dog.look(ms(600_100), 5, 5), ms(0));
     }
 
+    const MIB: u64 = 1 << 20;
+
     #[test]
     fn less_room_takes_in_less_and_more_is_taken_in_only_with_some_to_spare() {
         use Intake::{All, Leaving, Nothing, Removals};
+        let needs = Needs::of(800, 1 << 40, &Usage { memtable_bytes: 50, merge_bytes: 150, ..Usage::default() });
         let cases = [
             (1000, All, All),
             (999, All, Removals),
-            (500, All, Removals),
-            (499, All, Nothing),
+            (400, All, Removals),
+            (399, All, Nothing),
             (0, All, Nothing),
             (999, Leaving, Removals),
-            (1249, Leaving, Removals),
-            (1250, Leaving, All),
+            (1199, Leaving, Removals),
+            (1200, Leaving, All),
             (1000, Removals, Removals),
-            (1249, Removals, Removals),
-            (1250, Removals, All),
-            (499, Removals, Nothing),
-            (624, Nothing, Nothing),
-            (625, Nothing, Removals),
-            (1249, Nothing, Removals),
-            (1250, Nothing, All),
+            (1199, Removals, Removals),
+            (1200, Removals, All),
+            (399, Removals, Nothing),
+            (499, Nothing, Nothing),
+            (500, Nothing, Removals),
+            (1199, Nothing, Removals),
+            (1200, Nothing, All),
         ];
         for (free, before, after) in cases {
-            assert_eq!(intake(free, 1000, before), after, "{free} free, {before:?} before");
+            assert_eq!(needs.intake(free, before), after, "{free} free, {before:?} before");
         }
+        let none = Needs::of(0, 1 << 40, &Usage { merge_bytes: 150, ..Usage::default() });
         for before in [All, Removals, Nothing] {
-            assert_eq!(intake(0, 0, before), All, "no margin, no limit");
+            assert_eq!(none.intake(0, before), All, "no margin, no limit");
         }
+    }
+
+    #[test]
+    fn what_is_said_names_what_is_set_and_what_counts() {
+        let usage = Usage { memtable_bytes: MIB, merge_bytes: 2 * MIB, ..Usage::default() };
+        let said = Needs::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
+        assert!(said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB should be"), "{said}");
+        assert!(said.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"), "{said}");
+        let small = Needs::of(USUAL_LEAST, 80 * MIB, &usage);
+        assert_eq!(small.all(), 13 * MIB);
+        let said = small.complaint(MIB);
+        assert!(said.contains("'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 10.0 MB"), "{said}");
     }
 }

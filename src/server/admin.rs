@@ -1,5 +1,5 @@
-//! The admin port, for machines that watch this one: /metrics for Prometheus, /health and /ready for whoever routes
-//! traffic or restarts nodes. GET and HEAD, one request per connection, nothing that changes anything.
+//! The admin port, for machines that watch this one: /metrics for Prometheus, /health for whoever restarts nodes that do not
+//! answer, /ready for whoever routes traffic. GET and HEAD, one request per connection, nothing that changes anything.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,13 +69,19 @@ impl Server {
         }
         let (status, body) = match path {
             "/metrics" => self.page().await,
-            "/health" | "/ready" => verdict(self.health()),
+            "/health" => {
+                (Status::Ok, self.health().map_or_else(|why| format!("alive, not ready: {why}\n"), |()| "ok\n".into()))
+            }
+            "/ready" => verdict(self.health()),
             _ => (Status::NotFound, "/metrics, /health and /ready are served here\n".to_owned()),
         };
         response(status, &body, head_only)
     }
 
     async fn page(self: &Arc<Self>) -> (Status, String) {
+        if self.is_starting() {
+            return verdict(self.health());
+        }
         let server = self.clone();
         match blocking(&*self.node().coordinator.env, move || server.metrics()).await {
             Some(page) => (Status::Ok, page),
@@ -83,11 +89,17 @@ impl Server {
         }
     }
 
-    /// Whether this node may coordinate: it holds what it should, and its store takes writes.
+    /// Whether this node may coordinate: it holds what it should, and its store takes writes. A restart changes nothing about
+    /// that, so that a node which may not is alive all the same.
     ///
     /// # Errors
     /// Why not.
     pub fn health(&self) -> Result<(), String> {
+        if self.is_starting() {
+            return Err(
+                "this node is starting: it reads its data, or waits for the cluster that it is to join".to_owned()
+            );
+        }
         let node = self.node();
         node.replica().check_healthy().map_err(|fault| fault.to_string())?;
         match node.is_ready() {
@@ -163,24 +175,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_whose_store_has_failed_is_neither_healthy_nor_ready() {
+    async fn a_node_whose_store_has_failed_is_alive_and_not_ready() {
         let (server, store) = server_and_store("");
         assert!(ask(&server, &["GET /health HTTP/1.0\r\n\r\n"]).await.ends_with("\r\n\r\nok\n"));
         store.fail_writes("no space left");
         crate::server::testing::run(&server, "set k v");
         server.node().replica().committer().commit_pending();
-        let answer = ask(&server, &["GET /health HTTP/1.0\r\n\r\n"]).await;
-        assert_eq!(status(&answer), "503");
-        assert!(answer.ends_with("the store takes no more writes: no space left\n"), "{answer}");
-        assert_eq!(status(&ask(&server, &["GET /ready HTTP/1.0\r\n\r\n"]).await), "503");
+        for (path, code) in [("/ready", "503"), ("/health", "200")] {
+            let answer = ask(&server, &[&format!("GET {path} HTTP/1.0\r\n\r\n")]).await;
+            assert_eq!(status(&answer), code);
+            assert!(answer.ends_with("the store takes no more writes: no space left\n"), "{answer}");
+        }
     }
 
     #[tokio::test]
     async fn a_node_that_has_not_heard_the_others_is_not_ready() {
         let server = server_among(3, "").0;
-        for path in ["/ready", "/health"] {
+        for (path, code) in [("/ready", "503"), ("/health", "200")] {
             let answer = ask(&server, &[&format!("GET {path} HTTP/1.1\r\n\r\n")]).await;
-            assert_eq!(status(&answer), "503");
+            assert_eq!(status(&answer), code);
             assert!(answer.contains("not yet"), "{answer}");
         }
     }

@@ -9,6 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::commands::{Session, Spec};
+use crate::config::OutputLimit;
 
 /// All connections of a node.
 #[derive(Default)]
@@ -41,10 +42,32 @@ pub struct ClientState {
     pub last: Option<&'static Spec>,
     /// Bytes of requests that are not whole yet.
     pub query_buffer: usize,
-    /// Largest reply buffer so far.
+    /// Bytes of replies that the client had not taken.
+    pub output: usize,
+    /// The most of them so far, or the largest replies of one batch.
     pub output_peak: usize,
     /// Ends its waiting while it waits in a command: with an error, or as if its time were over.
     pub unblock: Option<oneshot::Sender<bool>>,
+}
+
+/// How long a client has left more unread than the soft limit of its class.
+#[derive(Debug, Default)]
+pub struct Unread {
+    over_since: Option<Instant>,
+}
+
+impl Unread {
+    /// Whether a client is to be disconnected that leaves so many bytes unread now.
+    pub fn is_too_much(&mut self, bytes: u64, limit: &OutputLimit) -> bool {
+        let over = |most: u64| most > 0 && bytes >= most;
+        if !over(limit.soft) {
+            self.over_since = None;
+            return over(limit.hard);
+        }
+        // It has time to catch up from now on, even if that is none: it may be reading at this moment.
+        let since = self.over_since.replace(self.over_since.unwrap_or_else(Instant::now));
+        over(limit.hard) || since.is_some_and(|since| since.elapsed() > limit.soft_for)
+    }
 }
 
 impl Clients {
@@ -56,7 +79,8 @@ impl Clients {
     /// Registers a connection by its session's id.
     pub fn add(&self, session: Session) -> Arc<Client> {
         let (id, now) = (session.id, Instant::now());
-        let state = ClientState { session, active: now, last: None, query_buffer: 0, output_peak: 0, unblock: None };
+        let state =
+            ClientState { session, active: now, last: None, query_buffer: 0, output: 0, output_peak: 0, unblock: None };
         let client = Arc::new(Client {
             kill: Notify::new(),
             moving: Notify::new(),

@@ -2,15 +2,16 @@
 //!
 //! Requests of a pipeline that this node can evaluate take effect at once, in order; their replies wait together for the
 //! one commit that has them all. Those that need other nodes run side by side, unless they touch a key that one before
-//! them touches. Nothing is read while replies are written, so a client that does not read is not served further, and
-//! cannot make this node remember more than one batch for it.
+//! them touches. How replies leave, and what becomes of a client that does not read them, is in [`exchange`].
 
+mod exchange;
 mod moving;
 mod nudge;
 mod pushes;
 mod transaction;
 mod waiting;
 
+use std::os::fd::IntoRawFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,10 +21,11 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
 use smallvec::SmallVec;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::task::yield_now;
+use tokio::time::sleep;
 
+use self::exchange::Exchange;
 use self::nudge::Nudged;
 use self::transaction::{Queued, finished};
 use self::waiting::Waiting;
@@ -33,29 +35,28 @@ use super::dispatch::{Touched, Wrote, touched};
 use super::slow::Held;
 use super::spans::Followed;
 use super::system::wall;
-use crate::base::limits::PART_TAKEN_WITHIN;
 use crate::commands::host::{Host, Pause};
 use crate::commands::session::Face;
 use crate::commands::spec::Run;
 use crate::commands::{CommandError, Session, Spec};
 use crate::node::Node;
-use crate::replication::long::{count, read_on};
 use crate::replication::trace::Trace;
 use crate::replication::waiting::is_nothing;
 use crate::replication::{Finished, Started};
 use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, Shape, encode};
 use crate::storage::{StoreError, Ticket};
 
-/// Bytes that a read makes room for.
-const READ_BYTES: usize = 16 * 1024;
 /// Replies of a pipeline are written when they reach this size, not only at its end.
 const FLUSH_BYTES: usize = 256 * 1024;
 
-/// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
-const UNLIMITED_BYTES: usize = 16 * 1024;
+/// Requests after which others have their turn: about what one read brings of small ones.
+const TURN: usize = 1_000;
 
 /// How often a paused command looks whether the pause has been lifted.
 const PAUSE_STEP: Duration = Duration::from_millis(50);
+
+const SPEAKS_HTTP: &str = "It looks like somebody is sending POST or Host: commands to redynamo. This is likely due to an \
+attacker attempting to use Cross Protocol Scripting to compromise your redynamo instance. Connection aborted.";
 
 /// Why a connection ends.
 #[derive(Debug)]
@@ -96,6 +97,7 @@ struct Connection {
     decoder: Decoder,
     input: BytesMut,
     output: BytesMut,
+    exchange: Exchange,
     /// Replies that wait for other nodes, and those after them.
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
     /// Keys that the waiting ones touch.
@@ -118,15 +120,20 @@ struct Connection {
 }
 
 impl Server {
-    /// Serves a client until it leaves or is ended.
-    pub async fn serve(self: Arc<Self>, stream: TcpStream, session: Session) {
-        let id = session.id;
+    /// Serves a client until it leaves or is ended. It counts from now on: others may be accepted before it has its turn.
+    pub fn serve(self: Arc<Self>, stream: TcpStream, session: Session) -> impl Future<Output = ()> + Send {
         let client = self.clients.add(session.clone());
+        self.serve_counted(stream, session, client)
+    }
+
+    async fn serve_counted(self: Arc<Self>, stream: TcpStream, session: Session, client: Arc<Client>) {
+        let id = session.id;
         let connection = Connection {
             decoder: Decoder::new(self.limits(session.authenticated)),
             session,
             input: BytesMut::new(),
             output: BytesMut::new(),
+            exchange: Exchange::default(),
             long: Vec::new(),
             waiting: FuturesOrdered::new(),
             touched: SmallVec::new(),
@@ -141,6 +148,7 @@ impl Server {
             client: client.clone(),
             server: self.clone(),
         };
+        self.wait_a_moment().await;
         tokio::select! {
             biased;
             () = client.kill.notified() => {}
@@ -170,58 +178,45 @@ impl Connection {
                 None if self.may_be_moved() => self.read_or_move(&mut stream).await,
                 None => self.read(&mut stream).await,
             };
-            if read.is_err() {
-                return;
-            }
             // Tickets are its committer's: it stays the same for the batch, and nobody holds it longer. It is no guard that is
             // held while others are served: a thread has eight of those, and without one every look at anything shared is slow.
             let node = self.server.current.get();
-            let ended = self.serve_batch(&node, &mut stream).await;
+            let ended = match read {
+                Ok(()) => self.serve_batch(&node, &mut stream).await,
+                Err(end) => Err(end),
+            };
             self.publish();
             match ended {
                 Ok(()) => {}
                 Err(End::Gone) => return,
                 Err(End::AfterReply) => {
-                    let _ = self.finish_batch(&node, &mut stream).await;
-                    let _ = stream.shutdown().await;
+                    let _ = self.say_farewell(&node, &mut stream).await;
+                    if self.ends_node() {
+                        // Closed by the end of the process, as with Redis: who sees it may start the node again at once.
+                        let _ = stream.into_std().map(IntoRawFd::into_raw_fd);
+                    }
                     return;
                 }
             }
         }
     }
 
-    async fn read(&mut self, stream: &mut TcpStream) -> Result<(), End> {
-        let (limit, idle) = {
-            let config = self.server.settings.config();
-            (config.client_query_buffer_limit, config.timeout)
-        };
-        if (self.input.len() + self.decoder.held()) as u64 > limit {
-            tracing::debug!(client = self.session.id, "query buffer limit exceeded");
-            return Err(End::Gone);
-        }
-        let idle = idle.filter(|_| !self.session.hears() && !self.is_blocked());
-        self.input.reserve(READ_BYTES);
-        let reading = stream.read_buf(&mut self.input);
-        let read = match idle {
-            Some(idle) => timeout(idle, reading).await.map_err(|_| End::Gone)?,
-            None => reading.await,
-        };
-        match read {
-            Ok(0) | Err(_) => Err(End::Gone),
-            Ok(count) => {
-                self.server.stats.here().reads.add(1);
-                self.server.stats.here().input_bytes.add(count as u64);
-                Ok(())
-            }
-        }
+    /// Whether the client has had the node end.
+    fn ends_node(&self) -> bool {
+        self.session.closing && self.last.is_some_and(|spec| spec.name == "SHUTDOWN")
     }
 
     /// Starts every whole request that has come, and writes the replies.
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut TcpStream) -> Result<(), End> {
-        let mut began = Instant::now();
+        let (mut began, mut served) = (Instant::now(), 0);
         loop {
             match self.decoder.decode(&mut self.input) {
                 Ok(Some(args)) => {
+                    if is_http(&args) {
+                        let Session { id, addr, .. } = &self.session;
+                        tracing::warn!("Possible SECURITY ATTACK detected. {SPEAKS_HTTP} id={id} addr={addr}");
+                        return Err(End::Gone);
+                    }
                     if let Some(rest) = self.serve_one(node, args, &mut began) {
                         rest.await;
                     }
@@ -231,9 +226,11 @@ impl Connection {
                     if self.waits.is_some() {
                         return self.finish_batch(node, stream).await;
                     }
-                    if self.output.len() >= FLUSH_BYTES {
+                    served += 1;
+                    if self.output.len() >= FLUSH_BYTES || served == TURN {
                         self.finish_batch(node, stream).await?;
-                        began = Instant::now();
+                        yield_now().await;
+                        (began, served) = (Instant::now(), 0);
                     }
                 }
                 Ok(None) => return self.finish_batch(node, stream).await,
@@ -433,82 +430,6 @@ impl Connection {
         self.client.state.lock().unblock.is_some()
     }
 
-    /// Waits for what the replies depend on, then writes them.
-    async fn finish_batch(&mut self, node: &Node, stream: &mut TcpStream) -> Result<(), End> {
-        self.drain().await;
-        let mut ended = Ok(());
-        if let Some((ticket, at)) = self.commit.take()
-            && let Err(error) = self.server.committed(node, ticket).await
-        {
-            // None of these may be called done. Which they were the client cannot tell from here on: it has to ask.
-            self.output.truncate(at);
-            self.long.retain(|(place, ..)| *place < at);
-            encode(&Finished::unknown(error).reply, self.session.protocol, &mut self.output);
-            ended = Err(End::Gone);
-        }
-        if self.exceeds_its_limit() {
-            let Session { id, addr, .. } = &self.session;
-            tracing::info!("Client id={id} addr={addr} closed for overcoming of output buffer limits.");
-            return Err(End::Gone);
-        }
-        if !self.output.is_empty() || !self.long.is_empty() {
-            self.write(stream).await?;
-        }
-        ended
-    }
-
-    async fn write(&mut self, stream: &mut TcpStream) -> Result<(), End> {
-        self.server.stats.here().writes.add(1);
-        self.server.stats.here().output_bytes.add(self.output.len() as u64);
-        let mut written = 0;
-        for (place, protocol, long) in std::mem::take(&mut self.long) {
-            let before = self.output.get(written..place).unwrap_or_default();
-            stream.write_all(before).await.map_err(|_| End::Gone)?;
-            self.write_long(stream, protocol, &long).await?;
-            written = place;
-        }
-        let sent = stream.write_all(self.output.get(written..).unwrap_or_default()).await;
-        self.note_output();
-        sent.map_err(|_| End::Gone)
-    }
-
-    /// Reads and writes a part at a time.
-    async fn write_long(&mut self, stream: &mut TcpStream, protocol: Protocol, long: &Long) -> Result<(), End> {
-        let env = self.server.node().coordinator.env.clone();
-        let (mut part, mut more) = (BytesMut::new(), true);
-        let shape = long.shape();
-        shape.put_head(count(&*env, long).await.ok_or(End::Gone)?, protocol, &mut part);
-        while more {
-            let put = move |item: &Reply, left, out: &mut BytesMut| shape.put_item(item, left, protocol, out);
-            let read = read_on(&*env, long, part, FLUSH_BYTES, put).await;
-            (part, more) = read.map_err(|broken| {
-                tracing::info!("Client id={} closed: {broken}", self.session.id);
-                End::Gone
-            })?;
-            self.server.stats.here().output_bytes.add(part.len() as u64);
-            let sent = timeout(PART_TAKEN_WITHIN, stream.write_all(&part)).await;
-            sent.map_err(|_| End::Gone)?.map_err(|_| End::Gone)?;
-            part.clear();
-        }
-        Ok(())
-    }
-
-    /// Whether the replies of this batch are more than `client-output-buffer-limit` lets wait.
-    fn exceeds_its_limit(&self) -> bool {
-        let waiting = self.output.len().saturating_sub(UNLIMITED_BYTES) as u64;
-        waiting > 0 && (1..=waiting).contains(&self.server.settings.config().output_limit.hard)
-    }
-
-    fn note_output(&mut self) {
-        let size = self.output.len();
-        self.output.clear();
-        let mut state = self.client.state.lock();
-        state.output_peak = state.output_peak.max(size);
-        if self.output.capacity() > FLUSH_BYTES * 2 {
-            self.output = BytesMut::new();
-        }
-    }
-
     /// Lets others see how the connection is now.
     fn publish(&mut self) {
         let mut state = self.client.state.lock();
@@ -529,6 +450,12 @@ impl Connection {
             state.session = own.clone();
         }
     }
+}
+
+/// Whether this is a line of HTTP: any web page can have a browser send such requests to this machine, with commands of its own
+/// in what follows. No body comes before one of these lines.
+fn is_http(args: &Arguments) -> bool {
+    args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:"))
 }
 
 /// Whether a command asks for what becomes of another.

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::Server;
 use crate::commands::errors::{NO_AUTH, miscounted};
-use crate::commands::host::{Host, Pause};
+use crate::commands::host::{Holds, Host, Pause};
 use crate::commands::session::{Face, Quorum};
 use crate::commands::spec::{ClusterCall, Flags, Run};
 use crate::commands::transactions::aborted;
@@ -59,7 +59,7 @@ impl Server {
                 return (uncallable(session, error), None);
             }
         };
-        if let Err(error) = session.admits(spec) {
+        if let Err(error) = self.admits(session, spec) {
             self.stats.rejected(spec);
             return (done(error.into_reply()), Some(spec));
         }
@@ -115,11 +115,13 @@ impl Server {
         }
     }
 
-    /// Has everybody wait, and answers after it.
-    fn start_sleep(&self, ms: u64) -> Started {
-        self.pause(Some(Pause { until_ms: self.now_ms().saturating_add(ms), writes_only: false }));
+    /// Has everybody wait, and answers after it. A pause that somebody else asked for goes on then.
+    fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
+        let asleep = Pause { until_ms: self.now_ms().saturating_add(ms), holds: Holds::All };
+        let (before, this) = (self.pause.swap(Some(Arc::new(asleep))), self.clone());
         Started::Later(Box::pin(async move {
             sleep(Duration::from_millis(ms)).await;
+            this.pause.store(before);
             Reply::ok().into()
         }))
     }
@@ -207,7 +209,44 @@ fn done(reply: Reply) -> Started {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::server_and_store;
+    use crate::metrics::EXPIRED_KEYS;
+    use crate::server::testing::{run, server, server_and_store};
+
+    /// Nobody takes anything out here: it is only found to have ended.
+    #[test]
+    fn a_key_that_is_written_after_its_end_counts_as_expired_whatever_writes_it() {
+        let server = server();
+        for write in [
+            "SET k w",
+            "SET k w NX",
+            "SETNX k w",
+            "GETSET k w",
+            "MSET k w",
+            "SETEX k 9 w",
+            "APPEND k w",
+            "SETRANGE k 1 w",
+            "INCR k",
+            "INCRBYFLOAT k 1",
+            "SETBIT k 1 1",
+            "BITFIELD k SET u8 0 1",
+            "PFADD k a",
+            "HSET k f v",
+            "HINCRBY k f 1",
+            "SADD k a",
+            "ZADD k 1 a",
+            "RPUSH k a",
+            "XADD k 1-1 f v",
+            "GEOADD k 1 1 a",
+        ] {
+            run(&server, "DEL k");
+            run(&server, "SADD k old");
+            run(&server, "PEXPIRE k 1");
+            std::thread::sleep(Duration::from_millis(3));
+            let before = EXPIRED_KEYS.get();
+            let reply = run(&server, write);
+            assert!(!reply.is_error() && EXPIRED_KEYS.get() > before, "{write}: {reply:?}");
+        }
+    }
 
     #[test]
     fn a_node_that_is_told_to_sleep_has_all_clients_wait() {
@@ -218,6 +257,9 @@ mod tests {
         let (started, _) = server.start(&server.node(), &mut session, called, args, None);
         assert!(matches!(started, Started::Later(_)), "it is answered when that is over");
         let pause = server.pause.load_full().expect("others wait");
-        assert!(!pause.writes_only && pause.until_ms >= before + 100_000, "{pause:?}");
+        assert!(pause.until_ms >= before + 100_000, "{pause:?}");
+        for name in ["PING", "GET", "CLIENT"] {
+            assert!(pause.holds(crate::commands::find(name.as_bytes()).unwrap()), "{name}");
+        }
     }
 }

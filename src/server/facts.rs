@@ -134,8 +134,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
 fn persistence(server: &Server, usage: &Usage) -> PersistenceFacts {
     let committer = server.node().replica().committer().clone();
     PersistenceFacts {
-        // Clients are served only once everything is read.
-        loading: false,
+        loading: server.is_starting(),
         unsynced_changes: committer.last().0.saturating_sub(committer.synced().0),
         last_sync_s: server.synced_s(server.samples.lock().synced_s),
         writable: server.node().replica().check_healthy().is_ok(),
@@ -278,7 +277,7 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
     vec![
         ("transfer_partitions_left", left.to_string()),
         ("transfer_eta_seconds", eta.unwrap_or_default().as_secs().to_string()),
-        ("ready", u8::from(server.node().is_ready()).to_string()),
+        ("ready", u8::from(server.node().is_ready() && !server.is_starting()).to_string()),
         ("writes_refused", server.node().replica().check_healthy().err().map_or(String::new(), |why| why.to_string())),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),
@@ -458,7 +457,8 @@ mod tests {
         }
         let info = info(&server);
         let is = |name: &str, value: &str| assert_eq!(info.get(name).map(String::as_str), Some(value), "{name}");
-        is("db0", "keys=2,expires=1,avg_ttl=0");
+        let ttl = info.get("db0").and_then(|db| db.strip_prefix("keys=2,expires=1,avg_ttl=")?.parse::<u64>().ok());
+        assert!(ttl.is_some_and(|ms| (50_000..=100_000).contains(&ms)), "{:?}", info.get("db0"));
         is("keyspace_hits", "3");
         is("keyspace_misses", "2");
         is("total_commands_processed", "5");

@@ -1,6 +1,6 @@
 //! How others go on without a node that is about to end. Owners get the hints that it keeps for them; clients leave: those that
 //! asked for it (`CLIENT MAINT_NOTIFICATIONS`) are told where to go on, and everybody is served until they have gone, or
-//! `shutdown-timeout` is over. So a restart costs them nothing. Other clients of the cluster face hear of it by a `MOVED` from any
+//! most of `shutdown-timeout` is over. So a restart costs them nothing. Other clients of the cluster face hear of it by a `MOVED` from any
 //! node when they next ask for something, and are given a moment for that.
 //!
 //! Whoever waits in a command, or listens to messages, is not waited for: such connections do not move.
@@ -14,10 +14,12 @@ use tokio::time::{sleep, timeout};
 
 use super::Server;
 use super::clients::{Client, ClientState};
+use crate::cluster::Member;
 use crate::cluster::view::Standing;
 use crate::commands::Session;
 use crate::commands::host::Host;
 use crate::commands::session::{Face, Notices};
+use crate::config::Config;
 use crate::node::Node;
 
 /// How often to look whether they have gone.
@@ -25,11 +27,17 @@ const LOOK: Duration = Duration::from_millis(5);
 /// How long clients have that are told by a `MOVED`: a few commands of one that is in use.
 const MOMENT: Duration = Duration::from_millis(500);
 
+/// How long clients have for leaving. Whoever stops a node kills it when `shutdown-timeout` is over, as containers do after as
+/// many seconds; so a part of them is left for what the node has to put in order itself.
+pub(super) fn patience(config: &Config) -> Duration {
+    config.shutdown_timeout - config.shutdown_timeout / 5
+}
+
 impl Server {
     /// Has others coordinate what this node does, its clients go to them, and owners have what is kept for them here. Ends at
     /// once after `SHUTDOWN NOW`.
     pub async fn hand_over(&self) {
-        let (node, patience) = (self.node(), self.settings.config().shutdown_timeout);
+        let (node, patience) = (self.node(), patience(&self.settings.config()));
         if self.hurried.load(Ordering::Relaxed) || patience.is_zero() {
             return;
         }
@@ -98,14 +106,14 @@ impl Server {
         let view = self.node().coordinator.view.load_full();
         let port = view.nodes.get(&view.me)?.member.port;
         let others = view.nodes.values().filter(|standing| {
-            let Standing { member, live, health } = standing;
+            let Standing { member, live, health, .. } = standing;
             // It goes to another host and keeps the port: on one machine it would come back at once.
             let finds = member.port == port || !is_redis_py(client);
-            member.id != view.me && *live && health.ready && !member.host.is_empty() && finds
+            member.id != view.me && *live && health.ready && finds && address_for(client, member).is_some()
         });
         let others: Vec<_> = others.collect();
         let chosen = (client.id % others.len().max(1) as u64) as usize;
-        others.get(chosen).map(|standing| standing.member.client_addr())
+        others.get(chosen).and_then(|standing| address_for(client, &standing.member))
     }
 }
 
@@ -114,6 +122,41 @@ fn may_move(state: &ClientState) -> bool {
     !state.session.hears() && state.unblock.is_none()
 }
 
+/// `host:port` as a client's library reads it in a notice, if it can. That of an IPv6 address is no matter of course: some want
+/// brackets (go-redis), some none, and some end their host at the first colon.
+fn address_for(client: &Session, member: &Member) -> Option<String> {
+    let Member { host, port, .. } = member;
+    match host.contains(':') {
+        true if is_redis_py(client) => Some(format!("{host}:{port}")),
+        true if client.is_by("node-redis") || client.is_by("Lettuce") => None,
+        _ => Some(member.client_addr()).filter(|_| !host.is_empty()),
+    }
+}
+
 fn is_redis_py(client: &Session) -> bool {
-    &client.lib_name[..] == b"redis-py"
+    client.is_by("redis-py")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::testing::server_among;
+
+    #[test]
+    fn each_library_is_told_an_address_that_it_can_read() {
+        let server = server_among(1, "").0;
+        let node = server.node();
+        let mut member = node.membership().members.get(&node.me).unwrap().clone();
+        let mut told = |host: &str, library: &'static str| {
+            member.host = host.to_owned();
+            address_for(&Session { lib_name: library.into(), ..Session::default() }, &member)
+        };
+        for library in ["redis-py", "node-redis", "Lettuce", "go-redis(,go1.25.1)", ""] {
+            assert_eq!(told("10.0.0.1", library).as_deref(), Some("10.0.0.1:6379"), "{library}");
+            assert_eq!(told("", library), None);
+        }
+        assert_eq!(told("::1", "redis-py(kombu_v5.6)").as_deref(), Some("::1:6379"));
+        assert_eq!(told("::1", "go-redis(,go1.25.1)").as_deref(), Some("[::1]:6379"));
+        assert_eq!((told("::1", "node-redis"), told("::1", "Lettuce")), (None, None));
+    }
 }

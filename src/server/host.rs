@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::clients::Client;
 use super::system;
-use super::{Server, facts};
+use super::{Server, facts, files};
 use crate::commands::events::Classes;
 use crate::commands::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
 use crate::commands::host::{Host, Pause};
@@ -71,7 +71,7 @@ impl Host for Server {
         self.pause.rcu(|held| match (pause, held.as_ref().filter(|old| now < old.until_ms)) {
             (Some(new), Some(old)) => {
                 let until_ms = new.until_ms.max(old.until_ms);
-                Some(Arc::new(Pause { until_ms, writes_only: new.writes_only && old.writes_only }))
+                Some(Arc::new(Pause { until_ms, holds: new.holds.max(old.holds) }))
             }
             (pause, _) => pause.map(Arc::new),
         });
@@ -119,6 +119,7 @@ impl Host for Server {
     }
 
     fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
+        check_files(pairs)?;
         let changed = self.settings.set(pairs)?;
         let config = self.settings.config();
         changed.into_iter().for_each(|name| self.apply(name, &config));
@@ -205,6 +206,14 @@ impl Host for Server {
 }
 
 impl Server {
+    /// Has a node follow settings that were changed since it was made.
+    pub(super) fn apply_again(&self) {
+        let config = self.settings.config();
+        ["appendfsync", "write-quorum", "strict-databases", "maxmemory"]
+            .into_iter()
+            .for_each(|name| self.apply(name, &config));
+    }
+
     /// Has the running parts follow a setting that was changed.
     fn apply(&self, name: &str, config: &Config) {
         let node = self.node();
@@ -225,6 +234,20 @@ impl Server {
     }
 }
 
+/// Refuses more clients than there can be files for.
+fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
+    let wanted = pairs.iter().rev().find(|(name, _)| name.eq_ignore_ascii_case(b"maxclients"));
+    let Some(wanted) = wanted.and_then(|(_, value)| str::from_utf8(value).ok()?.parse().ok()) else { return Ok(()) };
+    let most = files::allow(wanted);
+    if most >= wanted {
+        return Ok(());
+    }
+    Err(format!(
+        "ERR CONFIG SET failed (possibly related to argument 'maxclients') - The operating system is not able to handle the \
+         specified number of clients, try with {most}"
+    ))
+}
+
 /// Tells a node what is set and may change while it runs, and is not in what it was started with. Being told again
 /// changes nothing.
 pub(super) fn configure(node: &Node, config: &Config) {
@@ -234,12 +257,19 @@ pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.scripts.running.set_threshold(config.busy_reply_threshold);
     node.coordinator.scripts.running.set_timeout(config.script_timeout_ms);
     node.replica().uses().count(config.counts_uses);
+    node.replica().set_stream_block(config.stream_block);
     node.coordinator.notified.set(Classes::of(&config.keyspace_events));
 }
 
 /// What is set of background work.
 fn rules(config: &Config) -> Rules {
-    Rules { throttle: config.background_throttle, limit: config.background_limit, floor: config.background_floor }
+    Rules {
+        throttle: config.background_throttle,
+        limit: config.background_limit,
+        floor: config.background_floor,
+        processors: std::thread::available_parallelism().map_or(1, usize::from),
+        ..Rules::default()
+    }
 }
 
 fn sync_policy(fsync: Fsync) -> SyncPolicy {
@@ -261,6 +291,7 @@ fn client_facts(client: &Client) -> ClientFacts {
         idle_s: state.active.elapsed().as_secs(),
         query_buffer,
         output_buffer_peak,
+        output_length: state.output as u64,
         total_memory: CONNECTION_BYTES.saturating_add(query_buffer).saturating_add(output_buffer_peak),
         last_command: state.last.map(|spec| spec.full_name()).unwrap_or_default(),
         blocked: state.unblock.is_some() || client.paused.load(Ordering::Relaxed),

@@ -41,6 +41,7 @@ impl Server {
         };
         Ok(match change {
             Change::Join { node, weight, zone } => Wish::Join { node: id(node)?, weight: *weight, zone: zone.clone() },
+            Change::Zone { node, zone } => Wish::Zone { node: id(node)?, zone: zone.clone() },
             Change::Leave(node) => Wish::Leave(id(node)?),
             Change::Remove(node) => Wish::Remove(id(node)?),
             Change::Replace { gone, by } => Wish::Replace { gone: id(gone)?, by: id(by)? },
@@ -242,6 +243,9 @@ fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
         }
     };
     let name = view.nodes.get(&id).map_or_else(|| id.to_string(), |standing| standing.member.name.clone());
+    if members.members.get(&id).is_none_or(|member| !member.is_present()) {
+        return Reply::bulk(format!("REMOVE {name}"));
+    }
     Reply::bulk(match members.wished_place(id) {
         Some(place) if members.place_of(id).is_none() => format!("JOIN {name} WEIGHT {}", place.weight),
         Some(place) => format!("JOIN {name} WEIGHT {} ZONE {}", place.weight, place.zone),

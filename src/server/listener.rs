@@ -1,11 +1,15 @@
-//! Accepting clients: limits, protected mode, and sockets set as Redis sets them.
+//! Accepting clients: limits, protected mode, and sockets set as Redis sets them; and sending them away.
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
 use super::Server;
 use crate::commands::Session;
@@ -27,15 +31,33 @@ impl Server {
                 Err(error) => {
                     // Out of descriptors, most likely: others must leave first.
                     tracing::warn!("a client could not be accepted: {error}");
-                    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                    sleep(Duration::from_millis(100)).await;
                 }
             }
         }
     }
 
+    /// Lets a client in, if there is room for it. Whoever has just left may still be counted.
     fn receive(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, face: Face) {
+        match SENT_AWAY.try_acquire() {
+            Ok(place) if self.is_full() => {
+                tokio::spawn(async move {
+                    sleep(LEAVING).await;
+                    drop(place);
+                    self.admit(stream, peer, face);
+                });
+            }
+            _ => self.admit(stream, peer, face),
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.clients.len() >= self.settings.config().maxclients as usize
+    }
+
+    fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, face: Face) {
         let config = self.settings.config();
-        if self.clients.len() >= config.maxclients as usize {
+        if self.is_full() {
             return self.turn_away(stream, TOO_MANY);
         }
         if config.protected_mode && !self.password_required() && !peer.ip().to_canonical().is_loopback() {
@@ -43,7 +65,7 @@ impl Server {
         }
         let _ = stream.set_nodelay(true);
         if let Some(interval) = config.tcp_keepalive {
-            let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(interval));
+            let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive(interval));
         }
         let laddr = stream.local_addr().map_or_else(|_| String::new(), |addr| addr.to_string());
         let mut session = Session::new(self.clients.next_id(), peer.to_string(), laddr, !self.password_required());
@@ -58,8 +80,52 @@ impl Server {
 
     fn turn_away(&self, mut stream: TcpStream, why: &'static [u8]) {
         self.stats.here().rejected_connections.add(1);
+        // They do not count as clients, and each has a file open: in a crowd the others are gone at once.
+        let Ok(place) = SENT_AWAY.try_acquire() else {
+            let _ = stream.into_std().and_then(|mut stream| stream.write(why));
+            return;
+        };
         tokio::spawn(async move {
             let _ = stream.write_all(why).await;
+            let _ = timeout(MOMENT, see_out(&mut stream)).await;
+            drop(place);
         });
+    }
+}
+
+/// Clients that are sent away and still read at once.
+static SENT_AWAY: Semaphore = Semaphore::const_new(32);
+
+/// How long it takes at most to notice that a client has left.
+const LEAVING: Duration = Duration::from_millis(20);
+
+/// How long a client that is sent away may take to leave, or to send more.
+const MOMENT: Duration = Duration::from_secs(1);
+
+/// Ends a connection from this side. What its client still sends is read: else the kernel would reset the connection, and a
+/// client that is writing would never read why.
+pub(super) async fn see_out(stream: &mut TcpStream) {
+    let _ = stream.shutdown().await;
+    let mut rest = vec![0; 16 * 1024];
+    while let Ok(Ok(1..)) = timeout(MOMENT, stream.read(&mut rest)).await {}
+}
+
+/// A client that has been silent for `interval` is asked three times whether it is there, and has vanished after twice
+/// `interval`: as in Redis.
+fn keepalive(interval: Duration) -> TcpKeepalive {
+    let between = (interval / 3).max(Duration::from_secs(1));
+    TcpKeepalive::new().with_time(interval).with_interval(between).with_retries(3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_has_vanished_is_gone_after_twice_the_time() {
+        let asked = format!("{:?}", keepalive(Duration::from_secs(300)));
+        for part in ["time: Some(300s)", "interval: Some(100s)", "retries: Some(3)"] {
+            assert!(asked.contains(part), "{asked}");
+        }
     }
 }

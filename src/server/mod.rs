@@ -2,7 +2,7 @@
 //!
 //! [`listener`] accepts, [`connection`] reads and writes, [`dispatch`] finds out what a request is and hands it to whoever
 //! runs it, [`rename`] under which names; [`pubsub`] knows who listens to what, [`monitor`] shows what is asked; [`host`] is the node as commands see it, [`facts`], [`sampler`] and [`system`] what it knows of itself, [`slow`]
-//! and [`spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`slots`] how they hear of nodes that have gone, [`hot`] which keys are used most, [`spans`] what a collector of traces is sent, [`survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
+//! and [`spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`starting`] what they are told before it is there, [`slots`] how they hear of nodes that have gone, [`hot`] which keys are used most, [`spans`] what a collector of traces is sent, [`survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
 //!
 //! Deliberately absent: anything about data. What a command does to keys is the coordinator's business.
 
@@ -11,6 +11,7 @@ pub mod clients;
 pub mod connection;
 pub mod dispatch;
 pub mod facts;
+pub mod files;
 pub mod handover;
 pub mod host;
 pub mod hot;
@@ -29,6 +30,7 @@ pub mod slots;
 pub mod slow;
 pub mod spans;
 pub mod spikes;
+pub mod starting;
 pub mod stats;
 pub mod survey;
 pub mod system;
@@ -108,6 +110,8 @@ pub struct Server {
     slots: Slots,
     /// Number of the notice that clients get before it ends: the time of it, since libraries heed a number once.
     pub last_notice: AtomicU64,
+    /// Whether its node is not there yet.
+    starting: AtomicBool,
     /// Whether it is to stop without waiting for anybody.
     pub hurried: AtomicBool,
     /// What CLIENT PAUSE asked for.
@@ -146,6 +150,7 @@ impl Server {
             shutdown,
             slots: Slots::default(),
             last_notice: AtomicU64::new(0),
+            starting: AtomicBool::new(false),
             hurried: AtomicBool::new(false),
             pause: ArcSwapOption::empty(),
         });
@@ -159,6 +164,7 @@ impl Server {
         node.coordinator.set_audience(self.pubsub.clone());
         self.speak_for(&node);
         self.current.replace(node);
+        self.apply_again();
     }
 
     /// How the disk is.

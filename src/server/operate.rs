@@ -4,7 +4,6 @@
 //! known is nil; a field is never left out, so that every answer of a kind has the same shape.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Server;
@@ -19,7 +18,6 @@ use crate::replica::HintStats;
 use crate::replication::admission::Slice;
 use crate::replication::trace::shown;
 use crate::resp::Reply;
-use crate::storage::format::BACKUPS;
 
 impl Server {
     /// Answers an operator.
@@ -37,8 +35,8 @@ impl Server {
             Asked::SyncOf(partition) => self.sync_of(*partition),
             Asked::SyncNow(scope) => self.begin_sync(scope),
             Asked::Backups => Ok(self.backups()),
-            Asked::Backup(name) => self.node().begin_backup(&self.backup_directory(), name).map(|()| Reply::ok()),
-            Asked::Restore(name) => self.node().begin_restore(&self.backup_directory(), name).map(|()| Reply::ok()),
+            Asked::Backup(name) => self.node().begin_backup(name).map(|()| Reply::ok()),
+            Asked::Restore(name, how) => self.node().begin_restore(name, *how).map(|()| Reply::ok()),
             Asked::Layout(asked) => self.answer_of_layout(asked),
         }
     }
@@ -149,10 +147,6 @@ impl Server {
             }
         };
         Ok(int(pairs as u64))
-    }
-
-    fn backup_directory(&self) -> PathBuf {
-        self.settings.config().dir.join(BACKUPS)
     }
 
     /// What is being done with backups, or was done last.

@@ -8,13 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use super::clients::Client;
+use super::clients::{Client, Unread};
 use super::monitor;
 use crate::base::glob;
 use crate::base::id::Db;
@@ -66,8 +65,7 @@ struct Waiting {
     /// Weight of the messages, and of those that are being written.
     bytes: usize,
     writing: usize,
-    /// Since when it has been over the soft limit.
-    over_since: Option<Instant>,
+    unread: Unread,
 }
 
 impl PubSub {
@@ -262,10 +260,7 @@ impl Inbox {
     /// Disconnects the client if it leaves more unread than it may.
     fn check(&self, waiting: &mut Waiting, limit: &OutputLimit) {
         let bytes = waiting.bytes.saturating_add(waiting.writing) as u64;
-        let over = |most: u64| most > 0 && bytes > most;
-        let too_long = over(limit.soft) && waiting.over_since.is_some_and(|since| since.elapsed() > limit.soft_for);
-        waiting.over_since = waiting.over_since.or_else(|| Some(Instant::now())).filter(|_| over(limit.soft));
-        if over(limit.hard) || too_long {
+        if waiting.unread.is_too_much(bytes, limit) {
             // What it was not sent it will never be sent: nothing more is kept for it.
             waiting.messages.clear();
             waiting.bytes = 0;

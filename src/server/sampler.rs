@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use super::{Server, system};
-use crate::base::id::Db;
+use crate::base::id::{Db, Region};
 use crate::commands::facts::KeyspaceFacts;
+use crate::commands::host::Host;
 use crate::replica::Tally;
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -130,22 +131,46 @@ impl Server {
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
         let alone = self.node().coordinator.view.load().is_alone();
         let tallies = if alone { self.local_keyspace() } else { self.samples.lock().keyspace.clone() };
+        let ttls = self.mean_ttls_ms();
         let facts = |(db, tally): (Db, Tally)| KeyspaceFacts {
             db,
             keys: tally.keys,
             expires: tally.expiring,
             siblings: tally.siblings,
-            avg_ttl_ms: 0,
+            avg_ttl_ms: ttls.get(&db).copied().unwrap_or(0),
         };
         tallies.into_iter().filter(|(_, tally)| tally.keys > 0).map(facts).collect()
     }
 
+    /// Databases with keys that this node coordinates: those of all nodes add up to the cluster's.
+    pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, Tally> {
+        let view = self.node().coordinator.view.load_full();
+        self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
+    }
+
     fn local_keyspace(&self) -> BTreeMap<Db, Tally> {
+        self.tallies(|_| true)
+    }
+
+    fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, Tally> {
         let replica = self.node().replica().clone();
         let mut tallies: BTreeMap<Db, Tally> = BTreeMap::new();
-        let regions = replica.regions().filter(|region| region.db != Db::OWN);
+        let regions = replica.regions().filter(|region| region.db != Db::OWN && counts(*region));
         regions.for_each(|region| tallies.entry(region.db).or_default().add(&replica.tally(region)));
         tallies
+    }
+
+    /// How long the keys of each database that end have left, in the mean. Those of this node stand for all: which keys it has
+    /// is chance.
+    fn mean_ttls_ms(&self) -> BTreeMap<Db, u64> {
+        let (replica, now) = (self.node().replica().clone(), u128::from(self.now_ms()));
+        let mut sums: BTreeMap<Db, (u128, u128)> = BTreeMap::new();
+        for region in replica.regions() {
+            let (ends, (keys, ms)) = (replica.ends(region), sums.entry(region.db).or_default());
+            (*keys, *ms) = (*keys + u128::from(ends.keys), *ms + ends.ms);
+        }
+        let mean = |(keys, ms): (u128, u128)| ms.checked_div(keys).unwrap_or(0).saturating_sub(now) as u64;
+        sums.into_iter().map(|(db, sum)| (db, mean(sum))).collect()
     }
 
     async fn sample_keyspace(&self) {

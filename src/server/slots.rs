@@ -74,7 +74,7 @@ impl Server {
         self.slots.note(&self.node());
         let (known, now) = self.slots.since(session.slots_seen?)?;
         let notice = notice(&known, &now, session, number(now.hash, self.now_ms()))?;
-        session.slots_seen = Some(now.hash);
+        (session.slots_seen, session.slots_noticed_ms) = (Some(now.hash), Some(self.now_ms()));
         Some(notice)
     }
 }

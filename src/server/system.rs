@@ -4,6 +4,7 @@
 //! number is 0. Deliberately absent: anything that the node counts itself.
 
 use std::fs;
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tikv_jemalloc_ctl::{Access, AsName, arenas, epoch, stats};
@@ -59,14 +60,30 @@ impl Process {
     }
 }
 
-/// Bytes of memory that this process may use: the machine's, or its control group's if that is less.
+/// Bytes of memory that this process may use: the machine's, or those of its control group if that is less.
 pub fn total_memory() -> u64 {
-    let machine = meminfo(&text("/proc/meminfo"));
-    let groups = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-    let limits = groups.iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
-    limits
-        .filter(|limit: &u64| *limit > 0)
-        .fold(machine, |least, limit| if least == 0 { limit } else { least.min(limit) })
+    let machine = Some(meminfo(&text("/proc/meminfo"))).filter(|bytes| *bytes > 0);
+    let group = group_memory(Path::new("/sys/fs/cgroup"), &text("/proc/self/cgroup"));
+    machine.into_iter().chain(group).min().unwrap_or(0)
+}
+
+/// The tightest limit of memory among the control groups that `groups`, the text of `/proc/self/cgroup`, names, and those
+/// above them, which bind as well. They are mounted at `root`. See cgroups(7).
+fn group_memory(root: &Path, groups: &str) -> Option<u64> {
+    let limits = groups.lines().flat_map(|line| {
+        let (kinds, group) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')).unwrap_or_default();
+        // The second version has one tree for everything, the first one for each kind of limit. A container that sees
+        // only its own group has it at the root, whatever its name is outside.
+        let (tree, names): (&str, &[&str]) = match kinds {
+            "" => ("", &["memory.max", "memory.high"]),
+            kinds if kinds.split(',').any(|kind| kind == "memory") => ("memory", &["memory.limit_in_bytes"]),
+            _ => ("", &[]),
+        };
+        let above = Path::new(group.trim_start_matches('/')).ancestors();
+        let files = above.flat_map(move |group| names.iter().map(move |name| Path::new(tree).join(group).join(name)));
+        files.filter_map(|file| fs::read_to_string(root.join(file)).ok()?.trim().parse::<u64>().ok())
+    });
+    limits.filter(|limit| *limit > 0).min()
 }
 
 /// Bytes for rows in memory: `maxmemory`, else a quarter of what there is.
@@ -206,6 +223,32 @@ mod tests {
         assert_eq!(max_fds("Limit Soft Hard\nMax open files            1024    4096    files\n"), 1024);
         assert_eq!(meminfo("MemTotal:       16384 kB\nMemFree: 1 kB\n"), 16 * 1024 * 1024);
         assert_eq!((max_fds(""), meminfo("MemTotal: lots")), (0, 0));
+    }
+
+    #[test]
+    fn the_tightest_limit_of_the_own_control_group_and_those_above_it_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let limit = |file: &str, text: &str| {
+            let file = root.path().join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, text).unwrap();
+        };
+        let found = |groups: &str| group_memory(root.path(), groups);
+        assert_eq!(found("0::/system.slice/redynamo.service\n"), None);
+        limit("system.slice/memory.max", "max\n");
+        limit("system.slice/redynamo.service/memory.max", "3000\n");
+        limit("system.slice/redynamo.service/memory.high", "max\n");
+        limit("system.slice/other.service/memory.max", "1\n");
+        assert_eq!(found("0::/system.slice/redynamo.service\n"), Some(3000));
+        limit("system.slice/memory.high", "2000\n");
+        assert_eq!(found("0::/system.slice/redynamo.service\n"), Some(2000));
+        limit("memory/memory.limit_in_bytes", "500\n");
+        assert_eq!(
+            found("4:cpu,cpuacct:/a\n3:memory:/docker/b\n0::/\n"),
+            Some(500),
+            "the first version, in a container"
+        );
+        assert_eq!((found(""), found("garbage"), found("0::/../x\n")), (None, None, None));
     }
 
     #[test]

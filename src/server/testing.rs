@@ -31,6 +31,10 @@ impl Env for Nowhere {
         super::system::wall().as_millis() as u64
     }
 
+    fn uptime_ms(&self) -> u64 {
+        0
+    }
+
     fn random(&self) -> u64 {
         4
     }

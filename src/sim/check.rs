@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::client::ask;
+use super::env::EPOCH_MS;
 use super::world::{Crash, World};
 use crate::base::codec::Reader;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -148,6 +150,15 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Whether something that is stored ends within so long, or has ended already.
+pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
+    let until = EPOCH_MS + world.net.now_ms() + time.as_millis() as u64;
+    let owned = regions(world)?;
+    let mut tallies =
+        owned.iter().flat_map(|(region, owners)| owners.iter().map(|owner| owner.replica().tally(*region)));
+    Ok(tallies.any(|tally| (1..=until).contains(&tally.next_deadline)))
 }
 
 /// Whether every node lists and counts exactly the keys that are there.

@@ -158,11 +158,13 @@ fn values_of(entry: &Element) -> Vec<Bytes> {
 /// somebody who was told so, after they had been acknowledged, are not.
 pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
     let mut joined = BTreeSet::new();
+    let takes = |op: &&Op| matches!(op.deed, Deed::Leave(_) | Deed::Delete);
+    let all_removals: Vec<&Op> = ops.iter().filter(takes).collect();
     for op in ops {
         let Deed::Join(member) = &op.deed else { continue };
         joined.insert(member.clone());
         let after = |other: &&Op| other.happened() && !other.was_over(op.began);
-        let mut removals = ops.iter().filter(after).filter(|other| match &other.deed {
+        let mut removals = all_removals.iter().copied().filter(after).filter(|other| match &other.deed {
             Deed::Leave(gone) => gone.contains(member),
             Deed::Delete => true,
             _ => false,

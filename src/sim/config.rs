@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use super::layouts::Operators;
+use super::old;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::config::StrictDatabases;
 use crate::node::NodeOptions;
+use crate::replication::admission::Rules;
 use crate::ring::{Partitions, Replicas};
 use crate::storage::SyncPolicy;
 
@@ -49,6 +51,10 @@ pub struct Config {
     pub flushes: bool,
     /// Whether half of the commands are about collections.
     pub collections: bool,
+    /// How many members each collection has that is there when it begins.
+    pub old: Vec<u64>,
+    /// Most bytes of rows in one message of a comparison.
+    pub page: u64,
     /// Who changes layouts.
     pub operators: Operators,
 }
@@ -83,6 +89,8 @@ pub struct Faults {
     pub cuts: usize,
     /// How many sources of pauses.
     pub pauses: usize,
+    /// How long a cut or a pause may last, if not a few seconds.
+    pub longest: Duration,
     /// How many sources of ambushes.
     pub ambushes: usize,
     /// Worst weather: a message is lost, duplicated, overtaken with up to these chances.
@@ -106,6 +114,13 @@ pub struct Weather {
     pub reordering: f64,
     /// Longest way, in milliseconds.
     pub delay_ms: u64,
+}
+
+impl Faults {
+    /// Whether every node goes on to the end.
+    pub fn nobody_ends(&self) -> bool {
+        self.crashes + self.ambushes == 0 && !self.blackouts && !self.sick_disks
+    }
 }
 
 impl Config {
@@ -150,9 +165,11 @@ impl Config {
             faults,
             flushes: rng.chance(0.5),
             collections: false,
+            old: Vec::new(),
+            page: Rules::default().page,
             operators: Operators::default(),
         };
-        Config { operators: Operators::draw(&config, rng), ..config }.with_second(rng).with_earlier(rng)
+        Config { operators: Operators::draw(&config, rng), ..config }.with_second(rng).with_earlier(rng).with_old(rng)
     }
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
@@ -190,11 +207,39 @@ impl Config {
         self
     }
 
+    /// Some clusters are old: much is there, and what is compared does not fit into one message. In some of these cuts last for up to
+    /// a minute, and what was sent before arrives after them.
+    fn with_old(mut self, rng: &Rng) -> Config {
+        let mut rng = Rng::new(rng.clone().next_u64() ^ 0x01d5);
+        if !rng.chance(0.25) || self.replicas == 1 {
+            return self;
+        }
+        self.old = old::draw(&mut rng);
+        self.page = 2 << (10 + rng.below(5));
+        if rng.chance(0.3) && self.faults.cuts + self.faults.pauses > 0 {
+            self.faults.longest = Duration::from_secs(60);
+            self.chaos += Duration::from_secs(30 + rng.below(60));
+            self.think *= 8;
+        }
+        self
+    }
+
     /// All databases have one N, as it was when earlier seeds were found.
     pub fn alike(mut self) -> Config {
         self.options.database_quorums.clear();
         self.operators.second.clear();
         Config { second: None, ..self }
+    }
+
+    /// Majorities of owners, strict clients, and only links, clocks, pauses and the weather go wrong.
+    pub fn only_links(mut self) -> Config {
+        let majority = (self.owners() / 2 + 1) as u8;
+        (self.options.read_quorum, self.options.write_quorum) = (majority, majority);
+        self.options.strict = StrictDatabases::These(vec![1]);
+        (self.strict_clients, self.earlier, self.operators) = (self.clients, 0, Operators::default());
+        let Faults { cuts, pauses, longest, weather, skew_ms, slow_disks, .. } = self.faults;
+        self.faults = Faults { cuts: cuts.max(1), pauses, longest, weather, skew_ms, slow_disks, ..Faults::default() };
+        self.alike()
     }
 
     /// N by database.
@@ -321,6 +366,7 @@ impl Faults {
             blackouts: rng.chance(0.2),
             cuts: rng.below(3) as usize,
             pauses: rng.below(3) as usize,
+            longest: Duration::ZERO,
             ambushes: 0,
             weather: Weather {
                 loss: sometimes(rng, 0.3),
@@ -361,5 +407,6 @@ fn options(rng: &mut Rng, read_quorum: u8, write_quorum: u8, strict: bool) -> No
         max_skew: Duration::from_millis(100 + rng.below(500)),
         sync_interval: Duration::from_millis(if rng.chance(0.3) { 100 } else { 500 } + rng.below(2_000)),
         joins_staged: false,
+        backups: std::path::PathBuf::new(),
     }
 }

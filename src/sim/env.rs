@@ -22,7 +22,7 @@ use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
 /// Wall time when a run begins: late enough for clocks that are far behind.
-const EPOCH_MS: u64 = 1_700_000_000_000;
+pub(super) const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A clock on the wall: set wrong, going wrong, and jumping when told to. It outlives the node that reads it.
 #[derive(Debug)]
@@ -160,6 +160,11 @@ impl SimEnv {
 impl Env for SimEnv {
     fn now_ms(&self) -> u64 {
         self.clock.now_ms()
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        // No two machines began at the same moment.
+        self.net.now_ms() + self.me.0 % 977 * 1_000
     }
 
     fn random(&self) -> u64 {

@@ -51,6 +51,8 @@ pub enum Deed {
     Append(Bytes),
     /// Added to a counter.
     Add(i64),
+    /// Added 1 to a counter and was given what it stands at.
+    Number(i64),
     /// Took a counter away; what it stood at, if it was answered.
     Take(Option<i64>),
     /// Moved its value to another key, in place of what was there.
@@ -263,6 +265,42 @@ fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Resu
         };
         if let Some(value) = seen.find(|value| !may_be_read(value)) {
             return Err(format!("{value:?} was read by client {} and was never written", read.client));
+        }
+    }
+    Ok(())
+}
+
+/// Numbers that a counter gives, all by INCR: none is given twice, and whoever asks later is given a higher one.
+pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
+    let number = |op: &Op| match op.deed {
+        Deed::Number(number) => Some((number, op.began, op.ended)),
+        _ => None,
+    };
+    let mut given: Vec<(i64, u64, u64)> = ops.iter().filter_map(number).collect();
+    given.sort_unstable();
+    let mut latest = 0;
+    for pair in given.windows(2) {
+        latest = latest.max(pair[0].1);
+        if pair[0].0 == pair[1].0 {
+            return Err(format!("{} was given twice", pair[0].0));
+        }
+        if pair[1].2 < latest {
+            return Err(format!("{} was given before a lower number was asked for", pair[1].0));
+        }
+    }
+    let most = ops.iter().filter(|op| op.happened()).count() as i64;
+    let highest = given.last().map_or(0, |(number, ..)| *number);
+    if highest <= last && last <= most { Ok(()) } else { Err(format!("it stands at {last} after {given:?}")) }
+}
+
+/// Appends that follow each other: every acknowledged word is in what a plain read shows.
+pub fn check_shown(ops: &[Op], shown: &[u8]) -> Result<(), String> {
+    let words: BTreeSet<&[u8]> = shown.split_inclusive(|byte| *byte == b';').collect();
+    for op in ops.iter().filter(|op| op.is_acknowledged()) {
+        if let Deed::Append(word) = &op.deed
+            && !words.contains(&word[..])
+        {
+            return Err(format!("{word:?} was appended and is not shown"));
         }
     }
     Ok(())

@@ -27,6 +27,7 @@ pub mod lists;
 pub mod losses;
 pub mod nemesis;
 pub mod net;
+mod old;
 pub mod oracle;
 pub mod plant;
 pub mod run;

@@ -141,12 +141,17 @@ impl Source {
                 }
             }
             let longest = if self.rng.chance(0.3) { 6_000 } else { 2_000 };
-            self.pause(30, longest).await;
+            self.pause(30, self.at_most(longest)).await;
             let number = self.name();
             for (from, to) in &ways {
                 self.world.net.heal_cut(number, self.world.id(*from), self.world.id(*to));
             }
         }
+    }
+
+    /// How long a cut or a pause may last that usually lasts no longer than this.
+    fn at_most(&self, usual_ms: u64) -> u64 {
+        usual_ms.max(self.world.config.faults.longest.as_millis() as u64)
     }
 
     /// Which ways are cut, and what that is called.
@@ -184,7 +189,7 @@ impl Source {
                 self.world.set_paused(at, true);
             }
             let longest = if self.rng.chance(0.3) { 5_000 } else { 1_500 };
-            self.pause(30, longest).await;
+            self.pause(30, self.at_most(longest)).await;
             self.world.set_paused(at, false);
         }
     }

@@ -363,8 +363,8 @@ impl Net {
     /// Whether a request is delivered twice.
     fn repeats(&self, state: &mut State, request: &Request) -> bool {
         let chance = match request {
-            Request::Execute { .. } | Request::Clear(_) if self.plant == Some(Plant::ForwardedTwice) => 0.05,
-            Request::Execute { .. } | Request::Clear(_) | Request::Await(_) | Request::Leave(_) => 0.0,
+            Request::Execute { .. } | Request::Clear { .. } if self.plant == Some(Plant::ForwardedTwice) => 0.05,
+            Request::Execute { .. } | Request::Clear { .. } | Request::Await(_) | Request::Leave(_) => 0.0,
             _ => state.weather.duplication,
         };
         state.rng.chance(chance)
@@ -395,13 +395,17 @@ fn features(node: &Node, of: NodeId) -> u64 {
     node.coordinator.view.load().nodes.get(&of).map_or(0, |standing| standing.member.features)
 }
 
-/// Whether a request came in as many bytes as a program that can do what this node's can would have read.
+/// Whether a request came in as many bytes as a program that can do what this node's can would have read, or as one is sent
+/// that can do nothing of it.
 fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
     // Whoever was removed does not find itself among the members, and can do no less for that.
     let own = node.coordinator.view.load().nodes.get(&node.me).map_or(FEATURES, |standing| standing.member.features);
-    let mut expected = BytesMut::new();
-    put_frame(&mut expected, 0, |out| request.put(own, out));
-    own == FEATURES || expected.len() == sent
+    let is_as_for = |features| {
+        let mut expected = BytesMut::new();
+        put_frame(&mut expected, 0, |out| request.put(features, out));
+        expected.len() == sent
+    };
+    own == FEATURES || is_as_for(own) || is_as_for(0)
 }
 
 impl State {

@@ -12,7 +12,7 @@ use crate::base::id::{ActorId, NodeId, Partition};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::cell::{RowAnswer, RowChange};
 use crate::causality::{Cell, Clock, Payload, Run, Value, Version};
-use crate::cluster::Membership;
+use crate::cluster::{Membership, Outlook};
 use crate::env::CallError;
 use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
@@ -131,6 +131,14 @@ plants! {
     FewerOwnersUncompared,
     /// Whoever coordinates a region without owning it is not told of its rows.
     ProxyUnanswered,
+    /// What a page of a comparison did not come to is taken for equal.
+    PagesTakenForAll,
+    /// Of two rows of a page each gets what the other one has.
+    RowsMisplaced,
+    /// A forwarded command may be begun whenever it arrives.
+    CommandsWithoutEnd,
+    /// Nobody hears whom others reach.
+    OwnEyesOnly,
     /// Owners of a partition who only change places are taken to hold all that is to be theirs.
     OrderAloneUnpulled,
 }
@@ -171,6 +179,10 @@ impl Plant {
                     members.advance(id, true);
                 }
             }
+            (Plant::CommandsWithoutEnd, Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }) => {
+                *until_ms = None;
+            }
+            (Plant::OwnEyesOnly, Request::Ping { outlook: Some(outlook), .. }) => miss_everybody(outlook),
             (Plant::StretchesSkipped, Request::Compare { stretches, .. }) => drop(stretches.pop()),
             (Plant::ClearReachesTooFar, Request::Apply { delta: Delta { clear: Some(clear), .. }, .. }) => {
                 let actors: Vec<_> = clear.iter().map(|(actor, _)| actor).collect();
@@ -275,6 +287,13 @@ impl Plant {
                 _,
                 Response::Compared(Found { rows, .. }) | Response::LeafRows(Difference { rows, .. }),
             ) => drop(rows.pop()),
+            (Plant::PagesTakenForAll, _, Response::Compared(found)) => found.reached = None,
+            (Plant::RowsMisplaced, _, Response::Compared(Found { rows, .. })) => {
+                if let [.., (_, one), (_, other)] = &mut rows[..] {
+                    std::mem::swap(one, other);
+                }
+            }
+            (Plant::OwnEyesOnly, _, Response::Pong { outlook: Some(outlook), .. }) => miss_everybody(outlook),
             (Plant::ScansCutShort, _, Response::Keys { keys, .. }) => drop(keys.pop()),
             _ => {}
         }
@@ -284,7 +303,7 @@ impl Plant {
     pub fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
             (Plant::SilenceIsConsent, Request::Apply { .. } | Request::Keep { .. }) => Ok(Response::Done),
-            (Plant::RetriedBlindly, Request::Execute { .. } | Request::Clear(_)) => Err(CallError::NotSent),
+            (Plant::RetriedBlindly, Request::Execute { .. } | Request::Clear { .. }) => Err(CallError::NotSent),
             _ => Err(CallError::NoAnswer),
         }
     }
@@ -316,6 +335,7 @@ impl Plant {
             Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold if config.owners() == 1 => {
                 config.operators.count > 0 && strict
             }
+            Plant::PagesTakenForAll | Plant::RowsMisplaced => !config.old.is_empty() && config.earlier == 0,
             Plant::RemovedHeard => config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0,
             _ if !config.shows_much() => false,
             Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold | Plant::FormerOwnersForget => {
@@ -382,6 +402,10 @@ impl Plant {
             _ => {}
         }
     }
+}
+
+fn miss_everybody(outlook: &mut Outlook) {
+    outlook.misses = (0..32).map(|at| NodeId(0x1000 + at)).collect();
 }
 
 /// A mark that says that its node stopped in order, so that its stored clocks are all it ever counted: after format,

@@ -12,12 +12,14 @@ use tokio::time::{Instant, sleep};
 use super::check;
 use super::client::{Client, ask};
 use super::collections;
-use super::config::Config;
+use super::config::{Config, Weather};
 use super::history::{
-    Deed, History, Key, Op, Outcome, check_appends, check_contexts, check_counter, check_plain, check_reads,
+    Deed, History, Key, Op, Outcome, check_appends, check_contexts, check_counter, check_numbers, check_plain,
+    check_reads, check_shown,
 };
 use super::layouts::Operators;
 use super::nemesis::{self, FaultName};
+use super::old;
 use super::plant::Plant;
 use super::sequential::{check_lock, check_moved, check_order, check_own};
 use super::streams;
@@ -68,6 +70,8 @@ pub struct Choice {
     pub still: bool,
     /// Whether all databases have one N.
     pub alike: bool,
+    /// Whether all clients are strict and nobody ends: only links, clocks and the like go wrong.
+    pub only_links: bool,
     /// Whether replicas are hardly ever compared: what comparisons mend stays to be seen.
     pub seldom_compared: bool,
 }
@@ -81,6 +85,9 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     }
     if choice.still {
         config.operators = Operators::default();
+    }
+    if choice.only_links {
+        config = config.only_links();
     }
     if choice.seldom_compared {
         config.options.sync_interval = Duration::from_secs(15);
@@ -122,6 +129,14 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
     if world.config.is_calm() && !world.settled(HEALING).await {
         return Err("nodes that nothing disturbs are not ready".into());
     }
+    if !world.config.old.is_empty() {
+        if !world.settled(HEALING).await {
+            return Err("nodes that nothing has disturbed yet are not ready".into());
+        }
+        world.net.set_weather(Weather { delay_ms: 3, ..Weather::default() });
+        old::fill(world, history).await?;
+        world.net.set_weather(world.config.faults.weather);
+    }
     let faults = nemesis::unleash(world);
     let end = Instant::now() + world.config.chaos;
     let mut clients: JoinSet<()> =
@@ -142,7 +157,8 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
         return Err(format!("nodes are not ready although all is calm:{}", world.unready()));
     }
     // Time for what still hides, expires or repairs.
-    sleep(Duration::from_secs(2) + 4 * world.config.options.max_skew).await;
+    let rest = Duration::from_secs(2) + 4 * world.config.options.max_skew;
+    sleep(rest).await;
     for at in world.members() {
         let key = format!("calm{at}");
         let told = ask(world, at, Db(0), &[b"SET", key.as_bytes(), b"1"]).await;
@@ -157,6 +173,11 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             Ok(()) => {
                 check::sound(world)?;
                 check::agree(world)?;
+                // What ends between two looks is counted by one and not by the other.
+                let end = Instant::now() + 2 * rest;
+                while check::ends_within(world, rest)? && Instant::now() < end {
+                    sleep(world.config.options.sync_interval).await;
+                }
                 return check::listed(world).await;
             }
             Err(why) if Instant::now() >= end => return Err(why),
@@ -203,7 +224,18 @@ fn check_key(world: &World, history: &History, key: &Key, ops: &[Op]) -> Result<
             check_moved(ops, history.of(&other), [&last, &there])
         }
         Some(b'm') => Ok(()),
-        Some(b'a') => check_appends(ops, &last, world.config.is_calm()),
+        // Clocks decide whether it had ended when it was to stay.
+        Some(b'b') if config.faults.skew_ms > config.options.max_skew.as_millis() as u64 / 2 => Ok(()),
+        Some(b'b') => old::check_prolonged(ops, &last),
+        Some(b'a') => {
+            check_appends(ops, &last, config.is_calm())?;
+            let shown = Visible::of(cell.versions(), 0).map(|visible| visible.text()).unwrap_or_default();
+            // What a coordinator has left behind when it died may be beside it.
+            let exact = config.all_follow() && config.faults.nobody_ends();
+            if exact { check_shown(ops, &shown) } else { Ok(()) }
+        }
+        Some(b'n') if config.all_follow() => check_numbers(ops, number_of(&cell)?),
+        Some(b'n') => Ok(()),
         Some(b'c' | b'd') => check_counter(ops, number_of(&cell)?),
         _ if last.is_empty() => Ok(()),
         _ => Err(format!("{last:?} has expired and is there: {cell:?}")),

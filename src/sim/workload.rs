@@ -6,8 +6,9 @@
 //! | `s` | SET and kin, GETSET, MSET, MGET, DEL | what was acknowledged is there or was replaced by who saw it |
 //! | `q` | SET, GET, DEL of one client that hops between nodes | under `strict`: as on one Redis |
 //! | `l` | SET NX, released with a context | under `strict`: one holder at a time |
-//! | `a` | APPEND | no word twice, none lost |
+//! | `a` | APPEND | no word twice, none lost; under `strict` GET shows all that were acknowledged |
 //! | `c`, `d` | INCR, DECR, INCRBY; INCR and GETDEL | sums are exact |
+//! | `n` | INCR | under `strict`: each number is given once, in order |
 //! | `e` | SET PX, PEXPIRE | nothing is left |
 //! | `f` | SET, GET in a database that is flushed | as `s` |
 //! | `m` | SET, RENAME, COPY of one client | a value is where it was put |
@@ -26,7 +27,7 @@ use crate::causality::Dot;
 use crate::resp::Reply;
 
 /// How often each family is drawn.
-const FAMILIES: &[u8] = b"rrssqqqllaccdeffm*";
+const FAMILIES: &[u8] = b"rrssqqqllanccdeffm*";
 
 /// Keys with this tag lie in one slot, so in one leaf of a hash tree, and half of their values are so long that a few of
 /// them are more than one message of a sync brings.
@@ -42,6 +43,10 @@ const TIME_MS: u64 = 2_500;
 impl Client {
     /// Sends one command, or a few that belong together.
     pub(super) async fn step(&mut self) {
+        if self.likes_old() {
+            self.draw_quorum(Db(0));
+            return self.on_old().await;
+        }
         if self.world.config.collections && self.rng.chance(0.5) {
             self.draw_quorum(Db(0));
             return self.on_collections().await;
@@ -62,6 +67,7 @@ impl Client {
             }
             b'l' => self.on_lock(key).await,
             b'a' => self.append(key).await,
+            b'n' => self.take_number(key).await,
             b'c' => self.count(key).await,
             b'd' => self.count_and_take(key).await,
             b'e' => self.write_for_a_while(key).await,
@@ -263,6 +269,14 @@ impl Client {
     async fn append(&mut self, key: Key) {
         let word: Bytes = [&self.value()[..], b";"].concat().into();
         self.send(Db(0), &[b"APPEND", &key, &word], &key, |_| Deed::Append(word.clone())).await;
+    }
+
+    async fn take_number(&mut self, key: Key) {
+        let given = |reply: &Reply| match reply {
+            Reply::Int(number) => Deed::Number(*number),
+            _ => Deed::Add(1),
+        };
+        self.send(Db(0), &[b"INCR", &key], &key, given).await;
     }
 
     async fn count(&mut self, key: Key) {

@@ -24,14 +24,15 @@ use crate::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::context::{ContextKey, Sealer};
-use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
+use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership, NAMED_ENDS};
 use crate::node::{MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
+use crate::replication::admission::Rules;
 use crate::ring::{Replicas, plan};
 use crate::storage::{Space, Store, SyncPolicy};
 
 /// What the program before this one could do.
-const EARLIER_FEATURES: u64 = 0b1;
+const EARLIER_FEATURES: u64 = FEATURES & !NAMED_ENDS;
 
 /// See the module.
 pub struct World {
@@ -224,6 +225,8 @@ impl World {
             replica.prove();
         }
         let node = Node::new(env.clone(), replica, membership, life.0, self.config.options.clone());
+        let rules = Rules { page: self.config.page, ..Rules::default() };
+        node.coordinator.admission.set_rules(rules);
         running.up = Some((node.clone(), env.clone()));
         self.net.up(life, node.clone(), env);
         node.start();
@@ -252,6 +255,10 @@ impl World {
         env.end();
         node.stop();
         self.net.down(machine.id);
+        let missed = node.replica().missed();
+        if missed > 0 && self.plant.is_none() {
+            self.oracle.lock().violate(format!("node {at} was not brought {missed} rows that a peer had"));
+        }
         if crash == Crash::Stop {
             stop_in_order(node.replica());
         }

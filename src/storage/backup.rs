@@ -6,7 +6,7 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -76,11 +76,20 @@ fn unfinished(path: &Path) -> PathBuf {
     path.with_extension("unfinished")
 }
 
+/// Where a frame begins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Place {
+    /// Bytes before it; 0 before the first.
+    pub at: u64,
+    /// Frames before it.
+    pub frames: u64,
+}
+
 /// A backup that is being read.
 #[derive(Debug)]
 pub struct BackupReader {
     file: BufReader<File>,
-    frames: u64,
+    place: Place,
 }
 
 impl BackupReader {
@@ -92,7 +101,22 @@ impl BackupReader {
         if magic != MAGIC {
             return Err(damage("it is no backup, or one of a later program"));
         }
-        Ok(BackupReader { file, frames: 0 })
+        Ok(BackupReader { file, place: Place { at: MAGIC.len() as u64, frames: 0 } })
+    }
+
+    /// Opens a whole backup to read on from a place.
+    pub fn resume(path: &Path, place: Place) -> io::Result<BackupReader> {
+        let mut reader = Self::open(path)?;
+        if place.at > 0 {
+            reader.file.seek(SeekFrom::Start(place.at))?;
+            reader.place = place;
+        }
+        Ok(reader)
+    }
+
+    /// Where the next frame begins.
+    pub fn place(&self) -> Place {
+        self.place
     }
 
     /// The next frame; none behind the last.
@@ -102,7 +126,7 @@ impl BackupReader {
         self.file.read_exact(&mut sum)?;
         let (len, sum) = (u32::from_be_bytes(len) as usize, u64::from_be_bytes(sum));
         if len == 0 {
-            return if sum == self.frames { Ok(None) } else { Err(damage("frames are missing")) };
+            return if sum == self.place.frames { Ok(None) } else { Err(damage("frames are missing")) };
         }
         if len > MAX_FRAME_BYTES {
             return Err(damage("a frame is longer than any"));
@@ -115,7 +139,7 @@ impl BackupReader {
         if xxh3_64(&frame) != sum {
             return Err(damage("a frame does not fit its checksum"));
         }
-        self.frames += 1;
+        self.place = Place { at: self.place.at + 12 + len as u64, frames: self.place.frames + 1 };
         Ok(Some(frame.into()))
     }
 }

@@ -19,10 +19,11 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
@@ -30,6 +31,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
 use super::journal::{self, Journal, Recovered, Sealed, Writer};
 use super::overlay::{Overlay, Rows, RowsBack};
+use super::room::Room;
 use super::segment;
 use super::tables::Tables;
 use super::{
@@ -41,7 +43,13 @@ const MIB: u64 = 1024 * 1024;
 /// How often somebody looks whether tables need merging.
 const MERGE_PAUSE: Duration = Duration::from_millis(500);
 
-/// How often the carrier looks whether that has caught up.
+/// A store of which no segment was full for so long is idle.
+const QUIET: Duration = Duration::from_secs(10);
+
+/// With fewer removed rows than this in memory nobody minds what they take.
+const MANY_REMOVED: usize = 10_000;
+
+/// How often the carrier looks whether merging has caught up.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// What an operator may choose.
@@ -54,13 +62,21 @@ pub struct DiskOptions {
     pub segment_bytes: u64,
     /// Full segments that may wait for that before writes do, at least one.
     pub segments_waiting: usize,
+    /// Size of a table, in bytes. Segments and tables are smaller where there is little room.
+    pub table_bytes: u64,
     /// Compress older levels with lz4. Fixed when the directory is made.
     pub compress: bool,
 }
 
 impl Default for DiskOptions {
     fn default() -> Self {
-        DiskOptions { cache_bytes: 256 * MIB, segment_bytes: 64 * MIB, segments_waiting: 3, compress: true }
+        DiskOptions {
+            cache_bytes: 256 * MIB,
+            segment_bytes: 64 * MIB,
+            segments_waiting: 3,
+            table_bytes: 64 * MIB,
+            compress: true,
+        }
     }
 }
 
@@ -75,9 +91,14 @@ pub struct DiskStore {
 
 /// What the carrier and everybody else have in common.
 struct Shared {
+    path: PathBuf,
     tables: Tables,
     journal: Journal,
     rows: RwLock<Layers>,
+    /// Size at which a segment is full, as there is room.
+    segment_bytes: AtomicU64,
+    /// When a segment was full last.
+    sealed_at: Mutex<Instant>,
     options: DiskOptions,
     failed: OnceLock<StoreError>,
     stopping: Mutex<bool>,
@@ -104,15 +125,19 @@ impl DiskStore {
         let fingerprint = dir.fingerprint()?;
         let sealed = recovered.sealed.into_iter().map(Arc::new).collect();
         let shared = Arc::new(Shared {
+            path: path.to_owned(),
             tables,
             journal,
             rows: RwLock::new(Layers { active: Overlay::default(), sealed }),
+            segment_bytes: AtomicU64::new(0),
+            sealed_at: Mutex::new(Instant::now()),
             options: DiskOptions { segments_waiting: options.segments_waiting.max(1), ..options },
             failed: OnceLock::new(),
             stopping: Mutex::new(false),
             work: Condvar::new(),
             room: Condvar::new(),
         });
+        shared.note_room();
         let mut store = DiskStore { shared, threads: Vec::new(), fingerprint, dir };
         store.spawn("redynamo-carry", Shared::carry).map_err(OpenError::io(path))?;
         store.spawn("redynamo-merge", Shared::merge).map_err(OpenError::io(path))?;
@@ -209,7 +234,7 @@ impl Store for DiskStore {
         let written = self.shared.journal.len();
         let rows = self.shared.rows.read();
         let waiting: u64 = rows.sealed.iter().map(|sealed| sealed.bytes).sum();
-        let tables = self.shared.tables.usage();
+        let tables = self.shared.tables.usage(self.shared.room());
         let journal_bytes = written.saturating_add(waiting);
         Usage {
             disk_bytes: tables.disk_bytes.saturating_add(journal_bytes),
@@ -223,8 +248,7 @@ impl Store for DiskStore {
     }
 
     fn tend(&self) -> Result<(), StoreError> {
-        self.shared.alive()?;
-        self.shared.tables.check().map_err(|e| self.shared.fail(e))
+        self.shared.alive()
     }
 }
 
@@ -263,7 +287,7 @@ impl Shared {
     }
 
     fn is_full(&self, writer: &Writer) -> bool {
-        writer.len() >= self.options.segment_bytes
+        writer.len() >= self.segment_bytes.load(Ordering::Relaxed)
     }
 
     fn can_rotate(&self, writer: &Writer) -> bool {
@@ -283,6 +307,7 @@ impl Shared {
         let overlay = Arc::new(std::mem::take(&mut layers.active));
         layers.sealed.push(Arc::new(Sealed { marker, overlay, bytes }));
         drop(layers);
+        *self.sealed_at.lock() = Instant::now();
         drop(self.stopping.lock());
         self.work.notify_all();
         Ok(())
@@ -341,7 +366,7 @@ impl Shared {
                 return None;
             }
             let oldest = self.rows.read().sealed.first().cloned();
-            if oldest.is_some() && !self.tables.behind() {
+            if oldest.is_some() && !self.tables.behind(self.room()) {
                 return Some(oldest);
             }
             match self.journal.try_writer().map(|writer| writer.has_spare()) {
@@ -363,14 +388,81 @@ impl Shared {
         Ok(())
     }
 
-    /// Merges tables as long as the store is open.
+    /// Merges tables and makes room as long as the store is open.
     fn merge(&self) {
-        while self.pause() {
-            if let Err(reason) = self.tables.compact(|| *self.stopping.lock()) {
+        let (mut looked, mut written, mut looked_at) = (Instant::now(), 0, 0);
+        while self.pause() && self.alive().is_ok() {
+            let before = std::mem::replace(&mut written, self.journal.writer().len());
+            if before == written && looked_at != written {
+                looked_at = written;
+                self.seal_what_was_removed();
+            }
+            if looked.elapsed() >= QUIET {
+                looked = Instant::now();
+                self.seal_what_removes_much();
+            }
+            if let Err(reason) = self.tidy() {
                 self.fail(format!("tables cannot be merged: {reason}"));
                 return self.ring_for_room();
             }
         }
+    }
+
+    fn note_room(&self) {
+        self.segment_bytes.store(self.room().part().min(self.options.segment_bytes), Ordering::Relaxed);
+    }
+
+    fn tidy(&self) -> Result<(), String> {
+        self.note_room();
+        let (room, stop) = (|| self.room(), || *self.stopping.lock());
+        let merged = self.tables.merge(&room, &stop)?;
+        for space in Space::ALL {
+            let busy = self.sealed_at.lock().elapsed() < QUIET;
+            let mut goes_on = self.tables.is_moving(space) || self.tables.is_stale(space, 0, room(), busy);
+            while goes_on && !stop() && self.tables.move_rows(space, room())? {
+                self.tables.merge(&room, &stop)?;
+                goes_on = self.tables.is_moving(space);
+            }
+        }
+        if merged { self.tables.let_go() } else { Ok(()) }
+    }
+
+    /// What was removed is gone from the disk only when the tables know of it. On an idle node the segment that says so would
+    /// never be full.
+    fn seal_what_removes_much(&self) {
+        let removes_much = Space::ALL.into_iter().any(|space| {
+            let (rows, count) = {
+                let layers = self.rows.read();
+                (layers.active.range(space, b"", b""), layers.active.rows(space))
+            };
+            let replaced = self.tables.replaced_by(space, rows, count);
+            replaced > 0 && self.tables.is_stale(space, replaced, self.room(), false)
+        });
+        let mut writer = self.journal.writer();
+        if removes_much && self.can_rotate(&writer) {
+            // A failure is kept and answers whoever writes.
+            let _ = self.seal(&mut writer);
+        }
+    }
+
+    /// What was removed takes as much memory as it did before, until the tables know of it. While much goes on a segment is full
+    /// soon; on an idle node it never would be.
+    fn seal_what_was_removed(&self) {
+        let (rows, count) = {
+            let layers = self.rows.read();
+            (layers.active.range(Space::Data, b"", b""), layers.active.rows(Space::Data))
+        };
+        let removed = if count < MANY_REMOVED { 0 } else { rows.filter(|row| row.value().is_none()).count() };
+        let mut writer = self.journal.writer();
+        if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
+            // A failure is kept and answers whoever writes.
+            let _ = self.seal(&mut writer);
+        }
+    }
+
+    /// A disk that does not say how much room it has is taken to have enough.
+    fn room(&self) -> Room {
+        Room::at(&self.path).unwrap_or(Room { free: u64::MAX, size: u64::MAX })
     }
 
     /// False once the store is closed.
@@ -502,6 +594,9 @@ fn open_journal(dir: &mut DataDir, tables: &Tables) -> Result<(Journal, Recovere
     }
     let begun = Journal::begin(&place, boot, &recovered).map_err(OpenError::io(&place))?;
     dir.finish()?;
+    if recovered.carried {
+        tables.confirm().map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
+    }
     recovered.clean_up().map_err(OpenError::io(&place))?;
     Ok((begun, recovered))
 }

@@ -6,13 +6,16 @@
 //! MARK        the durable mark: magic, version, length, value, xxh3 of all that
 //! journal/    segments: what was written and is not in tables yet
 //! rows/       sorted tables
-//! backups/    copies of what a node held, by name; the only thing that people may put here before the first start
+//! backups/    copies of what a node held, by name
 //! ```
+//!
+//! Other files may lie beside these, before the first start and after: a configuration, a log, what a Redis left. They are
+//! never touched.
 //!
 //! A directory is made in this order: `LOCK`, `FORMAT.new`, `rows/`, `journal/`, and at last `FORMAT.new` renamed to
 //! `FORMAT`. So a directory without `FORMAT` holds nothing worth keeping and a crash while making one is repaired by
-//! making it again. Format 1 had no `journal/`; one of that format is raised by renaming a new `FORMAT` over the old one
-//! when all else is done, before anything is written into the journal.
+//! making it again. Format 1 had no `journal/`, and in format 2 every space had one tree; a directory of an older format is
+//! raised by renaming a new `FORMAT` over the old one when all else is done, before anything is written into the journal.
 //! Every file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
 
 use std::fmt;
@@ -29,7 +32,7 @@ use super::StoreError;
 use crate::base::codec::Reader;
 
 /// The format that this program writes. A change of anything on disk that an older program would misread raises it.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 3;
 
 /// The first format with a journal of its own.
 const FORMAT_WITH_JOURNAL: u32 = 2;
@@ -43,9 +46,12 @@ const ROWS: &str = "rows";
 const JOURNAL: &str = "journal";
 /// Where backups lie, if the directory has any.
 pub const BACKUPS: &str = "backups";
-/// What may be in a directory that is not a data directory yet: our own beginnings, backups to be restored, and what file
-/// systems put there.
-const BEGINNINGS: [&str; 6] = [LOCK, FORMAT_NEW, ROWS, JOURNAL, BACKUPS, "lost+found"];
+/// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted: with any of these it is
+/// damaged, or somebody else's who uses the same names.
+const MADE_LATER: [&str; 3] = [ROWS, JOURNAL, MARK];
+
+/// Where Redis saves its data.
+const LEFT_BY_REDIS: [&str; 3] = ["dump.rdb", "appendonlydir", "appendonly.aof"];
 
 const FORMAT_MAGIC: &str = "redynamo data directory";
 const MARK_MAGIC: u32 = 0x5244_4d4b;
@@ -57,9 +63,17 @@ pub enum OpenError {
     /// Another process, or this one, has it open.
     #[error("{} is in use by another process", .0.display())]
     InUse(PathBuf),
-    /// It has files but none of them says that it is a data directory.
-    #[error("{} is not empty and not a redynamo data directory; choose an empty one", .0.display())]
-    NotOurs(PathBuf),
+    /// It has something of the name that this program would give to its own, and nothing says that it is a data directory.
+    #[error(
+        "{} is not a redynamo data directory, and has a '{name}', as one would have; choose another, or restore its FORMAT",
+        .dir.display()
+    )]
+    NotOurs {
+        /// Which directory.
+        dir: PathBuf,
+        /// What is in the way.
+        name: &'static str,
+    },
     /// It was made by a program that knows more formats than this one.
     #[error("{} has data format {found}; this program knows up to {FORMAT_VERSION}", .dir.display())]
     UnknownFormat {
@@ -130,6 +144,16 @@ pub struct DataDir {
     marking: Mutex<()>,
 }
 
+impl Drop for DataDir {
+    /// A process that another thread is just starting has every open file until it runs its own program: closing ours would
+    /// not end the lock.
+    fn drop(&mut self) {
+        if let Err(error) = self.lock.unlock() {
+            tracing::warn!("{} stays locked until this process ends: {error}", self.path.display());
+        }
+    }
+}
+
 impl DataDir {
     /// Opens or begins to make the data directory at `path`. If it [`is_fresh`](Self::is_fresh), call
     /// [`finish`](Self::finish) once everything that belongs into it is there.
@@ -143,6 +167,10 @@ impl DataDir {
         let dir = DataDir { path: path.to_owned(), lock, fresh, version, marking: Mutex::new(()) };
         if fresh {
             dir.begin()?;
+            if let Some(name) = LEFT_BY_REDIS.iter().find(|name| path.join(name).exists()) {
+                let dir = path.display();
+                tracing::warn!("{dir} has a {name}: what a Redis saved is not read here, and stays as it is");
+            }
         }
         Ok(dir)
     }
@@ -223,6 +251,9 @@ impl DataDir {
     fn begin(&self) -> Result<(), OpenError> {
         remove_dir(&self.rows())?;
         remove_dir(&self.journal())?;
+        for name in [MARK, MARK_NEW] {
+            remove_file(&self.path.join(name))?;
+        }
         let note = self.path.join(FORMAT_NEW);
         write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
         self.sync_paths()
@@ -238,18 +269,26 @@ impl DataDir {
     }
 }
 
-/// A directory without FORMAT may contain only what making one leaves behind.
-fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
-    if exists(&path.join(FORMAT))? {
-        return Ok(());
+/// Has the directory at `path` made anew when it is opened next, as if its making had been interrupted. Backups stay.
+pub fn start_over(path: &Path) -> Result<(), OpenError> {
+    let note = path.join(FORMAT_NEW);
+    write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
+    sync_dir(path).map_err(OpenError::io(path))?;
+    // In this order: without FORMAT a mark would be a stranger's.
+    for name in [MARK, MARK_NEW, FORMAT] {
+        remove_file(&path.join(name))?;
     }
-    let begun = exists(&path.join(FORMAT_NEW))?;
-    for entry in fs::read_dir(path).map_err(OpenError::io(path))? {
-        let name = entry.map_err(OpenError::io(path))?.file_name();
-        let known = BEGINNINGS.iter().any(|b| name == *b && (begun || ![ROWS, JOURNAL].contains(b)));
-        // FORMAT may appear while this looks: another process is making it, and the lock will tell.
-        if !known && name != FORMAT {
-            return Err(OpenError::NotOurs(path.to_owned()));
+    sync_dir(path).map_err(OpenError::io(path))
+}
+
+/// A directory without FORMAT is made one, so that what would be written over must not be there.
+fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
+    for name in MADE_LATER {
+        let taken = exists(&path.join(name))?;
+        // A process that makes it now has one of both; the lock will tell.
+        let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
+        if taken && !ours {
+            return Err(OpenError::NotOurs { dir: path.to_owned(), name });
         }
     }
     Ok(())
@@ -346,6 +385,13 @@ fn exists(path: &Path) -> Result<bool, OpenError> {
     path.try_exists().map_err(OpenError::io(path))
 }
 
+fn remove_file(path: &Path) -> Result<(), OpenError> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io { path: path.to_owned(), source: e }),
+        _ => Ok(()),
+    }
+}
+
 fn remove_dir(path: &Path) -> Result<(), OpenError> {
     match fs::remove_dir_all(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io { path: path.to_owned(), source: e }),
@@ -389,6 +435,20 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_that_is_to_start_over_is_empty_but_for_its_backups() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = made(tmp.path());
+        dir.set_mark(b"used").unwrap();
+        dir.make_journal().unwrap();
+        fs::create_dir(tmp.path().join(BACKUPS)).unwrap();
+        drop(dir);
+        start_over(tmp.path()).unwrap();
+        let again = DataDir::open(tmp.path()).unwrap();
+        assert!(again.is_fresh() && !again.journal().exists() && again.mark().unwrap().is_none());
+        assert!(tmp.path().join(BACKUPS).exists());
+    }
+
+    #[test]
     fn a_directory_in_use_is_refused_with_one_line() {
         let tmp = tempfile::tempdir().unwrap();
         let _held = made(tmp.path());
@@ -398,12 +458,35 @@ mod tests {
     }
 
     #[test]
-    fn a_strangers_directory_is_refused_and_left_as_it_was() {
-        for name in ["dump.rdb", "rows", "journal", "MARK"] {
+    fn a_directory_is_free_once_it_is_closed_though_a_starting_process_has_its_files() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = made(tmp.path());
+        let _inherited = dir.lock.try_clone().unwrap();
+        drop(dir);
+        DataDir::open(tmp.path()).unwrap();
+    }
+
+    #[test]
+    fn files_of_others_are_no_trouble_and_stay() {
+        let tmp = tempfile::tempdir().unwrap();
+        for name in ["redis.conf", "dump.rdb", "redis.log", ".hidden"] {
+            fs::write(tmp.path().join(name), name).unwrap();
+        }
+        assert!(made(tmp.path()).path().join(FORMAT).exists());
+        assert!(!DataDir::open(tmp.path()).unwrap().is_fresh());
+        assert_eq!(fs::read(tmp.path().join("dump.rdb")).unwrap(), b"dump.rdb");
+    }
+
+    #[test]
+    fn a_directory_with_something_in_the_way_is_refused_and_left_as_it_was() {
+        for name in ["rows", "journal", "MARK"] {
             let tmp = tempfile::tempdir().unwrap();
             fs::write(tmp.path().join(name), "theirs").unwrap();
             let error = DataDir::open(tmp.path()).unwrap_err();
-            assert!(error.to_string().contains("is not empty and not a redynamo data directory"), "{error}");
+            assert!(
+                error.to_string().contains(&format!("is not a redynamo data directory, and has a '{name}'")),
+                "{error}"
+            );
             assert_eq!(fs::read_dir(tmp.path()).unwrap().count(), 1);
         }
     }
@@ -416,7 +499,7 @@ mod tests {
         let text = format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()));
         fs::write(tmp.path().join(FORMAT), text).unwrap();
         let error = DataDir::open(tmp.path()).unwrap_err();
-        assert!(error.to_string().ends_with("has data format 7; this program knows up to 2"), "{error}");
+        assert!(error.to_string().ends_with("has data format 7; this program knows up to 3"), "{error}");
     }
 
     #[test]

@@ -13,11 +13,15 @@
 //!   nothing that was promised is missing: cut off from the gap on.
 //! - *damage*: everything else. The store does not open, since it would lose what it acknowledged.
 //!
-//! After a failed append or sync the file is left as it is: what was in it will be known by reading it back.
+//! After a failed append or sync the file is left as it is: what was in it will be known by reading it back. Only what the
+//! kernel has in memory may come back then: once a sync has failed Linux takes those pages for written, and the next sync
+//! succeeds without them. So all that was read is written once more before it is synced, unless the machine has been started
+//! since: then it came from the disk.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -235,6 +239,8 @@ pub(super) struct Recovered {
     next_number: u64,
     /// Files that are needed no more once there is a new segment.
     obsolete: Vec<PathBuf>,
+    /// Rows are among them that only the tables have from then on.
+    pub carried: bool,
     /// What an operator should hear of.
     pub notice: Option<String>,
 }
@@ -242,7 +248,7 @@ pub(super) struct Recovered {
 impl Recovered {
     /// Nothing: a new journal's.
     pub fn none() -> Recovered {
-        Recovered { sealed: Vec::new(), last: 0, next_number: 1, obsolete: Vec::new(), notice: None }
+        Recovered { sealed: Vec::new(), last: 0, next_number: 1, obsolete: Vec::new(), carried: false, notice: None }
     }
 
     /// Deletes what the tables have already, and segments without a frame.
@@ -256,6 +262,18 @@ struct Found {
     path: PathBuf,
     header: Header,
     raw: Bytes,
+}
+
+impl Found {
+    /// Makes the first `end` bytes survive the machine, whatever became of them before. They are written where they are, so it
+    /// takes no room, and being interrupted leaves each of them as it was or as it is to be.
+    fn write_again(&self, end: usize, boot: u128) -> io::Result<()> {
+        let file = File::options().write(true).open(&self.path)?;
+        if self.header.boot == boot {
+            file.write_all_at(self.raw.get(..end).unwrap_or(&self.raw), 0)?;
+        }
+        file.sync_data()
+    }
 }
 
 /// Where reading had to stop.
@@ -293,8 +311,9 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
         cut(&segments, gap).map_err(OpenError::io(dir))?;
     }
     let kept = segments.iter().take(gap.map_or(segments.len(), |gap| gap.segment + 1));
-    for found in kept {
-        File::open(&found.path).and_then(|file| file.sync_data()).map_err(OpenError::io(&found.path))?;
+    for (segment, found) in kept.enumerate() {
+        let end = gap.filter(|gap| gap.segment == segment).map_or(found.raw.len(), |gap| gap.at);
+        found.write_again(end, boot).map_err(OpenError::io(&found.path))?;
     }
     sync_dir(dir).map_err(OpenError::io(dir))?;
     Ok(recovered)
@@ -306,6 +325,7 @@ fn find_segments(dir: &Path, marker: Marker, recovered: &mut Recovered) -> Resul
     for (number, path) in segment_files(dir).map_err(OpenError::io(dir))? {
         recovered.next_number = recovered.next_number.max(number);
         if number <= marker.segment {
+            recovered.carried = true;
             recovered.obsolete.push(path);
             continue;
         }

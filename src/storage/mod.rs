@@ -28,6 +28,7 @@ mod journal;
 pub mod memory;
 mod notes;
 mod overlay;
+pub mod room;
 mod segment;
 #[cfg(test)]
 mod suite;
@@ -166,6 +167,8 @@ pub struct Usage {
     pub flushes_pending: u64,
     /// Sorted files on disk.
     pub tables: u64,
+    /// Room that the next merge of tables will take until it deletes what it has merged.
+    pub merge_bytes: u64,
     /// Compactions running now.
     pub compactions_running: u64,
     /// Compactions done since opening.

@@ -20,6 +20,7 @@ mod laws;
 mod layouts;
 mod network;
 mod ownership;
+mod proof;
 mod real;
 mod seeds;
 mod stretches;

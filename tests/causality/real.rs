@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
+use redynamo::base::rng::Rng;
 use redynamo::causality::context::{ContextKey, Sealer};
 use redynamo::causality::expiry::Deadline;
-use redynamo::causality::{Clock, Dot};
+use redynamo::causality::{Cell, Clock, Dot};
 use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response};
-use redynamo::replica::{Applied, Commit, Comparison, Described, Found, Next, Options, Replica, Snapshot, rows_said};
+use redynamo::replica::{
+    Applied, Commit, Comparison, Described, Found, LeafRows, Next, Options, Pulling, Replica, Snapshot, rows_said,
+};
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
 use redynamo::storage::{MemoryStore, SyncPolicy};
@@ -27,7 +30,7 @@ pub const REGION: Region = Region { db: Db(0), partition: Partition(0) };
 /// A machine with a disk, and the replica that runs on it.
 pub struct Machine {
     pub store: Arc<MemoryStore>,
-    pub replica: Replica,
+    pub replica: Arc<Replica>,
     opened: u64,
     name: u64,
 }
@@ -36,7 +39,7 @@ impl Machine {
     /// A new one. Its actors are `name` and, should it need others, numbers far above.
     pub fn new(name: u64) -> Machine {
         let store = Arc::new(MemoryStore::new());
-        Machine { replica: open(&store, name), store, opened: 0, name }
+        Machine { replica: Arc::new(open(&store, name)), store, opened: 0, name }
     }
 
     pub fn some(count: u64) -> Vec<Machine> {
@@ -52,7 +55,7 @@ impl Machine {
     /// Opens what the disk has; the cluster may know the node from before.
     pub fn reopen(&mut self, returning: bool) {
         let fresh = self.fresh_actor();
-        self.replica = open_as(&self.store, fresh.0, returning);
+        self.replica = Arc::new(open_as(&self.store, fresh.0, returning));
     }
 
     /// The same in order.
@@ -201,9 +204,31 @@ pub fn refused(_: Fault) -> &'static str {
     "refused"
 }
 
+/// What may become of rows on their way, or of what is said of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flaw {
+    /// One is not there.
+    Skipped,
+    /// All of them come once more.
+    Twice,
+    /// The end of a page is missing, and what lay behind it is not asked about.
+    CutOff,
+    /// Two have each other's content.
+    Misplaced,
+    /// One that is there is said not to be.
+    TakenForGone,
+}
+
 /// A sync that reads its peer live, question by question; each side may change under it.
 pub struct Sync {
-    peer: Snapshot,
+    peer: Arc<Snapshot>,
+    pulling: Pulling,
+    /// Leaves that were not the same when it began, with their hashes at the peer.
+    differed: Vec<(u16, u128)>,
+    /// It sees to it that all rows have come before it joins anything.
+    pub checks: bool,
+    /// What goes wrong now and then.
+    pub flaw: Option<(Flaw, Rng)>,
     mine: u64,
     comparison: Comparison,
     /// Bytes of rows in one answer.
@@ -212,6 +237,8 @@ pub struct Sync {
     pub blind: bool,
     /// Wrong when set: now and then a stretch that differs is taken for equal.
     pub skips: bool,
+    /// The peer's program names the row that a page ends before, and not in which stretch.
+    pub by_row: bool,
     /// What it took.
     pub traffic: Traffic,
 }
@@ -242,9 +269,27 @@ impl Sync {
         };
         let (theirs, ours) = (leaves_of(peer), leaves_of(me));
         let differs = |at: &usize| theirs.get(*at).unwrap_or(&0) != ours.get(*at).unwrap_or(&0);
-        let stretches = (0..LEAVES).filter(differs).map(|leaf| me.replica.stretch_of_leaf(REGION, leaf as u16));
+        let differed = (0..LEAVES).filter(differs).map(|leaf| (leaf as u16, *theirs.get(leaf).unwrap_or(&0)));
+        let differed: Vec<(u16, u128)> = differed.collect();
+        let stretches = differed.iter().map(|(leaf, _)| me.replica.stretch_of_leaf(REGION, *leaf));
         let (comparison, traffic) = (Comparison::of(stretches), Traffic::default());
-        Ok(Sync { peer: snapshot, mine, comparison, page: 1, blind: false, skips: false, traffic })
+        let peer = Arc::new(snapshot);
+        let pulling = me.replica.begin_pull(REGION, &peer);
+        let (checks, flaw) = (false, None);
+        Ok(Sync {
+            peer,
+            pulling,
+            differed,
+            checks,
+            flaw,
+            mine,
+            comparison,
+            page: 1,
+            blind: false,
+            skips: false,
+            by_row: false,
+            traffic,
+        })
     }
 
     /// Merges what one question brings, or joins the clocks at the end; says whether there is more to do.
@@ -260,10 +305,20 @@ impl Sync {
                 if self.skips {
                     found.apart.pop();
                 }
+                if self.by_row {
+                    found = found.by_row(&stretches);
+                }
                 self.count(stretches, &found);
+                if let Some((Flaw::CutOff, rng)) = &mut self.flaw
+                    && rng.chance(0.3)
+                {
+                    found.rows.truncate(found.rows.len() / 2);
+                    found.reached = None;
+                }
                 self.comparison.hear(found).expect("each page is about something")
             }
             Next::Merge(rows) => rows,
+            Next::Done if self.checks && !self.has_all(me, peer)? => return Ok(false),
             Next::Done => {
                 let theirs = if self.blind { self.peer.incarnation } else { peer.replica.incarnation(REGION) };
                 let mine = if self.blind { me.replica.incarnation(REGION) } else { self.mine };
@@ -272,15 +327,50 @@ impl Sync {
                 return Ok(false);
             }
         };
+        let rows = self.harm(me, rows);
         me.replica.merge_rows(REGION, &rows, self.peer.known())?;
         me.commit();
         Ok(true)
     }
 
+    /// What arrives of rows.
+    fn harm(&mut self, me: &Machine, mut rows: LeafRows) -> LeafRows {
+        let Some((flaw, rng)) = self.flaw.as_mut().filter(|_| !rows.is_empty()) else { return rows };
+        let at = rng.below(rows.len() as u64) as usize;
+        match flaw {
+            _ if rng.chance(0.5) => {}
+            Flaw::Skipped => drop(rows.remove(at)),
+            Flaw::Twice => drop(me.replica.merge_rows(REGION, &rows, self.peer.known())),
+            Flaw::Misplaced if at > 0 => {
+                let (one, other) = rows.split_at_mut(at);
+                std::mem::swap(&mut one[at - 1].1, &mut other[0].1);
+            }
+            Flaw::TakenForGone => rows[at].1 = Cell::default(),
+            Flaw::Misplaced | Flaw::CutOff => {}
+        }
+        rows
+    }
+
+    /// Whether all rows have come; what has not is put back.
+    fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
+        let (due, leaves) = (self.pulling.due(), me.replica.unlike(REGION, &self.differed));
+        let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(from) = next {
+            let held = peer.replica.held(REGION, &leaves, &from, &due)?;
+            missing.extend(self.pulling.missing(&held.rows)?);
+            next = held.next;
+        }
+        for row in &missing {
+            self.pulling.restore(row, &peer.replica.answer(REGION, row, &[])?.change.new)?;
+        }
+        me.commit();
+        Ok(missing.is_empty())
+    }
+
     fn count(&mut self, stretches: Vec<Described>, found: &Found) {
         let (mut asked, mut answered) = (BytesMut::new(), BytesMut::new());
         self.traffic.read += rows_said(&stretches);
-        Request::Compare { region: REGION, stretches, settling: false }.put(FEATURES, &mut asked);
+        Request::Compare { region: REGION, stretches, settling: false, names_end: true }.put(FEATURES, &mut asked);
         Response::Compared(Found { rows: Vec::new(), ..found.clone() }).put(&mut answered);
         self.traffic.questions += 1;
         self.traffic.longest = self.traffic.longest.max(asked.len());

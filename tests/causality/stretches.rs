@@ -10,6 +10,7 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::expiry::Deadline;
 use redynamo::causality::{Dot, Payload};
 use redynamo::model::{Draft, Fault, RowKey, Ttl};
+use redynamo::replica::{Described, Said, Stretch};
 
 use crate::real::{Machine, REGION, Sync, Told, refused};
 use crate::seeds::{Outcome, holds, is_caught};
@@ -71,7 +72,7 @@ fn name(member: u64) -> [u8; 8] {
 }
 
 /// Dots of all that others may see.
-fn live(machine: &Machine) -> BTreeSet<Dot> {
+pub fn live(machine: &Machine) -> BTreeSet<Dot> {
     let Some(copied) = machine.replica.copy_region(REGION).unwrap() else { return BTreeSet::new() };
     let mut dots = BTreeSet::new();
     for (_, cell) in copied.rows.map(Result::unwrap) {
@@ -126,6 +127,74 @@ fn diverge(seed: u64, skips: bool) -> Outcome {
     }
     let (mine, theirs) = (live(&machines[0]), live(&machines[1]));
     if mine == theirs { ghost.judge(&mine) } else { Err("diverged") }
+}
+
+/// What messages that did not come, or a pull that ended early, leave: parts of several collections, some large beside small
+/// ones, so that stretches are cut unevenly and pages end anywhere.
+#[test]
+fn a_pull_brings_whatever_parts_of_collections_are_missing() {
+    holds("parts of collections", 300, |seed| parts(seed, false));
+}
+
+#[test]
+fn a_pull_from_a_program_that_names_no_stretch_brings_them_too() {
+    holds("parts of collections, ends by row", 100, |seed| parts(seed, true));
+}
+
+fn parts(seed: u64, by_row: bool) -> Outcome {
+    let (mut rng, [mine, theirs]) = (Rng::new(seed), [1, 2].map(Machine::new));
+    for key in 0..1 + rng.below(4) {
+        let (key, members, mut from) = ([b'a' + key as u8], [100, 1_000, 4_000][rng.below(3) as usize], 0);
+        while from < members {
+            let to = (from + [1, 5, 40, 300][rng.below(4) as usize]).min(members);
+            let (_, told) = theirs.run(|draft| add_as_named(draft, &key, from..to)).map_err(refused)?;
+            if rng.chance(0.5) {
+                mine.apply(&told.expect("members were added")).map_err(refused)?;
+            }
+            from = to;
+        }
+    }
+    let all = live(&theirs);
+    let mut sync = Sync::begin(&mine, &theirs).map_err(refused)?;
+    (sync.page, sync.by_row) = (16 << 10, by_row);
+    while sync.step(&mine, &theirs).map_err(refused)? {}
+    // And back: what one side has seen and does not hold is gone on the other.
+    theirs.sync_from(&mine).map_err(refused)?;
+    if all.is_subset(&live(&mine)) && all.is_subset(&live(&theirs)) { Ok(()) } else { Err("lost") }
+}
+
+/// Members whose names follow each other lie beside each other.
+fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Fault> {
+    draft.begin(key, Kind::Set)?;
+    for member in members {
+        let name = member.to_be_bytes();
+        draft.put_element(key, Kind::Set, &name, Bytes::new(), Ttl::Set(Deadline::Never))?;
+    }
+    Ok(())
+}
+
+/// Commit d12b6ca asks so after a full page, and takes all in front of the row that an answer ends before for compared.
+#[test]
+fn who_asks_out_of_order_and_would_conclude_from_a_row_is_made_to_begin_anew() {
+    let machine = Machine::new(1);
+    machine.run(|draft| add_as_named(draft, b"a", 0..100)).unwrap();
+    let leaf = machine.replica.leaf(&RowKey::head(REGION.db, b"a")).unwrap();
+    let Stretch { from, to } = machine.replica.stretch_of_leaf(REGION, leaf);
+    let middle = RowKey::element(&RowKey::head(REGION.db, b"a"), Kind::Set.tag(), &50u64.to_be_bytes());
+    let described = |from: &Bytes, to: &Bytes| {
+        let stretch = Stretch { from: from.clone(), to: to.clone() };
+        Described { stretch, said: Said::Rows(Vec::new()) }
+    };
+    let (first, second) = (described(&from, &middle), described(&middle, &to));
+    let now = machine.replica.incarnation(REGION);
+    for (asked, page, expected) in [
+        ([first.clone(), second.clone()], 1_000, true),
+        ([second.clone(), first.clone()], 1_000, false),
+        ([second, first], usize::MAX, true),
+    ] {
+        let found = machine.replica.compare(REGION, &asked, page).unwrap().by_row(&asked);
+        assert_eq!(found.incarnation == now, expected, "{asked:?}");
+    }
 }
 
 #[test]

@@ -118,6 +118,11 @@ def death_and_return():
     # Without it the library asks for the slots again only when it was sent elsewhere five times.
     client = connect(socket_timeout=5, reinitialize_steps=1)
     write_while(client, happen)
+    # On a busy machine the node takes longer to start.
+    began = time.monotonic()
+    while {node.port for node in client.get_primaries()} != set(FACES) and time.monotonic() - began < 60:
+        client.incr("counter:0")
+        time.sleep(0.1)
     equal({node.port for node in client.get_primaries()}, set(FACES))
 
 

@@ -103,7 +103,8 @@ fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without
     assert_eq!(wire.say("DYNAMO.BACKUP nightly"), Value::from("OK"));
     let written = wait_for_backup(&mut wire);
     assert_eq!(written.field("stage").text(), "written", "{written:?}");
-    wire.say("DYNAMO.RESTORE nightly");
+    let refused = wire.say("DYNAMO.RESTORE nightly");
+    assert!(refused.error().contains("this very cluster") && refused.error().contains("ANEW"), "{refused:?}");
     assert!(wait_for_backup(&mut wire).field("error").text().contains("this very cluster"));
     old.kill();
 
@@ -120,6 +121,56 @@ fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without
         assert!(seen(&mut new.nodes[node].wire()) == before, "at node {node}");
     }
     assert_eq!(new.nodes[0].wire().say("INCR counter"), Value::Int(42));
+}
+
+#[test]
+fn what_was_deleted_comes_back_when_its_backup_is_written_anew_and_what_is_there_stays() {
+    let cluster = Cluster::of(3, &["--partitions", "16"]);
+    let mut wire = cluster.nodes[0].wire();
+    fill(&mut wire);
+    wire.say("SET string:7 seven");
+    let before = seen(&mut wire);
+    let run =
+        |words: &[&str]| program().args(words).args(["--port", &cluster.nodes[1].port.to_string()]).output().unwrap();
+    assert_eq!(run(&["backup", "nightly"]).status.code(), Some(0));
+    wire.say("SET string:8 later");
+    for key in ["hash", "set", "large", "string:7", "string:9"] {
+        assert_eq!(wire.call(&["DEL", key]), Value::Int(1), "{key}");
+    }
+    let restored = run(&["restore", "nightly", "anew"]);
+    assert_eq!(restored.status.code(), Some(0), "{restored:?}");
+    let mut after = seen(&mut cluster.nodes[2].wire());
+    assert_eq!(after.insert("GET string:8".to_owned(), before["GET string:8"].clone()).as_deref(), Some("later"));
+    assert!(after == before, "{after:?}");
+    assert_eq!(wire.say("FLUSHALL"), Value::from("OK"));
+    assert_eq!(run(&["restore", "nightly"]).status.code(), Some(1), "all of it would stay deleted");
+    assert_eq!(run(&["restore", "nightly", "anew"]).status.code(), Some(0));
+    let after = seen(&mut cluster.nodes[0].wire());
+    assert!(after == before, "{after:?}");
+    assert!(wire.say("PTTL short").text().parse::<i64>().unwrap() > 0);
+    let nowhere = run(&["restore", "weekly"]);
+    assert!(text(&nowhere.stderr).contains("no node has a backup weekly"), "{nowhere:?}");
+}
+
+#[test]
+fn a_backup_that_was_restored_and_deleted_again_is_refused_before_anything_is_done() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut old, mut new] = ["old", "new"].map(|name| Node::new(dir.path(), name, &[]));
+    let mut wire = old.serve().wire();
+    fill(&mut wire);
+    wire.say("DYNAMO.BACKUP b");
+    wait_for_backup(&mut wire);
+    copy(&old.dir.join("backups/b"), &new.dir.join("backups/b"));
+    let mut wire = new.serve().wire();
+    for _ in 0..2 {
+        assert_eq!(wire.say("DYNAMO.RESTORE b"), Value::from("OK"), "twice is as good as once");
+        assert_eq!(wait_for_backup(&mut wire).field("stage").text(), "restored");
+    }
+    wire.say("FLUSHALL");
+    assert!(wire.say("DYNAMO.RESTORE b").error().contains("'DYNAMO.RESTORE b ANEW' writes its keys anew"));
+    assert_eq!(wire.say("DYNAMO.RESTORE b ANEW"), Value::from("OK"));
+    wait_for_backup(&mut wire);
+    assert_eq!(wire.say("GET string:42"), Value::from("42"));
 }
 
 /// Where every key has one owner, all nodes' files are needed.
@@ -150,6 +201,41 @@ fn one_command_backs_up_a_cluster_and_its_files_together_are_restored_into_one_o
     assert!(seen(&mut new.nodes[0].wire()) == before);
 }
 
+/// Nodes are not backed up at one moment: what one file has, another may have seen gone.
+#[test]
+fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
+    let old = Cluster::of(3, &["--partitions", "16"]);
+    let mut wires: Vec<Wire> = old.nodes.iter().map(Node::wire).collect();
+    for (key, member) in (0..20).flat_map(|key| (0..30).map(move |member| (key, member))) {
+        wires[0].say(&format!("SADD set:{key} {member}"));
+        wires[0].say(&format!("SET string:{key} {member}"));
+    }
+    let new = Node::new(old.nodes[0].dir.parent().unwrap(), "new", &["--partitions", "64"]);
+    for (at, wire) in wires.iter_mut().enumerate() {
+        assert_eq!(wire.say("DYNAMO.WITH W 3 SET last 1"), Value::from("OK"));
+        assert_eq!(wire.say("DYNAMO.BACKUP b"), Value::from("OK"));
+        assert_eq!(wait_for_backup(wire).field("stage").text(), "written");
+        // The first members go, then all of a set, and strings in front, in the middle and behind.
+        for key in (0..20).filter(|key| key % 3 == at) {
+            wire.say(&format!("DYNAMO.WITH W 3 SREM set:{key} 0 1 2"));
+            wire.say(&format!("DYNAMO.WITH W 3 DEL string:{key} set:{}", (key + 10) % 20));
+        }
+        copy(&old.nodes[at].dir.join("backups/b"), &new.dir.join("backups/b"));
+    }
+    // The last file is the latest: it has what there was before the last deletions.
+    let mut new = new;
+    let mut wire = new.serve().wire();
+    assert_eq!(wire.say("DYNAMO.RESTORE b"), Value::from("OK"));
+    assert_eq!(wait_for_backup(&mut wire).field("stage").text(), "restored");
+    for key in 0..20 {
+        let deleted = key % 3 < 2;
+        assert_eq!(wire.say(&format!("EXISTS string:{key}")), Value::Int(i64::from(!deleted)), "string:{key}");
+        let emptied = (0..20).any(|by: i32| by % 3 < 2 && (by + 10) % 20 == key);
+        let left = if emptied { 0 } else { 30 - if deleted { 3 } else { 0 } };
+        assert_eq!(wire.say(&format!("SCARD set:{key}")), Value::Int(left), "set:{key}");
+    }
+}
+
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -169,4 +255,43 @@ fn a_new_node_may_find_a_backup_in_its_directory() {
     wire.say("DYNAMO.RESTORE b");
     let restored = wait_for_backup(&mut wire);
     assert_eq!((restored.field("stage").text(), wire.say("GET k")), ("restored".to_owned(), Value::from("v")));
+}
+
+/// No node has to have had everything when its file was written, and a stand-in never has.
+#[test]
+fn keys_are_written_anew_as_the_files_of_all_nodes_have_them_together() {
+    let cluster = Cluster::of(3, &["--partitions", "16"]);
+    let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
+    wires[0].say("RPUSH list a b c");
+    for key in 0..20 {
+        wires[0].say(&format!("DYNAMO.WITH W 3 SADD set:{key} old gone:0 gone:1 gone:2"));
+    }
+    for (at, wire) in wires.iter_mut().enumerate() {
+        assert_eq!(wire.say("DYNAMO.BACKUP b"), Value::from("OK"));
+        assert_eq!(wait_for_backup(wire).field("stage").text(), "written");
+        for key in 0..20 {
+            wire.say(&format!("DYNAMO.WITH W 3 SADD set:{key} new:{at}"));
+            wire.say(&format!("DYNAMO.WITH W 3 SREM set:{key} gone:{at}"));
+            wire.say(&format!("DYNAMO.WITH W 3 SET string:{at}:{key} {key}"));
+        }
+    }
+    assert_eq!(wires[0].say("FLUSHALL"), Value::from("OK"));
+    wires[0].say("SET string:0:1 mine");
+    // The first file has the least, and the last node need not have any.
+    std::fs::remove_dir_all(cluster.nodes[2].dir.join("backups")).unwrap();
+    let port = cluster.nodes[2].port.to_string();
+    let run = program().args(["restore", "b", "anew", "--port", &port]).output().unwrap();
+    assert_eq!(run.status.code(), Some(0), "{run:?}");
+    let texts = |reply: Value| match reply {
+        Value::Many(items) => items.iter().map(Value::text).collect::<Vec<_>>(),
+        other => panic!("no list: {other:?}"),
+    };
+    assert_eq!(texts(wires[1].say("LRANGE list 0 -1")), ["a", "b", "c"]);
+    for key in 0..20 {
+        let mut members = texts(wires[1].say(&format!("SMEMBERS set:{key}")));
+        members.sort();
+        assert_eq!(members, ["gone:1", "gone:2", "new:0", "old"], "set:{key}");
+        let value = if key == 1 { "mine".to_owned() } else { key.to_string() };
+        assert_eq!(wires[2].say(&format!("GET string:0:{key}")).text(), value);
+    }
 }

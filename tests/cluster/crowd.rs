@@ -1,10 +1,11 @@
-//! Many clients of the same few keys, while nothing is wrong: nobody is turned away.
+//! Many clients at once, while nothing is wrong: nobody is turned away.
 
-use std::thread::scope;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::Cluster;
-use super::wire::Value;
+use super::process::{ALONE, Cluster, PATIENCE};
+use super::wire::{Value, request};
 
 /// A job is added: a hash of its own, a place in line, a note in a stream. All in different partitions.
 const ADD: &str = "local id = redis.call('INCR', 'jobs:id') \
@@ -50,4 +51,53 @@ fn a_queue_that_many_work_on_turns_nobody_away() {
     });
     assert!(done > 0);
     assert_eq!(cluster.nodes[0].wire().say("ZCARD jobs:done"), Value::Int(done));
+}
+
+/// A database is cleared behind all that its nodes were sent before: the more others write, the longer that takes.
+#[test]
+fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
+    const AT_ONCE: usize = 100;
+    let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let cluster = Cluster::of(3, &[]);
+    let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let mut wire = cluster.nodes[0].wire();
+    assert_eq!(wire.say("SET old x"), "OK".into());
+    scope(|threads| {
+        for client in 0..6 {
+            let (mut wire, stop, written) = (cluster.nodes[client % 3].wire(), &stop, &written);
+            threads.spawn(move || {
+                let set = |key: usize| request(&["SET", &format!("key:{client}:{}", key % 10_000), &"x".repeat(100)]);
+                for first in (0..).step_by(AT_ONCE) {
+                    if stop.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    let replies = wire.pipeline(&(first..first + AT_ONCE).map(set).collect::<Vec<_>>());
+                    let done = replies.into_iter().filter(|reply| *reply == "OK".into()).count();
+                    written.fetch_add(done, Ordering::Relaxed);
+                }
+            });
+        }
+        let emptying = threads.spawn(|| {
+            let (mut wire, mut longest) = (cluster.nodes[0].wire(), Duration::ZERO);
+            for line in ["FLUSHALL", "FLUSHDB"].repeat(4) {
+                let (before, began) = (written.load(Ordering::Relaxed), Instant::now());
+                while began.elapsed() < Duration::from_millis(500) || written.load(Ordering::Relaxed) < before + 1_000 {
+                    assert!(began.elapsed() < PATIENCE, "nobody writes");
+                    sleep(Duration::from_millis(10));
+                }
+                let asked = Instant::now();
+                assert_eq!(wire.say(line), "OK".into(), "{line} after {:?}", asked.elapsed());
+                longest = longest.max(asked.elapsed());
+            }
+            println!(
+                "{} keys were written, and no database took longer than {longest:?}",
+                written.load(Ordering::Relaxed)
+            );
+        });
+        // Whatever came of it, the others have to end.
+        let emptied = emptying.join();
+        stop.store(true, Ordering::Relaxed);
+        emptied.unwrap();
+    });
+    assert_eq!(wire.say("GET old"), Value::Nil);
 }

@@ -1,9 +1,10 @@
 //! Disks that fill up, break and hang below running nodes. Needs root for file systems of its own, and strace for disks
-//! that break; what cannot be had is skipped, and said.
+//! that break; what cannot be had is skipped, and said. `REDYNAMO_DISK_MB=1000` has disks that fill up with data be larger.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
@@ -186,6 +187,124 @@ fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
     wait_until("writes are taken again", || wire.say("SET more z") == Value::from("OK"));
     assert!(!node.log().contains("it is opened again"), "nothing has failed:\n{}", node.log());
     assert_eq!(node.terminate().code(), Some(0));
+}
+
+/// How large disks are that fill up with data.
+fn disk_mb() -> usize {
+    std::env::var("REDYNAMO_DISK_MB").map_or(100, |text| text.parse().unwrap())
+}
+
+/// Writes values that cannot be packed, until a node refuses for longer than it takes to make room. Answers how many are there.
+fn write_until_full(wire: &mut Wire, round: u64) -> usize {
+    let (mut rng, mut written, mut refused) = (redynamo::base::rng::Rng::new(round), 0, Instant::now());
+    while refused.elapsed() < Duration::from_secs(4) {
+        let mut set = |key: usize| {
+            let value: Vec<u8> = (0..500).flat_map(|_| rng.next_u64().to_be_bytes()).collect();
+            request(&[b"SET".as_slice(), format!("key:{key}").as_bytes(), &value])
+        };
+        let requests: Vec<Vec<u8>> = (written..written + 50).map(&mut set).collect();
+        match wire.pipeline(&requests).iter().take_while(|reply| !reply.is_error()).count() {
+            0 => sleep(Duration::from_millis(100)),
+            taken => (written, refused) = (written + taken, Instant::now()),
+        }
+    }
+    written
+}
+
+#[test]
+fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted() {
+    let Some((_dir, _disk, mut node)) = on_a_small_disk(disk_mb(), &[]) else { return };
+    let mut wire = node.wire();
+    for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
+        let written = write_until_full(&mut wire, round as u64);
+        assert!(written > 120 * disk_mb(), "{written} keys of 4 KB");
+        let why = wire.say("SET more x").error().to_owned();
+        let wanted = "'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 12.5 MB";
+        assert!(why.contains(if disk_mb() == 100 { wanted } else { "'disk-free-min' is 64.0 MB" }), "{why}");
+        // A restart changes nothing of it, and does no harm.
+        assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
+        node.serve();
+        wire = node.wire();
+        match delete {
+            "FLUSHALL" => assert_eq!(wire.say("FLUSHALL"), Value::from("OK")),
+            _ => (0..written / 4)
+                .for_each(|key| assert_eq!(wire.call(&["DEL", &format!("key:{key}")]), Value::Int(1), "key:{key}")),
+        }
+        let began = Instant::now();
+        sleep(Duration::from_secs(1));
+        wait_until("writes are taken again", || !wire.say("SET more x").is_error());
+        println!("after {delete} of {written} keys: {:.1} s", began.elapsed().as_secs_f64());
+        assert!(began.elapsed() < Duration::from_secs(30), "after {:?}", began.elapsed());
+        if delete == "DEL" {
+            (written / 4..written)
+                .for_each(|key| assert_eq!(wire.call(&["STRLEN", &format!("key:{key}")]), Value::Int(4000)));
+        }
+    }
+    assert!(!node.log().contains("it is opened again"), "nothing has failed:\n{}", node.log());
+}
+
+#[test]
+fn three_full_disks_take_writes_again_after_some_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut disks = Vec::new();
+    for name in ["node-1", "node-2", "node-3"] {
+        let Some(disk) = SmallDisk::mount(&dir.path().join(name), disk_mb()) else { return };
+        disks.push(disk);
+    }
+    let cluster = Cluster::placed(3, &[], |node| node.dir = dir.path().join(&node.name).join("data"));
+    let mut wire = cluster.nodes[0].wire();
+    for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
+        let written = write_until_full(&mut wire, 7 + round as u64);
+        assert!(written > 100 * disk_mb(), "{written} keys of 4 KB");
+        match delete {
+            "FLUSHALL" => assert_eq!(wire.say("FLUSHALL"), Value::from("OK")),
+            _ => (0..written / 4)
+                .for_each(|key| assert_eq!(wire.call(&["DEL", &format!("key:{key}")]), Value::Int(1), "key:{key}")),
+        }
+        let began = Instant::now();
+        wait_until("all nodes take writes again", || cluster.nodes.iter().all(|node| takes_writes(node.port)));
+        println!("after {delete} of {written} keys: {:.1} s", began.elapsed().as_secs_f64());
+        if delete == "DEL" {
+            (written / 4..written)
+                .for_each(|key| assert_eq!(wire.call(&["STRLEN", &format!("key:{key}")]), Value::Int(4000)));
+        }
+    }
+}
+
+/// Bytes of all files below a directory.
+fn size_of(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let size = |entry: fs::DirEntry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => size_of(&entry.path()),
+        // One that is gone by now has no size.
+        _ => entry.metadata().map_or(0, |file| file.blocks() * 512),
+    };
+    entries.map(size).sum()
+}
+
+#[test]
+fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_writes_any_more() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "single", &[]);
+    let mut wire = node.serve().wire();
+    let value = vec![7; 1 << 20];
+    for key in 0..200 {
+        let value: Vec<u8> =
+            value.iter().zip(0u32..).map(|(_, n)| (n.wrapping_mul(2_654_435_761 + key) >> 13) as u8).collect();
+        assert_eq!(wire.call(&[b"SET".as_slice(), format!("key:{key}").as_bytes(), &value]), Value::from("OK"));
+    }
+    assert!(size_of(&node.dir) > 100 << 20);
+    for key in 0..199 {
+        assert_eq!(wire.call(&["DEL", &format!("key:{key}")]), Value::Int(1));
+    }
+    let began = Instant::now();
+    while size_of(&node.dir) > 30 << 20 {
+        assert!(began.elapsed() < Duration::from_secs(120), "{} MB are left", size_of(&node.dir) >> 20);
+        sleep(Duration::from_millis(200));
+    }
+    assert_eq!(wire.say("STRLEN key:199"), Value::Int(1 << 20));
+    // Only merging tables gives room back.
+    assert!(node.figure("redynamo_storage_compactions_total") > 0, "{}", node.page("/metrics"));
 }
 
 /// Clients that write through every node, and what became of it.

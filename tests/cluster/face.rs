@@ -1,6 +1,6 @@
 //! The cluster face: what every node says of the slots, what it answers for its own, and the nudge after a change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::process::{Cluster, Node, PATIENCE, free_ports};
@@ -145,6 +145,72 @@ fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are
     }
     cluster.nodes[2].serve();
     until_moved(&mut wires[0], "GET key:1");
+}
+
+/// What go-redis does with a cluster by default, as its sources have it (v9.22): every connection asks for notices, and nobody
+/// heeds them. It asks for the slots when it is sent elsewhere, and else once a minute. Until then it dials who had a slot.
+struct GoRedis {
+    wires: BTreeMap<u16, Wire>,
+    slots: Vec<(i64, i64, u16)>,
+}
+
+impl GoRedis {
+    fn to(port: u16) -> GoRedis {
+        GoRedis { wires: BTreeMap::new(), slots: slots(&mut Wire::to(port)) }
+    }
+
+    /// Asks a node, which may be gone.
+    fn ask(&mut self, port: u16, line: &str) -> std::io::Result<Value> {
+        let mut wire = match self.wires.remove(&port) {
+            Some(wire) => wire,
+            None => {
+                let mut wire = Wire::open(port)?;
+                wire.try_call(&["HELLO", "3"])?;
+                wire.try_call(&["CLIENT", "MAINT_NOTIFICATIONS", "ON", "moving-endpoint-type", "internal-ip"])?;
+                wire
+            }
+        };
+        wire.send(&request(&line.split(' ').collect::<Vec<_>>()))?;
+        let mut answer = wire.read()?;
+        while matches!(&answer, Value::Many(notice) if notice.first() == Some(&"SMIGRATED".into())) {
+            answer = wire.read()?;
+        }
+        self.wires.insert(port, wire);
+        Ok(answer)
+    }
+
+    fn get(&mut self, key: &str, slot: i64) -> Result<Value, String> {
+        let mut port = owner(&self.slots, slot);
+        let mut last = String::new();
+        for _ in 0..4 {
+            match self.ask(port, &format!("GET {key}")) {
+                Ok(Value::Error(moved)) if moved.starts_with("MOVED ") => {
+                    port = moved.rsplit_once(':').unwrap().1.parse().unwrap();
+                    self.slots = slots(&mut Wire::to(port));
+                }
+                Ok(answer) => return Ok(answer),
+                Err(error) => last = error.to_string(),
+            }
+        }
+        Err(last)
+    }
+}
+
+#[test]
+fn who_heeds_none_of_the_notices_that_it_asked_for_finds_the_keys_of_a_dead_node() {
+    let mut cluster = cluster_of(3);
+    let mut plain = Wire::to(faces(&cluster)[0]);
+    let keys: Vec<(String, i64)> = (0..60)
+        .map(|number| format!("key:{number}"))
+        .map(|key| (key.clone(), plain.say(&format!("CLUSTER KEYSLOT {key}")).int()))
+        .collect();
+    let mut client = GoRedis::to(faces(&cluster)[0]);
+    keys.iter().for_each(|(key, slot)| assert_eq!(client.get(key, *slot), Ok(Value::Nil)));
+    cluster.nodes[2].kill();
+    let began = Instant::now();
+    while keys.iter().filter(|(key, slot)| client.get(key, *slot).is_err()).count() > 0 {
+        assert!(began.elapsed() < Duration::from_secs(20), "its keys are not found");
+    }
 }
 
 #[test]

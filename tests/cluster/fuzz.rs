@@ -437,7 +437,7 @@ impl Author {
             1 => b"*3\r\n$abc\r\n".to_vec(),
             2 => b"*1\r\n$-5\r\n".to_vec(),
             3 => b"*99999999999999999999\r\n".to_vec(),
-            4 => b"*1048577\r\n$3\r\n".to_vec(),
+            4 => b"*2147483648\r\n$3\r\n".to_vec(),
             5 => b"*2\r\n$3\r\nGET\r\n:5\r\n".to_vec(),
             6 => b"*1\r\n".repeat(length),
             7 => b"get \"abc\r\n".to_vec(),

@@ -345,3 +345,38 @@ fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
     assert!(!gone.wait_for_the_end().success());
     assert!(gone.log().contains("was removed from its cluster"), "{}", gone.log());
 }
+
+#[test]
+fn a_drained_node_that_joins_again_takes_its_share_again() {
+    let mut growing = Growing::of_one();
+    for _ in 0..3 {
+        growing.add(&[]);
+    }
+    let mut wire = growing.nodes[0].wire();
+    assert_eq!(wire.say("SET k v"), Value::from("OK"));
+    let owned = |wire: &mut Wire| {
+        let layout = wire.say("DYNAMO.LAYOUT");
+        let nodes = layout.field("nodes").items().iter();
+        let named = nodes.map(|node| (node.field("node").text(), node.field("owned").int()));
+        named.collect::<BTreeMap<_, _>>()["node-4"]
+    };
+    let orders = [
+        ("DRAIN node-4", false),
+        ("JOIN node-4", true),
+        ("DRAIN node-4", false),
+        ("ZONE node-4 west", false),
+        ("JOIN node-4 ZONE east", true),
+    ];
+    for (order, owns) in orders {
+        let began = Instant::now();
+        // The layout before it may be on its way still.
+        while wire.say(&format!("DYNAMO.{order}")) != Value::from("OK") {
+            assert!(began.elapsed() < PATIENCE, "{order}: {:?}", wire.say("DYNAMO.LAYOUT"));
+            sleep(Duration::from_millis(50));
+        }
+        while (owned(&mut wire) > 0) != owns {
+            assert!(began.elapsed() < PATIENCE, "{order}: {:?}", wire.say("DYNAMO.LAYOUT"));
+            sleep(Duration::from_millis(50));
+        }
+    }
+}

@@ -6,9 +6,11 @@
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
 mod backup;
+mod clients;
 mod crowd;
 mod disk;
 mod face;
+mod founding;
 mod frozen;
 mod fuzz;
 mod grow;

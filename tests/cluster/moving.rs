@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::process::Cluster;
 use super::wire::{Value, Wire};
@@ -24,7 +24,7 @@ impl Guided {
     fn say(&mut self, line: &str) -> Value {
         let first = self.wire.say(line);
         let Value::Many(notice) = &first else { return first };
-        assert_eq!((&notice[0], &notice[2]), (&"MOVING".into(), &Value::Int(10)), "{notice:?}");
+        assert_eq!((&notice[0], &notice[2]), (&"MOVING".into(), &Value::Int(8)), "{notice:?}");
         let reply = self.wire.read().unwrap();
         let port = notice[3].text().rsplit_once(':').unwrap().1.parse().unwrap();
         *self = Guided { moves: self.moves + 1, ..Guided::to(port) };
@@ -63,4 +63,17 @@ fn who_asks_to_be_told_notices_nothing_of_a_rolling_restart() {
         let moves: usize = clients.into_iter().map(|client| client.join().unwrap()).sum();
         assert!(moves >= 6, "only {moves} times did anybody go elsewhere");
     });
+}
+
+/// Whatever runs containers kills them after `shutdown-timeout`.
+#[test]
+fn a_node_has_ended_in_time_though_a_client_stays() {
+    let mut cluster = Cluster::of(2, &["--shutdown-timeout", "10"]);
+    cluster.wait_until_whole();
+    let stays = Guided::to(cluster.nodes[1].port);
+    let began = Instant::now();
+    assert_eq!(cluster.nodes[1].terminate().code(), Some(0), "{}", cluster.nodes[1].log());
+    assert!(began.elapsed() < Duration::from_secs(10), "{}", cluster.nodes[1].log());
+    assert!(cluster.nodes[1].log().contains("Not all clients that were told to go elsewhere have gone"));
+    drop(stays);
 }

@@ -156,13 +156,13 @@ impl Told {
     }
 
     /// The same as [`Told::did`], as soon as a node that was killed is taken for dead.
-    fn did_when_dead(cluster: &Cluster, line: &str, wanted: &str) {
+    fn did_when_dead(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let began = Instant::now();
         while Told::of(cluster, &line.replace(" --yes", "")).complained.contains("is live") {
             assert!(began.elapsed() < PATIENCE, "{line}");
             sleep(LOOK);
         }
-        Told::did(cluster, line, wanted);
+        Told::did(cluster, line, wanted)
     }
 }
 
@@ -221,7 +221,9 @@ fn the_command_line_leads_a_cluster_through_its_life() {
     Told::refused(&cluster, "leave nobody --yes", "there is no node nobody");
     cluster.nodes[2].kill();
     assert!(status(&cluster).iter().any(|line| line.starts_with("BAD   node-3 does not answer")));
-    Told::did_when_dead(&cluster, "replace node-3 node-4 --yes", IN_FORCE);
+    let plan = Told::did_when_dead(&cluster, "replace node-3 node-4 --yes", IN_FORCE).said;
+    assert!(plan.contains("REMOVE node-3") && plan.contains("JOIN node-4 "), "{plan}");
+    assert!(!plan.contains("JOIN node-3"), "who is dead does not join: {plan}");
     assert_eq!((owned(&cluster, "node-3"), owned(&cluster, "node-4")), (-1, 16));
     Told::did(&cluster, "leave node-4 --yes", IN_FORCE);
     assert!(fourth.wait_for_the_end().success());
@@ -231,4 +233,71 @@ fn the_command_line_leads_a_cluster_through_its_life() {
     assert_eq!(cluster.nodes[0].wire().say("GET k"), Value::from("v"));
     cluster.nodes[0].kill();
     Told::refused(&cluster, "status", "does not answer");
+}
+
+#[test]
+fn a_change_that_is_asked_for_during_another_one_comes_next() {
+    let cluster = Cluster::of(3, &[]);
+    let first = format!("127.0.0.1:{}", cluster.nodes[0].peer_port);
+    for round in 1.. {
+        let parent = tempfile::tempdir().unwrap();
+        let mut fourth = Node::new(parent.path(), "node-4", &["--join", &first]);
+        fourth.serve();
+        if round == 1 {
+            // Who asks at once is not told that nothing happens, only since the others do not know the new node yet.
+            Told::did(&cluster, "transfers", IN_FORCE);
+            assert!(owned(&cluster, "node-4") > 0);
+        }
+        let (began, mut wire) = (Instant::now(), cluster.nodes[0].wire());
+        while *wire.say("DYNAMO.LAYOUT").field("change") == Value::Nil && owned(&cluster, "node-4") <= 0 {
+            assert!(began.elapsed() < PATIENCE, "node-4 does not join");
+        }
+        let told = Told::did(&cluster, "leave node-4 --yes", IN_FORCE);
+        assert!(fourth.wait_for_the_end().success());
+        if told.complained.contains("this one comes next") {
+            break;
+        }
+        assert!(round < 20, "it always came too late: {}", told.complained);
+    }
+}
+
+#[test]
+fn who_asks_a_node_without_its_password_is_told_where_to_put_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "locked", &["--requirepass", "secret"]);
+    node.serve();
+    let none = "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH";
+    let wrong = "it has another password than that of --requirepass, or of REDISCLI_AUTH";
+    for subcommand in ["status", "layout"] {
+        let ask = |words: &[&str], variable: Option<&str>| {
+            let mut command = redynamo(node.port, &[&[subcommand], words].concat());
+            command.env_remove("REDISCLI_AUTH").envs(variable.map(|password| ("REDISCLI_AUTH", password)));
+            let output = command.output().unwrap();
+            (output.status.code(), text(&output.stdout), text(&output.stderr))
+        };
+        for (variable, why) in [(None, none), (Some("guess"), wrong)] {
+            let (code, said, complained) = ask(&[], variable);
+            assert!(code == Some(1) && complained.contains(why), "{subcommand}: {code:?}\n{said}{complained}");
+        }
+        // What it says to do helps.
+        for (words, variable) in [(&["--requirepass", "secret"][..], None), (&[], Some("secret"))] {
+            let (code, said, complained) = ask(words, variable);
+            assert!(code == Some(0) && said.contains("locked"), "{subcommand}: {code:?}\n{said}{complained}");
+        }
+    }
+}
+
+#[test]
+fn top_ends_where_there_is_no_terminal_and_names_what_prints_the_same_once() {
+    let cluster = Cluster::of(1, &[]);
+    let mut top = redynamo(cluster.nodes[0].port, &["top"]).spawn().unwrap();
+    let began = Instant::now();
+    while top.try_wait().unwrap().is_none() && began.elapsed() < PATIENCE {
+        sleep(LOOK);
+    }
+    // One that goes on has no exit code.
+    let _ = top.kill();
+    let output = top.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), String::new()));
+    assert_eq!(text(&output.stderr), "'redynamo top' draws on a terminal; 'redynamo status' prints it once\n");
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -11,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::place::coordinator;
+use super::place::{coordinator, without_settings};
 pub use super::place::{holdings, program};
-use super::wire::Wire;
+use super::wire::{Value, Wire};
 
 /// More than any step takes on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -49,11 +50,13 @@ pub struct Node {
     pub dir: PathBuf,
     pub port: u16,
     pub peer_port: u16,
-    admin_port: u16,
+    pub admin_port: u16,
     /// Directives besides those of its place.
     pub words: Vec<String>,
     /// Variables besides those of the test's own environment.
     pub variables: Vec<(String, String)>,
+    /// How many files it may open; none for as many as this test may.
+    pub most_files: Option<u32>,
     log: PathBuf,
     child: Option<Child>,
 }
@@ -70,6 +73,7 @@ impl Node {
             admin_port,
             words: words.iter().map(|word| (*word).to_owned()).collect(),
             variables: Vec::new(),
+            most_files: None,
             log: parent.join(format!("{name}.log")),
             child: None,
         }
@@ -79,7 +83,7 @@ impl Node {
     pub fn start(&mut self) -> &mut Node {
         assert!(self.child.is_none(), "{} runs", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
-        let mut command = program();
+        let mut command = self.most_files.map_or_else(program, program_with_files);
         command.args(["--bind", "127.0.0.1", "--node-name", &self.name]);
         command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
         command.args(["--admin-port", &self.admin_port.to_string()]).arg("--dir").arg(&self.dir).args(&self.words);
@@ -99,7 +103,7 @@ impl Node {
         let began = Instant::now();
         loop {
             if let Ok(mut wire) = Wire::open(self.port)
-                && wire.try_call(&["PING"]).is_ok()
+                && wire.try_call(&["PING"]).is_ok_and(|answer| !is_starting(&answer))
             {
                 return;
             }
@@ -175,6 +179,23 @@ impl Node {
         Wire::to(self.port)
     }
 
+    /// All that its admin port answers, from the first line on.
+    pub fn page(&self, path: &str) -> String {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.admin_port)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        answer
+    }
+
+    /// A figure as Prometheus reads it, by its name and labels.
+    pub fn figure(&self, name: &str) -> u64 {
+        let page = self.page("/metrics");
+        let found = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+        found.unwrap_or_else(|| panic!("no {name} in {page}"))
+    }
+
     /// Memory that is in use by the process, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
@@ -193,6 +214,19 @@ impl Drop for Node {
             eprintln!("--- {} said:\n{}", self.name, self.log());
         }
     }
+}
+
+/// The program, which may open so many files.
+fn program_with_files(most: u32) -> Command {
+    let program = program();
+    let mut command = without_settings(Command::new("sh"));
+    command.args(["-c", &format!("ulimit -n {most} && exec \"$0\" \"$@\"")]).arg(program.get_program());
+    command
+}
+
+/// Whether a node says that it is not there yet.
+pub fn is_starting(answer: &Value) -> bool {
+    matches!(answer, Value::Error(text) if text.starts_with("LOADING "))
 }
 
 /// Sends a signal by name.

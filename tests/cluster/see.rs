@@ -293,3 +293,30 @@ fn top_shows_a_cluster_in_a_terminal_and_ends_while_its_node_hangs() {
     screen.press_q();
     signal(cluster.nodes[0].pid(), "CONT");
 }
+
+/// Each key is on all three nodes: who adds up what they say must not count it three times.
+#[test]
+fn keys_that_all_nodes_count_add_up_to_what_the_cluster_has() {
+    let cluster = Cluster::of(3, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    (0..300).for_each(|key| assert_eq!(wire.say(&format!("SET key:{key} x")), "OK".into()));
+    (0..20).for_each(|key| assert_eq!(wire.say(&format!("DEL key:{key}")), Value::Int(1)));
+    // Nodes learn of each other's keys about once a second, and must not add those to their own.
+    for node in &cluster.nodes {
+        let mut wire = node.wire();
+        wait_until(|| wire.say("INFO keyspace").text().contains("db0:keys=280,"), "a node that knows of all keys");
+    }
+    let counted: Vec<u64> = cluster.nodes.iter().map(|node| node.figure("redis_db_keys{db=\"db0\"}")).collect();
+    assert_eq!(wire.say("DBSIZE"), Value::Int(280));
+    assert_eq!(counted.iter().sum::<u64>(), 280, "{counted:?}");
+}
+
+#[test]
+fn a_node_that_has_no_tables_has_merged_none() {
+    let cluster = Cluster::of(1, &[]);
+    // It looks for something to merge about once a second.
+    sleep(Duration::from_secs(3));
+    let figure = |name: &str| cluster.nodes[0].figure(name);
+    assert_eq!(figure("redynamo_storage_tables"), 0);
+    assert_eq!(figure("redynamo_storage_compactions_total"), 0);
+}

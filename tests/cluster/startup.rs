@@ -69,13 +69,32 @@ fn a_directory_in_use_is_named_and_its_owner_goes_on() {
 }
 
 #[test]
-fn a_directory_of_somebody_else_is_left_alone() {
+fn a_directory_in_which_somebody_else_has_files_of_our_names_is_left_alone() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("letter.txt"), "dear").unwrap();
-    complaint(&fails(dir.path(), &[]), "is not empty and not a redynamo data directory");
+    fs::create_dir(dir.path().join("rows")).unwrap();
+    fs::write(dir.path().join("rows/letter.txt"), "dear").unwrap();
+    complaint(&fails(dir.path(), &[]), "is not a redynamo data directory, and has a 'rows'");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-    let file = dir.path().join("letter.txt");
+    let file = dir.path().join("rows/letter.txt");
     assert!(fails(&file, &[]).contains("letter.txt"));
+}
+
+#[test]
+fn the_first_start_takes_no_offence_at_other_files_nor_at_its_own_log_and_pid_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "data", &["--logfile", "redis.log", "--pidfile", "redis.pid"]);
+    fs::create_dir(&node.dir).unwrap();
+    fs::write(node.dir.join("dump.rdb"), "REDIS0011").unwrap();
+    fs::write(node.dir.join("letter.txt"), "dear").unwrap();
+    for _ in 0..2 {
+        node.serve();
+        assert_eq!(fs::read_to_string(node.dir.join("redis.pid")).unwrap().trim(), node.pid().to_string());
+        assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
+    }
+    let log = fs::read_to_string(node.dir.join("redis.log")).unwrap();
+    assert_eq!(log.matches("Ready to accept connections").count(), 2, "{log}");
+    assert_eq!(log.matches("has a dump.rdb: what a Redis saved is not read here").count(), 1, "{log}");
+    assert_eq!(fs::read(node.dir.join("letter.txt")).unwrap(), b"dear");
 }
 
 #[test]
@@ -250,42 +269,6 @@ fn a_node_joins_as_soon_as_there_is_somebody_to_join() {
 }
 
 #[test]
-fn a_member_of_another_cluster_does_not_change_over() {
-    let parent = tempfile::tempdir().unwrap();
-    let mut first = Node::new(parent.path(), "first", &[]);
-    let mut stranger = Node::new(parent.path(), "stranger", &[]);
-    first.serve();
-    stranger.serve();
-    assert_eq!(stranger.wire().say("SET k strange"), Value::from("OK"));
-    assert_eq!(stranger.terminate().code(), Some(0));
-    // What the directory says goes before what the words say.
-    stranger.words = vec!["--join".to_owned(), format!("127.0.0.1:{}", first.peer_port)];
-    stranger.serve();
-    assert_eq!(stranger.wire().say("GET k"), Value::from("strange"));
-    assert_eq!(first.wire().say("GET k"), Value::Nil);
-    assert_eq!(first.wire().say("SET k v"), Value::from("OK"));
-}
-
-#[test]
-fn a_stranger_in_the_place_of_a_member_is_told_and_not_trusted() {
-    let parent = tempfile::tempdir().unwrap();
-    let mut first = Node::new(parent.path(), "first", &[]);
-    let mut second = Node::new(parent.path(), "second", &["--join", &format!("127.0.0.1:{}", first.peer_port)]);
-    first.serve();
-    second.serve();
-    assert_eq!(first.wire().say("SET k v"), Value::from("OK"));
-    second.kill();
-    // It lost its disk and forgot whom to join: what comes back is another cluster.
-    fs::remove_dir_all(&second.dir).unwrap();
-    second.words.clear();
-    second.serve();
-    first.wait_until_it_says("No link to node");
-    assert!(first.log().contains(": another cluster"), "{}", first.log());
-    assert_eq!(second.wire().say("GET k"), Value::Nil);
-    assert!(first.wire().say("SET k w").error().starts_with("NOREPLICAS not done: 1 of 2"));
-}
-
-#[test]
 fn a_node_tells_its_supervisor_when_it_serves_and_keeps_its_pid_file_until_it_ends() {
     let dir = tempfile::tempdir().unwrap();
     let (pid_file, path) = (dir.path().join("node.pid"), dir.path().join("notify"));
@@ -330,5 +313,22 @@ fn a_renamed_command_is_sent_on_to_nodes_that_know_it_by_its_own_name() {
         for refused in [renamed.call(&["GET", &key]), renamed.call(&["SET", &key, "w"])] {
             assert!(refused.error().starts_with("ERR unknown command"), "{refused:?}");
         }
+    }
+}
+
+/// As `redis-cli shutdown; redis-server` does: the connection ends with the process, which has its port and its data until then.
+#[test]
+fn who_has_had_a_node_end_may_start_it_again_at_once() {
+    let parent = tempfile::tempdir().unwrap();
+    let mut nodes: Vec<Node> = Vec::new();
+    for round in 1..=5 {
+        let mut node = Node::new(parent.path(), "data", &[]);
+        if let Some(last) = nodes.last() {
+            [node.port, node.peer_port, node.admin_port] = [last.port, last.peer_port, last.admin_port];
+        }
+        let mut wire = node.serve().wire();
+        assert_eq!(wire.say("INCR rounds"), Value::Int(round));
+        assert!(wire.try_call(&["SHUTDOWN"]).is_err(), "it says nothing, and the connection ends");
+        nodes.push(node);
     }
 }

@@ -92,7 +92,8 @@ impl Program {
         let inner = Reader::new(own.clone().into()).bytes().unwrap();
         put_bytes(&mut longer, &[&inner[..], self.more].concat());
         let (version, cluster_name) = (self.version, "redynamo".into());
-        Step::Hello(Hello { version, cluster_name, cluster: None, member, nonce: [7; 16] }).put(&mut all);
+        Step::Hello(Hello { version, cluster_name, cluster: None, member, seeks: String::new(), nonce: [7; 16] })
+            .put(&mut all);
         let at = all.windows(own.len()).position(|part| part == own).unwrap();
         [&all[..at], &longer, &all[at + own.len()..]].concat()
     }
@@ -123,7 +124,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
             let response = match Request::read(body.clone()).unwrap() {
                 // It coordinates nothing.
                 Request::Ping { digest, .. } => {
-                    Response::Pong { digest, health: Health { ready: false, counted: true }, now_ms: 0 }
+                    Response::Pong { digest, health: Health { ready: false, counted: true }, now_ms: 0, outlook: None }
                 }
                 Request::Members(members) => Response::Members(members),
                 Request::Apply { delta, .. } if delta.region.db == Db(0) => {

@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use redynamo::commands::resolve;
 
+use super::wire::Frame;
+
 /// A line that is answered otherwise.
 pub struct Difference {
     /// The line of a script.
@@ -98,9 +100,13 @@ struct Explained {
     why: &'static str,
 }
 
+const GIVEN: &str = "Redis 8 believes no group to have been given more than there ever was, and knows the lag of an \
+                     empty stream";
 const SLOTS: &str = "keys of several slots are asked one after the other, each for all that concerns it";
 
 const EXPLAINED: &[Explained] = &[
+    Explained { name: "XINFO|GROUPS", redis: "*", ours: "*", why: GIVEN },
+    Explained { name: "XINFO|STREAM", redis: "*", ours: "*", why: GIVEN },
     Explained { name: "SSCAN", redis: "-WRONGTYPE", ours: "-ERR invalid cursor\r\n", why: CURSOR },
     Explained { name: "HSCAN", redis: "-WRONGTYPE", ours: "-ERR invalid cursor\r\n", why: CURSOR },
     Explained { name: "ZSCAN", redis: "-WRONGTYPE", ours: "-ERR invalid cursor\r\n", why: CURSOR },
@@ -135,7 +141,17 @@ pub fn explains(before: &[Vec<Bytes>], args: &[Bytes], redis: &[u8], ours: &[u8]
             && (explained.name.is_empty() || name.eq_ignore_ascii_case(explained.name))
             && redis.starts_with(explained.redis.as_bytes())
             && ours.starts_with(explained.ours.as_bytes())
+            && (explained.why != GIVEN || differ_in_progress_only(&name, redis, ours))
     })
+}
+
+/// Whether two replies of `XINFO` are the same but for how far groups have come. `XINFO STREAM` is full of times.
+fn differ_in_progress_only(name: &str, redis: &[u8], ours: &[u8]) -> bool {
+    // Since when a consumer has got nothing is told from Redis 7.2 on.
+    let names: [&[u8]; 3] = [b"entries-read", b"lag", b"active-time"];
+    let rest = |reply: &[u8]| names.iter().fold(Frame::parse(reply), |frame, name| frame.without(name));
+    let (redis, ours) = (rest(redis), rest(ours));
+    if name.eq_ignore_ascii_case("XINFO|STREAM") { redis.shape() == ours.shape() } else { redis == ours }
 }
 
 /// Whether a reason can be one here: a HyperLogLog is damaged by what changes bytes of it, and keys with a tag share a slot.
@@ -144,6 +160,7 @@ fn applies(why: &str, before: &[Vec<Bytes>], args: &[Bytes]) -> bool {
     let damages = |call: &Vec<Bytes>| resolve(call).is_ok_and(|spec| DAMAGES.contains(&spec.name));
     match why {
         DAMAGED => before.iter().any(|call| damages(call) && args.get(1).is_some_and(|key| call.contains(key))),
+        GIVEN => before.iter().any(|call| call.first().is_some_and(|name| name.eq_ignore_ascii_case(b"xgroup"))),
         SLOTS => !args.iter().any(|arg| arg.starts_with(b"{")),
         _ => true,
     }

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use redynamo::commands::resolve;
 use redynamo::resp::Protocol;
 
 use super::script::words;
 use super::servers::Server;
-use super::wire::Connection;
+use super::wire::{Connection, Frame};
 
 /// How many commands these are.
 const COMMANDS: usize = 121;
@@ -164,6 +165,43 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
         assert_eq!(called.len(), COMMANDS, "{called:?}");
+    }
+}
+
+#[test]
+fn a_cluster_has_one_database_and_describes_itself_as_redis_does() {
+    let Some(redis) = Server::redis_cluster() else { return };
+    let ours = Server::our_cluster_face();
+    await_slots(&redis);
+    for protocol in [Protocol::Resp2, Protocol::Resp3] {
+        let (mut redis, mut ours) = (redis.connect(protocol), ours.connect(protocol));
+        let mut ask = |line: &str| [&mut redis, &mut ours].map(|connection| connection.call(&words(line)));
+        for line in [
+            "SET {t}k v",
+            "SELECT 1",
+            "MOVE {t}k 1",
+            "COPY {t}k {t}l DB 1",
+            "COPY {t}k {t}k DB 1",
+            "COPY {t}k {t}l DB 0",
+            "SWAPDB 0 1",
+            "EVAL 'return redis.call(\\'MOVE\\', KEYS[1], 1)' 1 {t}k",
+            "EVAL 'return redis.call(\\'COPY\\', KEYS[1], KEYS[2], \\'DB\\', 1)' 2 {t}k {t}l",
+            "DBSIZE",
+            "FLUSHALL",
+        ] {
+            let [theirs, answer] = ask(line);
+            assert_eq!(theirs, answer, "{line} in {protocol:?}");
+        }
+        for line in ["CLUSTER SLOTS", "CLUSTER SHARDS"] {
+            let [theirs, answer] = ask(line).map(|reply| Frame::parse(&reply).shape());
+            assert_eq!(theirs, answer, "{line} in {protocol:?}");
+        }
+        let names = |reply: Bytes| -> Vec<String> {
+            let text = String::from_utf8_lossy(&reply).into_owned();
+            text.lines().skip(1).map(|line| line.rsplit_once(':').map_or(line, |(name, _)| name).to_owned()).collect()
+        };
+        let [theirs, answer] = ask("CLUSTER INFO").map(names);
+        assert_eq!(theirs, answer);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Servers of this machine, each on a port of its own, gone when the test is over.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,20 +20,17 @@ pub struct Server {
 impl Server {
     /// Redis, without persistence; none where it is not installed.
     pub fn redis() -> Option<Server> {
+        Server::redis_with(&[])
+    }
+
+    /// The same with other settings besides.
+    pub fn redis_with(words: &[&str]) -> Option<Server> {
         if !is_redis_installed() {
             return None;
         }
         // Clients that wait are looked after `hz` times a second.
-        Some(Server::start(Command::new("redis-server").args([
-            "--save",
-            "",
-            "--appendonly",
-            "no",
-            "--hz",
-            "500",
-            "--enable-debug-command",
-            "yes",
-        ])))
+        let usual = ["--save", "", "--appendonly", "no", "--hz", "500", "--enable-debug-command", "yes"];
+        Some(Server::start(Command::new("redis-server").args(usual).args(words)))
     }
 
     /// Two of them.
@@ -64,7 +61,8 @@ impl Server {
         server
     }
 
-    fn ours_with(words: &[&str]) -> Server {
+    /// The same with other settings besides.
+    pub fn ours_with(words: &[&str]) -> Server {
         let program = std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
         let peer_port = free_port().to_string();
         Server::start(
@@ -86,6 +84,14 @@ impl Server {
     /// A new connection.
     pub fn connect(&self, protocol: Protocol) -> Connection {
         Connection::open(self.port, protocol).expect("a server that answers")
+    }
+
+    /// A new connection without anything of a client.
+    pub fn dial(&self) -> TcpStream {
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("a server that listens");
+        let patience = Some(Duration::from_secs(30));
+        stream.set_read_timeout(patience).and_then(|()| stream.set_write_timeout(patience)).unwrap();
+        stream
     }
 
     fn start(command: &mut Command) -> Server {

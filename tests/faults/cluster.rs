@@ -52,7 +52,8 @@ impl Cluster {
             node.start();
             // One after the other: the first makes the cluster.
             let began = Instant::now();
-            while node.wire(PATIENCE).and_then(|mut wire| wire.try_call(&["PING"])).is_err() {
+            let answer = |node: &Node| node.wire(PATIENCE).and_then(|mut wire| wire.try_call(&["PING"]));
+            while !answer(node).is_ok_and(|answer| answer == "PONG".into()) {
                 assert!(began.elapsed() < HEALED_WITHIN, "{} does not answer:\n{}", node.name, node.log());
                 sleep(Duration::from_millis(20));
             }

@@ -30,6 +30,7 @@ mod mixed;
 mod nemesis;
 mod net;
 mod node;
+mod old;
 mod planted;
 mod probes;
 mod queue;

@@ -21,6 +21,7 @@ use super::logbook::{Counts, Logbook, Phase};
 use super::nemesis::{Fault, Nemesis};
 use super::net::address;
 use super::number;
+use super::old::Old;
 
 /// Clients for each node, besides one of the strict database.
 const CLIENTS: usize = 2;
@@ -30,6 +31,9 @@ const ONLY_OWNERS: [&str; 3] = ["strict", "strict read", "lock"];
 const KEPT: u64 = 1_000;
 /// How long faults rage before all is repaired and looked at.
 const RAGE_MS: (u64, u64) = (15_000, 30_000);
+/// In some rounds it is longer, and so are cuts and pauses: hints run out, buffers are full, and timers have backed off.
+const LONG: f64 = 0.25;
+const LONG_RAGE_MS: (u64, u64) = (60_000, 120_000);
 /// In every such round all keys are looked at, in others those of this round and the last.
 const ALL_KEYS_EVERY: u64 = 5;
 /// How long somebody may look after a command of unknown outcome.
@@ -83,6 +87,7 @@ fn clock() -> u64 {
 struct Run {
     cluster: Cluster,
     book: Arc<Logbook>,
+    old: Arc<Old>,
     nemesis: Nemesis,
     rng: Rng,
     told: Instant,
@@ -95,7 +100,8 @@ impl Run {
         let cluster = Cluster::of(nodes, 2, dir, &["--strict-databases", STRICT_DATABASE]);
         let (mut rng, book) = (Rng::new(seed), Arc::new(Logbook::new(dir)));
         let nemesis = Nemesis::new(rng.fork(), MENU, &book);
-        let mut run = Run { cluster, book, nemesis, rng, told: Instant::now(), healed: Vec::new() };
+        let old = Old::begin(&cluster, &book);
+        let mut run = Run { cluster, book, old, nemesis, rng, told: Instant::now(), healed: Vec::new() };
         run.write_what_is_kept();
         run
     }
@@ -118,6 +124,9 @@ impl Run {
             for worker in workers {
                 scope.spawn(move || worker.run());
             }
+            let (old, rng) = (self.old.clone(), self.rng.fork());
+            let addresses: Vec<_> = (0..self.cluster.len()).map(address).collect();
+            scope.spawn(move || old.change(&addresses, rng));
             while Instant::now() < end && self.book.violations().is_empty() {
                 self.round(clients, end);
             }
@@ -148,8 +157,10 @@ impl Run {
     fn round(&mut self, clients: usize, end: Instant) {
         self.book.next_round();
         self.book.set_phase(Phase::Work);
-        let (least, most) = RAGE_MS;
+        let long = self.rng.chance(LONG);
+        let (least, most) = if long { LONG_RAGE_MS } else { RAGE_MS };
         let rage = Duration::from_millis(least + self.rng.below(most - least));
+        self.nemesis.last_long(long);
         self.nemesis.rage(
             &mut self.cluster,
             rage.min(end.saturating_duration_since(Instant::now()).max(Duration::from_secs(5))),
@@ -178,8 +189,11 @@ impl Run {
             Ok(equal) => self.healed.iter_mut().next_back().into_iter().for_each(|(_, took)| *took = equal),
             Err(why) => return self.book.violation(why),
         }
-        for node in self.cluster.nodes.iter().filter(|node| node.log().contains("panicked")) {
-            self.book.violation(format!("{} panicked", node.name));
+        for (node, log) in self.cluster.nodes.iter().map(|node| (node, node.log())) {
+            // What a node says when it has noticed a fault of its own.
+            for sign in ["panicked", "had not come"].into_iter().filter(|sign| log.contains(sign)) {
+                self.book.violation(format!("{}: {sign}", node.name));
+            }
         }
         match self.held_alike(&ops, &keys) {
             Ok(held) => {
@@ -188,6 +202,7 @@ impl Run {
             }
             Err(why) => self.book.violation(why),
         }
+        self.old.look(&self.cluster);
         self.look_at_queues();
         self.nemesis.all_is_equal();
     }

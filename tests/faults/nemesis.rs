@@ -103,6 +103,8 @@ pub struct Nemesis {
     menu: Vec<Fault>,
     /// A node was wiped or rolled back since all owners were last equal. A second one could lose the last copy.
     forgot: bool,
+    /// Cuts and pauses may last for more than a minute.
+    long: bool,
     /// Who was told to leave since layouts last rested.
     leaver: Option<usize>,
     pub counts: BTreeMap<Fault, u64>,
@@ -119,10 +121,16 @@ impl Nemesis {
             active: Vec::new(),
             menu: menu.to_vec(),
             forgot: false,
+            long: false,
             leaver: None,
             counts: BTreeMap::new(),
             restarts_for_disks: 0,
         }
+    }
+
+    /// Whether what goes wrong next may last for more than a minute.
+    pub fn last_long(&mut self, long: bool) {
+        self.long = long;
     }
 
     /// Lets things go wrong for a while. Some of it still is, afterwards.
@@ -177,6 +185,8 @@ impl Nemesis {
         let fault = *self.rng.pick(&self.menu).unwrap();
         // Drawn whether it can be done or not, so that the next draw does not depend on it.
         let (order, time, amount) = (self.order(cluster.len()), self.span(500, 8_000), self.rng.below(1_000));
+        let lasts = self.long && matches!(fault, Fault::Partition | Fault::Pause) && amount.is_multiple_of(2);
+        let time = if lasts { time * 12 } else { time };
         // Whatever breaks from here on is no surprise.
         self.book.fault();
         let Some((undo, told)) = self.commit(cluster, fault, &order, amount) else { return };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::arena::within;
 use super::cluster::Cluster;
 use super::nemesis::{PATTERNS, Pattern};
-use super::net::{Cut, Layer, Net, PORT, ip};
+use super::net::{Cut, Layer, Net, PORT, between, ip};
 use super::wire::{Value, Wire};
 
 /// Long for a local network, and short for a test.
@@ -108,6 +108,28 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
         sleep(Duration::from_millis(5));
     }
     node.free_disk();
+}
+
+/// What was sent into the cut must not be waited for: TCP would try it again after ever longer pauses.
+#[test]
+fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute() {
+    within("probes::nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute", |dir| {
+        let mut cluster = Cluster::of(3, 0, dir, &[]);
+        let cut = cluster.net.cut(Layer { ways: between(&[vec![0], vec![1, 2]]), cut: Cut::Swallow });
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(60) {
+            for node in &cluster.nodes {
+                // Alone it says that too few are reachable, or takes it with nobody else.
+                let _ = node.wire(PATIENCE).unwrap().try_call(&["SET", "key", "value"]);
+            }
+            sleep(Duration::from_millis(500));
+        }
+        cluster.net.mend(cut);
+        let whole = cluster.wait_until_whole().unwrap();
+        println!("whole after {whole:?}");
+        // It takes 3 s at most where nothing else runs.
+        assert!(whole < Duration::from_secs(20), "{whole:?}");
+    });
 }
 
 #[test]

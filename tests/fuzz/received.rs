@@ -47,7 +47,8 @@ fn requests_of_peers() {
     let mut execute = BytesMut::new();
     let args = vec![Bytes::from("SET"), Bytes::from("k"), Bytes::from("v")];
     let errand = Some(Errand { number: 7, again: true });
-    Request::Execute { hops: 1, db: Db(2), quorum: Quorum::default(), args, errand }.put(FEATURES, &mut execute);
+    Request::Execute { hops: 1, db: Db(2), quorum: Quorum::default(), args, errand, until_ms: Some(9) }
+        .put(FEATURES, &mut execute);
     let seeds = beginnings().into_iter().chain([execute.to_vec()]).collect();
     target("requests").fuzz(seeds, |input| read(input, Request::read, |request, out| request.put(FEATURES, out)));
 }

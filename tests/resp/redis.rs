@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Redis' own limits where ours are lower.
+/// Redis' own limits.
 fn limits(authenticated: bool) -> Limits {
-    Limits { authenticated, max_arguments: i32::MAX as usize, ..Limits::default() }
+    Limits { authenticated, ..Limits::default() }
 }
 
 #[test]

@@ -34,11 +34,17 @@ pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
 pub fn choice(collections: bool) -> Choice {
     let still = number("REDYNAMO_STILL").is_some_and(|still| still > 0);
     let alike = number("REDYNAMO_ALIKE").is_some_and(|alike| alike > 0);
-    Choice { collections, still, alike, ..Choice::default() }
+    let only_links = number("REDYNAMO_ONLY_LINKS").is_some_and(|only| only > 0);
+    Choice { collections, still, alike, only_links, ..Choice::default() }
 }
 
 /// Runs all of `seeds`, one runtime per thread, and prints those that fail; `collections` as for [`choice`].
 pub fn run_all(seeds: std::ops::Range<u64>, collections: bool) -> Summary {
+    run_all_as(seeds, &choice(collections))
+}
+
+/// The same with another choice.
+pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
     let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Summary::default()));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -49,7 +55,7 @@ pub fn run_all(seeds: std::ops::Range<u64>, collections: bool) -> Summary {
                         continue;
                     }
                     let began = cpu_time();
-                    let report = simulate(run(seed, &choice(collections)));
+                    let report = simulate(run(seed, choice));
                     sum.lock().unwrap().add(&report, cpu_time() - began);
                 }
             });

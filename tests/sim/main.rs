@@ -4,7 +4,8 @@
 //! `REDYNAMO_LOG=1` with it tells all that clients and nodes did; `REDYNAMO_SHRINK=1` leaves out all faults that it does not
 //! take to fail; with `REDYNAMO_COLLECTIONS=1` half of the commands are about collections. `REDYNAMO_STILL=1` has nobody
 //! change layouts, as it was when earlier seeds were found; `REDYNAMO_ALIKE=1` has all databases have one N,
-//! `REDYNAMO_ALIKE=0` runs only those of the seeds in which they have not; `REDYNAMO_BUG=Name` with a seed plants that bug.
+//! `REDYNAMO_ALIKE=0` runs only those of the seeds in which they have not; `REDYNAMO_ONLY_LINKS=1` lets nobody end;
+//! `REDYNAMO_BUG=Name` with a seed plants that bug.
 //! The long run is
 //! `REDYNAMO_SEEDS=200000 cargo test --release --test sim seeds_keep -- --nocapture`.
 
@@ -16,9 +17,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 mod campaign;
 mod counters;
 mod errands;
+mod expiring;
 mod families;
 mod handoff;
 mod layouts;
+mod links;
 mod members;
 mod plants;
 mod ranked;
@@ -36,7 +39,7 @@ mod zones;
 
 use std::future::Future;
 
-use campaign::{choice, run_all, run_seed, shrink, tell};
+use campaign::{choice, run_all, run_all_as, run_seed, shrink, tell};
 use redynamo::sim::{Choice, Plant, run};
 
 /// How many seeds a plain `cargo test` runs; without optimization they take ten times as long.
@@ -58,6 +61,15 @@ fn seeds_keep_every_promise() {
         return replay(seed);
     }
     keep_promises(SEEDS, wants_collections());
+}
+
+/// Strict clients notice a broken link by refusals and unknown outcomes, and by nothing else.
+#[test]
+fn strict_databases_are_exact_whatever_links_break() {
+    let summary =
+        run_all_as(0..if cfg!(debug_assertions) { 10 } else { 100 }, &Choice { only_links: true, ..Choice::default() });
+    println!("{summary}");
+    assert!(summary.failed.is_empty(), "seeds {:?}", summary.failed);
 }
 
 fn keep_promises(seeds: u64, collections: bool) {

@@ -28,6 +28,10 @@ const ELUSIVE: &[Plant] = &[
     // Shown by `layouts::a_database_that_gets_more_owners_goes_to_those_who_owned_other_databases_once_they_hold_it`: old owners
     // soon give back what new ones lack, and others still have it until then.
     Plant::OrderAloneUnpulled,
+    // Shown by the tests in `links`: clients here cannot tell a number that was given twice, nor when something of unknown outcome
+    // was done.
+    Plant::OwnEyesOnly,
+    Plant::CommandsWithoutEnd,
 ];
 
 #[test]
@@ -59,7 +63,9 @@ fn every_planted_bug_is_caught() {
 
 /// The seeds that can show a bug.
 fn seeds(plant: Plant) -> Vec<u64> {
-    (0..SEEDS_TO_FIND).filter(|seed| plant.shows_in(&Config::draw(&mut Rng::new(*seed)))).collect()
+    // Of a thousand clusters hardly thirty could tell that one N holds for all databases.
+    let most = if plant == Plant::OneNForAll { 3 * SEEDS_TO_FIND } else { SEEDS_TO_FIND };
+    (0..most).filter(|seed| plant.shows_in(&Config::draw(&mut Rng::new(*seed)))).collect()
 }
 
 /// What a seed says of a bug, if it shows it: a seed that fails anyhow shows nothing.

@@ -13,7 +13,7 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{Config, World, check};
 use tokio::time::sleep;
 
-use super::scenarios::{config, started};
+use super::scenarios::{config, started_deaf};
 
 pub const STRICT: Quorum = Quorum { strict: Some(true), ..Quorum::PLAIN };
 pub const SLOPPY: Quorum = Quorum::PLAIN;
@@ -31,7 +31,7 @@ impl Cluster {
 
     pub async fn of(config: Config, seed: u64) -> Cluster {
         let nodes = config.nodes;
-        let world = started(config, seed).await;
+        let world = started_deaf(config, seed).await;
         let view = world.node(0).unwrap().0.coordinator.view.load_full();
         let list = view.ring.preference(Partition(0)).to_vec();
         let order: Vec<usize> = list.iter().map(|id| (0..nodes).find(|at| world.id(*at) == *id).unwrap()).collect();

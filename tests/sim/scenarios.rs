@@ -19,7 +19,7 @@ use redynamo::sim::config::Faults;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{Config, Plant, World, check};
 use redynamo::storage::SyncPolicy;
 use tokio::time::sleep;
 
@@ -55,12 +55,25 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> Config {
         faults: Faults::default(),
         flushes: false,
         collections: false,
+        old: Vec::new(),
+        page: 128 << 10,
         operators: Operators::default(),
     }
 }
 
 pub async fn started(config: Config, seed: u64) -> Arc<World> {
-    let world = World::new(config, Rng::new(seed), None);
+    started_with(config, seed, None).await
+}
+
+/// The same where nodes do not hear whom others reach: as long as a link is broken there may be two coordinators. So it is for a
+/// moment when one breaks.
+pub async fn started_deaf(config: Config, seed: u64) -> Arc<World> {
+    started_with(config, seed, Some(Plant::OwnEyesOnly)).await
+}
+
+/// The same with a planted bug.
+pub async fn started_with(config: Config, seed: u64, plant: Option<Plant>) -> Arc<World> {
+    let world = World::new(config, Rng::new(seed), plant);
     world.start_all();
     assert!(world.settled(LONG).await);
     world

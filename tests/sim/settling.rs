@@ -47,7 +47,7 @@ fn who_takes_over_settles_in_many_partitions_side_by_side_whatever_is_left_to_re
         let mut config = config(3, 3, 1024);
         config.options.sync_interval = Duration::from_secs(3600);
         let world = started(config, 1).await;
-        let slow = Rules { limit: Some(Duration::from_nanos(1)), floor: 1, throttle: true };
+        let slow = Rules { limit: Some(Duration::from_nanos(1)), floor: 1, throttle: true, ..Rules::default() };
         (0..3).for_each(|at| world.node(at).unwrap().0.coordinator.admission.set_rules(slow));
         [1, 2].iter().for_each(|at| put_everywhere(&world, *at));
         let before = [1, 2].map(|at| coordinated(&world, at));

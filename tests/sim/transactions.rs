@@ -17,7 +17,7 @@ use redynamo::sim::{Config, World, check};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::scenarios::{config, send, started};
+use super::scenarios::{config, send, started, started_deaf};
 use super::simulate;
 
 /// Every client does one in each round, on the keys of that round: some find them new, some as others left them.
@@ -168,7 +168,7 @@ fn stay_whole_between_two(quorum: Quorum, databases: StrictDatabases, seeds: std
         acknowledged += simulate(async {
             let mut config = config(3, 3, 1);
             config.options.strict = databases.clone();
-            let world = started(config, seed).await;
+            let world = started_deaf(config, seed).await;
             let owners = world.owners(Partition(0));
             world.set_cut(owners[0], owners[1], Some(Cut::Refuse));
             world.set_cut(owners[1], owners[0], Some(Cut::Refuse));

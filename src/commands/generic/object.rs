@@ -7,7 +7,7 @@ use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::commands::call::Call;
 use crate::commands::errors::Answer;
-use crate::commands::{hash, list, set, zset};
+use crate::commands::{list, piece};
 use crate::model::{Look, View};
 use crate::resp::Reply;
 
@@ -20,17 +20,10 @@ const SHARED_INTEGERS: i64 = 10_000;
 pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(2);
     match view.kind(key)? {
-        Some(Kind::Set) => {
-            let held = view.open(key, Kind::Set)?;
-            Ok(held.map(|held| set::encoding(view, key, held)).transpose()?.map_or(Reply::Nil, Reply::bulk_static))
-        }
-        Some(Kind::Hash) => {
-            let held = view.open(key, Kind::Hash)?;
-            Ok(held.map(|held| hash::encoding(view, key, held)).transpose()?.map_or(Reply::Nil, Reply::bulk_static))
-        }
-        Some(Kind::Zset) => {
-            let held = view.open(key, Kind::Zset)?;
-            Ok(held.map(|held| zset::encoding(view, key, held)).transpose()?.map_or(Reply::Nil, Reply::bulk_static))
+        Some(kind @ (Kind::Set | Kind::Hash | Kind::Zset)) => {
+            let held = view.open(key, kind)?;
+            let encoding = held.map(|held| piece::encoding(view, key, held)).transpose()?;
+            Ok(encoding.map_or(Reply::Nil, |(name, _)| Reply::bulk_static(name)))
         }
         // What Redis calls them when they are large.
         Some(Kind::List) => Ok(Reply::bulk_static(list::ENCODING)),

@@ -6,7 +6,7 @@ use crate::base::id::Db;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::commands::call::{Call, int};
 use crate::commands::errors::{CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
-use crate::commands::session::Session;
+use crate::commands::session::{Face, Session};
 use crate::commands::spec::ClusterCall;
 
 /// What such a command asks for.
@@ -27,6 +27,9 @@ pub(super) fn copy(call: &Call, session: &Session) -> Asked {
             return Err(SYNTAX.into());
         }
     }
+    if session.face == Face::Cluster && db != session.db {
+        return Err("ERR Copying to another database is not allowed in cluster mode".into());
+    }
     if db == session.db && source == destination {
         return Err(SAME_OBJECT.into());
     }
@@ -34,6 +37,10 @@ pub(super) fn copy(call: &Call, session: &Session) -> Asked {
 }
 
 pub(super) fn move_key(call: &Call, session: &Session) -> Asked {
+    // No client of a cluster can ask for what is in another database.
+    if session.face == Face::Cluster {
+        return Err("ERR MOVE is not allowed in cluster mode".into());
+    }
     let db = database(call.arg(2))?;
     if db == session.db {
         return Err(SAME_OBJECT.into());
@@ -57,7 +64,10 @@ fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandError> {
     Err(format!("ERR value is out of range, value must between {least} and {most}").into())
 }
 
-pub(super) fn swapdb(_: &Call, _: &Session) -> Asked {
+pub(super) fn swapdb(_: &Call, session: &Session) -> Asked {
+    if session.face == Face::Cluster {
+        return Err("ERR SWAPDB is not allowed in cluster mode".into());
+    }
     Err("ERR SWAPDB is not supported: each database has a clock of its own on every replica, so two cannot change \
          places at once everywhere. Use MOVE or COPY with DB for keys, or SELECT another database"
         .into())

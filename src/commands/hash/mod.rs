@@ -124,20 +124,6 @@ pub fn events(call: &Call, longer: Ordering) -> SmallVec<[&'static str; 2]> {
     }
 }
 
-/// How Redis would keep a hash.
-pub fn encoding(look: &mut impl Look, key: &[u8], held: Held) -> Result<&'static str, Fault> {
-    const SMALL: (u64, usize) = (512, 64);
-    if held.count > SMALL.0 {
-        return Ok("hashtable");
-    }
-    let (mut longest, now) = (0, look.now());
-    look.each(key, held, |element| {
-        longest = longest.max(member_of(&element).len()).max(element.text(now).len());
-        Ok::<(), Fault>(())
-    })?;
-    Ok(if longest <= SMALL.1 { "listpack" } else { "hashtable" })
-}
-
 fn hset(call: &Call, draft: &mut Draft) -> Answer {
     set_all(call, draft).map(Reply::Int)
 }
@@ -290,7 +276,7 @@ fn hrandfield(call: &Call, view: &mut View) -> Answer {
 }
 
 fn hscan(call: &Call, view: &mut View) -> Answer {
-    scan(call, view, Kind::Hash, |element: &Element, now| {
+    scan(call, view, Kind::Hash, |element: &Element, now, _| {
         vec![Reply::Bulk(member_of(element)), Reply::Bulk(element.text(now))]
     })
 }

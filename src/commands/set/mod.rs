@@ -142,27 +142,6 @@ const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Dra
     Spec::new(name, syntax, Group::Set, Run::Write(run)).keys(Keys::FIRST)
 }
 
-/// How Redis would keep a set.
-pub fn encoding(look: &mut impl Look, key: &[u8], held: Held) -> Result<&'static str, Fault> {
-    const INTEGERS: u64 = 512;
-    const SMALL: (u64, usize) = (128, 64);
-    if held.count > INTEGERS {
-        return Ok("hashtable");
-    }
-    let (mut integers, mut longest) = (true, 0);
-    look.each(key, held, |element| {
-        let member = member_of(&element);
-        integers &= crate::base::num::parse_i64(&member).is_some();
-        longest = longest.max(member.len());
-        Ok::<(), Fault>(())
-    })?;
-    Ok(match integers {
-        true => "intset",
-        false if held.count <= SMALL.0 && longest <= SMALL.1 => "listpack",
-        false => "hashtable",
-    })
-}
-
 /// Adds a member; says whether it is new. One that is there is written anew, so that who removes it at the same time
 /// elsewhere, without having seen this, does not take it away.
 pub fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
@@ -269,7 +248,7 @@ fn srandmember(call: &Call, view: &mut View) -> Answer {
 }
 
 fn sscan(call: &Call, view: &mut View) -> Answer {
-    scan(call, view, Kind::Set, |element: &Element, _| vec![Reply::Bulk(member_of(element))])
+    scan(call, view, Kind::Set, |element: &Element, _, _| vec![Reply::Bulk(member_of(element))])
 }
 
 /// Members of a set in the order of rows, behind `from`.

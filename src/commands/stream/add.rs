@@ -1,7 +1,7 @@
 //! XADD and XTRIM.
 //!
-//! `~` allows to leave some entries more than asked for. With `MAXLEN` they go a hundred at a time, as in Redis, which stores
-//! them in such blocks: so most XADDs that trim need not look for any. With `MINID` as many go as with `=`.
+//! `~` allows to leave some entries more than asked for. They go a block at a time, as in Redis, which stores them in such blocks
+//! of `stream-node-max-entries`: so most XADDs that trim need not look for any.
 
 use std::ops::ControlFlow;
 
@@ -12,11 +12,13 @@ use crate::commands::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
-/// How many entries go at a time with `~`; Redis' `stream-node-max-entries`.
-const BLOCK: u64 = 100;
-
-/// Most entries that a trimming with `~` removes where no limit is named, as in Redis.
-const LIMIT: u64 = 100 * BLOCK;
+/// Most entries that a trimming with `~` removes where no limit is named, as in Redis: so many blocks, within bounds.
+fn usual_limit(block: u64) -> u64 {
+    match block {
+        0 => 10_000,
+        block => block.saturating_mul(100).min(1_000_000),
+    }
+}
 
 /// Most bytes of an entry.
 const MAX_ENTRY_BYTES: usize = 1 << 30;
@@ -108,8 +110,8 @@ impl Options {
         Ok(at)
     }
 
-    /// How to trim, if at all.
-    fn trim(&self) -> Result<Option<Trim>, CommandError> {
+    /// How to trim, if at all, where entries are stored in such blocks.
+    fn trim(&self, block: u64) -> Result<Option<Trim>, CommandError> {
         let limit = match (self.limit, self.stay) {
             (Some(1..), None) => {
                 return Err("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy".into());
@@ -117,7 +119,7 @@ impl Options {
             (Some(_), _) if !self.about => {
                 return Err("ERR syntax error, LIMIT cannot be used without the special ~ option".into());
             }
-            (None, _) if self.about => LIMIT,
+            (None, _) if self.about => usual_limit(block),
             (None | Some(0), _) => u64::MAX,
             (Some(limit), _) => limit,
         };
@@ -152,7 +154,7 @@ impl Wanted {
 pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
     let options = Options::parse(call, true)?;
-    let trim = options.trim()?;
+    let trim = options.trim(draft.stream_block())?;
     let (wanted, at) = options.id.ok_or_else(|| wrong_arity("xadd"))?;
     let fields = call.args.get(at..).unwrap_or_default();
     if fields.is_empty() || fields.len() % 2 == 1 {
@@ -185,7 +187,7 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn xtrim(call: &Call, draft: &mut Draft) -> Answer {
-    let trim = Options::parse(call, false)?.trim()?;
+    let trim = Options::parse(call, false)?.trim(draft.stream_block())?;
     let trim = trim.ok_or("ERR syntax error, XTRIM must be called with a trimming strategy")?;
     let Some(mut stream) = Opened::change(draft, call.arg(1))? else { return Ok(Reply::Int(0)) };
     let removed = trim_to(draft, &mut stream, trim)?;
@@ -202,10 +204,11 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         Stay::From(first) if first <= stream.log.first => 0,
         Stay::From(_) => stream.len,
     };
-    let mut most = surplus.min(trim.limit);
-    if trim.about && matches!(trim.stay, Stay::Last(_)) && most < stream.len {
-        most = whole_blocks(stream.log.added.saturating_sub(stream.len), most);
-    }
+    let (before, len, block) = (stream.log.added.saturating_sub(stream.len), stream.len, draft.stream_block());
+    // The last block need not be full to go.
+    let allowed = |most: u64| if trim.about && most < len { whole_blocks(before, most, block) } else { most };
+    let most = surplus.min(trim.limit);
+    let most = if matches!(trim.stay, Stay::Last(_)) { allowed(most) } else { most };
     if most == 0 {
         return Ok(0);
     }
@@ -219,15 +222,22 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         going.push(id);
         ControlFlow::Continue(())
     })?;
+    let whole = usize::try_from(allowed(going.len() as u64)).unwrap_or(going.len());
+    first = going.get(whole).copied().unwrap_or(first);
+    going.truncate(whole);
+    if going.is_empty() {
+        return Ok(0);
+    }
     going.iter().try_for_each(|id| stream.remove(draft, *id))?;
     stream.log.first = first;
     Ok(going.len() as i64)
 }
 
 /// How many of `most` entries fill blocks to their end; `before` were added before the first that is there.
-fn whole_blocks(before: u64, most: u64) -> u64 {
+fn whole_blocks(before: u64, most: u64, block: u64) -> u64 {
     let end = before.saturating_add(most);
-    (end - end % BLOCK).saturating_sub(before)
+    // Blocks without a number of entries are never full.
+    (end - end.checked_rem(block).unwrap_or(end)).saturating_sub(before)
 }
 
 #[cfg(test)]
@@ -236,10 +246,17 @@ mod tests {
 
     #[test]
     fn blocks_go_as_a_whole() {
-        for (before, most, whole) in
-            [(0, 99, 0), (0, 100, 100), (0, 250, 200), (100, 99, 0), (130, 70, 70), (130, 69, 0)]
-        {
-            assert_eq!(whole_blocks(before, most), whole, "{most} behind {before}");
+        for (before, most, block, whole) in [
+            (0, 99, 100, 0),
+            (0, 100, 100, 100),
+            (0, 250, 100, 200),
+            (100, 99, 100, 0),
+            (130, 70, 100, 70),
+            (130, 69, 100, 0),
+            (30, 17, 10, 10),
+            (0, 250, 0, 0),
+        ] {
+            assert_eq!(whole_blocks(before, most, block), whole, "{most} behind {before} in blocks of {block}");
         }
     }
 

@@ -30,6 +30,11 @@ pub fn consumer_rows(group: &[u8]) -> Vec<u8> {
     rows_of(CONSUMER_ROW, group)
 }
 
+/// Whether a row beside the entries is a consumer's.
+pub fn is_consumer(name: &[u8]) -> bool {
+    name.first() == Some(&CONSUMER_ROW)
+}
+
 /// How the names of a group's pending entries begin.
 pub fn pending_rows(group: &[u8]) -> Vec<u8> {
     rows_of(PENDING_ROW, group)
@@ -110,7 +115,8 @@ impl Group {
     /// An entry was delivered, or passed over: the next behind `last`. `len` is that of the stream.
     pub fn advance(&mut self, id: Id, log: &Log, len: u64) {
         self.read = match self.read {
-            Some(read) if !log.has_gap_behind(id, len) => Some(read.saturating_add(1)),
+            // Before the first entry that is there it may have been told anything.
+            Some(read) if self.last >= log.first && !log.has_gap_behind(id, len) => Some(read.saturating_add(1)),
             _ => log.added_until(id, len).and_then(|added| i64::try_from(added).ok()),
         };
         self.last = id;
@@ -121,7 +127,9 @@ impl Group {
     pub fn lag(&self, log: &Log, len: u64) -> Option<i64> {
         let added = i64::try_from(log.added).unwrap_or(i64::MAX);
         match self.read {
-            _ if added == 0 => Some(0),
+            _ if added == 0 || len == 0 => Some(0),
+            // Nothing that is there was delivered, and nothing is missing from it.
+            _ if self.last < log.first && log.deleted < log.first => i64::try_from(len).ok(),
             Some(read) if !log.has_gap_behind(self.last, len) => Some(added.saturating_sub(read)),
             _ => log.added_until(self.last, len).map(|until| added.saturating_sub(until as i64)),
         }

@@ -2,6 +2,7 @@
 
 use super::group::{Consumer, Group};
 use super::id::Id;
+use super::log::Log;
 use super::opened::Opened;
 use super::{no_such_group, signed};
 use crate::commands::call::{Call, int};
@@ -16,7 +17,7 @@ const NO_STREAM: &str = "ERR The XGROUP subcommand requires the key to exist. No
 #[derive(Debug, Default)]
 struct Options {
     make: bool,
-    read: Option<i64>,
+    read: Option<u64>,
 }
 
 impl Options {
@@ -30,12 +31,17 @@ impl Options {
                 if read < -1 {
                     return Err("ERR value for ENTRIESREAD must be positive or -1".into());
                 }
-                options.read = Some(read).filter(|read| *read >= 0);
+                options.read = u64::try_from(read).ok();
             } else {
                 return Err(misused(call));
             }
         }
         Ok(options)
+    }
+
+    /// How many entries a group was given by now: no more than there ever were.
+    fn read_of(&self, log: &Log) -> Option<i64> {
+        self.read.and_then(|read| i64::try_from(read.min(log.added)).ok())
     }
 }
 
@@ -63,7 +69,8 @@ pub(super) fn create(call: &Call, draft: &mut Draft) -> Answer {
     if stream.group(draft, name)?.is_some() {
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
-    let group = Group { name: name.clone(), last, read: options.read, pending_from: Id::MAX, ..Group::default() };
+    let read = options.read_of(&stream.log);
+    let group = Group { name: name.clone(), last, read, pending_from: Id::MAX, ..Group::default() };
     stream.put_group(draft, &group)?;
     Ok(Reply::ok())
 }
@@ -78,7 +85,8 @@ pub(super) fn set_id(call: &Call, draft: &mut Draft) -> Answer {
         b"$" => stream.log.last,
         id => Id::parse_any(id, 0)?,
     };
-    stream.put_group(draft, &Group { last, read: options.read, passed: Default::default(), ..group })?;
+    let read = options.read_of(&stream.log);
+    stream.put_group(draft, &Group { last, read, passed: Default::default(), ..group })?;
     Ok(Reply::ok())
 }
 
@@ -113,4 +121,29 @@ fn existing<'k>(call: &Call<'k>, draft: &mut Draft) -> Result<(Opened<'k>, Group
     let stream = Opened::change(draft, key)?.ok_or(NO_STREAM)?;
     let group = stream.group(draft, name)?.ok_or_else(|| no_such_group(key, name))?;
     Ok((stream, group))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::commands::harness::Replica;
+    use crate::resp::Reply;
+
+    /// Redis 8 answers so. Redis 7 believes whatever number it is told, and then has a lag below zero.
+    #[test]
+    fn a_group_was_given_no_more_entries_than_there_ever_were_whatever_it_is_told() {
+        let mut replica = Replica::new(1);
+        replica.run("XADD s 1-0 f v");
+        let mut told = |line: &str| {
+            assert_eq!(replica.run(line), Reply::ok(), "{line}");
+            let Reply::Array(groups) = replica.run("XINFO GROUPS s") else { panic!("groups") };
+            let Some(Reply::Map(group)) = groups.last() else { panic!("a group") };
+            let value =
+                |name| group.iter().find(|(key, _)| *key == Reply::bulk_static(name)).map(|(_, value)| value.clone());
+            ["entries-read", "lag"].map(value)
+        };
+        let [none, one] = [0, 1].map(|number| Some(Reply::Int(number)));
+        assert_eq!(told("XGROUP CREATE s g 0 ENTRIESREAD 7"), [one.clone(), one.clone()]);
+        assert_eq!(told("XGROUP CREATE s h $ ENTRIESREAD 7"), [one.clone(), none]);
+        assert_eq!(told("XGROUP SETID s h 0 ENTRIESREAD 7"), [one.clone(), one]);
+    }
 }

@@ -16,13 +16,15 @@ mod read;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::call::{Call, int};
 use super::elements::READ_AT_ONCE;
 use super::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::help::spec as help;
 use super::spec::{Flags, Group, Keys, Run, Spec};
-use crate::model::{Draft, Fault, View};
+use crate::base::kind::{Kind, Tag};
+use crate::model::{Became, Draft, Fault, View};
 use crate::resp::{Long, Reply, Shape};
 
 pub use id::Id;
@@ -191,6 +193,24 @@ const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Dra
 
 const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
     Spec::new(name, "", Group::Stream, Run::Container).arity(-2).children(children).categories(&[])
+}
+
+/// The events that a call on a stream is known by. What a group is given and acknowledges is none to those who listen; that it
+/// has a consumer more is.
+pub fn events(call: &Call, became: &Became, now: u64) -> SmallVec<[&'static str; 2]> {
+    let trimmed = || became.count(now, false, |tag, _| tag == Kind::Stream.tag()) > 0;
+    match call.spec.name {
+        "XREADGROUP" | "XCLAIM" | "XAUTOCLAIM" => {
+            let consumers = became.count(now, true, |tag, name| tag == Tag::STREAM_SIDE && group::is_consumer(name));
+            SmallVec::from_elem("xgroup-createconsumer", consumers)
+        }
+        "XADD" if trimmed() => SmallVec::from_slice(&["xadd", "xtrim"]),
+        "XADD" => SmallVec::from_slice(&["xadd"]),
+        "XDEL" => SmallVec::from_slice(&["xdel"]),
+        "XTRIM" => SmallVec::from_slice(&["xtrim"]),
+        "XSETID" => SmallVec::from_slice(&["xsetid"]),
+        _ => SmallVec::new(),
+    }
 }
 
 fn signed(count: u64) -> i64 {

@@ -15,11 +15,10 @@ mod tests;
 use bytes::Bytes;
 
 use super::call::Call;
-use super::elements::{member_of, name_of, scan};
+use super::elements::{name_of, scan};
 use super::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
-use crate::model::look::Held;
 use crate::model::{Draft, Element, Fault, Look, View};
 use crate::resp::Reply;
 
@@ -27,19 +26,6 @@ pub use add::{Conditions, add};
 pub use members::{Scored, Window, place_at, replace, score, score_of};
 pub use pop::popped;
 pub use table::TABLE;
-
-/// How Redis would keep a sorted set.
-pub fn encoding(look: &mut impl Look, key: &[u8], held: Held) -> Result<&'static str, Fault> {
-    const SMALL: (u64, usize) = (128, 64);
-    let mut longest = 0;
-    if held.count <= SMALL.0 {
-        look.each(key, held, |element| {
-            longest = longest.max(member_of(&element).len());
-            Ok::<(), Fault>(())
-        })?;
-    }
-    Ok(if held.count <= SMALL.0 && longest <= SMALL.1 { "listpack" } else { "skiplist" })
-}
 
 /// What a command writes in place of its first key, of several partitions' keys: for whoever has them all at one place.
 pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, CommandError> {
@@ -106,13 +92,11 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
 }
 
 fn zscan(call: &Call, view: &mut View) -> Answer {
-    let held = view.holds(call.arg(1))?.part(Kind::Zset);
-    // Redis prints the scores of large sorted sets in another way than everywhere else.
-    let is_large = held.map_or(Ok("listpack"), |held| encoding(view, call.arg(1), held))? == "skiplist";
-    scan(call, view, Kind::Zset, |element: &Element, now| {
+    scan(call, view, Kind::Zset, |element: &Element, now, is_small| {
         let Scored { member, score } = Scored::of(element, now);
+        // Redis prints the scores of large sorted sets in another way than everywhere else.
         let text =
-            if is_large { format_17(score).into() } else { Bytes::copy_from_slice(format_f64(score).as_bytes()) };
+            if is_small { Bytes::copy_from_slice(format_f64(score).as_bytes()) } else { format_17(score).into() };
         vec![Reply::Bulk(member), Reply::Bulk(text)]
     })
 }

@@ -220,7 +220,7 @@ impl Draft<'_> {
     }
 
     /// Removes what has expired of such a key: all of it, or elements that had deadlines of their own.
-    pub(super) fn reap_collections(&mut self, key: &[u8]) -> Result<bool, Fault> {
+    pub(super) fn reap_collections(&mut self, key: &[u8], may: &dyn Fn(&Bytes) -> bool) -> Result<bool, Fault> {
         let (now, holds) = (self.now(), self.holds(key)?);
         if holds.kind().is_none() {
             let rows = !self.parts_of(key)?.iter().all(Part::is_spent);
@@ -231,16 +231,17 @@ impl Draft<'_> {
         for held in holds.parts {
             let due = |part: &Part| part.ending > 0 && part.next_end < now;
             if self.part(key, held.kind)?.is_some_and(|part| due(&part)) || held.hidden_until.is_some() {
-                reaped += self.reap_elements(key, held)?;
+                reaped += self.reap_elements(key, held, may)?;
             }
         }
         Ok(reaped > 0)
     }
 
     /// Removes elements that have ended, some of them.
-    fn reap_elements(&mut self, key: &[u8], held: Held) -> Result<usize, Fault> {
+    fn reap_elements(&mut self, key: &[u8], held: Held, may: &dyn Fn(&Bytes) -> bool) -> Result<usize, Fault> {
         if held.hidden_until.is_none() {
-            let ended = self.ended(key, held.kind, PAGE as u64)?;
+            let mut ended = self.ended(key, held.kind, PAGE as u64)?;
+            ended.retain(|name| may(name));
             for name in &ended {
                 self.change(key, held.kind.tag(), name, |edit| edit.clear_out())?;
             }

@@ -1,7 +1,7 @@
 //! A savepoint: what a draft was like before one of several commands over it. One that fails is undone alone; and what one
 //! has changed can be told apart from what those before it had.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,16 +9,58 @@ use smallvec::SmallVec;
 
 use super::collections::{Collections, facts_of};
 use super::{Draft, Row};
+use crate::base::kind::Tag;
 use crate::causality::{Cell, Clock, Moment};
-use crate::model::look::{Look, RowPage};
+use crate::model::look::{Look, RowPage, has_ended};
 use crate::model::row::RowKey;
 use crate::model::view::{Fault, Heads, View};
+use crate::model::visible::Visible;
 
 /// Rows as they were, and the last counter given then.
 pub(super) struct Savepoint {
     counter: u64,
     rows: Vec<(usize, Row)>,
     touched: SmallVec<[Collections; 1]>,
+}
+
+/// What became of a key.
+#[derive(Debug, Clone)]
+pub struct Became {
+    /// Its head row's name.
+    pub head: Bytes,
+    /// Its head row as it was, with local facts that say what its other rows were.
+    pub before: Arc<Cell>,
+    /// The same as it is.
+    pub after: Arc<Cell>,
+    /// Its other rows that were changed: their names, and what they were and are.
+    pub rows: Vec<(Bytes, Arc<Cell>, Arc<Cell>)>,
+}
+
+impl Became {
+    /// Whether it had ended before, and what was left of it was taken out or written over.
+    pub fn has_expired(&self, now: u64) -> bool {
+        has_ended(&self.before, now) && !has_ended(&self.after, now)
+    }
+
+    /// Whether a reader of its collections finds what was there before.
+    pub fn looks_as_before(&self, now: u64) -> bool {
+        let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
+        !has_ended(&self.before, now) && self.rows.iter().all(|(_, before, after)| text(before) == text(after))
+    }
+
+    /// Whether fields were taken out that had ended by themselves, and nothing was written in their place.
+    pub fn lacks_ended_fields(&self, now: u64) -> bool {
+        let shows = |cell: &Cell, at| Visible::of(cell.versions(), at).is_some();
+        self.rows.iter().any(|(_, before, after)| !shows(before, now) && shows(before, 0) && !shows(after, 0))
+    }
+
+    /// How many rows that are meant a reader finds now and did not before (`true`), or the other way round.
+    pub fn count(&self, now: u64, came: bool, is_meant: impl Fn(Tag, &[u8]) -> bool) -> usize {
+        let shows = |cell: &Cell| Visible::of(cell.versions(), now).is_some();
+        let meant =
+            self.rows.iter().filter(|(row, ..)| RowKey::split(row).is_some_and(|(tag, name)| is_meant(tag, name)));
+        meant.filter(|(_, before, after)| (shows(before), shows(after)) == (!came, came)).count()
+    }
 }
 
 impl<'a> Draft<'a> {
@@ -40,21 +82,42 @@ impl<'a> Draft<'a> {
         self.touched = saved.touched;
     }
 
-    /// Head rows of keys of which something was changed since the draft was saved: as they were, and as they are, with
-    /// local facts that say what became of the keys' other rows.
-    pub fn changed_since(&self) -> Vec<(Bytes, Arc<Cell>, Arc<Cell>)> {
+    /// Keys of which something was changed since the draft was saved.
+    pub fn changed_since(&self) -> Vec<Became> {
         let Some(saved) = &self.saved else { return Vec::new() };
-        let heads = saved.rows.iter().filter_map(|(_, row)| RowKey::head_of(&row.key));
-        let (mut changed, mut seen) = (Vec::new(), BTreeSet::new());
-        for head in heads.filter(|head| seen.insert(head.clone())) {
-            // A key of which an element was changed has its head row here as well.
-            let Some(at) = self.place_of(&head) else { continue };
-            let now = &self.rows[at];
-            let kept = now.kept.filter(|(save, _)| *save == self.saves).and_then(|(_, place)| saved.rows.get(place));
-            let before = kept.map_or(now, |(_, row)| row);
-            changed.push((head, facts_of(before, &saved.touched), facts_of(now, &self.touched)));
+        let (mut changed, mut places) = (Vec::<Became>::new(), BTreeMap::new());
+        for (at, before) in &saved.rows {
+            let Some(head) = RowKey::head_of(&before.key) else { continue };
+            let place = match places.get(&head) {
+                Some(place) => *place,
+                None => {
+                    // A key of which an element was changed has its head row here as well.
+                    let Some(became) = self.became(saved, head.clone()) else { continue };
+                    changed.push(became);
+                    places.insert(head.clone(), changed.len() - 1);
+                    changed.len() - 1
+                }
+            };
+            if before.key != head {
+                let after = self.rows[*at].cell.clone();
+                changed[place].rows.push((before.key.clone(), before.cell.clone(), after));
+            }
         }
         changed
+    }
+
+    fn became(&self, saved: &Savepoint, head: Bytes) -> Option<Became> {
+        let now = &self.rows[self.place_of(&head)?];
+        let kept = now.kept.filter(|(save, _)| *save == self.saves).and_then(|(_, place)| saved.rows.get(place));
+        let before = kept.map_or(now, |(_, row)| row);
+        let (before, after) = (facts_of(before, &saved.touched), facts_of(now, &self.touched));
+        Some(Became { head, before, after, rows: Vec::new() })
+    }
+
+    /// How many keys it has written that had ended before, and that nobody had taken out yet.
+    pub fn outlived(&self) -> usize {
+        let changed = self.rows.iter().filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
+        changed.filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key)).count()
     }
 
     /// Reads what the draft has, as a command that changes nothing does.

@@ -7,6 +7,7 @@ use tokio::net::TcpStream;
 use super::{Connection, End};
 use crate::commands::session::{Face, Notices};
 use crate::resp::{Reply, encode};
+use crate::server::handover::patience;
 
 impl Connection {
     /// Whether the client asked for notices, and has not been sent away by one.
@@ -44,7 +45,7 @@ impl Connection {
             Notices::Address => Reply::Bulk(address.into()),
             Notices::Bare | Notices::Off => Reply::Nil,
         };
-        let seconds = Reply::Int(self.server.settings.config().shutdown_timeout.as_secs() as i64);
+        let seconds = Reply::Int(patience(&self.server.settings.config()).as_secs() as i64);
         let number = Reply::Int(self.server.last_notice.load(Ordering::Relaxed) as i64);
         let notice = Reply::Push(vec![Reply::bulk_static("MOVING"), number, seconds, address]);
         encode(&notice, self.session.protocol, &mut self.output);

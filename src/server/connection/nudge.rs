@@ -7,11 +7,15 @@
 //!
 //! While a node is gone, one is not always enough: a client may ask just that node for the slots, and leave it at that (redis-rs).
 //! Who has not asked here is told again, ever more rarely.
+//!
+//! A client that asked for notices gets one of those first, and a `MOVED` only if it does not ask for the slots then: go-redis
+//! asks for notices, and heeds none of them unless it was configured to.
 
 use std::time::{Duration, Instant};
 
 use super::Connection;
 use crate::commands::Spec;
+use crate::commands::host::Host;
 use crate::commands::session::Notices;
 use crate::commands::spec::{Group, Run};
 use crate::metrics;
@@ -28,6 +32,8 @@ const CALM: Duration = Duration::from_millis(100);
 /// How long it waits for that. While partitions change hands one after the other, a command would otherwise be sent from node to
 /// node until its client gives up.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a client has to heed a notice, in milliseconds: by then what waited for a dead node has gone elsewhere.
+const HEEDED_MS: u64 = 500;
 
 /// What a connection was last told of.
 #[derive(Debug, Default)]
@@ -69,7 +75,8 @@ impl Connection {
         now: Instant,
     ) -> Option<Reply> {
         let view = node.coordinator.view.load();
-        if self.session.slots_seen == Some(view.slots.hash) || !self.stands_alone() {
+        let knows = self.session.slots_seen == Some(view.slots.hash) && !self.ignores_notices();
+        if knows || !self.stands_alone() || self.server.is_starting() {
             return None;
         }
         let plain = |spec: &&Spec| matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo;
@@ -85,6 +92,7 @@ impl Connection {
         let is_enough = self.nudged.note(view.slots.hash, now) || self.session.notices != Notices::Off;
         let all_live = view.nodes.values().all(|standing| standing.live);
         self.session.slots_seen = (is_enough || all_live).then_some(view.slots.hash);
+        self.session.slots_noticed_ms = None;
         let partition = view.ring.partitions().of_slot(slot);
         let mut others =
             view.slots.node_of(slot.number()).into_iter().chain(view.ring.preference(partition).iter().copied());
@@ -98,9 +106,15 @@ impl Connection {
         Some(Reply::error(format!("MOVED {} {addr}", slot.number())))
     }
 
+    /// Whether it was sent a notice a while ago, and has not asked for the slots.
+    fn ignores_notices(&self) -> bool {
+        self.session.slots_noticed_ms.is_some_and(|at| self.server.now_ms() >= at.saturating_add(HEEDED_MS))
+    }
+
     /// Whether nothing came with this request and nothing waits before it.
     fn stands_alone(&self) -> bool {
-        let empty = self.input.is_empty() && self.output.is_empty() && self.waiting.is_empty() && self.commit.is_none();
+        let none_waits = self.waiting.is_empty() && self.commit.is_none() && self.exchange.unsent() == 0;
+        let empty = self.input.is_empty() && self.output.is_empty() && none_waits;
         empty && self.session.watched.is_none() && !self.session.subscribed.any()
     }
 }

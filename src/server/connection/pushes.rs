@@ -33,6 +33,7 @@ impl Connection {
             }
         }
     }
+
     /// Writes all that its inbox has.
     pub(super) async fn write_heard(&mut self, stream: &mut TcpStream, inbox: &Inbox) -> Result<(), End> {
         loop {
@@ -42,6 +43,8 @@ impl Connection {
             }
             heard.iter().for_each(|message| encode(message, self.session.protocol, &mut self.output));
             self.write(stream).await?;
+            // Until then they count for the limit of those who listen.
+            self.send_all(stream).await?;
             inbox.written();
         }
     }

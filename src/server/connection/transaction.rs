@@ -85,7 +85,7 @@ impl Connection {
                 return self.refuse(error, began);
             }
         };
-        if let Err(error) = self.session.admits(spec) {
+        if let Err(error) = self.server.admits(&self.session, spec) {
             return self.reject(spec, error, began);
         }
         self.last = Some(spec);

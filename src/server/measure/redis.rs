@@ -1,5 +1,6 @@
 //! What redis_exporter would show of this node: INFO's own facts, under its names.
 
+use crate::base::id::Db;
 use crate::commands::facts::{CommandFacts, Facts};
 use crate::commands::info::REDIS_VERSION;
 use crate::metrics::Page;
@@ -14,7 +15,7 @@ pub fn show(server: &Server, page: &mut Page) {
     clients(&facts, page);
     commands(&facts, page);
     memory(&facts, page);
-    keyspace(&facts, page);
+    keyspace(server, &facts, page);
     persistence(&facts, page);
     cluster(server, page);
     page.whole(&r::SLOWLOG_LENGTH, &[], server.slow.len() as u64);
@@ -62,14 +63,14 @@ fn memory(Facts { memory, .. }: &Facts, page: &mut Page) {
     page.gauge(&r::FRAGMENTATION, &[], memory.rss as f64 / memory.used.max(1) as f64);
 }
 
-/// The first database is always there, as in the exporter.
-fn keyspace(Facts { keyspace, stats, .. }: &Facts, page: &mut Page) {
-    page.whole(&r::DB_KEYS, &["db0"], 0);
-    page.whole(&r::DB_KEYS_EXPIRING, &["db0"], 0);
-    for facts in keyspace {
-        let db = format!("db{}", facts.db.0);
-        page.whole(&r::DB_KEYS, &[&db], facts.keys);
-        page.whole(&r::DB_KEYS_EXPIRING, &[&db], facts.expires);
+/// The first database is always there, as in the exporter. Dashboards add up what all nodes say, so each counts its own.
+fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut Page) {
+    let mut keyspace = server.coordinated_keyspace();
+    keyspace.entry(Db(0)).or_default();
+    for (db, tally) in keyspace {
+        let db = format!("db{}", db.0);
+        page.whole(&r::DB_KEYS, &[&db], tally.keys);
+        page.whole(&r::DB_KEYS_EXPIRING, &[&db], tally.expiring);
     }
     page.count(&r::EXPIRED_KEYS, &[], stats.expired_keys);
     page.count(&r::EVICTED_KEYS, &[], 0);

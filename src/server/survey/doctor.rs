@@ -104,8 +104,8 @@ fn doubtful(what: String, advice: &str) -> Finding {
 
 fn answers(survey: &Survey) -> Vec<Finding> {
     let silent = survey.nodes.iter().filter_map(|node| Some((node, node.own.as_ref().err()?)));
-    let advice = "start it again with the same directory: docs/runbooks/RedynamoNodeDown.md; \
-                  if it hangs: docs/runbooks/RedynamoNodeSilent.md";
+    let advice = "start it again with the same directory: redynamo help RedynamoNodeDown; \
+                  if it hangs: redynamo help RedynamoNodeSilent";
     silent.map(|(node, why)| bad(format!("{} does not answer: {why}", node.name), advice)).collect()
 }
 
@@ -115,13 +115,15 @@ fn reachability(survey: &Survey) -> Vec<Finding> {
         let missed = own.peers.iter().filter(|peer| !peer.live && answering.contains(peer.name.as_str()));
         missed.map(|peer| format!("{} does not reach {}, which answers here", node.name, peer.name))
     });
-    let advice = "the network between them is cut, or a firewall closes the port for nodes (client port + 10000)";
+    let advice = "the network between them is cut, a firewall closes the port for nodes (client port + 10000), or one of them has \
+                  founded a cluster of its own: its log has the reason";
     missed.map(|what| bad(what, advice)).collect()
 }
 
 fn layouts(survey: &Survey) -> Vec<Finding> {
     let hashes = by_value(survey, |_, own| own.text("layout_hash").to_owned());
-    let advice = "it passes when all have heard of the latest: see DYNAMO.TRANSFERS; docs/runbooks/RedynamoLayoutDisagreement.md";
+    let advice =
+        "it passes when all have heard of the latest: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
     different(&hashes).map(|who| doubtful(format!("layouts differ: {who}"), advice)).into_iter().collect()
 }
 
@@ -133,7 +135,7 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
     let refused = own.text("writes_refused");
     match () {
         () if !refused.is_empty() => {
-            let advice = "make room or mend its disk: it goes on by itself; docs/runbooks/RedynamoStoreFailed.md";
+            let advice = "make room or mend its disk: it goes on by itself; redynamo help RedynamoStoreFailed";
             Some(bad(format!("{name} takes no writes: {refused}"), advice))
         }
         () if own.is("amnesiac") => {
@@ -174,7 +176,7 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
             format!("the clock of {} is off by {:+.1} s for {}", peer.name, ms as f64 / 1e3, node.name)
         })
     });
-    let advice = "start the time service on that machine; docs/runbooks/RedynamoClockSkew.md";
+    let advice = "start the time service on that machine; redynamo help RedynamoClockSkew";
     off.map(|what| bad(what, advice)).collect()
 }
 
@@ -217,12 +219,12 @@ fn repairs(survey: &Survey) -> Vec<Finding> {
     let late =
         survey.answered().filter(|(_, own)| all_answer && own.number("sync_overdue") > 0.0).map(|(node, own)| {
             let what = format!("{} has not compared {} copies in time", node.name, own.text("sync_overdue"));
-            doubtful(what, "see DYNAMO.SYNC; docs/runbooks/RedynamoSyncStalled.md")
+            doubtful(what, "see DYNAMO.SYNC; redynamo help RedynamoSyncStalled")
         });
     let hints = survey.answered().filter(|(_, own)| all_answer && own.number("hints_oldest_seconds") > 60.0);
     let hints = hints.map(|(node, own)| {
         let what = format!("{} keeps {} changes for owners that are there", node.name, own.text("hints"));
-        doubtful(what, "see DYNAMO.HINTS; docs/runbooks/RedynamoHintsPilingUp.md")
+        doubtful(what, "see DYNAMO.HINTS; redynamo help RedynamoHintsPilingUp")
     });
     late.chain(hints).collect()
 }

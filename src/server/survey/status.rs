@@ -52,7 +52,7 @@ pub fn summary(survey: &Survey) -> String {
     let own = |name: &str| survey.answered().next().map_or("?", |(_, own)| own.text(name)).to_owned();
     let of_databases = survey.answered().next().map_or("", |(_, own)| own.text("database_replicas"));
     let apart = if of_databases.is_empty() { String::new() } else { format!(" (by database: {of_databases})") };
-    let keys: f64 = survey.answered().next().map_or(0.0, |(_, own)| keys(own));
+    let keys = survey.answered().next().map_or(0, |(_, own)| keys(own));
     format!(
         "{}: {answered} of {} nodes answer, layout {}, {} partitions, {} copies of each{apart}, {keys} keys, {} with siblings",
         own("cluster_name"),
@@ -65,10 +65,10 @@ pub fn summary(survey: &Survey) -> String {
 }
 
 /// Keys of all databases.
-fn keys(own: &Own) -> f64 {
+fn keys(own: &Own) -> u64 {
     let databases =
         own.info.iter().filter(|(name, _)| name.strip_prefix("db").is_some_and(|db| db.parse::<u8>().is_ok()));
-    let counts = databases.filter_map(|(_, facts)| facts.strip_prefix("keys=")?.split(',').next()?.parse::<f64>().ok());
+    let counts = databases.filter_map(|(_, facts)| facts.strip_prefix("keys=")?.split(',').next()?.parse::<u64>().ok());
     counts.sum()
 }
 
@@ -158,6 +158,8 @@ mod tests {
         );
         assert!(shown.contains("\nnode-1  live   default  1       100 %  100         1.5 ms  2 MB"), "{shown}");
         assert!(shown.ends_with("\nEverything is well.\n"), "{shown}");
+        survey.nodes[0].own.as_mut().unwrap().info.retain(|name, _| !name.starts_with("db"));
+        assert!(text(&survey).contains(" 0 keys"), "{}", text(&survey));
         survey.nodes[1].own = Err("it refuses".into());
         survey.nodes[1].opinion = "dead".into();
         let shown = text(&survey);

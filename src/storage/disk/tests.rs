@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use super::*;
 use crate::base::rng::Rng;
 
-const SMALL: DiskOptions = DiskOptions { cache_bytes: MIB, segment_bytes: 2_000, segments_waiting: 3, compress: true };
+const SMALL: DiskOptions =
+    DiskOptions { cache_bytes: MIB, segment_bytes: 2_000, segments_waiting: 3, table_bytes: 64 * MIB, compress: true };
 
 fn open(path: &Path) -> Result<DiskStore, OpenError> {
     DiskStore::open(path, SMALL)
@@ -199,7 +200,7 @@ fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more()
     }
     carried(&store);
     // Eight unmerged ones of a space are too many.
-    while store.usage().tables >= 18 || store.shared.tables.behind() {
+    while store.usage().tables >= 18 || store.shared.tables.behind(store.shared.room()) {
         thread::sleep(Duration::from_millis(5));
     }
     let rows = all(&store, Space::Data);
@@ -317,6 +318,22 @@ fn a_directory_of_the_first_format_is_taken_over_and_its_old_journal_never_count
         carried(&store);
         assert!(Space::ALL.iter().all(|space| all(&store, *space) == [("kept".into(), "new".into())]));
     }
+}
+
+/// Nobody writes any more: the segment would never be full.
+#[test]
+fn what_was_removed_lets_go_of_its_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = DiskStore::open(dir.path(), DiskOptions { segment_bytes: 64 * MIB, ..SMALL }).unwrap();
+    let keys = || (0..2 * MANY_REMOVED as u32).map(|n| n.to_be_bytes().to_vec());
+    store.write(keys().map(|key| Change::put(Space::Data, key, "value")).collect(), Durability::Buffered).unwrap();
+    store.write(keys().map(|key| Change::remove(Space::Data, key)).collect(), Durability::Buffered).unwrap();
+    let began = Instant::now();
+    while store.usage().memtable_bytes > 100_000 {
+        assert!(began.elapsed() < Duration::from_secs(60), "{:?}", store.usage());
+        thread::sleep(Duration::from_millis(20));
+    }
+    assert!(all(&store, Space::Data).is_empty());
 }
 
 #[test]

@@ -257,3 +257,26 @@ fn what_looks_like_a_frame_inside_of_a_value_is_none() {
     fs::write(other.segment(1), &raw[..raw.len() - 1]).unwrap();
     assert!(rows(&other.recover().unwrap()).is_empty());
 }
+
+/// Once a sync has failed, the kernel takes what it could not write for written.
+#[test]
+fn what_is_read_back_counts_as_synced_only_when_it_was_written_anew() {
+    let place = Place::new();
+    let journal = place.begin(&Recovered::none());
+    append(&journal, 0..3);
+    rotate(&journal);
+    append(&journal, 3..5);
+    let before = std::time::SystemTime::UNIX_EPOCH;
+    let age = || {
+        [1, 2].map(|number| {
+            File::options().write(true).open(place.segment(number)).unwrap().set_modified(before).unwrap()
+        })
+    };
+    let written = || [1, 2].map(|number| fs::metadata(place.segment(number)).unwrap().modified().unwrap() > before);
+    age();
+    assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2, 3, 4]);
+    assert_eq!(written(), [true, true]);
+    age();
+    let after_a_boot = recover(&place.dir(), Marker::default(), BOOT + 1).unwrap();
+    assert_eq!((rows(&after_a_boot), written()), (vec![0, 1, 2, 3, 4], [false, false]), "that came from the disk");
+}

@@ -1,0 +1,82 @@
+//! `daemonize yes`: the node runs in the background, and the command that starts it ends when it takes connections, so that
+//! the next line of a script finds it.
+//!
+//! Redis makes a copy of its process for that. Here the program is started once more with the same words, by a process that
+//! waits for a word of it on the other end of its standard error.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use crate::config::Config;
+use crate::runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
+
+/// How long to wait for a node that starts. One that has much to read, or that waits for a node to join, goes on alone.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Starts the node in the background if it is to be there, and this process is not it; none if this process is the node.
+/// `words` are the words of the command line after the program's name, `stdin` what was read from the standard input.
+pub fn begin(config: &Config, words: impl IntoIterator<Item = OsString>, stdin: &str) -> Option<Result<(), String>> {
+    if !config.daemonize || Supervisor::find(config.supervised).is_systemd() {
+        return None;
+    }
+    if std::env::var_os(STARTER_VARIABLE).is_some() {
+        // Fails only for a process that has left its terminal already.
+        let _ = rustix::process::setsid();
+        return None;
+    }
+    if std::process::id() == 1 {
+        eprintln!("daemonize: a container ends with its first process, so this one stays in the foreground");
+        return None;
+    }
+    let started = start(words, stdin).and_then(|child| see_through(child, PATIENCE));
+    Some(started.map_err(|error| format!("The node did not start in the background: {error}")))
+}
+
+fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<Child> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(words).env(STARTER_VARIABLE, "1");
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    // One that has ended already says why on its standard error.
+    let _ = child.stdin.take().map(|mut input| input.write_all(stdin.as_bytes()));
+    Ok(child)
+}
+
+/// Passes on what a node says until it is ready, has ended, or `patience` is over.
+fn see_through(mut child: Child, patience: Duration) -> io::Result<()> {
+    let (tell, told) = channel();
+    let said = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
+    std::thread::spawn(move || said.lines().map_while(Result::ok).try_for_each(|line| tell.send(line)));
+    let until = Instant::now() + patience;
+    loop {
+        match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok(line) if line == READY => return Ok(()),
+            Ok(line) => eprintln!("{line}"),
+            Err(RecvTimeoutError::Timeout) => {
+                eprintln!("The node, process {}, is still starting in the background: see its log", child.id());
+                return Ok(());
+            }
+            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other(child.wait()?.to_string())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seen_through(script: &str, patience: Duration) -> io::Result<()> {
+        let mut command = Command::new("sh");
+        see_through(command.args(["-c", script]).stderr(Stdio::piped()).spawn().unwrap(), patience)
+    }
+
+    #[test]
+    fn it_waits_until_the_node_is_ready_or_has_ended_and_not_for_ever() {
+        let long = Duration::from_secs(60);
+        assert!(seen_through(&format!("echo {READY} >&2; exec sleep 1"), long).is_ok());
+        assert_eq!(seen_through("echo no room >&2; exit 3", long).unwrap_err().to_string(), "exit status: 3");
+        assert!(seen_through("exec sleep 1", Duration::from_millis(1)).is_ok());
+    }
+}

@@ -1,0 +1,109 @@
+//! Small collections, which Redis keeps in one piece. Clients see that by more than `OBJECT ENCODING`: such a one is scanned in one
+//! go, and its elements have an order on which programs rely.
+//!
+//! Integers of a set stand in their own order, members of a sorted set in that of their scores, and all others as they were put,
+//! as far as [`order`] tells. Hence the one difference from Redis: a field that is written anew goes to the end.
+
+use bytes::Bytes;
+
+use super::elements::member_of;
+use super::zset::Scored;
+use crate::base::kind::Kind;
+use crate::base::num::parse_i64;
+use crate::model::look::Held;
+use crate::model::{Element, Fault, Look, order};
+
+/// Most elements of a set or hash that Redis may keep in one piece.
+pub const MOST: u64 = 512;
+/// The same of a sorted set, and of a set that has others than integers.
+const MOST_SORTED: u64 = 128;
+/// Longest of them, in bytes.
+const LONGEST: usize = 64;
+
+/// How Redis would keep a collection, as `OBJECT ENCODING` says it; with its elements, in order, if that is in one piece.
+pub fn encoding(look: &mut impl Look, key: &[u8], held: Held) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
+    let (most, table) = match held.kind {
+        Kind::Zset => (MOST_SORTED, "skiplist"),
+        _ => (MOST, "hashtable"),
+    };
+    if held.count > most {
+        return Ok((table, None));
+    }
+    let (now, mut elements) = (look.now(), Vec::new());
+    look.each(key, held, |element| {
+        elements.push(element);
+        Ok::<(), Fault>(())
+    })?;
+    let is_short = |element: &Element| {
+        member_of(element).len() <= LONGEST && (held.kind != Kind::Hash || element.text(now).len() <= LONGEST)
+    };
+    let encoding = match held.kind {
+        Kind::Set if elements.iter().all(is_integer) => "intset",
+        Kind::Set if held.count > MOST_SORTED => return Ok((table, None)),
+        _ if elements.iter().all(is_short) => "listpack",
+        _ => return Ok((table, None)),
+    };
+    arrange(held.kind, &mut elements, now);
+    Ok((encoding, Some(elements)))
+}
+
+/// Puts all elements of a collection into the order in which Redis has those that it keeps in one piece.
+pub fn arrange(kind: Kind, elements: &mut [Element], now: u64) {
+    match kind {
+        Kind::Zset => elements.sort_by(|a, b| Scored::of(a, now).order(&Scored::of(b, now))),
+        Kind::Set if elements.iter().all(is_integer) => elements.sort_by_cached_key(integer),
+        _ => order::as_put(elements, |element| &element.cell),
+    }
+}
+
+fn is_integer(element: &Element) -> bool {
+    integer(element).is_some()
+}
+
+fn integer(element: &Element) -> Option<i64> {
+    let member: Bytes = member_of(element);
+    parse_i64(&member)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::commands::harness::Replica;
+    use crate::resp::Reply;
+
+    fn words(reply: Reply) -> Vec<String> {
+        let text = |reply: Reply| {
+            if let Reply::Bulk(text) = reply { String::from_utf8_lossy(&text).into() } else { String::new() }
+        };
+        match reply {
+            Reply::Array(items) | Reply::Set(items) => items.into_iter().map(text).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn fields_of_a_small_hash_stand_as_they_were_put_whoever_wrote_them() {
+        let (mut one, mut other) = (Replica::new(2), Replica::new(1));
+        one.run("HSET h zeta 1 alpha 2 mid 3");
+        one.run("HINCRBY h zeta 1");
+        one.run("HINCRBY h n 1");
+        one.run("HINCRBY h n 1");
+        assert_eq!(words(one.run("HKEYS h")), ["zeta", "alpha", "mid", "n"]);
+        one.tell(&mut other);
+        other.now += 10;
+        other.run("HSET h beta 4");
+        other.tell(&mut one);
+        for side in [&mut one, &mut other] {
+            assert_eq!(words(side.run("HKEYS h")).last().map(String::as_str), Some("beta"));
+        }
+        assert_eq!(words(one.run("HKEYS h")), words(other.run("HKEYS h")));
+    }
+
+    #[test]
+    fn integers_of_a_small_set_stand_in_their_own_order() {
+        let mut replica = Replica::new(1);
+        replica.run("SADD s 30 -5 200 1");
+        assert_eq!(words(replica.run("SMEMBERS s")), ["-5", "1", "30", "200"]);
+        replica.run("SADD s word");
+        assert_eq!(words(replica.run("SMEMBERS s")), ["30", "-5", "200", "1", "word"]);
+    }
+}

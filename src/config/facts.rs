@@ -1,0 +1,126 @@
+//! What the settings amount to, in lines for people: what a node tells when it starts, and what of it does not work as
+//! somebody who comes from Redis expects.
+
+use super::Bind;
+use super::typed::{Config, Values};
+
+impl Config {
+    /// What an operator wants to see when a node starts, one line each: data, names, quorums, addresses.
+    pub fn facts(&self) -> Vec<String> {
+        let mut facts = vec![
+            format!("Node {} of cluster {} in zone {}", self.node_name, self.cluster_name, self.zone),
+            format!("Data in {}", self.dir.display()),
+            format!("{} replicas, reads need {}, writes need {}", self.replicas, self.read_quorum, self.write_quorum),
+        ];
+        for (db, read, write) in &self.database_quorums {
+            facts.push(format!("In database {db} reads need {read}, writes need {write}"));
+        }
+        let faces = [("clients", self.port), ("cluster clients", self.cluster_port)];
+        for (who, port) in faces.into_iter().filter_map(|(who, port)| Some((who, port?))) {
+            facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
+        }
+        facts.push(format!("Serving nodes on {}", addresses(&self.peer_bind, self.peer_port)));
+        if !self.join.is_empty() {
+            facts.push(format!("Joining {}", self.join.join(", ")));
+        }
+        if let Some(url) = self.metrics_url() {
+            facts.push(format!("Metrics at {url}"));
+        }
+        facts
+    }
+
+    /// Where Prometheus finds this node, as seen from this machine.
+    pub fn metrics_url(&self) -> Option<String> {
+        Some(format!("http://{}/metrics", join_port(self.local_host(), self.admin_port?)))
+    }
+
+    /// `host:port` at which a program on this machine reaches the plain face, or the cluster face if that is all.
+    pub fn client_address(&self) -> String {
+        join_port(self.local_host(), self.port.or(self.cluster_port).unwrap_or_default())
+    }
+
+    /// An address of this node that is reachable from this machine.
+    fn local_host(&self) -> &str {
+        match self.bind.first().map_or("", |bind| bind.host.as_str()) {
+            "" | "0.0.0.0" => "127.0.0.1",
+            "::" => "::1",
+            host => host,
+        }
+    }
+}
+
+/// What these settings do in Redis and not here, where somebody may rely on it: one line each, with what to do.
+pub(super) fn doubts(values: &Values) -> Vec<String> {
+    let text = |name| values.named(name);
+    let evicts = text("maxmemory") != "0" && text("maxmemory-policy") != "noeviction";
+    let doubts = [
+        (
+            evicts,
+            format!(
+                "maxmemory-policy {}: nothing is ever evicted here. maxmemory is the size of the cache; all keys stay on disk \
+                 until they are deleted or expire, so give keys that may go a time to live",
+                text("maxmemory-policy")
+            ),
+        ),
+        (
+            text("cluster-enabled") == "yes" && text("cluster-port") == "0",
+            "cluster-enabled yes: cluster clients are served on a port of their own, set cluster-port".to_owned(),
+        ),
+        (
+            text("min-replicas-to-write") != "0",
+            "min-replicas-to-write: write-quorum says how many nodes must have a write".to_owned(),
+        ),
+        (!text("unixsocket").is_empty(), "unixsocket: there is no such socket, clients need bind and port".to_owned()),
+        (
+            text("syslog-enabled") == "yes",
+            "syslog-enabled yes: the log goes to logfile, or to standard output".to_owned(),
+        ),
+    ];
+    doubts.into_iter().filter_map(|(applies, doubt)| applies.then_some(doubt)).collect()
+}
+
+fn addresses(bind: &[Bind], port: u16) -> String {
+    bind.iter().map(|bind| join_port(&bind.host, port)).collect::<Vec<_>>().join(", ")
+}
+
+fn join_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Sources;
+    use super::*;
+    use std::sync::Arc;
+
+    fn config(text: &str) -> arc_swap::Guard<Arc<Config>> {
+        Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap().config()
+    }
+
+    #[test]
+    fn facts_name_what_an_operator_looks_for() {
+        let facts = config("port 7000\nbind * ::1\njoin localhost\ncluster-name c").facts().join("\n");
+        let parts = ["cluster c", "0.0.0.0:7000, [::1]:7000", "127.0.0.1:17000", "localhost:16379", "27000/metrics"];
+        for part in parts {
+            assert!(facts.contains(part), "{part} in {facts}");
+        }
+    }
+
+    #[test]
+    fn what_somebody_who_comes_from_redis_relies_on_in_vain_is_said() {
+        let doubts = |text: &str| config(text).doubts.clone();
+        assert_eq!(doubts("maxmemory 100mb\nappendonly yes\nsave \"\""), Vec::<String>::new());
+        assert_eq!(doubts("maxmemory-policy allkeys-lru"), Vec::<String>::new(), "Redis evicts nothing then either");
+        let cases = [
+            ("maxmemory 100mb\nmaxmemory-policy allkeys-lru", "maxmemory-policy allkeys-lru: nothing is ever evicted"),
+            ("cluster-enabled yes", "set cluster-port"),
+            ("min-replicas-to-write 1", "write-quorum"),
+            ("unixsocket /run/redis.sock", "bind and port"),
+            ("syslog-enabled yes", "logfile"),
+        ];
+        for (text, part) in cases {
+            assert!(matches!(&doubts(text)[..], [doubt] if doubt.contains(part)), "{text}: {:?}", doubts(text));
+        }
+        assert_eq!(doubts("cluster-enabled yes\ncluster-port 7000"), Vec::<String>::new());
+    }
+}

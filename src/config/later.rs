@@ -1,0 +1,100 @@
+//! What Redis learned after 7.2, and Valkey besides: accepted, so that a configuration made for them starts a node, and
+//! without meaning here. No pattern of `CONFIG GET` lists these: a client that knows Redis 7.2 does not expect them.
+//! Defaults are those of Redis 8.8 and Valkey 9.1.
+
+use super::redis::hidden;
+use super::table::{Change::Fixed, Change::Live, Directive, bytes, int};
+use super::value::Kind;
+
+const LONG: i128 = i64::MAX as i128;
+const PORT: Kind = int(0, 65535);
+
+/// Directives that are accepted and do nothing, by name.
+pub(super) const IGNORED: &[Directive] = &[
+    hidden("active-defrag-cycle-us", int(0, LONG), "500", Live),
+    hidden("aof-load-corrupt-tail-max-size", bytes(0, LONG), "0", Live),
+    hidden("array-slice-size", int(0, LONG), "4096", Live),
+    hidden("array-sparse-kmax", int(0, LONG), "10", Live),
+    hidden("array-sparse-kmin", int(0, LONG), "5", Live),
+    hidden("availability-zone", Kind::Text, "", Live),
+    hidden("cluster-announce-client-ipv4", Kind::Text, "", Live),
+    hidden("cluster-announce-client-ipv6", Kind::Text, "", Live),
+    hidden("cluster-announce-client-port", PORT, "0", Live),
+    hidden("cluster-announce-client-tls-port", PORT, "0", Live),
+    hidden("cluster-blacklist-ttl", int(0, LONG), "60", Live),
+    hidden("cluster-compatibility-sample-ratio", int(0, 100), "0", Live),
+    hidden("cluster-config-save-behavior", Kind::Text, "sync", Live),
+    hidden("cluster-databases", int(1, LONG), "1", Fixed),
+    hidden("cluster-manual-failover-timeout", int(0, LONG), "5000", Live),
+    hidden("cluster-slot-migration-handoff-max-lag-bytes", bytes(0, LONG), "1048576", Live),
+    hidden("cluster-slot-migration-log-max-len", int(0, LONG), "1000", Live),
+    hidden("cluster-slot-migration-write-pause-timeout", int(0, LONG), "10000", Live),
+    hidden("cluster-slot-stats-enabled", Kind::Text, "no", Live),
+    hidden("commandlog-large-reply-max-len", int(0, LONG), "128", Live),
+    hidden("commandlog-large-request-max-len", int(0, LONG), "128", Live),
+    hidden("commandlog-reply-larger-than", int(-1, LONG), "1048576", Live),
+    hidden("commandlog-request-larger-than", int(-1, LONG), "1048576", Live),
+    hidden("dual-channel-replication-enabled", Kind::Bool, "no", Live),
+    hidden("events-per-io-thread", int(0, LONG), "2", Live),
+    hidden("extended-redis-compatibility", Kind::Bool, "no", Live),
+    hidden("hash-seed", Kind::Text, "", Fixed),
+    hidden("hide-user-data-from-log", Kind::Bool, "yes", Live),
+    hidden("import-mode", Kind::Bool, "no", Live),
+    hidden("key-memory-histograms", Kind::Bool, "no", Live),
+    hidden("log-timestamp-format", Kind::Text, "legacy", Live),
+    hidden("lookahead", int(0, LONG), "16", Live),
+    hidden("max-new-connections-per-cycle", int(1, 1000), "10", Live),
+    hidden("max-new-tls-connections-per-cycle", int(1, 1000), "1", Live),
+    hidden("mptcp", Kind::Bool, "no", Fixed),
+    hidden("prefetch-batch-max-size", int(0, 128), "16", Live),
+    hidden("rdb-version-check", Kind::Text, "strict", Live),
+    hidden("rdma-bind", Kind::Text, "", Fixed),
+    hidden("rdma-completion-vector", int(-1, LONG), "-1", Fixed),
+    hidden("rdma-port", PORT, "0", Fixed),
+    hidden("rdma-rx-size", bytes(0, LONG), "1048576", Fixed),
+    hidden("repl-mptcp", Kind::Bool, "no", Live),
+    hidden("repl-rdb-channel", Kind::Bool, "no", Live),
+    hidden("replica-full-sync-buffer-limit", bytes(0, LONG), "0", Live),
+    hidden("slot-migration-max-failover-repl-bytes", int(-1, LONG), "0", Live),
+    hidden("slowlog-entry-max-argc", int(0, LONG), "32", Live),
+    hidden("slowlog-entry-max-string-len", int(0, LONG), "128", Live),
+    hidden("stream-idmp-duration", int(0, LONG), "100", Live),
+    hidden("stream-idmp-maxsize", int(0, LONG), "100", Live),
+    hidden("tcp-keepalive-probes", int(1, LONG), "3", Live),
+    hidden("tls-auth-clients-user", Kind::Text, "off", Live),
+    hidden("tls-auto-reload-interval", int(0, LONG), "0", Live),
+    hidden("unixsocketgroup", Kind::Text, "", Fixed),
+    hidden("vset-force-single-threaded-execution", Kind::Bool, "no", Live),
+];
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::super::{Sources, Supervised};
+
+    /// What redis-server 8 or valkey-server 8 and 9 know and redis-server 7.2 does not: a name, a tab, a value that
+    /// they take and that is not the default.
+    const LATER: &str = include_str!("later.txt");
+
+    #[test]
+    fn what_redis_8_and_valkey_know_beyond_redis_7_is_accepted_and_each_named_once() {
+        let settings = Sources { stdin: Some(LATER.to_owned()), ..Sources::default() }.load().unwrap();
+        let names: Vec<&str> = LATER.lines().filter_map(|line| Some(line.split_once('\t')?.0)).collect();
+        assert_eq!(settings.notes(), [format!("Directives without meaning here, ignored: {}", names.join(", "))]);
+    }
+
+    /// The file that comes with Valkey 8 sets two directives that Redis 7.2 does not know. Debian's has the server go
+    /// into the background besides.
+    #[test]
+    fn a_valkey_conf_as_it_is_installed_loads() {
+        let text = "bind 127.0.0.1 -::1\nprotected-mode yes\nport 6379\ndaemonize yes\nsupervised auto\n\
+                    pidfile /run/valkey/valkey-server.pid\nlogfile /var/log/valkey/valkey-server.log\n\
+                    dir /var/lib/valkey\ndual-channel-replication-enabled no\nhide-user-data-from-log yes\n";
+        let settings = Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap();
+        let config = settings.config();
+        assert!(config.daemonize && config.supervised == Supervised::Auto);
+        assert_eq!(config.dir, Path::new("/var/lib/valkey"));
+        assert!(settings.notes().is_empty(), "what stands at its default is not worth a line: {:?}", settings.notes());
+    }
+}

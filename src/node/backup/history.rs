@@ -1,0 +1,163 @@
+//! A backup taken in with its history: siblings, counters and deletions as they were.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+
+use super::super::Node;
+use super::Stage;
+use super::frame::Frame;
+use crate::base::id::{Partition, Region};
+use crate::model::RowKey;
+use crate::replica::{LeafRows, Snapshot};
+use crate::replication::admission::Work;
+use crate::ring::partition::Partitions;
+use crate::storage::backup::BackupReader;
+
+/// How often to look whether others have what was restored.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Regions that are pulled side by side.
+const SIDE_BY_SIDE: usize = 8;
+
+impl Node {
+    /// Takes in a file; answers which regions it was about.
+    pub(super) async fn read_backup(self: &Arc<Self>, path: PathBuf) -> Result<BTreeSet<Region>, String> {
+        let mut reader = self.off(move || BackupReader::open(&path)).await?;
+        let (mut theirs, mut open): (_, Option<Restored>) = (None, None);
+        let mut regions = BTreeSet::new();
+        loop {
+            let (frame, rest) = self.off(move || reader.read().map(|frame| (frame, reader))).await?;
+            reader = rest;
+            let Some(frame) = frame else { break };
+            match Frame::decode(frame).map_err(|error| error.to_string())? {
+                Frame::Origin { partitions, .. } => {
+                    self.check_origin(partitions)?;
+                    theirs = Some(partitions);
+                }
+                Frame::Region(region, known) => {
+                    self.close_restored(open.take()).await?;
+                    // Rows that other files brought are looked for in the store.
+                    let committer = self.replica().committer();
+                    committer.wait(committer.last()).await.map_err(|error| error.to_string())?;
+                    let theirs = theirs.ok_or("a backup that does not say where it is from")?;
+                    let restored = self.open_restored(theirs, region, known)?;
+                    regions.extend(restored.regions.keys().copied());
+                    open = Some(restored);
+                }
+                Frame::Rows(rows) => {
+                    let restored = open.as_mut().ok_or("rows of no region")?;
+                    self.restore_rows(restored, rows).await?;
+                }
+            }
+        }
+        self.close_restored(open).await?;
+        Ok(regions)
+    }
+
+    fn check_origin(&self, partitions: Partitions) -> Result<(), String> {
+        let mine = self.replica().partitions();
+        if partitions.count() > mine.count() {
+            return Err(format!(
+                "it was made with {} partitions and this cluster has {}: found one with as many or more",
+                partitions.count(),
+                mine.count()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Which regions here have what lay in one there: as many as there are more partitions.
+    fn open_restored(&self, theirs: Partitions, region: Region, known: Snapshot) -> Result<Restored, String> {
+        let replica = self.replica();
+        let finer = replica.partitions().count() / theirs.count();
+        let first = region.partition.0.saturating_mul(finer);
+        let regions = (first..first + finer).map(|at| Region { db: region.db, partition: Partition(at) });
+        let regions: BTreeMap<Region, u64> = regions
+            .filter(|region| replica.knows(*region))
+            .map(|region| (region, replica.incarnation(region)))
+            .collect();
+        match regions.len() == usize::from(finer) {
+            true => Ok(Restored { known, regions, reached: BTreeMap::new() }),
+            false => Err(format!("it has a database {} and this node has none: raise databases", region.db.0)),
+        }
+    }
+
+    async fn restore_rows(&self, restored: &mut Restored, rows: LeafRows) -> Result<(), String> {
+        let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
+        self.coordinator.admission.take_rows(Work::Repair, rows.len(), bytes).await;
+        let partitions = self.replica().partitions();
+        let mut by_region: BTreeMap<Region, LeafRows> = BTreeMap::new();
+        let count = rows.len() as u64;
+        for (row, cell) in rows {
+            let token = RowKey::token_of(&row).ok_or("a row of no key")?;
+            let db = restored.regions.keys().next().ok_or("rows of no region")?.db;
+            let region = Region { db, partition: partitions.of_token(token) };
+            if !restored.regions.contains_key(&region) || row.first() != Some(&db.0) {
+                return Err("a row that lies outside of its region".into());
+            }
+            by_region.entry(region).or_default().push((row, cell));
+        }
+        for (region, rows) in by_region {
+            self.restore_page(restored, region, rows).await?;
+        }
+        self.replica().keep_up().await;
+        self.backup.lock().rows += count;
+        Ok(())
+    }
+
+    /// Takes in the next rows of a region; without any, what is left of it.
+    async fn restore_page(&self, restored: &mut Restored, region: Region, rows: LeafRows) -> Result<(), String> {
+        let (replica, known) = (self.replica().clone(), restored.known.clone());
+        let from = restored.reached.remove(&region).unwrap_or_default();
+        let reached = self.off(move || replica.restore_rows(region, &from, rows, known.known())).await?;
+        restored.reached.insert(region, reached);
+        Ok(())
+    }
+
+    /// Joins what was known of a region, now that all of its rows are here.
+    async fn close_restored(&self, restored: Option<Restored>) -> Result<(), String> {
+        let Some(mut restored) = restored else { return Ok(()) };
+        for region in restored.regions.keys().copied().collect::<Vec<_>>() {
+            self.restore_page(&mut restored, region, LeafRows::new()).await?;
+        }
+        let Restored { known, regions, .. } = restored;
+        for (region, incarnation) in regions {
+            let joined = self.replica().join(region, &known, incarnation, known.incarnation);
+            let ticket = joined.map_err(|fault| fault.to_string())?;
+            let ticket = ticket.ok_or("a region was dropped meanwhile: begin again")?;
+            self.replica().committer().wait(ticket).await.map_err(|error| error.to_string())?;
+        }
+        self.backup.lock().regions += 1;
+        Ok(())
+    }
+
+    /// Has owners pull what is theirs, and waits until all that are live have and nothing is held here that belongs to others.
+    pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
+        self.backup.lock().stage = Stage::Spreading;
+        while !self.is_stopping() {
+            let pulls = regions.clone().into_iter().map(|region| async move { (region, self.offer(region).await) });
+            let pulled: Vec<_> = stream::iter(pulls).buffer_unordered(SIDE_BY_SIDE).collect().await;
+            let done = pulled.into_iter().filter(|(_, all)| *all).map(|(region, _)| region).collect();
+            regions = &regions - &done;
+            let view = self.coordinator.view.load_full();
+            if regions.is_empty() && self.replica().regions_outside(|region| view.owns_region(region)).is_empty() {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// A region of a backup that is being taken in.
+struct Restored {
+    known: Snapshot,
+    /// Where its rows go, and the incarnation of each when it began.
+    regions: BTreeMap<Region, u64>,
+    /// How far each was taken in.
+    reached: BTreeMap<Region, Bytes>,
+}

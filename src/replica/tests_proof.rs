@@ -1,0 +1,40 @@
+//! Which of a peer's rows a pull should have brought.
+
+use super::*;
+
+/// What a pull that has compared nothing yet lacks of all that its peer holds.
+fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
+    let leaves = (0..LEAVES as u16).collect();
+    let held = peer.held(REGION, &leaves, &Bytes::new(), &pulling.due()).unwrap();
+    pulling.missing(&held.rows).unwrap()
+}
+
+#[test]
+fn what_another_peer_says_to_be_gone_is_not_missing() {
+    let [me, holds, deleted] = [1, 2, 3].map(|actor| Arc::new(new(actor).1));
+    apply(&deleted, &set(&holds, "k", "v"));
+    run(&deleted, |draft| draft.remove(b"k")).unwrap();
+    set(&holds, "l", "v");
+    let theirs = Arc::new(holds.snapshot(REGION).unwrap().0);
+    let pulling = me.begin_pull(REGION, &theirs);
+    assert_eq!(missing(&pulling, &holds), [row("k"), row("l")]);
+
+    let other = Arc::new(deleted.snapshot(REGION).unwrap().0);
+    let its_own = me.begin_pull(REGION, &other);
+    assert!(me.join(REGION, &other, me.incarnation(REGION), other.incarnation).unwrap().is_some());
+    drop(its_own);
+    assert_eq!(missing(&pulling, &holds), [row("l")]);
+}
+
+#[test]
+fn what_the_store_has_not_got_since_it_failed_is_not_missing() {
+    let ((store, me), (_, peer)) = (new(1), new(2));
+    let (me, delta) = (Arc::new(me), set(&peer, "k", "v"));
+    let pulling = me.begin_pull(REGION, &Arc::new(peer.snapshot(REGION).unwrap().0));
+    store.fail_writes("no space left");
+    me.apply(&delta, 0, false).unwrap();
+    me.committer.commit_pending();
+    let leaves = (0..LEAVES as u16).collect();
+    let held = peer.held(REGION, &leaves, &Bytes::new(), &pulling.due()).unwrap();
+    assert!(pulling.missing(&held.rows).is_err(), "it had come");
+}

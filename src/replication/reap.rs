@@ -1,0 +1,154 @@
+//! Deleting what has expired, for all replicas: done by its region's coordinator (rule 10 of the causality rules).
+//!
+//! A deadline that has passed hides a key at once, at every reader. To delete it is more: a node that was cut off from here, or
+//! that slept, may have given the key more time, and told its client so. Therefore others are heard first, until nothing that was
+//! acknowledged can be unknown here. As long as too many of them are away, what has expired stays hidden and keeps its place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+
+use super::Coordinator;
+use super::admission::Work;
+use super::quorum::to_meet_all;
+use super::read::Asking;
+use super::telling::Nodes;
+use crate::base::id::{NodeId, Partition, Region};
+use crate::base::kind::Kind;
+use crate::cluster::ClusterView;
+use crate::env::blocking;
+use crate::model::{Fault, RowKey};
+use crate::peer::{Request, Response};
+use crate::replica::Expired;
+
+/// Keys that one turn reaps in one region.
+const BATCH: usize = 200;
+/// Regions that are reaped side by side: most of it is waiting for others.
+const SIDE_BY_SIDE: usize = 8;
+
+/// What nodes hold of regions that they do not own, since they have stood in; nobody is in it who did not answer.
+type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
+
+impl Coordinator {
+    /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
+    pub async fn reap(self: &Arc<Self>, skew: Duration) {
+        let view = self.view.load_full();
+        // To a node whose clock is behind the key is still there, and what it was given more time with may be on its way.
+        let late = if view.is_alone() { Duration::ZERO } else { skew + self.patience };
+        let now = self.env.now_ms().saturating_sub(late.as_millis() as u64);
+        let is_due = |region: &Region| {
+            let first = self.replica.tally(*region).next_deadline;
+            first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
+        };
+        let due = self.replica.regions().filter(is_due).filter(|region| self.is_settled_in(*region));
+        let due: Vec<Region> = due.filter(|region| self.may_know_all(&view, *region)).collect();
+        if due.is_empty() {
+            return;
+        }
+        let strays = self.strays(&view, &due).await;
+        let reaped = due.into_iter().map(|region| {
+            let (view, strays) = (&view, &strays);
+            async move {
+                if let Err(fault) = self.reap_region(view, region, now, strays).await {
+                    tracing::debug!(%region, %fault, "not reaped");
+                }
+            }
+        });
+        stream::iter(reaped).buffer_unordered(SIDE_BY_SIDE).collect::<()>().await;
+    }
+
+    async fn reap_region(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        region: Region,
+        now: u64,
+        strays: &Strays,
+    ) -> Result<(), Fault> {
+        let replica = self.replica.clone();
+        let expired = blocking(&*self.env, move || replica.expired(region, now, BATCH)).await;
+        let expired = expired.unwrap_or(Ok(Vec::new()))?;
+        // What there is, not what there could be: most looks at a region find a key or two. Clients wait to hear of them.
+        self.admission.take_rows(Work::Settling, expired.len(), 0).await;
+        if !self.hear_of(view, region, &expired, strays).await? {
+            return Ok(());
+        }
+        for Expired { key, fields } in expired {
+            self.reap_key(region, now, |draft| draft.reap(&key, |field| fields.contains(field)))?;
+        }
+        Ok(())
+    }
+
+    /// Takes in what others know of keys that have expired here; says whether that is all that was acknowledged to anybody.
+    async fn hear_of(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        region: Region,
+        expired: &[Expired],
+        strays: &Strays,
+    ) -> Result<bool, Fault> {
+        let mut others = view.live_holders(region);
+        let held = strays.iter().filter(|(_, held)| held.contains(&region));
+        others.extend(held.map(|(node, _)| *node));
+        if expired.is_empty() || others.is_empty() {
+            return Ok(self.knows_all(view, region, &others, strays));
+        }
+        let rows = expired.iter().flat_map(|Expired { key, fields }| {
+            let head = RowKey::head(region.db, key);
+            let fields = fields.iter().map(|field| RowKey::element(&head, Kind::Hash.tag(), field));
+            fields.chain([head.clone()]).collect::<Vec<Bytes>>()
+        });
+        let rows: Vec<Bytes> = rows.collect();
+        let asking = Asking { others: others.len(), candidates: others, patience: self.patience, repairs: false };
+        let heard = self.hear_rows(region, &rows, &asking).await?;
+        Ok(self.knows_all(view, region, &heard, strays))
+    }
+
+    /// Whether it is worth while to ask: enough others are live.
+    fn may_know_all(&self, view: &ClusterView, region: Region) -> bool {
+        let live: Nodes = view.nodes.keys().copied().filter(|node| view.is_live(*node)).collect();
+        self.knows_all(view, region, &live, &Strays::new())
+    }
+
+    /// Whether those who were heard, and this node, have between them whatever was acknowledged of a region. Where only owners
+    /// count, as many of them as meet every quorum have it. Elsewhere any W nodes may have acknowledged something, stand-ins
+    /// among them: so fewer than W may be unheard.
+    fn knows_all(&self, view: &ClusterView, region: Region, heard: &[NodeId], strays: &Strays) -> bool {
+        let write = usize::from(self.quorums.write_of(region.db)).max(1);
+        let is_heard = |node: &NodeId| *node == view.me || heard.contains(node);
+        if self.quorums.is_strict(region.db) {
+            let mut sides = [view.ring.owners_of(region), view.also(region)].into_iter();
+            let is_met = |owners: &[NodeId]| owners.iter().filter(|node| is_heard(node)).count();
+            return sides.all(|owners| owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write));
+        }
+        let holders = view.holders(region);
+        let has_nothing =
+            |node: &NodeId| !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region));
+        let unheard = view.nodes.keys().filter(|node| !is_heard(node) && !has_nothing(node)).count();
+        unheard < write.min(view.ring.owner_count(region).max(1))
+    }
+
+    /// What others hold of those of these regions that they do not own.
+    async fn strays(&self, view: &ClusterView, regions: &[Region]) -> Strays {
+        let loose = || regions.iter().filter(|region| !self.quorums.is_strict(region.db));
+        let asked =
+            view.nodes.keys().copied().filter(|node| *node != view.me && view.is_live(*node)).filter_map(|node| {
+                let foreign = loose().filter(|region| !view.holders(**region).contains(&node));
+                let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
+                (!foreign.is_empty()).then_some(async move {
+                    let request = Request::Roots(foreign.into_iter().collect());
+                    match timeout(self.patience, self.env.call(node, &request)).await {
+                        Ok(Ok(Response::Roots { regions, .. })) => {
+                            Some((node, regions.into_iter().map(|(region, ..)| region).collect()))
+                        }
+                        _ => None,
+                    }
+                })
+            });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,149 @@
+//! Which cluster a node belongs to, when its directory does not say so or others say otherwise.
+//!
+//! A node with an empty directory founds a cluster if it is told of nobody to join; or if the first address that it is to join is
+//! its own and none of the others answers. That may be a mistake: a node that has lost its disk does not know that it ever was a
+//! member. But the others do, and go on looking for it where it was. So whoever dials says whom it expects, and a node that is by
+//! itself and hears its own name from another cluster does not serve a second truth: if nothing was written here it begins anew
+//! and joins that cluster, else it ends and says what can be done. The same happens to one that founded a cluster and is told
+//! later to join another.
+
+use std::net::{ToSocketAddrs, UdpSocket};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::Notify;
+
+use super::StartError;
+use super::meeting::Introduction;
+use crate::config::Config;
+use crate::node::Node;
+use crate::storage::{Change, Durability, Space, Store, StoreError, format};
+
+/// The key in [`Space::Node`] under which it stands where the other cluster was last seen.
+const RIVAL_KEY: &[u8] = b"rival";
+
+/// Another cluster that this node belongs to, as others say or as it was told.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    /// A node of that cluster, `host:peer-port`.
+    pub at: String,
+    /// Which clusters, in words.
+    pub clusters: String,
+}
+
+/// The first claim that was made on this node. All clones are one.
+#[derive(Clone, Default)]
+pub struct Claims(Arc<(OnceLock<Claim>, Notify)>);
+
+impl Claims {
+    /// Makes a claim.
+    pub fn make(&self, claim: Claim) {
+        if self.0.0.set(claim).is_ok() {
+            self.0.1.notify_one();
+        }
+    }
+
+    /// Resolves when one has been made.
+    pub async fn made(&self) -> Claim {
+        loop {
+            if let Some(claim) = self.0.0.get() {
+                return claim.clone();
+            }
+            self.0.1.notified().await;
+        }
+    }
+}
+
+/// Why a node does not go on.
+#[derive(Debug)]
+pub enum Halt {
+    /// It cannot.
+    Failed(StartError),
+    /// Its directory holds nothing, and it is to join another cluster: one of its configuration, or of this address.
+    BeginAnew(Option<String>),
+}
+
+impl From<StartError> for Halt {
+    fn from(error: StartError) -> Halt {
+        Halt::Failed(error)
+    }
+}
+
+/// What becomes of a node that has ended since another cluster claims it.
+pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: Claim) -> Halt {
+    let replica = node.replica();
+    let keys: u64 = replica.regions().map(|region| replica.tally(region).keys).sum();
+    if keys == 0 {
+        tracing::warn!("Nothing was written here: this node begins anew, and joins {} ({})", claim.at, claim.clusters);
+        return Halt::BeginAnew(Some(claim.at).filter(|at| !config.join.contains(at)));
+    }
+    // Or it would serve again until it is dialled.
+    let rival = Change::put(Space::Node, RIVAL_KEY, claim.at.clone().into_bytes());
+    if let Err(error) = store.write(vec![rival], Durability::Synced) {
+        tracing::warn!("it could not be noted where the other cluster is: {error}");
+    }
+    Halt::Failed(two_truths(config, &claim, &format!("{keys} key{}", if keys == 1 { "" } else { "s" })))
+}
+
+/// Where another cluster was that claimed this node.
+pub fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
+    Ok(store.get(Space::Node, RIVAL_KEY)?.and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
+}
+
+/// What to say of a node that has data and belongs to another cluster as well.
+pub fn two_truths(config: &Config, Claim { at, clusters }: &Claim, held: &str) -> StartError {
+    StartError(format!(
+        "This node is in two clusters ({clusters}): it founded one of its own, in {dir}, which holds {held}, and belongs to that of \
+         {at}. It does not serve both. To have it join that one, move {dir} away and start it with '--join {at}'; to keep what it \
+         has, give it another 'cluster-name', and no 'join' that leads there",
+        dir = config.dir.display()
+    ))
+}
+
+/// Starts this program once more in the place of this process, with an empty directory. Returns only if that fails.
+pub fn begin_anew(config: &Config, join: Option<String>) -> StartError {
+    if let Err(error) = format::start_over(&config.dir) {
+        return StartError::because(error);
+    }
+    let mut arguments = std::env::args_os().skip(1).collect::<Vec<_>>();
+    arguments.extend(join.into_iter().flat_map(|join| ["--join".into(), join.into()]));
+    let program = std::env::current_exe();
+    let error = program.map(|program| Command::new(program).args(arguments).exec()).unwrap_or_else(|error| error);
+    StartError(format!("This program could not be started anew: {error}; start it again"))
+}
+
+/// Of the addresses that are to be joined, those of others; and whether this node is to found a cluster if none of them
+/// answers.
+pub fn others(config: &Config) -> (Vec<String>, bool) {
+    let founds = config.join.first().is_some_and(|first| is_own(config, first));
+    (config.join.iter().filter(|address| !is_own(config, address)).cloned().collect(), founds)
+}
+
+/// Whether an address is that at which this node is met by others.
+fn is_own(config: &Config, address: &str) -> bool {
+    let announced = config.announce_ip.as_ref().is_some_and(|host| *address == format!("{host}:{}", config.peer_port));
+    let Ok(mut addresses) = address.to_socket_addrs() else { return announced };
+    let listens = |host: &str, at: std::net::IpAddr| match host {
+        // Only addresses of this machine can be bound.
+        "0.0.0.0" | "::" => UdpSocket::bind((at, 0)).is_ok(),
+        host => (host, 0).to_socket_addrs().is_ok_and(|mut own| own.any(|own| own.ip() == at)),
+    };
+    announced
+        || addresses
+            .any(|at| at.port() == config.peer_port && config.peer_bind.iter().any(|bind| listens(&bind.host, at.ip())))
+}
+
+impl Introduction {
+    /// Whether a node that is by itself was claimed; never resolves for one that has others.
+    pub async fn claimed(&self, current: &crate::node::CurrentNode) -> Claim {
+        loop {
+            let claim = self.claims.made().await;
+            if current.get().coordinator.view.load().is_alone() {
+                return claim;
+            }
+            tracing::warn!("Two clusters know this node, and both have others: {}, at {}", claim.clusters, claim.at);
+            std::future::pending::<()>().await;
+        }
+    }
+}

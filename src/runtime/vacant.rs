@@ -1,0 +1,34 @@
+//! What stands behind the server while this process has no node yet: one without data, in memory and by itself. It is never
+//! asked for a key, see [`crate::server::starting`]; who asks what the server is and how it does gets a true answer.
+
+use std::sync::Arc;
+
+use super::env::{TokioEnv, random};
+use super::{StartError, Whoami, node_options, replica_over};
+use crate::base::id::ClusterId;
+use crate::cluster::{Layouts, Membership};
+use crate::config::Config;
+use crate::node::Node;
+use crate::ring::Partitions;
+use crate::storage::{MemoryStore, Store};
+
+/// Memory for rows, in bytes: there are none.
+const LITTLE: u64 = 1 << 20;
+
+/// The node for the time until there is one.
+pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
+    let config = Config { maxmemory: Some(LITTLE), ..config.clone() };
+    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
+    let Whoami { member } = Whoami::take_up(&*store, &config)?;
+    let me = member.id;
+    let membership = Membership {
+        cluster: ClusterId(random()),
+        key: [0; 32],
+        partitions: Partitions::ONE,
+        replicas: config.replicas,
+        members: [(me, member)].into(),
+        layouts: Layouts::default(),
+    };
+    let replica = Arc::new(replica_over(&config, store, &membership, false)?);
+    Ok(Node::new(env, replica, membership, me, node_options(&config)))
+}

@@ -1,0 +1,241 @@
+//! What goes over a connection's socket. Replies leave when their batch is done; what the client does not take at once is kept,
+//! and sent while more of its requests are read: many clients send a whole pipeline before they read the first reply.
+//!
+//! Requests are run on while their replies fit into [`MOST_UNREAD`], or into `client-output-buffer-limit` where that is set. Those
+//! behind them are read as well, and wait: so however large the replies are, neither side waits for the other, and a node
+//! keeps no more for a client than it has asked for.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::{Connection, End, FLUSH_BYTES};
+use crate::base::limits::PART_TAKEN_WITHIN;
+use crate::commands::Session;
+use crate::config::OutputLimit;
+use crate::node::Node;
+use crate::replication::Finished;
+use crate::replication::long::{count, read_on};
+use crate::resp::{Long, Protocol, Reply, encode};
+use crate::server::clients::Unread;
+use crate::server::listener::see_out;
+
+/// Bytes that a read makes room for.
+const READ_BYTES: usize = 16 * 1024;
+/// Bytes of replies that a client may leave unread while its requests are run on, if no limit is set.
+const MOST_UNREAD: usize = 16 << 20;
+/// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
+const UNLIMITED_BYTES: usize = 16 * 1024;
+/// How often a client is looked at that reads too slowly.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// What stands between a connection and its socket.
+#[derive(Debug, Default)]
+pub(super) struct Exchange {
+    /// Replies that the client has not taken yet.
+    unsent: BytesMut,
+    unread: Unread,
+    /// Requests came while replies were sent, and nobody has looked at them.
+    has_read: bool,
+    /// The client sends nothing more. It may still read.
+    at_end: bool,
+}
+
+impl Exchange {
+    /// Bytes that the client has not taken.
+    pub(super) fn unsent(&self) -> usize {
+        self.unsent.len()
+    }
+}
+
+impl Connection {
+    /// Waits for requests, and sends meanwhile what is unsent.
+    pub(super) async fn read(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+        while !std::mem::take(&mut self.exchange.has_read) {
+            if self.exchange.at_end {
+                return Err(End::AfterReply);
+            }
+            let idle = self.server.settings.config().timeout;
+            let idle = idle.filter(|_| !self.session.hears() && !self.is_blocked());
+            match idle {
+                Some(idle) => timeout(idle, self.go_on(stream)).await.map_err(|_| End::Gone)??,
+                None => self.go_on(stream).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads some of what the client sends, or sends some of what it has not taken, whichever can be done first.
+    async fn go_on(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+        let limit = self.server.settings.config().client_query_buffer_limit;
+        if (self.input.len() + self.decoder.held()) as u64 > limit {
+            let Session { id, addr, .. } = &self.session;
+            tracing::info!("Client id={id} addr={addr} closed: its requests are more than client-query-buffer-limit.");
+            return Err(End::Gone);
+        }
+        if self.input.capacity() - self.input.len() < READ_BYTES {
+            // What waits may have to be moved for that: it is not moved again before as much has come.
+            self.input.reserve(READ_BYTES.max(self.input.len()));
+        }
+        let Exchange { unsent, at_end, .. } = &mut self.exchange;
+        let read = if unsent.is_empty() {
+            stream.read_buf(&mut self.input).await
+        } else {
+            let (mut reader, mut writer) = stream.split();
+            tokio::select! {
+                sent = writer.write_buf(unsent) => return self.note_sent(sent),
+                read = reader.read_buf(&mut self.input), if !*at_end => read,
+                () = sleep(LOOK) => return self.check_limit(),
+            }
+        };
+        match read.map_err(|_| End::Gone)? {
+            0 => self.exchange.at_end = true,
+            count => {
+                self.exchange.has_read = true;
+                self.server.stats.here().reads.add(1);
+                self.server.stats.here().input_bytes.add(count as u64);
+            }
+        }
+        Ok(())
+    }
+
+    fn note_sent(&mut self, sent: std::io::Result<usize>) -> Result<(), End> {
+        sent.map_err(|_| End::Gone)?;
+        let unsent = &mut self.exchange.unsent;
+        if unsent.is_empty() {
+            self.client.state.lock().output = 0;
+            if unsent.capacity() > FLUSH_BYTES * 2 {
+                *unsent = BytesMut::new();
+            }
+        }
+        self.check_limit()
+    }
+
+    /// Waits for what the replies depend on, then sends them.
+    pub(super) async fn finish_batch(&mut self, node: &Node, stream: &mut TcpStream) -> Result<(), End> {
+        self.drain().await;
+        let mut ended = Ok(());
+        if let Some((ticket, at)) = self.commit.take()
+            && let Err(error) = self.server.committed(node, ticket).await
+        {
+            // None of these may be called done. Which they were the client cannot tell from here on: it has to ask.
+            self.output.truncate(at);
+            self.long.retain(|(place, ..)| *place < at);
+            encode(&Finished::unknown(error).reply, self.session.protocol, &mut self.output);
+            ended = Err(End::AfterReply);
+        }
+        self.check_limit()?;
+        if !self.output.is_empty() || !self.long.is_empty() {
+            self.write(stream).await?;
+        }
+        ended
+    }
+
+    /// Sends the replies, as far as the client takes them. While it leaves too many unread, its requests are read and wait.
+    pub(super) async fn write(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+        self.server.stats.here().writes.add(1);
+        self.server.stats.here().output_bytes.add(self.output.len() as u64);
+        let (size, mut written) = (self.output.len(), 0);
+        for (place, protocol, long) in std::mem::take(&mut self.long) {
+            self.exchange.unsent.unsplit(self.output.split_to(place - written));
+            self.write_long(stream, protocol, &long).await?;
+            written = place;
+        }
+        let unsent = &mut self.exchange.unsent;
+        let sent = if unsent.is_empty() { send_now(stream, &self.output)? } else { 0 };
+        if sent < self.output.len() {
+            self.output.advance(sent);
+            unsent.unsplit(self.output.split());
+            unsent.advance(send_now(stream, unsent)?);
+        }
+        self.note_output(size);
+        let limit = self.limit();
+        while limit.hard == 0 && limit.soft == 0 && self.exchange.unsent.len() > MOST_UNREAD {
+            self.go_on(stream).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends everything; requests that come meanwhile wait.
+    pub(super) async fn send_all(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+        while !self.exchange.unsent.is_empty() {
+            self.go_on(stream).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads and sends a part at a time.
+    async fn write_long(&mut self, stream: &mut TcpStream, protocol: Protocol, long: &Long) -> Result<(), End> {
+        let env = self.server.node().coordinator.env.clone();
+        let (mut part, mut more) = (BytesMut::new(), true);
+        let shape = long.shape();
+        shape.put_head(count(&*env, long).await.ok_or(End::Gone)?, protocol, &mut part);
+        while more {
+            let put = move |item: &Reply, left, out: &mut BytesMut| shape.put_item(item, left, protocol, out);
+            let read = read_on(&*env, long, part, FLUSH_BYTES, put).await;
+            (part, more) = read.map_err(|broken| {
+                tracing::info!("Client id={} closed: {broken}", self.session.id);
+                End::Gone
+            })?;
+            self.server.stats.here().output_bytes.add(part.len() as u64);
+            self.exchange.unsent.unsplit(part.split());
+            timeout(PART_TAKEN_WITHIN, self.send_all(stream)).await.map_err(|_| End::Gone)??;
+        }
+        Ok(())
+    }
+
+    /// What its class may leave unread.
+    fn limit(&self) -> OutputLimit {
+        let config = self.server.settings.config();
+        if self.session.hears() { config.pubsub_output_limit } else { config.output_limit }
+    }
+
+    /// Ends the connection if its client leaves more unread than `client-output-buffer-limit` lets it.
+    fn check_limit(&mut self) -> Result<(), End> {
+        let limit = self.limit();
+        let waiting = (self.output.len() + self.exchange.unsent.len()).saturating_sub(UNLIMITED_BYTES) as u64;
+        if !self.exchange.unread.is_too_much(waiting, &limit) {
+            return Ok(());
+        }
+        let Session { id, addr, .. } = &self.session;
+        tracing::info!("Client id={id} addr={addr} closed for overcoming of output buffer limits.");
+        Err(End::Gone)
+    }
+
+    fn note_output(&mut self, size: usize) {
+        self.output.clear();
+        let mut state = self.client.state.lock();
+        state.output = self.exchange.unsent.len();
+        state.output_peak = state.output_peak.max(size.max(state.output));
+        if self.output.capacity() > FLUSH_BYTES * 2 {
+            self.output = BytesMut::new();
+        }
+    }
+
+    /// Ends the connection once the client has what it was answered. What it still sends is not run.
+    pub(super) async fn say_farewell(&mut self, node: &Node, stream: &mut TcpStream) -> Result<(), End> {
+        self.finish_batch(node, stream).await?;
+        while !self.exchange.unsent.is_empty() {
+            self.go_on(stream).await?;
+            self.input.clear();
+        }
+        match self.session.closing {
+            true if self.ends_node() => {}
+            true => drop(stream.shutdown().await),
+            false => see_out(stream).await,
+        }
+        Ok(())
+    }
+}
+
+/// Sends what the kernel takes at once.
+fn send_now(stream: &TcpStream, bytes: &[u8]) -> Result<usize, End> {
+    match stream.try_write(bytes) {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
+        sent => sent.map_err(|_| End::Gone),
+    }
+}

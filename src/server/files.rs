@@ -1,0 +1,45 @@
+//! Open files: enough of them for all clients that may come, or fewer clients, so that the store and peers find theirs.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Files beside clients' connections: those of the store, and peers.
+const OWN: u64 = 4096;
+/// As many of them are kept back where there are not enough for all: the store keeps up to 900 open.
+const LEAST_OWN: u64 = 1536;
+
+/// Lets this process open as many files as it needs for so many clients, as far as it may; answers for how many it then has
+/// files.
+pub fn allow(clients: u32) -> u32 {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let needed = u64::from(clients) + OWN;
+    let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));
+    let Some(before) = current.filter(|current| *current < allowed) else { return room(current, clients) };
+    match setrlimit(Resource::Nofile, Rlimit { current: Some(allowed), maximum }) {
+        Ok(()) => {
+            tracing::info!("Increased maximum number of open files to {allowed} (it was originally set to {before})");
+            room(Some(allowed), clients)
+        }
+        Err(error) => {
+            tracing::warn!("The number of open files stays at {before}: {error}");
+            room(current, clients)
+        }
+    }
+}
+
+/// How many of `clients` a process has files for that may open `files`.
+fn room(files: Option<u64>, clients: u32) -> u32 {
+    let room = files.map_or(u64::MAX, |files| files - LEAST_OWN.min(files / 2));
+    clients.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_leave_files_for_the_store_and_peers() {
+        assert_eq!((room(None, 10_000), room(Some(14_096), 10_000)), (10_000, 10_000));
+        assert_eq!((room(Some(10_000), 10_000), room(Some(4096), 10_000)), (8464, 2560));
+        assert_eq!((room(Some(1024), 10_000), room(Some(1024), 100), room(Some(0), 100)), (512, 100, 1));
+    }
+}

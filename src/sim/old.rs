@@ -1,0 +1,124 @@
+//! What people have long had when something goes wrong: a few collections, large beside small, that were made before the first fault
+//! and of which nothing but the latest changes. Where replicas differ in parts of them, comparisons end in the middle and go on.
+//!
+//! Members are added and taken away one by one; whatever was there before and nobody removed has to be there in the end. So has a
+//! string that was about to end, once somebody was told that it will not.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::client::Client;
+use super::history::{Deed, History, Key, Op, Outcome};
+use super::world::World;
+use crate::base::id::Db;
+use crate::base::rng::Rng;
+use crate::resp::Reply;
+
+/// How often a command is sent again until it is done.
+const TRIES: u32 = 100;
+/// Members that one command adds.
+const AT_ONCE: u64 = 500;
+
+/// How many members each of these collections has when it begins; none in most runs.
+pub fn draw(rng: &mut Rng) -> Vec<u64> {
+    let sizes: &[u64] = match rng.below(200) {
+        0 => &[20_000, 1_000, 3],
+        1..=30 => &[3_000, 400, 40, 3],
+        _ => &[800, 300, 300, 40, 3],
+    };
+    (0..2 + rng.below(4)).filter_map(|_| rng.pick(sizes).copied()).collect()
+}
+
+/// The name of an old collection. Every other one lies in one slot with the others, and so in one leaf of the hash tree.
+fn key(number: usize) -> Key {
+    format!("k-old{number}{}", if number.is_multiple_of(2) { "{s}" } else { "" }).into()
+}
+
+/// Makes them, while all is well.
+pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {
+    let mut client = Client::new(world, history, 0);
+    for (number, size) in world.config.old.iter().enumerate() {
+        let key = key(number);
+        for first in (0..*size).step_by(AT_ONCE as usize) {
+            let members: Vec<Bytes> =
+                (first..(first + AT_ONCE).min(*size)).map(|member| format!("old{member}").into()).collect();
+            let words: Vec<&[u8]> = [&b"SADD"[..], &key].into_iter().chain(members.iter().map(|it| &it[..])).collect();
+            for tried in 0.. {
+                let began = history.lock().moment();
+                let told = client.ask(Db(0), &words).await;
+                members.iter().for_each(|member| client.note(&key, began, Deed::Join(member.clone()), &told));
+                if !told.reply.is_error() {
+                    break;
+                }
+                // Nodes may still be hearing of each other.
+                if tried == TRIES {
+                    return Err(format!("nothing has gone wrong yet, and {:?}", told.reply));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What became of a string that was to stay.
+pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> {
+    let lost = |op: &&Op| match &op.deed {
+        Deed::Set(value) => op.is_acknowledged() && !last.contains(value),
+        _ => false,
+    };
+    ops.iter().find(lost).map_or(Ok(()), |op| Err(format!("it ended all the same: {op:?}")))
+}
+
+impl Client {
+    /// Whether the next command is about one of them.
+    pub(super) fn likes_old(&mut self) -> bool {
+        !self.world.config.old.is_empty() && self.rng.chance(0.25)
+    }
+
+    /// Writes a string that ends soon, and before that has it stay.
+    async fn prolong(&mut self) {
+        let (value, time) = (self.value(), 500 + self.rng.below(3_000));
+        let key: Key = [b"b", &value[..]].concat().into();
+        let until = time.to_string();
+        if self.ask(Db(0), &[b"SET", &key, &value, b"PX", until.as_bytes()]).await.outcome != Outcome::Done {
+            return;
+        }
+        sleep(Duration::from_millis(self.rng.below(time))).await;
+        let ways: [&[&[u8]]; 3] =
+            [&[b"PERSIST", &key], &[b"PEXPIRE", &key, b"90000000"], &[b"GETEX", &key, b"PERSIST"]];
+        let words = ways[self.rng.below(3) as usize];
+        let stays = |reply: &Reply| match reply {
+            Reply::Int(1) | Reply::Bulk(_) => Deed::Set(value.clone()),
+            _ => Deed::Delete,
+        };
+        self.send(Db(0), words, &key, stays).await;
+    }
+
+    /// Changes one of them a little.
+    pub(super) async fn on_old(&mut self) {
+        if self.rng.chance(0.3) {
+            return self.prolong().await;
+        }
+        let key = key(self.rng.below(self.world.config.old.len() as u64) as usize);
+        match self.rng.below(10) {
+            0..=5 => {
+                let member = self.value();
+                self.send(Db(0), &[b"SADD", &key, &member], &key, |_| Deed::Join(member.clone())).await;
+            }
+            6 | 7 => {
+                let Reply::Bulk(member) = self.ask(Db(0), &[b"SRANDMEMBER", &key]).await.reply else { return };
+                let removed = |reply: &Reply| match reply {
+                    Reply::Int(0) => Deed::Leave(BTreeSet::new()),
+                    _ => Deed::Leave([member.clone()].into()),
+                };
+                self.send(Db(0), &[b"SREM", &key, &member], &key, removed).await;
+            }
+            _ => drop(self.ask(Db(0), &[b"SMISMEMBER", &key, b"old0", b"old1"]).await),
+        }
+    }
+}

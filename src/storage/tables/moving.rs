@@ -1,0 +1,435 @@
+//! Making room: rows are moved into another tree, and what was stale stays behind.
+//!
+//! Merging two levels of tables rids them of replaced and removed rows, but the tables that say so lie at the top, each
+//! over all keys, and those that hold the rows lie at the bottom: getting from one to the other takes as much room as there
+//! are rows. On a disk that is nearly full there is none. So a space that holds much has two trees:
+//!
+//! ```text
+//! into: rows before the cut, written anew      from: rows from the cut on; before it, tables that wait to be dropped
+//! ```
+//!
+//! A step writes the next few rows into the other tree, says durably that the cut is behind them, and drops the tables that
+//! lie before it. It takes as much room as those few rows, and a table. When the last row has been moved the trees change
+//! roles. Whoever writes or reads meanwhile goes by the cut.
+//!
+//! A step that was interrupted before the cut was written has left rows behind the cut in the other tree. They are dropped
+//! when the store is opened, before anything is merged with them.
+
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use ::fjall::{AbstractTree, Error, Keyspace, Readable};
+use bytes::Bytes;
+
+use super::super::overlay::{Row, Rows};
+use super::super::room::Room;
+use super::{Marker, RESERVED_KEY, Space, Tables, encode_marker, guarded_step, ingest, keyspace_options};
+use crate::base::codec::{Reader, put_bytes};
+
+/// Most bytes that one step moves: writers wait for as long as that takes.
+const STEP_BYTES: u64 = 16 << 20;
+/// With less room than this nothing is moved.
+const LEAST_ROOM: u64 = 1 << 20;
+/// Stale bytes that are not worth a move, whatever their part.
+const WORTHLESS: u64 = 1 << 20;
+/// Of an overlay's rows so many are looked up at least, and of many every so-manieth, to estimate how much they make stale.
+const SAMPLES: (usize, usize) = (64, 16);
+
+/// Where the rows of all spaces lie.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Cuts([Cut; Space::ALL.len()]);
+
+/// Where the rows of one space lie.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Cut {
+    /// The tree that rows are moved out of; all are there if none has been moved.
+    from: usize,
+    /// Rows before this one have been moved into the other tree.
+    until: Bytes,
+}
+
+/// A part of a range: the tree in which it lies, and its bounds.
+type Part<'a> = (usize, &'a [u8], &'a [u8]);
+
+/// The name of a space's second tree; none of a space that is small.
+fn second_name(space: Space) -> Option<&'static str> {
+    match space {
+        Space::Data => Some("data-2"),
+        Space::Hints => Some("hints-2"),
+        Space::Clocks | Space::Node => None,
+    }
+}
+
+/// The size of the largest table.
+pub(super) fn largest_table(tree: &Keyspace) -> u64 {
+    tree.tree.current_version().iter_tables().map(|table| table.metadata.file_size).max().unwrap_or_default()
+}
+
+impl Cuts {
+    /// The tree in which a row lies.
+    pub fn tree_of(&self, space: Space, key: &[u8]) -> usize {
+        let cut = &self.0[space as usize];
+        if key < &cut.until[..] { cut.other() } else { cut.from }
+    }
+
+    /// The parts of `[from, to)`, in order; an empty `to` means no upper end.
+    pub fn parts<'a>(&'a self, space: Space, from: &'a [u8], to: &'a [u8]) -> [Option<Part<'a>>; 2] {
+        let Cut { from: tree, until } = &self.0[space as usize];
+        let moved = (from < &until[..]).then(|| {
+            let to = if to.is_empty() || to > &until[..] { &until[..] } else { to };
+            (self.0[space as usize].other(), from, to)
+        });
+        let others = (to.is_empty() || to > &until[..]).then(|| (*tree, from.max(&until[..]), to));
+        [moved, others]
+    }
+
+    fn encoded(&self) -> Vec<u8> {
+        let mut out = vec![1];
+        for cut in &self.0 {
+            out.push(u8::from(cut.from > 0));
+            put_bytes(&mut out, &cut.until);
+        }
+        out
+    }
+
+    /// None for what [`Cuts::encoded`] has not made.
+    fn decode(raw: Bytes) -> Option<Cuts> {
+        // What older formats have there instead.
+        if raw[..] == encode_marker(Marker::default()) {
+            return Some(Cuts::default());
+        }
+        let mut reader = Reader::new(raw);
+        let known = reader.u8().ok()? == 1;
+        let mut cuts = Cuts::default();
+        for cut in &mut cuts.0 {
+            *cut = Cut { from: usize::from(reader.u8().ok()?), until: reader.bytes().ok()? };
+        }
+        reader.finish().ok()?;
+        (known && cuts.0.iter().all(|cut| cut.from < 2)).then_some(cuts)
+    }
+}
+
+impl Cut {
+    fn other(&self) -> usize {
+        1 - self.from.min(1)
+    }
+}
+
+impl Tables {
+    /// Reads where rows lie, drops what a move that was interrupted has left, and estimates what is stale.
+    pub(super) fn take_up_moving(&self) -> Result<(), Error> {
+        let damaged = || Error::Io(std::io::Error::other("it cannot be read where rows lie"));
+        if let Some(raw) = self.tree(Space::Node, 0).get(RESERVED_KEY)? {
+            *self.cuts.write() = Arc::new(Cuts::decode(raw.into()).ok_or_else(damaged)?);
+        }
+        let cuts = self.cuts.read().clone();
+        for space in Space::ALL {
+            let cut = &cuts.0[space as usize];
+            match second_name(space).filter(|name| self.db.keyspace_exists(name)) {
+                // Only with two trees is one of them not the one that has all.
+                Some(name) => {
+                    self.open_second(space, name)?;
+                    drop_tables(self.tree(space, cut.other()), Bound::Included(&cut.until), Bound::Unbounded)?;
+                }
+                None if *cut != Cut::default() => return Err(damaged()),
+                None => {}
+            }
+            let removed: u64 = self.trees_of(space).map(removed_bytes).sum();
+            self.stale[space as usize].store(removed, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn open_second(&self, space: Space, name: &str) -> Result<(), Error> {
+        if self.seconds[space as usize].get().is_none() {
+            let tree = self.db.keyspace(name, || keyspace_options(self.compress))?;
+            let _ = self.seconds[space as usize].set(tree);
+        }
+        Ok(())
+    }
+
+    /// Bytes in tables that so many rows replace or remove, estimated from some of them.
+    pub fn replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
+        let every = (count / SAMPLES.0).clamp(1, SAMPLES.1);
+        let replaced = |row: Row| {
+            let cuts = self.cuts.read();
+            let size = self.tree(space, cuts.tree_of(space, row.key())).size_of(row.key());
+            size.ok().flatten().map_or(0, |size| u64::from(size) + row.key().len() as u64)
+        };
+        rows.step_by(every).map(replaced).sum::<u64>().saturating_mul(every as u64)
+    }
+
+    /// Whether so much is stale, `more` included, that moving rows is worth its while: the less room there is, the sooner. In a
+    /// store that is busy merging has a part in it as well.
+    pub fn is_stale(&self, space: Space, more: u64, room: Room, busy: bool) -> bool {
+        if second_name(space).is_none() {
+            return false;
+        }
+        let all: u64 = self.trees_of(space).map(Keyspace::disk_space).sum();
+        let stale = self.stale[space as usize].load(Ordering::Relaxed).saturating_add(more);
+        // Merging gets rid of most of it by itself, and a move writes all that is left: much stale is no trouble where there is room.
+        let enough = all.min(room.free) / 4 * 3;
+        let enough = if busy { enough } else { enough / 6 };
+        stale > enough.max(if room.is_short() { WORTHLESS / 4 } else { WORTHLESS })
+    }
+
+    /// Whether rows of a space are being moved.
+    pub fn is_moving(&self, space: Space) -> bool {
+        !self.cuts.read().0[space as usize].until.is_empty()
+    }
+
+    /// Moves the next rows of a space. Says whether anything was done: without room nothing is.
+    pub fn move_rows(&self, space: Space, room: Room) -> Result<bool, String> {
+        let _alone = self.writing.lock();
+        let done = guarded_step(|| self.steps.take(|| self.move_some(space, room.free)));
+        self.adrift.fetch_or(done.is_err(), Ordering::Relaxed);
+        done
+    }
+
+    fn move_some(&self, space: Space, free: u64) -> Result<bool, Error> {
+        let Some(name) = second_name(space) else { return Ok(false) };
+        self.open_second(space, name)?;
+        let mut cuts = Cuts::clone(&self.cuts.read());
+        let cut = cuts.0[space as usize].clone();
+        let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
+        let (most, mut bytes, mut rows) = (STEP_BYTES.min(free / 8), 0, Vec::new());
+        let mut left = self.db.snapshot().range::<&[u8], _>(from, (Bound::Included(&cut.until[..]), Bound::Unbounded));
+        let next = loop {
+            let Some(row) = left.next() else { break None };
+            let (key, value) = row.into_inner()?;
+            if bytes >= most {
+                break Some(Bytes::from(key));
+            }
+            bytes += (key.len() + value.len()) as u64;
+            rows.push((key, value));
+        };
+        // It keeps tables from being let go.
+        drop(left);
+        if free < LEAST_ROOM || bytes > free / 2 {
+            return Ok(false);
+        }
+        if cut.until.is_empty() {
+            self.stale[space as usize].store(0, Ordering::Relaxed);
+            if into.table_count() > 0 {
+                // What was stale when rows were moved out of it must not come back.
+                drop_tables(into, Bound::Unbounded, Bound::Unbounded)?;
+            }
+        }
+        if !rows.is_empty() {
+            let mut ingestion = into.start_ingestion()?;
+            rows.into_iter().try_for_each(|(key, value)| ingestion.write(key, value))?;
+            ingestion.finish()?;
+            std::fs::File::open(into.path().join("tables"))?.sync_all()?;
+        }
+        let moved = next.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        cuts.0[space as usize] = match next {
+            Some(until) => Cut { until, ..cut },
+            None => Cut { from: cut.other(), until: Bytes::new() },
+        };
+        self.write_cuts(&cuts)?;
+        *self.cuts.write() = Arc::new(cuts);
+        drop_tables(from, Bound::Unbounded, moved.as_ref())?;
+        self.forget_lists()?;
+        Ok(true)
+    }
+
+    /// Lets files go that nobody reads any more.
+    pub fn let_go(&self) -> Result<(), String> {
+        let _alone = self.writing.lock();
+        guarded_step(|| self.forget_lists())
+    }
+
+    pub(super) fn forget_lists(&self) -> Result<(), Error> {
+        let cuts = self.cuts.read().clone();
+        self.write_cuts(&cuts)?;
+        let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+        for tree in self.all_trees() {
+            tree.tree.get_version_history_lock().maintenance(tree.path(), unseen)?;
+        }
+        Ok(())
+    }
+
+    fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
+        ingest(self.tree(Space::Node, 0), std::iter::empty(), Some(cuts.encoded()))
+    }
+}
+
+/// Drops the tables that lie between two keys with all of their rows.
+fn drop_tables(tree: &Keyspace, from: Bound<&Bytes>, to: Bound<&Bytes>) -> Result<(), Error> {
+    Ok(tree.tree.drop_range::<&[u8], _>((from.map(|key| &key[..]), to.map(|key| &key[..])))?)
+}
+
+/// About how many bytes the removals in a tree's tables stand for.
+fn removed_bytes(tree: &Keyspace) -> u64 {
+    let version = tree.tree.current_version();
+    let tables = || version.iter_tables().map(|table| &table.metadata);
+    let removals: u64 = tables().map(|table| table.tombstone_count).sum();
+    let rows = tables().map(|table| table.item_count).sum::<u64>().saturating_sub(removals);
+    tree.disk_space() / rows.max(1) * removals.min(rows)
+}
+
+#[cfg(test)]
+#[path = "kill_tests.rs"]
+mod kills;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::path::Path;
+
+    use proptest::prelude::*;
+
+    use super::super::super::disk::DiskOptions;
+    use super::super::super::format::DataDir;
+    use super::super::super::overlay::Overlay;
+    use super::*;
+    use crate::base::rng::Rng;
+
+    /// Room for steps of 128 KB.
+    pub const LITTLE: Room = Room { free: LEAST_ROOM, size: 1 << 30 };
+
+    pub fn open(path: &Path) -> (DataDir, Tables) {
+        let mut dir = DataDir::open(path).unwrap();
+        let tables = Tables::open(&dir, &DiskOptions { cache_bytes: 1 << 20, ..DiskOptions::default() }).unwrap();
+        dir.finish().unwrap();
+        (dir, tables)
+    }
+
+    pub fn overlay(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Overlay {
+        let mut overlay = Overlay::default();
+        for (key, value) in rows {
+            let bytes = [key.clone(), value.clone().unwrap_or_default()].concat();
+            overlay.put(Space::Data, Row::new(bytes.into(), key.len() as u16, value.is_none()));
+        }
+        overlay
+    }
+
+    pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        let moment = tables.snapshot();
+        let rows: Vec<_> = tables.rows(&moment, Space::Data, b"", b"").map(Result::unwrap).collect();
+        let mut back: Vec<_> = tables.rows(&moment, Space::Data, b"", b"").rev().map(Result::unwrap).collect();
+        back.reverse();
+        assert_eq!(rows, back);
+        rows.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+    }
+
+    #[test]
+    fn rows_are_the_same_whatever_is_moved_written_merged_and_opened_again_meanwhile() {
+        let tmp = tempfile::tempdir().unwrap();
+        let (mut dir, mut tables) = open(tmp.path());
+        let (mut rng, mut model, mut passes) = (Rng::new(5), BTreeMap::new(), 0);
+        for round in 1..=60u64 {
+            let changes: BTreeMap<_, _> = (0..60)
+                .map(|_| {
+                    let value = (rng.below(3) > 0).then(|| vec![round as u8; 4_000 + rng.below(4_000) as usize]);
+                    ((rng.below(200) as u16).to_be_bytes().to_vec(), value)
+                })
+                .collect();
+            tables.ingest(&overlay(&changes), Marker { segment: round, sequence: round }).unwrap();
+            for (key, value) in changes {
+                match value {
+                    Some(value) => drop(model.insert(key, value)),
+                    None => drop(model.remove(&key)),
+                }
+            }
+            let before = all(&tables);
+            let held = tables.snapshot();
+            assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
+            passes += u32::from(!tables.is_moving(Space::Data));
+            assert_eq!(before, model);
+            assert_eq!(all(&tables), model, "round {round}");
+            assert_eq!(tables.rows(&held, Space::Data, b"", b"").count(), model.len(), "a reader's moment stays");
+            let key = (rng.below(200) as u16).to_be_bytes().to_vec();
+            assert_eq!(tables.get(Space::Data, &key).unwrap().map(|value| value.to_vec()), model.get(&key).cloned());
+            drop(held);
+            tables.merge(&|| LITTLE, &|| false).unwrap();
+            if round % 7 == 0 {
+                drop((tables, dir));
+                (dir, tables) = open(tmp.path());
+                assert_eq!(tables.marker().unwrap(), Marker { segment: round, sequence: round });
+            }
+        }
+        assert!(passes > 2, "all rows were moved {passes} times");
+    }
+
+    #[test]
+    fn what_an_interrupted_step_has_left_is_never_seen() {
+        let tmp = tempfile::tempdir().unwrap();
+        let (dir, tables) = open(tmp.path());
+        let rows = (0..200u8).map(|n| (vec![n], Some(vec![n; 2_000]))).collect();
+        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
+        // As if the process had ended before the cut was written; then what it had copied was removed.
+        let other = tables.tree(Space::Data, 1);
+        ingest(other, overlay(&rows).range(Space::Data, &[150], b""), None).unwrap();
+        drop((tables, dir));
+        let (_dir, tables) = open(tmp.path());
+        let removed = (150..200u8).map(|n| (vec![n], None)).collect();
+        tables.ingest(&overlay(&removed), Marker::default()).unwrap();
+        while tables.is_moving(Space::Data) {
+            assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
+        }
+        assert_eq!(all(&tables).len(), 150);
+    }
+
+    #[test]
+    fn after_a_move_that_failed_nothing_goes_into_tables_until_they_are_opened_again() {
+        let tmp = tempfile::tempdir().unwrap();
+        let (dir, tables) = open(tmp.path());
+        let rows = (0..200u8).map(|n| (vec![n], Some(vec![n; 2_000]))).collect();
+        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
+        // The rows can be moved, the cut cannot be written.
+        let (lists, aside) = (tables.tree(Space::Node, 0).path().join("tables"), tmp.path().join("aside"));
+        std::fs::rename(&lists, &aside).unwrap();
+        assert!(tables.move_rows(Space::Data, LITTLE).is_err());
+        std::fs::rename(&aside, &lists).unwrap();
+        assert!(tables.ingest(&overlay(&rows), Marker::default()).is_err());
+        drop((tables, dir));
+        let (_dir, tables) = open(tmp.path());
+        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        assert_eq!(all(&tables).len(), 200);
+    }
+
+    #[test]
+    fn moving_rows_rids_the_disk_of_what_was_removed_and_takes_little_room() {
+        let tmp = tempfile::tempdir().unwrap();
+        let (_dir, tables) = open(tmp.path());
+        let mut rng = Rng::new(9);
+        let random = |rng: &mut Rng| (0..500).flat_map(|_| rng.next_u64().to_be_bytes()).collect::<Vec<u8>>();
+        let rows: BTreeMap<_, _> = (0..2_000u32).map(|n| (n.to_be_bytes().to_vec(), Some(random(&mut rng)))).collect();
+        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        let removed = rows.into_keys().filter(|key| key[3] % 4 > 0).map(|key| (key, None)).collect();
+        tables.ingest(&overlay(&removed), Marker::default()).unwrap();
+        let idle = Room { free: 1 << 29, size: 1 << 30 };
+        assert!(tables.is_stale(Space::Data, 0, idle, false));
+        while tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data) {}
+        assert!(!tables.is_stale(Space::Data, 0, idle, false));
+        let files = std::fs::read_dir(tables.tree(Space::Data, 0).path().join("tables")).unwrap();
+        let files = files.chain(std::fs::read_dir(tables.tree(Space::Data, 1).path().join("tables")).unwrap());
+        let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+        assert!((2_000_000..2_600_000).contains(&bytes), "{bytes} bytes of 500 rows of 4 KB");
+        assert!(!tables.move_rows(Space::Data, Room { free: LEAST_ROOM - 1, ..LITTLE }).unwrap(), "there is no room");
+    }
+
+    proptest! {
+        #[test]
+        fn cuts_survive_their_encoding(from in 0usize..2, until: Vec<u8>) {
+            let mut cuts = Cuts::default();
+            cuts.0[Space::Hints as usize] = Cut { from, until: until.into() };
+            prop_assert_eq!(Cuts::decode(cuts.encoded().into()), Some(cuts));
+        }
+
+        #[test]
+        fn the_parts_of_a_range_are_all_of_it(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
+            let mut cuts = Cuts::default();
+            cuts.0[0] = Cut { from: 1, until: until.into() };
+            let within = |from: &[u8], to: &[u8]| key[..] >= *from && (to.is_empty() || key[..] < *to);
+            let parts = cuts.parts(Space::Data, &from, &to).into_iter().flatten();
+            let trees: Vec<usize> = parts.filter(|(_, from, to)| within(from, to)).map(|(tree, ..)| tree).collect();
+            let expected = within(&from, &to).then(|| cuts.tree_of(Space::Data, &key));
+            prop_assert_eq!(trees, Vec::from_iter(expected));
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! A deadline that has passed at one node takes away nothing that others were told will stay.
+
+use std::time::Duration;
+
+use redynamo::base::id::Db;
+use redynamo::config::StrictDatabases;
+use redynamo::resp::Reply;
+use redynamo::sim::client::ask;
+use redynamo::sim::net::Cut;
+use redynamo::sim::world::Crash;
+use redynamo::sim::{Config, World, check};
+use tokio::time::sleep;
+
+use super::scenarios::{config, started};
+use super::simulate;
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// How one node comes to know nothing of what others do.
+#[derive(Debug, Clone, Copy)]
+enum Alone {
+    Cut(Cut),
+    Asleep,
+    Dead,
+}
+
+/// What makes a key that would have ended live on, and what is there then.
+const WAYS: &[(&str, &str, &str)] = &[
+    ("SET k v PX 9000", "PERSIST k", "EXISTS k"),
+    ("SET k v PX 9000", "PEXPIRE k 900000", "EXISTS k"),
+    ("SET k v PX 9000", "GETEX k PERSIST", "EXISTS k"),
+    ("SET k v PX 9000", "SET k w EX 900", "EXISTS k"),
+    ("SET k 1 PX 9000", "PERSIST k", "INCRBY k 0"),
+    ("HSET k f v;PEXPIRE k 9000", "PERSIST k", "HLEN k"),
+    ("ZADD k 1 m;PEXPIRE k 9000", "PEXPIRE k 900000", "ZCARD k"),
+    ("HSETEX k PX 9000 FIELDS 1 f v", "HPERSIST k FIELDS 1 f", "HEXISTS k f"),
+    ("HSETEX k PX 9000 FIELDS 1 f v", "HPEXPIRE k 900000 FIELDS 1 f", "HEXISTS k f"),
+];
+
+async fn send(world: &World, at: usize, db: Db, words: &str) -> Reply {
+    let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
+    ask(world, at, db, &args).await.reply
+}
+
+/// How many keys are gone, at any node, although somebody was told that they stay.
+async fn ended(db: Db, how: Alone) -> usize {
+    let mut config: Config = config(3, 3, 16);
+    config.options.strict = StrictDatabases::These(vec![1]);
+    let world = started(config, 1).await;
+    // Each node coordinates some of them.
+    let keys: Vec<(String, &(&str, &str, &str))> =
+        WAYS.iter().enumerate().flat_map(|(way, it)| (0..6).map(move |n| (format!("{way}-{n}"), it))).collect();
+    let words = |words: &str, key: &str| words.replace(" k", &format!(" {key}"));
+    for (key, (make, ..)) in &keys {
+        for make in make.split(';') {
+            let made = send(&world, 0, db, &words(make, key)).await;
+            assert!(!matches!(made, Reply::Error(_)), "{make}: {made:?}");
+        }
+    }
+    match how {
+        Alone::Cut(cut) => {
+            for at in 0..2 {
+                world.set_cut(at, 2, Some(cut));
+                world.set_cut(2, at, Some(cut));
+            }
+        }
+        Alone::Asleep => world.set_paused(2, true),
+        Alone::Dead => world.crash(2, Crash::Kill),
+    }
+    sleep(Duration::from_millis(1_500)).await;
+    for (key, (_, extend, _)) in &keys {
+        let mut told = send(&world, 0, db, &words(extend, key)).await;
+        // Until the others have noticed that it is alone.
+        while matches!(told, Reply::Error(_)) {
+            told = send(&world, 0, db, &words(extend, key)).await;
+        }
+    }
+    sleep(Duration::from_secs(14)).await;
+    for (key, (.., there)) in &keys {
+        assert_eq!(send(&world, 1, db, &words(there, key)).await, Reply::Int(1), "{key}: {there} while one is alone");
+    }
+    world.calm();
+    assert!(world.settled(LONG).await);
+    sleep(Duration::from_secs(5)).await;
+    check::converged(&world).unwrap();
+    let mut ended = 0;
+    for at in 0..3 {
+        for (key, (.., there)) in &keys {
+            ended += usize::from(send(&world, at, db, &words(there, key)).await != Reply::Int(1));
+        }
+    }
+    world.end();
+    ended
+}
+
+#[test]
+fn what_others_gave_more_time_outlives_its_end_at_a_node_that_was_alone() {
+    for how in [Alone::Cut(Cut::Swallow), Alone::Cut(Cut::Stall), Alone::Asleep, Alone::Dead] {
+        for db in [Db(0), Db(1)] {
+            assert_eq!(simulate(ended(db, how)), 0, "{how:?}");
+        }
+    }
+}
+
+#[test]
+fn while_too_many_are_away_what_has_expired_is_hidden_and_kept_and_goes_when_they_are_back() {
+    simulate(async {
+        let world = started(config(3, 3, 4), 1).await;
+        assert_eq!(send(&world, 0, Db(0), "SET k v PX 1000").await, Reply::ok());
+        (1..3).for_each(|at| world.crash(at, Crash::Kill));
+        sleep(Duration::from_secs(10)).await;
+        let held = |at: usize| {
+            let replica = world.node(at).unwrap().0.replica().clone();
+            replica.regions().map(|region| replica.tally(region).keys).sum::<u64>()
+        };
+        assert_eq!(held(0), 1);
+        world.start_all();
+        assert!(world.settled(LONG).await);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!([held(0), held(1), held(2)], [0; 3]);
+        world.end();
+    });
+}

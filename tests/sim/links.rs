@@ -1,0 +1,172 @@
+//! Links that break one at a time, and what waited in them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redynamo::base::id::{Db, Partition};
+use redynamo::config::StrictDatabases;
+use redynamo::resp::Reply;
+use redynamo::sim::client::ask;
+use redynamo::sim::net::Cut;
+use redynamo::sim::{Plant, World, check};
+use tokio::time::{Instant, sleep};
+
+use super::scenarios::{config, started_with};
+use super::simulate;
+
+const LONG: Duration = Duration::from_secs(60);
+/// In which only owners count.
+const STRICT: Db = Db(1);
+
+async fn say(world: &World, at: usize, words: &str) -> Reply {
+    let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
+    ask(world, at, STRICT, &args).await.reply
+}
+
+fn is_unknown(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(text) if text.starts_with(b"UNKNOWN"))
+}
+
+/// Three owners of one partition, in the order in which they coordinate, all in a strict database.
+async fn three(seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
+    three_of(seed, plant, 0).await
+}
+
+/// The same, of which so many run the program before this one.
+async fn three_of(seed: u64, plant: Option<Plant>, earlier: usize) -> (Arc<World>, Vec<usize>) {
+    let mut config = config(3, 3, 1);
+    config.earlier = earlier;
+    config.options.strict = StrictDatabases::These(vec![1]);
+    let world = started_with(config, seed, plant).await;
+    let owners = world.owners(Partition(0));
+    (world, owners)
+}
+
+#[test]
+fn a_key_has_one_coordinator_although_one_link_of_three_is_broken() {
+    let (exact, two) = (count_beside(None, 0), count_beside(Some(Plant::OwnEyesOnly), 0));
+    assert!(exact.unknown < 40, "{exact:?}");
+    assert!(two.waited > exact.waited.mul_f64(1.3), "two that depose each other take their time: {exact:?}, {two:?}");
+}
+
+/// What came of increments.
+#[derive(Debug, Default)]
+struct Counted {
+    /// How many were not told their number.
+    unknown: usize,
+    /// How long all of them took together.
+    waited: Duration,
+}
+
+/// Two at a time, through different nodes, while links are broken in several ways. No number may be given twice.
+fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
+    let mut counted = Counted::default();
+    for (seed, ways) in (0..).zip([&[(0, 1), (1, 0)][..], &[(0, 1)], &[(1, 0)], &[(0, 2), (2, 0)], &[(1, 2), (2, 1)]]) {
+        for cut in [Cut::Swallow, Cut::Stall] {
+            simulate(async {
+                let (world, owners) = three_of(seed, plant, earlier).await;
+                ways.iter().for_each(|(from, to)| world.set_cut(owners[*from], owners[*to], Some(cut)));
+                let (mut given, mut done) = (BTreeSet::new(), 0);
+                for round in 0..400 {
+                    let began = Instant::now();
+                    let (one, other) = tokio::join!(
+                        say(&world, owners[round % 3], "INCR n"),
+                        say(&world, owners[(round + 1) % 3], "INCR n")
+                    );
+                    counted.waited += began.elapsed();
+                    for reply in [one, other] {
+                        counted.unknown += usize::from(is_unknown(&reply));
+                        if let Reply::Int(number) = reply {
+                            assert!(given.insert(number), "{number} was given twice");
+                            done += 1;
+                        }
+                    }
+                    sleep(Duration::from_millis(50)).await;
+                }
+                assert!(done > 700 || plant.is_some() || earlier > 0, "{ways:?} {cut:?}: {done} of 800 done");
+                world.calm();
+                assert!(world.settled(LONG).await);
+                world.end();
+            });
+        }
+    }
+    counted
+}
+
+/// Those of an earlier program tell nobody under which term they write.
+#[test]
+fn no_number_is_given_twice_where_nodes_run_two_programs() {
+    for earlier in [1, 2] {
+        let counted = count_beside(None, earlier);
+        assert!(counted.unknown < 2_000, "of 8,000: {counted:?}");
+    }
+}
+
+/// Its clock is ahead, so that plain reads would show it.
+#[test]
+fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
+    for seed in 0..8 {
+        simulate(async {
+            let (world, owners) = three(seed, None).await;
+            let [deposed, later, other] = owners[..] else { panic!("three owners") };
+            world.set_clock(deposed, 150);
+            assert_eq!(say(&world, deposed, "APPEND a one;").await, Reply::Int(4));
+            for at in [later, other] {
+                world.set_cut(deposed, at, Some(Cut::Stall));
+                world.set_cut(at, deposed, Some(Cut::Stall));
+            }
+            assert!(is_unknown(&say(&world, deposed, "APPEND a lost;").await));
+            while say(&world, later, "APPEND a two;").await != Reply::Int(8) {
+                sleep(Duration::from_millis(100)).await;
+            }
+            world.calm();
+            assert!(world.settled(LONG).await);
+            // Nobody writes any more.
+            sleep(Duration::from_secs(3)).await;
+            let alone = say(&world, later, "DYNAMO.GET a").await;
+            for at in owners {
+                assert_eq!(say(&world, at, "GET a").await, Reply::Bulk("one;two;".into()), "seed {seed}: {alone:?}");
+            }
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn what_was_given_up_is_not_done_when_the_network_is_whole_again() {
+    assert_eq!(done_late(None), 0);
+    assert!(done_late(Some(Plant::CommandsWithoutEnd)) > 0, "what waited is done over what was acknowledged since");
+}
+
+/// In how many runs a command that was given up came to be seen a minute later, over one that was acknowledged.
+fn done_late(plant: Option<Plant>) -> usize {
+    let mut late = 0;
+    for seed in 0..5 {
+        simulate(async {
+            let (world, owners) = three(seed, plant).await;
+            assert_eq!(say(&world, owners[1], "SET k old").await, Reply::ok());
+            // What is sent from now on arrives in a minute.
+            let sleeps = seed % 2 == 0;
+            for other in owners[1..].iter().filter(|_| !sleeps) {
+                world.set_cut(owners[0], *other, Some(Cut::Stall));
+                world.set_cut(*other, owners[0], Some(Cut::Stall));
+            }
+            world.set_paused(owners[0], sleeps);
+            let given_up = [say(&world, owners[1], "SET k late").await, say(&world, owners[2], "SET k later").await];
+            assert!(given_up.iter().any(is_unknown), "{given_up:?}");
+            let mut told = Reply::Nil;
+            while told != Reply::ok() {
+                told = say(&world, owners[1], "SET k new").await;
+            }
+            sleep(Duration::from_secs(60)).await;
+            world.calm();
+            assert!(world.settled(LONG).await);
+            sleep(Duration::from_secs(10)).await;
+            check::converged(&world).unwrap();
+            late += usize::from(say(&world, 0, "GET k").await != Reply::bulk("new"));
+            world.end();
+        });
+    }
+    late
+}
