@@ -4,6 +4,7 @@
 //! Deliberately absent: sockets (runtime), and what a node does about a message (node).
 
 mod awaited;
+mod encoding;
 mod errand;
 pub mod frame;
 pub mod handshake;

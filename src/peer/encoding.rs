@@ -1,0 +1,538 @@
+//! Requests and responses as bytes.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::awaited::Awaited;
+use super::errand::{put_errand, read_errand};
+use super::message::{Request, Response};
+use super::news::{put_listening, put_news, read_listening, read_news};
+use super::parts::{
+    put_all, put_delta, put_option, put_quorum, put_snapshot, put_term, put_terms, read_all, read_claim, read_delta,
+    read_kind, read_option, read_quorum, read_shape, read_snapshot, read_term,
+};
+use super::scripts::{put_notice, put_will, read_notice, read_will};
+use super::stretches::{put_described, put_found, put_held, read_described, read_found, read_held};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
+use crate::base::id::{Db, NodeId, Partition};
+use crate::causality::cell::{Cell, RowAnswer, RowChange};
+use crate::causality::dot::{put_dots, read_dots};
+use crate::causality::{Clock, Dot};
+use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
+use crate::model::delta::{put_region, read_region};
+use crate::replica::{Difference, LeafHashes, Tally};
+use crate::resp::Reply;
+use crate::storage::backup::Place;
+
+impl Request {
+    /// Appends number and content, for a peer that can do `features`.
+    pub fn put(&self, features: u64, out: &mut BytesMut) {
+        match self {
+            Request::Ping { digest, health, sees_you, outlook } => {
+                out.put_u8(1);
+                digest.put(out);
+                health.put(out);
+                out.put_u8((*sees_you).into());
+                outlook.iter().filter(|_| features & OUTLOOKS != 0).for_each(|outlook| outlook.put(out));
+            }
+            Request::Members(members) => {
+                out.put_u8(2);
+                members.put(out);
+            }
+            Request::Will(about) => {
+                out.put_u8(42);
+                put_will(about, out);
+            }
+            Request::Errand(number) => {
+                out.put_u8(41);
+                out.put_u64(*number);
+            }
+            Request::Execute { hops, db, quorum, args, errand, until_ms } => {
+                let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
+                out.put_u8(if until_ms.is_some() { 43 } else { 3 });
+                until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
+                out.put_u8(*hops);
+                out.put_u8(db.0);
+                put_quorum(*quorum, out);
+                put_all(out, args, |out, arg| put_bytes(out, arg));
+                put_errand(*errand, features, out);
+            }
+            Request::Apply { delta, term, conditional, exact } => {
+                let exact = *exact && features & OUTLOOKS != 0;
+                out.put_u8(4);
+                put_option(out, term.as_ref(), put_term);
+                out.put_u8(u8::from(*conditional) | u8::from(exact) << 1);
+                put_delta(delta, features, out);
+            }
+            Request::Row { region, row, dots } => {
+                out.put_u8(5);
+                put_region(*region, out);
+                put_bytes(out, row);
+                put_dots(out, dots);
+            }
+            Request::Roots(partitions) => {
+                out.put_u8(6);
+                put_all(out, partitions, |out, partition| out.put_u16(partition.0));
+            }
+            Request::Snapshot(region) => {
+                out.put_u8(7);
+                put_region(*region, out);
+            }
+            Request::Leaves { region, branches } => {
+                out.put_u8(8);
+                put_region(*region, out);
+                put_bytes(out, branches);
+            }
+            Request::LeafRows { region, leaves, from, settling } => {
+                out.put_u8(9);
+                put_region(*region, out);
+                put_all(out, leaves, |out, LeafHashes { leaf, hashes }| {
+                    out.put_u16(*leaf);
+                    put_all(out, hashes, |out, hash| out.put_u128(*hash));
+                });
+                put_bytes(out, from);
+                out.put_u8((*settling).into());
+            }
+            Request::Compare { region, stretches, settling, names_end } => {
+                out.put_u8(40);
+                put_region(*region, out);
+                put_described(out, stretches);
+                let names_end = *names_end && features & NAMED_ENDS != 0;
+                out.put_u8(u8::from(*settling) | u8::from(names_end) << 1);
+            }
+            Request::Held { region, leaves, from, due } => {
+                out.put_u8(45);
+                put_region(*region, out);
+                let leaves: Vec<u16> = leaves.iter().copied().collect();
+                put_all(out, &leaves, |out, leaf| out.put_u16(*leaf));
+                put_bytes(out, from);
+                due.put(out);
+            }
+            Request::Backup { name, number, place } => {
+                out.put_u8(47);
+                put_bytes(out, name.as_bytes());
+                out.put_u32(*number);
+                put_place(out, place);
+            }
+            Request::Incarnation(region) => {
+                out.put_u8(10);
+                put_region(*region, out);
+            }
+            Request::Scan { region, from, count, of } => {
+                out.put_u8(11);
+                put_region(*region, out);
+                out.put_u64(*from);
+                out.put_u32(*count);
+                out.put_u8(of.map_or(u8::MAX, |kind| kind as u8));
+            }
+            Request::Tally(regions) => {
+                out.put_u8(12);
+                put_all(out, regions, |out, region| put_region(*region, out));
+            }
+            Request::Clear { regions, until_ms } => {
+                let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
+                out.put_u8(if until_ms.is_some() { 44 } else { 13 });
+                until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
+                put_all(out, regions, |out, region| put_region(*region, out));
+            }
+            Request::Has { region, dot, synced } => {
+                out.put_u8(14);
+                put_region(*region, out);
+                dot.put(out);
+                out.put_u8((*synced).into());
+            }
+            Request::Keep { owner, delta, conditional } => {
+                out.put_u8(15);
+                out.put_u64(owner.0);
+                out.put_u8((*conditional).into());
+                put_delta(delta, features, out);
+            }
+            Request::Claim(terms) => {
+                out.put_u8(16);
+                put_terms(out, terms);
+            }
+            Request::Pull(region) => {
+                out.put_u8(17);
+                put_region(*region, out);
+            }
+            Request::Probe { node, life } => {
+                out.put_u8(18);
+                out.put_u64(node.0);
+                out.put_u64(*life);
+            }
+            Request::Publish(news) => {
+                out.put_u8(32);
+                put_news(news, out);
+            }
+            Request::Listening(asked) => {
+                out.put_u8(33);
+                put_listening(asked, out);
+            }
+            Request::Scripts(notice) => {
+                out.put_u8(38);
+                put_notice(notice, out);
+            }
+            Request::Describe => out.put_u8(39),
+            Request::Await(awaited) => {
+                out.put_u8(34);
+                awaited.put(out);
+            }
+            Request::Leave(waiter) => {
+                out.put_u8(35);
+                out.put_u64(*waiter);
+            }
+            Request::Part(number) => {
+                out.put_u8(36);
+                out.put_u64(*number);
+            }
+            Request::Enough(number) => {
+                out.put_u8(37);
+                out.put_u64(*number);
+            }
+            Request::Written { region, dots } => {
+                out.put_u8(46);
+                put_region(*region, out);
+                put_dots(out, dots);
+            }
+        }
+    }
+
+    /// Reads what [`Request::put`] wrote.
+    pub fn read(body: Bytes) -> Decoded<Request> {
+        let mut reader = Reader::new(body);
+        let reader = &mut reader;
+        let request = match reader.u8()? {
+            1 => Request::Ping {
+                digest: Digest::read(reader)?,
+                health: Health::read(reader)?,
+                sees_you: reader.u8()? != 0,
+                outlook: read_outlook(reader)?,
+            },
+            2 => Request::Members(Membership::read(reader)?),
+            number @ (3 | 43) => Request::Execute {
+                until_ms: (number == 43).then(|| reader.u64()).transpose()?,
+                hops: reader.u8()?,
+                db: Db(reader.u8()?),
+                quorum: read_quorum(reader)?,
+                args: read_all(reader, Reader::bytes)?,
+                errand: read_errand(reader)?,
+            },
+            4 => {
+                let (term, how) = (read_option(reader, read_term)?, reader.u8()?);
+                let (conditional, exact) = (how & 1 != 0, how & 2 != 0);
+                Request::Apply { delta: read_delta(reader)?, term, conditional, exact }
+            }
+            46 => Request::Written { region: read_region(reader)?, dots: read_dots(reader)? },
+            5 => Request::Row { region: read_region(reader)?, row: reader.bytes()?, dots: read_dots(reader)? },
+            6 => Request::Roots(read_all(reader, |reader| reader.u16().map(Partition))?),
+            7 => Request::Snapshot(read_region(reader)?),
+            8 => Request::Leaves { region: read_region(reader)?, branches: reader.bytes()?.to_vec() },
+            9 => Request::LeafRows {
+                region: read_region(reader)?,
+                leaves: read_all(reader, |reader| {
+                    Ok(LeafHashes { leaf: reader.u16()?, hashes: read_all(reader, Reader::u128)? })
+                })?,
+                from: reader.bytes()?,
+                settling: reader.u8()? != 0,
+            },
+            45 => Request::Held {
+                region: read_region(reader)?,
+                leaves: read_all(reader, Reader::u16)?.into_iter().collect(),
+                from: reader.bytes()?,
+                due: Clock::read(reader)?,
+            },
+            47 => Request::Backup { name: reader.text()?, number: reader.u32()?, place: read_place(reader)? },
+            10 => Request::Incarnation(read_region(reader)?),
+            11 => Request::Scan {
+                region: read_region(reader)?,
+                from: reader.u64()?,
+                count: reader.u32()?,
+                of: Some(reader.u8()?).filter(|kind| *kind != u8::MAX).map(read_kind).transpose()?,
+            },
+            12 => Request::Tally(read_all(reader, read_region)?),
+            number @ (13 | 44) => Request::Clear {
+                until_ms: (number == 44).then(|| reader.u64()).transpose()?,
+                regions: read_all(reader, read_region)?,
+            },
+            14 => Request::Has { region: read_region(reader)?, dot: Dot::read(reader)?, synced: reader.u8()? != 0 },
+            15 => Request::Keep {
+                owner: NodeId(reader.u64()?),
+                conditional: reader.u8()? != 0,
+                delta: read_delta(reader)?,
+            },
+            16 => Request::Claim(read_all(reader, read_claim)?),
+            17 => Request::Pull(read_region(reader)?),
+            18 => Request::Probe { node: NodeId(reader.u64()?), life: reader.u64()? },
+            32 => Request::Publish(read_news(reader)?),
+            33 => Request::Listening(read_listening(reader)?),
+            38 => Request::Scripts(read_notice(reader)?),
+            39 => Request::Describe,
+            34 => Request::Await(Awaited::read(reader)?),
+            35 => Request::Leave(reader.u64()?),
+            36 => Request::Part(reader.u64()?),
+            37 => Request::Enough(reader.u64()?),
+            41 => Request::Errand(reader.u64()?),
+            42 => Request::Will(read_will(reader)?),
+            40 => {
+                let (region, stretches, how) = (read_region(reader)?, read_described(reader)?, reader.u8()?);
+                Request::Compare { region, stretches, settling: how & 1 != 0, names_end: how & 2 != 0 }
+            }
+            _ => return Err(DecodeError::Unknown("request")),
+        };
+        if reader.remaining() == 0 { Ok(request) } else { Err(DecodeError::Trailing) }
+    }
+}
+
+impl Response {
+    /// Appends number and content.
+    pub fn put(&self, out: &mut BytesMut) {
+        match self {
+            Response::Pong { digest, health, now_ms, outlook } => {
+                out.put_u8(1);
+                digest.put(out);
+                health.put(out);
+                out.put_u64(*now_ms);
+                outlook.iter().for_each(|outlook| outlook.put(out));
+            }
+            Response::Members(members) => {
+                out.put_u8(2);
+                members.put(out);
+            }
+            Response::Reply { reply, wrote } => {
+                out.put_u8(3);
+                out.put_u8(wrote.is_some().into());
+                if let Some((region, dot)) = wrote {
+                    put_region(*region, out);
+                    dot.put(out);
+                }
+                reply.put(out);
+            }
+            Response::Done => out.put_u8(4),
+            Response::Refused(why) => {
+                out.put_u8(5);
+                put_bytes(out, why.as_bytes());
+            }
+            Response::Row(answer) => {
+                out.put_u8(6);
+                answer.change.put(out);
+                put_dots(out, &answer.unseen);
+                out.put_u128(answer.digest);
+            }
+            Response::Roots { regions, counted } => {
+                out.put_u8(7);
+                out.put_u8((*counted).into());
+                put_all(out, regions, |out, (region, root, clock)| {
+                    put_region(*region, out);
+                    out.put_u128(*root);
+                    out.put_u64(*clock);
+                });
+            }
+            Response::Snapshot(snapshot) => {
+                out.put_u8(8);
+                put_snapshot(snapshot, out);
+            }
+            Response::Leaves(hashes) => {
+                out.put_u8(9);
+                put_all(out, hashes, |out, hash| out.put_u128(*hash));
+            }
+            Response::LeafRows(Difference { rows, lacking, next, incarnation }) => {
+                out.put_u8(10);
+                put_all(out, rows, |out, (row, cell)| {
+                    put_bytes(out, row);
+                    cell.put(out);
+                });
+                put_all(out, lacking, |out, hash| out.put_u128(*hash));
+                put_option(out, next.as_ref(), |out, (place, row)| {
+                    out.put_u16(*place);
+                    put_bytes(out, row);
+                });
+                out.put_u64(*incarnation);
+            }
+            Response::Compared(found) => {
+                let named = found.reached.as_ref().and_then(|reached| reached.stretch);
+                out.put_u8(if named.is_some() { 23 } else { 21 });
+                put_found(out, found);
+                named.iter().for_each(|stretch| out.put_u32(*stretch));
+            }
+            Response::Held(held) => {
+                out.put_u8(24);
+                put_held(out, held);
+            }
+            Response::Backup(read) => {
+                out.put_u8(25);
+                put_option(out, read.as_ref(), |out, (frame, next)| {
+                    put_bytes(out, frame);
+                    put_place(out, next);
+                });
+            }
+            Response::Number(number) => {
+                out.put_u8(11);
+                out.put_u64(*number);
+            }
+            Response::Keys { keys, next } => {
+                out.put_u8(12);
+                put_all(out, keys, |out, (token, key)| {
+                    out.put_u64(*token);
+                    put_bytes(out, key);
+                });
+                put_option(out, next.as_ref(), |out, token| out.put_u64(*token));
+            }
+            Response::Tally(tally) => {
+                out.put_u8(13);
+                out.put_u64(tally.keys);
+                out.put_u64(tally.expiring);
+                out.put_u64(tally.voids);
+                out.put_u64(tally.next_deadline);
+                out.put_u64(tally.siblings);
+            }
+            Response::Uncounted => out.put_u8(14),
+            Response::Deposed(term) => {
+                out.put_u8(15);
+                put_term(out, term);
+            }
+            Response::Conflict => out.put_u8(16),
+            Response::Terms(terms) => {
+                out.put_u8(17);
+                put_terms(out, terms);
+            }
+            Response::Heard(ago) => {
+                out.put_u8(18);
+                put_option(out, ago.as_ref(), |out, ago| out.put_u64(*ago));
+            }
+            Response::Long { shape, number } => {
+                out.put_u8(19);
+                out.put_u8(*shape as u8);
+                out.put_u64(*number);
+            }
+            Response::Named(replies) => {
+                out.put_u8(22);
+                put_all(out, replies, |out, (name, shape, number)| {
+                    name.put(out);
+                    out.put_u8(*shape as u8);
+                    out.put_u64(*number);
+                });
+            }
+            Response::Part { left, items } => {
+                out.put_u8(20);
+                out.put_u64(*left);
+                put_bytes(out, items);
+            }
+        }
+    }
+
+    /// Reads what [`Response::put`] wrote.
+    pub fn read(body: Bytes) -> Decoded<Response> {
+        let mut reader = Reader::new(body);
+        let reader = &mut reader;
+        let response = match reader.u8()? {
+            1 => Response::Pong {
+                digest: Digest::read(reader)?,
+                health: Health::read(reader)?,
+                now_ms: reader.u64()?,
+                outlook: read_outlook(reader)?,
+            },
+            2 => Response::Members(Membership::read(reader)?),
+            3 => {
+                let wrote = read_option(reader, |reader| Ok((read_region(reader)?, Dot::read(reader)?)))?;
+                Response::Reply { reply: Reply::read(reader)?, wrote }
+            }
+            4 => Response::Done,
+            5 => Response::Refused(reader.text()?),
+            6 => {
+                let (change, unseen, digest) = (RowChange::read(reader)?, read_dots(reader)?, reader.u128()?);
+                Response::Row(RowAnswer { change, unseen, digest })
+            }
+            7 => Response::Roots {
+                counted: reader.u8()? != 0,
+                regions: read_all(reader, |reader| Ok((read_region(reader)?, reader.u128()?, reader.u64()?)))?,
+            },
+            8 => Response::Snapshot(read_snapshot(reader)?),
+            9 => Response::Leaves(read_all(reader, Reader::u128)?),
+            10 => Response::LeafRows(Difference {
+                rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
+                lacking: read_all(reader, Reader::u128)?,
+                next: read_option(reader, |reader| Ok((reader.u16()?, reader.bytes()?)))?,
+                incarnation: reader.u64()?,
+            }),
+            24 => Response::Held(read_held(reader)?),
+            25 => Response::Backup(read_option(reader, |reader| Ok((reader.bytes()?, read_place(reader)?)))?),
+            11 => Response::Number(reader.u64()?),
+            12 => Response::Keys {
+                keys: read_all(reader, |reader| Ok((reader.u64()?, reader.bytes()?)))?,
+                next: read_option(reader, Reader::u64)?,
+            },
+            13 => Response::Tally(Tally {
+                keys: reader.u64()?,
+                expiring: reader.u64()?,
+                voids: reader.u64()?,
+                next_deadline: reader.u64()?,
+                siblings: reader.u64()?,
+            }),
+            14 => Response::Uncounted,
+            15 => Response::Deposed(read_term(reader)?),
+            16 => Response::Conflict,
+            17 => Response::Terms(read_all(reader, read_claim)?),
+            18 => Response::Heard(read_option(reader, Reader::u64)?),
+            19 => Response::Long { shape: read_shape(reader)?, number: reader.u64()? },
+            20 => Response::Part { left: reader.u64()?, items: reader.bytes()? },
+            21 => Response::Compared(read_found(reader)?),
+            23 => {
+                let mut found = read_found(reader)?;
+                let reached = found.reached.as_mut().ok_or(DecodeError::Invalid("end of a page"))?;
+                reached.stretch = Some(reader.u32()?);
+                Response::Compared(found)
+            }
+            22 => Response::Named(read_all(reader, |reader| {
+                Ok((Reply::read(reader)?, read_shape(reader)?, reader.u64()?))
+            })?),
+            _ => return Err(DecodeError::Unknown("response")),
+        };
+        if reader.remaining() == 0 { Ok(response) } else { Err(DecodeError::Trailing) }
+    }
+}
+
+fn put_place(out: &mut BytesMut, place: &Place) {
+    out.put_u64(place.at);
+    out.put_u64(place.frames);
+}
+
+fn read_place(reader: &mut Reader) -> Decoded<Place> {
+    Ok(Place { at: reader.u64()?, frames: reader.u64()? })
+}
+
+/// Comes last in its message, if at all.
+fn read_outlook(reader: &mut Reader) -> Decoded<Option<Outlook>> {
+    if reader.remaining() == 0 { Ok(None) } else { Outlook::read(reader).map(Some) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::session::Quorum;
+
+    #[test]
+    fn a_quorum_arrives_as_it_was_sent() {
+        for strict in [None, Some(false), Some(true)] {
+            for (read, write, report) in [(None, Some(2), true), (Some(3), None, false)] {
+                let quorum = Quorum { read, write, zones: read, strict, report, trace: !report, insists: false };
+                let mut wire = BytesMut::new();
+                Request::Execute { hops: 2, db: Db(3), quorum, args: vec!["get".into()], errand: None, until_ms: None }
+                    .put(0, &mut wire);
+                let Ok(Request::Execute { hops: 2, quorum: read, .. }) = Request::read(wire.freeze()) else {
+                    panic!("a command")
+                };
+                assert_eq!(read, quorum);
+            }
+        }
+    }
+
+    #[test]
+    fn a_tally_arrives_as_it_was_sent_and_not_cut_short() {
+        let tally = Tally { keys: 1, expiring: 2, voids: 3, siblings: 4, next_deadline: 5 };
+        let mut wire = BytesMut::new();
+        Response::Tally(tally).put(&mut wire);
+        let wire = wire.freeze();
+        let Ok(Response::Tally(read)) = Response::read(wire.clone()) else { panic!("a tally") };
+        assert_eq!(read, tally);
+        assert!(Response::read(wire.slice(..wire.len() - 1)).is_err());
+    }
+}
