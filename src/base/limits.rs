@@ -22,6 +22,9 @@ pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
 /// Longest argument before a client has authenticated, as Redis.
 pub const MAX_BULK_UNAUTHENTICATED: usize = 16_384;
 
+/// Most bytes of requests and replies that wait for a client that has not authenticated.
+pub const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
+
 /// Longest frame between nodes, in bytes, checked before anything is allocated.
 pub const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
 

@@ -21,7 +21,8 @@ const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 = 0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS | NAMED_ENDS;
+pub const FEATURES: u64 =
+    0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS | NAMED_ENDS | USERS;
 
 /// It knows that databases may have an N of their own.
 pub const OWN_REPLICAS: u64 = 0b10;
@@ -51,6 +52,9 @@ pub const NAMED_ENDS: u64 = 0b1000_0000;
 /// It says with each ping whom it reaches and what its clock shows, and of a command until when it may be begun. Programs learnt
 /// this and the one above on one day.
 pub const OUTLOOKS: u64 = NAMED_ENDS;
+
+/// It keeps the ACL users of its cluster, and holds scripts to their rights.
+pub const USERS: u64 = 1 << 8;
 
 /// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
 /// the member's incarnation.

@@ -16,7 +16,7 @@ pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Place, Subject};
 pub use member::{
     DESCRIBES, Digest, ERRANDS, FEATURES, Member, MemberState, Membership, NAMED_ENDS, NAMED_PARTS, OUTLOOKS,
-    OWN_REPLICAS, STRETCHES, TOLD_OF_PASSED, ZONES,
+    OWN_REPLICAS, STRETCHES, TOLD_OF_PASSED, USERS, ZONES,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

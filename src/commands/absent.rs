@@ -17,9 +17,6 @@ const NO_RDB: &str = "values have no RDB form yet; `SCAN` and the commands of ea
 
 /// Commands that are known and always answer an error, by full name, with the reason or what to use in their place.
 const REFUSED: &[(&str, &str)] = &[
-    ("acl|load", NO_USERS),
-    ("acl|save", NO_USERS),
-    ("acl|setuser", NO_USERS),
     ("client|caching", NO_TRACKING),
     ("client|tracking", NO_TRACKING),
     ("cluster|addslots", SHARES),
@@ -59,7 +56,7 @@ const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout i
 const NO_MODULES: &str = "there are no modules";
 const NO_REPLICATION: &str = "nodes are equal, none replicates another; start one with --join to make a cluster";
 const NO_TRACKING: &str = "values must not be cached on the strength of it yet; CLIENT TRACKING OFF is accepted";
-const NO_USERS: &str = "there is only the user default; CONFIG SET requirepass sets its password";
+
 const SHARES: &str =
     "nodes share the slots by their weights: DYNAMO JOIN gives a node its part, DYNAMO WEIGHT changes it";
 
@@ -139,5 +136,5 @@ mod tests {
     }
 
     /// ACL LOG.
-    const SHOWS_REFUSALS: &str = "Returns what users were refused: nothing.";
+    const SHOWS_REFUSALS: &str = "Returns what this node has refused users lately.";
 }

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::errors::{CommandError, NOT_AN_INTEGER, SYNTAX};
-use super::spec::Spec;
+use super::resolve;
+use super::spec::{Run, Spec};
 use crate::base::num::parse_i64;
 
 /// A command as a client sent it. Its number of arguments has been checked.
@@ -30,6 +31,13 @@ impl<'a> Call<'a> {
     /// A cursor over the arguments from `at` on.
     pub fn cursor(&self, at: usize) -> Cursor<'a> {
         Cursor { rest: self.args.get(at..).unwrap_or_default() }
+    }
+
+    /// The call that this one runs, if it is a prefix such as `DYNAMO.WITH`.
+    pub fn behind_prefix(&self) -> Option<Call<'a>> {
+        let Run::Prefix(run) = self.spec.run else { return None };
+        let args = self.args.get(run(self).ok()?.1..)?;
+        Some(Call { spec: resolve(args).ok()?, args })
     }
 
     /// The keys, in order.

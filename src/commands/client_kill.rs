@@ -7,7 +7,7 @@ use super::client_list::{Kind, connections};
 use super::errors::{Answer, CommandError, SYNTAX};
 use super::facts::ClientFacts;
 use super::host::Host;
-use super::session::{DEFAULT_USER, Session};
+use super::session::Session;
 use crate::base::num::parse_i64;
 use crate::resp::Reply;
 
@@ -17,7 +17,7 @@ pub(super) const SYNTAX_TEXT: &str = "<ip:port | <[ID client-id] | [TYPE <NORMAL
 
 pub(super) fn kill(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let old_form = call.args.len() == 3;
-    let filter = if old_form { Filter::address(call.arg(2)) } else { Filter::read(&call.args[2..])? };
+    let filter = if old_form { Filter::address(call.arg(2)) } else { Filter::read(&call.args[2..], host)? };
     let mut fitting: Vec<u64> = connections(call, session, host)
         .iter()
         .filter(|facts| filter.fits(facts) && !(filter.skip_me && facts.session.id == session.id))
@@ -52,7 +52,7 @@ impl<'a> Filter<'a> {
         Filter { addr: Some(addr), ..Filter::default() }
     }
 
-    fn read(options: &'a [Bytes]) -> Result<Self, CommandError> {
+    fn read(options: &'a [Bytes], host: &dyn Host) -> Result<Self, CommandError> {
         let mut filter = Filter { skip_me: true, ..Filter::default() };
         for option in options.chunks(2) {
             let [name, value] = option else { return Err(SYNTAX.into()) };
@@ -61,7 +61,7 @@ impl<'a> Filter<'a> {
                 b"type" => filter.kind = Some(Kind::read(value)?),
                 b"addr" => filter.addr = Some(value),
                 b"laddr" => filter.laddr = Some(value),
-                b"user" => filter.user = Some(user(value)?),
+                b"user" => filter.user = Some(user(value, host)?),
                 b"skipme" => filter.skip_me = yes_or_no(value)?,
                 _ => return Err(SYNTAX.into()),
             }
@@ -84,8 +84,8 @@ fn id(value: &[u8]) -> Result<u64, CommandError> {
     id.ok_or("ERR client-id should be greater than 0".into())
 }
 
-fn user(name: &[u8]) -> Result<&[u8], CommandError> {
-    if name == DEFAULT_USER.as_bytes() {
+fn user<'a>(name: &'a [u8], host: &dyn Host) -> Result<&'a [u8], CommandError> {
+    if host.users().get(name).is_some() {
         return Ok(name);
     }
     Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)).into())

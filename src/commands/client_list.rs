@@ -100,7 +100,7 @@ fn request_bytes(args: &[Bytes]) -> u64 {
 }
 
 /// One line with its end, the fields as in Redis 7.2.
-fn line(facts: &ClientFacts) -> String {
+pub(super) fn line(facts: &ClientFacts) -> String {
     let session = &facts.session;
     let mut line = String::with_capacity(400);
     let mut field = |name: &str, value: &dyn std::fmt::Display| {

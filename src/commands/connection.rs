@@ -9,7 +9,7 @@ use super::host::Host;
 use super::info::REDIS_VERSION;
 use super::pubsub;
 use super::session::{DEFAULT_USER, Face, Protocol, Session};
-use super::spec::{Flags, Group, Run, Spec};
+use super::spec::{Flags, Group, Reach, Run, Spec};
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::resp::Reply;
@@ -53,6 +53,7 @@ pub static TABLE: &[Spec] = &[
         .arity(1)
         .flags(HANDSHAKE),
     Spec::new("SELECT", "index", Group::Connection, Run::Session(select))
+        .reach(Reach::DatabasesFrom(1))
         .doc("Chooses the connection's database.", "1.0.0", "O(1)")
         .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST)),
@@ -62,7 +63,8 @@ pub static TABLE: &[Spec] = &[
 const HANDSHAKE: Flags =
     Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE).and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY);
 
-const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+/// The error of a login that fails, whatever is wrong.
+pub const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_SET: &str = "ERR AUTH <password> called without any password configured for the default user. \
                                Are you sure your configuration is correct?";
 const HELLO_BEFORE_AUTH: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
@@ -72,21 +74,14 @@ const NAME_REFUSED: &str = "ERR Client names cannot contain spaces, newlines or 
 
 fn auth(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     match call.args {
-        [_, _] if !host.password_required() => Err(NO_PASSWORD_SET.into()),
-        [_, password] => authenticate(session, host, DEFAULT_USER.as_bytes(), password),
-        [_, user, password] => authenticate(session, host, user, password),
+        [_, _] if host.users().get(DEFAULT_USER.as_bytes()).is_some_and(|(user, _)| user.has_no_password()) => {
+            Err(NO_PASSWORD_SET.into())
+        }
+        [_, password] => host.authenticate(call, session, DEFAULT_USER.as_bytes(), password),
+        [_, user, password] => host.authenticate(call, session, user, password),
         _ => Err(SYNTAX.into()),
     }
     .map(|()| Reply::ok())
-}
-
-fn authenticate(session: &mut Session, host: &dyn Host, user: &[u8], password: &[u8]) -> Result<(), CommandError> {
-    if !host.authenticate(user, password) {
-        return Err(WRONG_PASSWORD.into());
-    }
-    session.authenticated = true;
-    session.user = Bytes::copy_from_slice(user);
-    Ok(())
 }
 
 fn echo(call: &Call, _: &Session, _: &dyn Host) -> Answer {
@@ -98,7 +93,7 @@ fn hello(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let protocol = call.args.get(1).map(|version| protocol(version)).transpose()?;
     let asked = Greeting::read(call.cursor(2))?;
     if let Some((user, password)) = asked.auth {
-        authenticate(session, host, user, password)?;
+        host.authenticate(call, session, user, password)?;
     }
     if !session.authenticated {
         return Err(HELLO_BEFORE_AUTH.into());
@@ -186,7 +181,7 @@ fn reset(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         host.monitor(session.id, false);
         replies.extend(host.messages(session.id));
     }
-    session.reset(!host.password_required());
+    session.reset(host.users().is_open());
     replies.push(Reply::status("RESET"));
     Ok(Reply::Several(replies))
 }

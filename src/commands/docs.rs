@@ -157,25 +157,33 @@ fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
 }
 
 /// What is done to the key that is `at`-th among a command's keys.
-pub fn access(spec: &Spec, at: usize) -> Reply {
-    let words: &[&str] = match spec.access {
+pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
+    match spec.access {
         [] if spec.flags.has(Flags::WRITE) => &["RW", "access", "update"],
         [] => &["RO", "access"],
         [all] => all,
         each => each.get(at).or(each.last()).copied().unwrap_or_default(),
-    };
-    flags(words)
+    }
 }
 
-/// The same of a call: of some commands options decide.
-pub fn access_of_call(spec: &Spec, args: &[Bytes], at: usize) -> Reply {
+/// What one call does to that key: of some commands options decide.
+pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
     let has = |from: usize, option: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(option));
     match spec.name {
-        "SET" if !has(3, b"get") => flags(&["OW", "update"]),
-        "BITFIELD" if !has(2, b"set") && !has(2, b"incrby") => flags(&["RO", "access"]),
-        "SET" | "BITFIELD" => flags(&["RW", "access", "update"]),
-        _ => access(spec, at),
+        "SET" if !has(3, b"get") => &["OW", "update"],
+        "BITFIELD" if !has(2, b"set") && !has(2, b"incrby") => &["RO", "access"],
+        "SET" | "BITFIELD" => &["RW", "access", "update"],
+        _ => access_words(spec, at),
     }
+}
+
+fn access(spec: &Spec, at: usize) -> Reply {
+    flags(access_words(spec, at))
+}
+
+/// [`access_words_of_call`] as a reply.
+pub fn access_of_call(spec: &Spec, args: &[Bytes], at: usize) -> Reply {
+    flags(access_words_of_call(spec, args, at))
 }
 
 fn flags(words: &[&'static str]) -> Reply {

@@ -173,6 +173,8 @@ pub struct StatsFacts {
     pub shards: u64,
     /// Connections refused for want of room.
     pub rejected_connections: u64,
+    /// Logins and commands that were refused, by the reason that ACL LOG gives.
+    pub access_denied: Vec<(&'static str, u64)>,
     /// Commands run.
     pub commands: u64,
     /// Commands a second, lately.

@@ -13,7 +13,7 @@ use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
 use redynamo::commands::errors::DB_OUT_OF_RANGE;
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
-use redynamo::commands::scripting::verify::{forbidden, is_command, verify};
+use redynamo::commands::scripting::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
 use redynamo::commands::session::Face;
 use redynamo::commands::spec::{ClusterCall, Run};
@@ -157,7 +157,7 @@ impl lua::Host for Plain<'_> {
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {
-        is_command(args).then_some(true)
+        may_call(None, args, self.replica.session.db)
     }
 }
 

@@ -2,10 +2,13 @@
 
 use bytes::Bytes;
 
+use super::acl::{DenialLog, Users};
+use super::call::Call;
+use super::errors::CommandError;
 use super::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
 use super::operate::Asked;
 use super::pubsub::News;
-use super::session::Subscription;
+use super::session::{Session, Subscription};
 use super::spec::{Flags, Group, Spec};
 use crate::resp::Reply;
 
@@ -25,12 +28,29 @@ pub trait Host: Send + Sync {
     /// How many databases there are.
     fn databases(&self) -> u32;
 
-    /// Whether clients must authenticate.
-    fn password_required(&self) -> bool;
+    /// The users. The node stores what a command changes of them, and tells the other nodes, before the reply leaves.
+    fn users(&self) -> &Users;
 
-    /// Whether `password` is the user's. Takes as long whatever is wrong. Without a password being set, the user
-    /// `default` may come with any.
-    fn authenticate(&self, user: &[u8], password: &[u8]) -> bool;
+    /// Whether all nodes could keep to a change of users.
+    fn may_change_users(&self) -> Result<(), String>;
+
+    /// Replaces all users by those of the ACL file, or changes nothing.
+    fn load_users(&self) -> Result<(), String>;
+
+    /// Writes all users to the ACL file.
+    fn save_users(&self) -> Result<(), String>;
+
+    /// What users were refused.
+    fn denials(&self) -> &DenialLog;
+
+    /// Makes a session that of `user` if `password` is one of that user's. `call` is the command that asks.
+    fn authenticate(
+        &self,
+        call: &Call,
+        session: &mut Session,
+        user: &[u8],
+        password: &[u8],
+    ) -> Result<(), CommandError>;
 
     /// All client connections of this node, in the order of their ids, as they were after their last command.
     fn clients(&self) -> Vec<ClientFacts>;

@@ -1,10 +1,12 @@
 //! Commands by name. Every request looks its command up here, so a look-up allocates nothing and compares, nearly
 //! always, with one name.
 
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::OnceLock;
 
-use super::all;
 use super::spec::Spec;
+use super::{all, everything};
 
 /// No command has a longer name.
 const MAX_NAME: usize = 32;
@@ -65,6 +67,31 @@ fn hash(name: &[u8]) -> u64 {
     };
     let mixed = (first & UPPER) ^ (last & UPPER).rotate_left(29) ^ name.len() as u64;
     mixed.wrapping_mul(ODD)
+}
+
+/// The place of a command among [`everything`]. Each declaration stays in one static table, so its address names it.
+pub fn place(spec: &Spec) -> Option<usize> {
+    static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();
+    let address = |spec: &Spec| std::ptr::from_ref(spec).addr();
+    PLACES.get_or_init(|| everything().map(address).zip(0..).collect()).get(&address(spec)).copied()
+}
+
+/// Addresses differ in their lower bits, all but the last few.
+#[derive(Debug, Default)]
+struct Address(u64);
+
+impl Hasher for Address {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
+    }
+
+    fn write_usize(&mut self, address: usize) {
+        self.0 = (address as u64 >> 3).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
 }
 
 #[cfg(test)]

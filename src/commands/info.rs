@@ -268,8 +268,10 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.add("total_writes_processed", stats.writes);
     lines.zeros(&["io_threaded_reads_processed", "io_threaded_writes_processed"]);
     lines.zeros(&["reply_buffer_shrinks", "reply_buffer_expands"]);
-    lines.zeros(&["acl_access_denied_auth", "acl_access_denied_cmd", "acl_access_denied_key"]);
-    lines.add("acl_access_denied_channel", 0);
+    for (field, reason) in [("auth", "auth"), ("cmd", "command"), ("key", "key"), ("channel", "channel")] {
+        let count = stats.access_denied.iter().find(|(known, _)| *known == reason).map_or(0, |(_, count)| *count);
+        lines.add(format!("acl_access_denied_{field}"), count);
+    }
 }
 
 /// Replication of Redis' kind: none. Replicas of this store are in its own section.

@@ -59,6 +59,7 @@ use bytes::Bytes;
 
 pub use call::Call;
 pub use errors::{Answer, CommandError};
+pub use index::place;
 pub use session::Session;
 pub use spec::Spec;
 

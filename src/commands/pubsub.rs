@@ -13,12 +13,12 @@ use super::errors::{Answer, CommandError};
 use super::help;
 use super::host::Host;
 use super::session::{Session, Subscription};
-use super::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use super::spec::{ClusterCall, Flags, Group, Keys, Reach, Run, Spec};
 use crate::resp::Reply;
 
 /// The table.
 pub static TABLE: &[Spec] = &[
-    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Run::Session(subscribe_patterns)).arity(-2).doc(
+    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Run::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).arity(-2).doc(
         "Subscribes to all channels that patterns fit.",
         "2.0.0",
         "O(N) where N is the number of patterns the client is already subscribed to.",
@@ -31,7 +31,7 @@ pub static TABLE: &[Spec] = &[
              subscribed patterns (by any client).",
         )
         .arity(3)
-        .flags(SENDS),
+        .flags(SENDS).reach(Reach::Channel),
     Spec::new("PUBSUB", "", Group::PubSub, Run::Container)
         .doc("A container for commands about subscriptions.", "2.8.0", "Depends on subcommand.")
         .arity(-2)
@@ -49,10 +49,10 @@ pub static TABLE: &[Spec] = &[
             "O(N) where N is the number of clients subscribed to the receiving shard channel.",
         )
         .arity(3)
-        .flags(SENDS)
+        .flags(SENDS).reach(Reach::Channel)
         .keys(Keys::FIRST)
         .access(NO_KEY),
-    subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Run::Session(subscribe_shards))
+    subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Run::Session(subscribe_shards)).reach(Reach::Channels)
         .arity(-2)
         .keys(Keys::ALL)
         .access(NO_KEY)
@@ -61,7 +61,7 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of shard channels to subscribe to.",
         ),
-    subscribes("SUBSCRIBE", "channel [channel ...]", Run::Session(subscribe_channels)).arity(-2).doc(
+    subscribes("SUBSCRIBE", "channel [channel ...]", Run::Session(subscribe_channels)).reach(Reach::Channels).arity(-2).doc(
         "Subscribes to channels.",
         "2.0.0",
         "O(N) where N is the number of channels to subscribe to.",

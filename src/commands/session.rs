@@ -1,14 +1,17 @@
 //! A session: what a connection is, as far as commands may know and change it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
+use super::acl::{Credential, Login};
 use super::errors::{CommandError, NO_AUTH};
 use super::spec::{Flags, Group, Spec};
 use super::transactions::{Multi, Watched};
 use crate::base::id::Db;
 pub use crate::resp::Protocol;
 
-/// The only user, until there are others.
+/// The user of a connection that has not logged in as another.
 pub const DEFAULT_USER: &str = "default";
 
 /// Most zones that a write can be asked to be in.
@@ -179,6 +182,16 @@ pub struct Session {
     pub authenticated: bool,
     /// The user it authenticated as.
     pub user: Bytes,
+    /// The rights of that user.
+    pub login: Login,
+    /// The login of a connection that came while the node started: it is tried again when the users are known.
+    pub early: Option<(Bytes, Credential)>,
+    /// How long the reply to the login that it has just tried is held back.
+    pub delay: Duration,
+    /// Whether it speaks TLS.
+    pub tls: bool,
+    /// Whether `EXEC` is running its commands.
+    pub executes: bool,
     /// `CLIENT SETNAME`.
     pub name: Bytes,
     /// `CLIENT SETINFO lib-name`.
@@ -262,6 +275,8 @@ impl Session {
             lib_name: std::mem::take(&mut self.lib_name),
             lib_ver: std::mem::take(&mut self.lib_ver),
             face: self.face,
+            tls: self.tls,
+            early: self.early.as_ref().map(|_| (fresh.user.clone(), Credential::Nothing)),
             slots_seen: self.slots_seen,
             ..fresh
         };

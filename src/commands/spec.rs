@@ -61,6 +61,25 @@ pub struct Spec {
     pub strays: Option<fn(&Call) -> bool>,
     /// Whether it asks about keys without using them: OBJECT IDLETIME takes no notice of it.
     pub only_looks: bool,
+    /// What it touches beside its keys and the connection's database.
+    pub reach: Reach,
+}
+
+/// What a command touches beside its keys and the connection's database; its user needs the right to that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// Nothing.
+    None,
+    /// The channel that its first argument names.
+    Channel,
+    /// The channels that all its arguments name.
+    Channels,
+    /// All channels that its arguments fit.
+    ChannelPatterns,
+    /// The databases that numbers name, from this argument on.
+    DatabasesFrom(usize),
+    /// All databases.
+    AllDatabases,
 }
 
 /// Families, named as in Redis' documentation.
@@ -411,6 +430,7 @@ impl Spec {
             waits: None,
             strays: None,
             only_looks: false,
+            reach: Reach::None,
         }
     }
 
@@ -498,6 +518,12 @@ impl Spec {
     /// Marks it as one that asks about keys without using them.
     pub const fn only_looks(mut self) -> Spec {
         self.only_looks = true;
+        self
+    }
+
+    /// Says what it touches beside its keys.
+    pub const fn reach(mut self, reach: Reach) -> Spec {
+        self.reach = reach;
         self
     }
 

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use bytes::{Bytes, BytesMut};
 
 use redynamo::base::glob;
+use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
+use redynamo::commands::connection::WRONG_PASSWORD;
 use redynamo::commands::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
 use redynamo::commands::host::{Host, Pause};
 use redynamo::commands::operate::Asked;
@@ -25,7 +27,8 @@ pub fn args(command: &str) -> Vec<Bytes> {
 /// A node at one moment, which notes what is asked of it.
 #[derive(Default)]
 pub struct FakeHost {
-    pub password: Option<&'static str>,
+    pub users: Users,
+    pub denials: DenialLog,
     pub others: Vec<ClientFacts>,
     pub facts: Facts,
     pub cluster: ClusterFacts,
@@ -57,11 +60,24 @@ impl Host for FakeHost {
     fn databases(&self) -> u32 {
         16
     }
-    fn password_required(&self) -> bool {
-        self.password.is_some()
+    fn users(&self) -> &Users {
+        &self.users
     }
-    fn authenticate(&self, user: &[u8], password: &[u8]) -> bool {
-        user == b"default" && self.password.is_none_or(|set| set.as_bytes() == password)
+    fn may_change_users(&self) -> Result<(), String> {
+        Ok(())
+    }
+    fn load_users(&self) -> Result<(), String> {
+        Err(NO_FILE.into())
+    }
+    fn save_users(&self) -> Result<(), String> {
+        Err(NO_FILE.into())
+    }
+    fn denials(&self) -> &DenialLog {
+        &self.denials
+    }
+    fn authenticate(&self, _: &Call, session: &mut Session, user: &[u8], password: &[u8]) -> Result<(), CommandError> {
+        let password = Credential::Password(PasswordHash::of(password));
+        if session.log_in(&self.users, user, password) { Ok(()) } else { Err(WRONG_PASSWORD.into()) }
     }
     fn clients(&self) -> Vec<ClientFacts> {
         self.others.clone()
@@ -175,7 +191,10 @@ impl Bench {
     }
 
     pub fn with_password(password: &'static str) -> Bench {
-        Bench { host: FakeHost { password: Some(password), ..FakeHost::default() }, session: session(false) }
+        Bench {
+            host: FakeHost { users: Users::new(0, Some(PasswordHash::of(password.as_bytes()))), ..FakeHost::default() },
+            session: session(false),
+        }
     }
 
     /// The bytes that `command` is answered with, in the protocol that the session then speaks.

@@ -22,6 +22,7 @@ mod statement;
 pub mod table;
 mod typed;
 mod types;
+pub mod users;
 mod value;
 mod words;
 

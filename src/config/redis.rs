@@ -11,7 +11,6 @@ const UINT: i128 = u32::MAX as i128;
 const LONG: i128 = i64::MAX as i128;
 const UNSIGNED: i128 = u64::MAX as i128;
 
-const CHANNELS: &[&str] = &["allchannels", "resetchannels"];
 const DISKLESS_LOAD: &[&str] = &["disabled", "on-empty-db", "swapdb"];
 const ENDPOINT: &[&str] = &["ip", "hostname", "unknown-endpoint"];
 const EVICTION: &[&str] = &[
@@ -38,7 +37,6 @@ const NO_TLS: &str = "there is no TLS in this version: put a TLS proxy in front,
 
 /// Directives whose harmless value is accepted and whose other values are refused with a reason.
 pub(super) const REFUSED: &[Directive] = &[
-    refused("aclfile", Kind::Text, "", Fixed, "there are no ACL users in this version: use requirepass"),
     refused(
         "replicaof",
         Kind::Words(special::replica_of),
@@ -54,8 +52,6 @@ pub(super) const REFUSED: &[Directive] = &[
 
 /// Directives that are accepted and do nothing, by name.
 pub(super) const IGNORED: &[Directive] = &[
-    ignored("acl-pubsub-default", Kind::Choice(CHANNELS), "resetchannels", Live),
-    ignored("acllog-max-len", int(0, LONG), "128", Live),
     ignored("active-defrag-cycle-max", int(1, 99), "25", Live),
     ignored("active-defrag-cycle-min", int(1, 99), "1", Live),
     ignored("active-defrag-ignore-bytes", bytes(1, LONG), "104857600", Live),

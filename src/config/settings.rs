@@ -12,8 +12,9 @@ use super::source::refusal;
 use super::table::{self, Change, Directive, Meaning};
 use super::typed::{Config, Values};
 use super::value::Kind;
-use super::{rewrite, statement};
+use super::{rewrite, statement, users};
 use crate::base::glob;
+use crate::commands::acl::Declared;
 
 /// Called with the new snapshot after each change.
 type Watcher = Box<dyn Fn(&Config) + Send + Sync>;
@@ -25,6 +26,7 @@ pub struct Settings {
     file: Option<PathBuf>,
     notes: Vec<String>,
     renamed: Vec<(String, String)>,
+    users: Declared,
     /// Ignored directives that the log has named.
     named: Mutex<HashSet<&'static str>>,
     watchers: Mutex<Vec<Watcher>>,
@@ -44,6 +46,7 @@ impl Settings {
         file: Option<PathBuf>,
         notes: Vec<String>,
         renamed: Vec<(String, String)>,
+        users: Declared,
         ignored: Vec<&'static str>,
     ) -> Settings {
         Settings {
@@ -52,6 +55,7 @@ impl Settings {
             file: file.map(|path| std::path::absolute(&path).unwrap_or(path)),
             notes,
             renamed,
+            users,
             named: Mutex::new(ignored.into_iter().collect()),
             watchers: Mutex::new(Vec::new()),
         }
@@ -76,6 +80,11 @@ impl Settings {
     /// Pairs of `rename-command`: the command and its new name, which is empty if it is to be refused.
     pub fn renamed_commands(&self) -> &[(String, String)] {
         &self.renamed
+    }
+
+    /// The users that its files declared when the node started.
+    pub fn users(&self) -> &Declared {
+        &self.users
     }
 
     /// Has `watcher` called with the new snapshot after each change from now on. It must not change settings itself.
@@ -137,12 +146,13 @@ impl Settings {
 
     /// `CONFIG REWRITE`: writes what differs from the defaults into the file that the node was started with, keeping
     /// its comments and order. The error is Redis' reply.
-    pub fn rewrite(&self) -> Result<(), String> {
+    pub fn rewrite(&self, users: &Declared) -> Result<(), String> {
         let Some(path) = self.file() else {
             return Err("ERR The server is running without a config file".to_owned());
         };
         let values = self.values.lock();
-        rewrite::rewrite(path, |directive| values.text(directive).to_owned())
+        let users = users::statements(users).map_err(|why| format!("ERR Rewriting config file: {why}"))?;
+        rewrite::rewrite(path, users, |directive| values.text(directive).to_owned())
             .map_err(|error| format!("ERR Rewriting config file: {error}"))
     }
 
@@ -378,6 +388,9 @@ mod tests {
 
     #[test]
     fn a_rewrite_without_a_file_is_refused() {
-        assert_eq!(settings().rewrite(), Err("ERR The server is running without a config file".to_owned()));
+        assert_eq!(
+            settings().rewrite(&Declared::new()),
+            Err("ERR The server is running without a config file".to_owned())
+        );
     }
 }

@@ -9,7 +9,7 @@ use super::settings::Settings;
 use super::statement::{self, Statement};
 use super::table::{self, Directive, Meaning};
 use super::typed::{Config, Values};
-use super::words;
+use super::{users, words};
 
 /// The end of the variable that names a file which everything else overrides.
 const DEFAULTS: &str = "DEFAULTS";
@@ -121,6 +121,8 @@ struct Loader {
     ignored: Vec<&'static str>,
     notes: Vec<String>,
     renamed: Vec<(String, String)>,
+    /// `user` lines, which are read when it is known what a new user may do.
+    users: Vec<Statement>,
     /// Lists to which the present source has added.
     begun: Vec<&'static str>,
     /// Directives that stand at a value that is refused.
@@ -139,6 +141,10 @@ impl Loader {
             Some(directive) => {
                 self.assign(directive, arguments).map_err(|why| statement.wrong(why))?;
                 self.judge(directive, statement);
+                Ok(())
+            }
+            None if name.eq_ignore_ascii_case("user") => {
+                self.users.push(statement.clone());
                 Ok(())
             }
             None => self.other(&name.to_ascii_lowercase(), arguments).map_err(|why| statement.wrong(why)),
@@ -174,7 +180,6 @@ impl Loader {
         match (name, arguments) {
             ("rename-command", [from, to]) => self.renamed.push((from.clone(), to.clone())),
             ("list-max-ziplist-entries" | "list-max-ziplist-value" | "lua-replicate-commands", [_]) => {}
-            ("user", [_, ..]) => return Err("there are no ACL users in this version: use requirepass".to_owned()),
             ("loadmodule", [_, ..]) => return Err("modules of Redis cannot be loaded here".to_owned()),
             ("sentinel", _) => return Err("there is no sentinel mode: nodes watch each other".to_owned()),
             _ => return Err(error::unknown(name)),
@@ -224,7 +229,12 @@ impl Loader {
         if !self.ignored.is_empty() {
             self.notes.insert(0, format!("Directives without meaning here, ignored: {}", self.ignored.join(", ")));
         }
-        Ok(Settings::new(self.values, config, file, self.notes, self.renamed, self.ignored))
+        let mut users = users::from_statements(&self.users, &config)?;
+        if let Some(path) = &config.acl_file {
+            let wrong = |why| ConfigError { origin: Origin::Whole, statement: "aclfile".to_owned(), why };
+            users = users::read_file(path, config.acl_all_channels).map_err(wrong)?;
+        }
+        Ok(Settings::new(self.values, config, file, self.notes, self.renamed, users, self.ignored))
     }
 }
 

@@ -287,7 +287,16 @@ const CLIENTS: &[Directive] = &[
 
 const SECURITY: &[Directive] = &[
     ours("protected-mode", Kind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
-    ours("requirepass", Kind::Text, "", Live).doc("Password that clients must give with AUTH. Empty: none."),
+    ours("requirepass", Kind::Text, "", Live).doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
+    ours("aclfile", Kind::Text, "", Fixed)
+        .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
+    ours("acl-pubsub-default", Kind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
+        .doc("Which channels a new user may use: allchannels, or none (resetchannels)."),
+    ours("acllog-max-len", int(0, LONG), "128", Live).doc("How many entries ACL LOG keeps."),
+    ours("login-timeout", int(0, INT), "60", Live)
+        .doc("Seconds after which a client that must log in, and has not, is disconnected. 0: never."),
+    ours("maxclients-unauthenticated", int(1, INT), "1000", Live)
+        .doc("Clients that may be connected for more than a second without having logged in; of more the oldest go."),
     ours("enable-debug-command", Kind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
         .doc("Who may use DEBUG: nobody (no), clients of this machine (local), everybody (yes)."),
 ];

@@ -210,6 +210,16 @@ pub struct Config {
     pub protected_mode: bool,
     /// Password of clients.
     pub requirepass: Option<Secret>,
+    /// File of users.
+    pub acl_file: Option<PathBuf>,
+    /// Whether a new user may use all channels.
+    pub acl_all_channels: bool,
+    /// How many entries ACL LOG keeps.
+    pub acl_log_max_len: usize,
+    /// How long a client may take to log in; `None`: for ever.
+    pub login_timeout: Option<Duration>,
+    /// Clients that may stay without having logged in.
+    pub maxclients_unauthenticated: usize,
     /// How much is logged.
     pub log_level: LogLevel,
     /// File to log to; `None`: standard output.
@@ -311,6 +321,11 @@ impl Config {
             latency_percentiles: values.owned("latency-tracking-info-percentiles"),
             protected_mode: values.yes("protected-mode"),
             requirepass: values.optional("requirepass").map(Secret::new),
+            acl_file: values.file("aclfile"),
+            acl_all_channels: values.named("acl-pubsub-default") == "allchannels",
+            acl_log_max_len: values.number("acllog-max-len")?,
+            login_timeout: values.seconds("login-timeout")?,
+            maxclients_unauthenticated: values.number("maxclients-unauthenticated")?,
             log_level: LogLevel::from_text(values.named("loglevel")),
             log_file: values.file("logfile"),
             log_format: LogFormat::from_text(values.named("log-format")),

@@ -119,6 +119,13 @@ impl Split {
         self.values.iter().zip(&self.counts).map(|(value, count)| (*value, count.load(Ordering::Relaxed)))
     }
 
+    /// Counts one under a value of its label.
+    pub fn increment(&self, value: &str) {
+        if let Some(at) = self.values.iter().position(|known| *known == value) {
+            self.add(at, 1);
+        }
+    }
+
     fn add(&self, value: usize, n: u64) {
         if let Some(count) = self.counts.get(value).filter(|_| COUNTS_ANYTHING) {
             count.fetch_add(n, Ordering::Relaxed);
@@ -262,6 +269,7 @@ counts! {
 }
 
 splits! {
+    ACCESS_DENIED = "redynamo_access_denied_total" "reason" ["auth", "command", "key", "channel", "database", "tls-cert"], "Logins that failed, and commands that users had no right to, by what was missing.";
     REPAIRED_ROWS = "redynamo_repaired_rows_total" "cause" ["read", "sync", "hint", "gap"], "Rows that were behind and were made whole, by what showed it.";
     SIBLINGS_MADE = "redynamo_siblings_made_total" "type" ["string", "hash", "set", "zset", "list", "stream"], "Rows of this node that went from one value, or none, to several, by what their key holds.";
     ACKNOWLEDGEMENTS = "redynamo_acknowledgements_total" "by" ["coordinator", "owner", "stand-in", "uncounted"], "Replicas that had a write when it was answered, by who they are: the coordinator, another owner, a stand-in, or one that does not count in quorums.";

@@ -15,6 +15,7 @@ use super::backup::read_frame;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
+use crate::commands::acl::Record;
 use crate::commands::operate::names_backup;
 use crate::commands::session::Quorum;
 use crate::env::blocking;
@@ -75,6 +76,7 @@ impl Node {
             Request::Will(about) => {
                 now(Response::Reply { reply: self.coordinator.heed_will(from, about), wrote: None })
             }
+            Request::Users { records, digest } => self.exchange_users(&records, digest),
             Request::Errand(number) => now(self.coordinator.errand(number)),
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. } if self.is_too_late(until_ms) => {
                 now(Response::Refused("it came when nobody waited for it any more".into()))
@@ -190,6 +192,21 @@ impl Node {
             Request::Execute { .. } | Request::Scan { .. } | Request::Tally(_) | Request::Clear { .. } => None,
             Request::Publish(_) | Request::Listening(_) => None,
             _ => Some(Response::Refused("you were removed from this cluster".into())),
+        }
+    }
+
+    /// Takes in a peer's users; answers with all of this node's if they are still others than `theirs`.
+    fn exchange_users(self: &Arc<Self>, records: &[Record], theirs: Option<u128>) -> Answer {
+        let Some(access) = self.coordinator.access() else { return now(Response::Refused("no users here".into())) };
+        let ticket = access.learn_users(records);
+        let digest = access.all_users().digest();
+        let differs = theirs.is_some_and(|theirs| theirs != digest);
+        let response =
+            Response::Users { records: if differs { access.all_users().records() } else { Vec::new() }, digest };
+        match ticket {
+            Ok(Some(ticket)) => self.stored(ticket, response),
+            // They hold in memory, also while the store takes nothing.
+            _ => now(response),
         }
     }
 
@@ -491,6 +508,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Listening(_)
             | Request::Scripts(_)
             | Request::Will(_)
+            | Request::Users { .. }
             | Request::Leave(_)
             | Request::Enough(_)
             | Request::Backup { .. }

@@ -18,6 +18,7 @@ use crate::causality::cell::{Cell, RowAnswer, RowChange};
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
+use crate::commands::acl::Record;
 use crate::model::delta::{put_region, read_region};
 use crate::replica::{Difference, LeafHashes, Tally};
 use crate::resp::Reply;
@@ -171,6 +172,11 @@ impl Request {
                 out.put_u8(38);
                 put_notice(notice, out);
             }
+            Request::Users { records, digest } => {
+                out.put_u8(48);
+                put_all(out, records, |out, record| out.put_slice(&record.encode()));
+                put_option(out, digest.as_ref(), |out, digest| out.put_u128(*digest));
+            }
             Request::Describe => out.put_u8(39),
             Request::Await(awaited) => {
                 out.put_u8(34);
@@ -265,6 +271,9 @@ impl Request {
             32 => Request::Publish(read_news(reader)?),
             33 => Request::Listening(read_listening(reader)?),
             38 => Request::Scripts(read_notice(reader)?),
+            48 => {
+                Request::Users { records: read_all(reader, Record::read)?, digest: read_option(reader, Reader::u128)? }
+            }
             39 => Request::Describe,
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),
@@ -389,6 +398,11 @@ impl Response {
                 out.put_u8(15);
                 put_term(out, term);
             }
+            Response::Users { records, digest } => {
+                out.put_u8(26);
+                put_all(out, records, |out, record| out.put_slice(&record.encode()));
+                out.put_u128(*digest);
+            }
             Response::Conflict => out.put_u8(16),
             Response::Terms(terms) => {
                 out.put_u8(17);
@@ -436,6 +450,7 @@ impl Response {
                 Response::Reply { reply: Reply::read(reader)?, wrote }
             }
             4 => Response::Done,
+            26 => Response::Users { records: read_all(reader, Record::read)?, digest: reader.u128()? },
             5 => Response::Refused(reader.text()?),
             6 => {
                 let (change, unseen, digest) = (RowChange::read(reader)?, read_dots(reader)?, reader.u128()?);

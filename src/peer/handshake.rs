@@ -15,6 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ClusterId;
 use crate::cluster::{Member, Membership};
+use crate::commands::acl::Record;
 
 /// Raised when nodes can no longer talk to those of the version before the last: to their neighbours they can, both ways, as
 /// far as both have the same features.
@@ -45,6 +46,8 @@ pub enum Step {
     },
     /// The dialler's proof.
     Proof(Proof),
+    /// One of the users, for a node that joins and can keep them. All come before the welcome.
+    User(Record),
     /// The link is trusted.
     Welcome {
         /// These are the members.
@@ -136,6 +139,10 @@ impl Step {
                 put_varint(out, former.map_or(0, |former| former.saturating_add(1)));
                 membership.put(out);
             }
+            Step::User(record) => {
+                out.put_u8(7);
+                out.put_slice(&record.encode());
+            }
             Step::Dismissed(why) => {
                 out.put_u8(6);
                 put_bytes(out, why.as_bytes());
@@ -170,6 +177,7 @@ impl Step {
             }
             5 => Step::Refused(reader.text()?),
             6 => Step::Dismissed(reader.text()?),
+            7 => Step::User(Record::read(reader)?),
             _ => return Err(DecodeError::Unknown("handshake step")),
         };
         if reader.remaining() == 0 { Ok(step) } else { Err(DecodeError::Trailing) }

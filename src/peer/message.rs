@@ -12,6 +12,7 @@ use crate::base::kind::Kind;
 use crate::causality::cell::RowAnswer;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, Outlook};
+use crate::commands::acl::Record;
 use crate::commands::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
 use crate::commands::session::Quorum;
@@ -202,6 +203,13 @@ pub enum Request {
     Part(u64),
     /// No more of it.
     Enough(u64),
+    /// Take in these users.
+    Users {
+        /// Some of mine, or all.
+        records: Vec<Record>,
+        /// My digest, if you are to answer with all of yours where your own is another.
+        digest: Option<u128>,
+    },
 }
 
 /// What is answered.
@@ -289,4 +297,11 @@ pub enum Response {
     },
     /// Sums of local facts.
     Tally(Tally),
+    /// What I know of users now.
+    Users {
+        /// All of them, if they were asked for.
+        records: Vec<Record>,
+        /// The digest of all.
+        digest: u128,
+    },
 }

@@ -20,6 +20,8 @@ pub struct Will {
     pub quorum: Quorum,
     /// What the client called.
     pub args: Vec<Bytes>,
+    /// See [`crate::commands::Session::caller`].
+    pub caller: Option<Bytes>,
 }
 
 /// What is said of a will.
@@ -60,12 +62,13 @@ pub(super) fn read_notice(reader: &mut Reader) -> Decoded<Notice> {
 
 pub(super) fn put_will(about: &AboutWill, out: &mut BytesMut) {
     match about {
-        AboutWill::Made(Will { number, db, quorum, args }, replies) => {
-            out.put_u8(0);
+        AboutWill::Made(Will { number, db, quorum, args, caller }, replies) => {
+            out.put_u8(if caller.is_some() { 4 } else { 0 });
             out.put_u64(*number);
             out.put_u8(db.0);
             put_quorum(*quorum, out);
             put_all(out, args, |out, arg| put_bytes(out, arg));
+            caller.iter().for_each(|caller| put_bytes(out, caller));
             put_bytes(out, replies);
         }
         AboutWill::Heard(number, replies) => {
@@ -87,9 +90,15 @@ pub(super) fn put_will(about: &AboutWill, out: &mut BytesMut) {
 pub(super) fn read_will(reader: &mut Reader) -> Decoded<AboutWill> {
     let (about, number) = (reader.u8()?, reader.u64()?);
     Ok(match about {
-        0 => {
+        0 | 4 => {
             let (db, quorum) = (Db(reader.u8()?), read_quorum(reader)?);
-            let will = Will { number, db, quorum, args: read_all(reader, Reader::bytes)? };
+            let will = Will {
+                number,
+                db,
+                quorum,
+                args: read_all(reader, Reader::bytes)?,
+                caller: (about == 4).then(|| reader.bytes()).transpose()?,
+            };
             AboutWill::Made(will, reader.bytes()?)
         }
         1 => AboutWill::Heard(number, reader.bytes()?),
@@ -108,7 +117,13 @@ mod tests {
     #[test]
     fn what_is_said_of_a_will_is_heard() {
         let args = ["EVAL", "return 1", "0"].map(Bytes::from).to_vec();
-        let will = Will { number: 7, db: Db(3), quorum: Quorum { write: Some(2), ..Quorum::PLAIN }, args };
+        let will = Will {
+            number: 7,
+            db: Db(3),
+            quorum: Quorum { write: Some(2), ..Quorum::PLAIN },
+            args,
+            caller: Some("0 5 c:1 eval app".into()),
+        };
         let replies = Bytes::from("replies");
         let said = [
             AboutWill::Made(will, replies.clone()),

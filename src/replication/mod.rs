@@ -13,6 +13,7 @@
 //! Async over [`Env`](crate::env::Env). Deliberately absent: sockets, RESP bytes, clocks of its own, and who is alive
 //! (a [`ClusterView`] says so).
 
+pub mod access;
 pub mod admission;
 mod clears;
 pub mod errands;
@@ -51,7 +52,7 @@ pub mod wills;
 mod write;
 mod written;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -185,6 +186,7 @@ pub struct Coordinator {
     written: written::Written,
     /// Who listens at this node.
     audience: OnceLock<Arc<dyn Audience>>,
+    access: OnceLock<Weak<dyn access::Access>>,
 }
 
 impl Coordinator {
@@ -217,6 +219,7 @@ impl Coordinator {
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
             behind: Load::new(MAX_TOLD_BEHIND, MAX_BYTES_BEHIND),
             audience: OnceLock::new(),
+            access: OnceLock::new(),
             scripts,
             libraries: Libraries::default(),
             notified: Notified::default(),

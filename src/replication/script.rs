@@ -18,13 +18,15 @@ use super::running::{NOT_BUSY, Runnings};
 use super::{Coordinator, Finished, Task, arguments};
 use crate::base::id::{Db, Region};
 use crate::base::num::parse_i64;
+use crate::commands::acl::{Context, Denial};
 use crate::commands::errors::SYNTAX;
 use crate::commands::pubsub::{Listening, News};
 use crate::commands::scripting::held::{self, Around, What};
+use crate::commands::scripting::verify::Caller;
 use crate::commands::scripting::{AboutScripts, NO_SCRIPT, Notice, Script};
 use crate::commands::session::Quorum;
 use crate::commands::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
-use crate::commands::{Answer, Call};
+use crate::commands::{Answer, Call, Session};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
 use crate::peer::{Request, Response};
@@ -136,6 +138,7 @@ pub fn task(
     quorum: Quorum,
     found: &Found,
     read_only: bool,
+    caller: Option<Bytes>,
     place: &Bytes,
     (keys, args): (&[Bytes], &[Bytes]),
 ) -> Task {
@@ -144,9 +147,18 @@ pub fn task(
     let mut rights = vec![if read_only { b'r' } else { b'w' }];
     rights.extend(function.iter().flatten());
     let (name, rights) = (Bytes::from_static(b".EVAL"), rights.into());
-    let head = [name, program.sha.clone(), rights, number(program.code), program.text.clone(), place.clone()];
+    let code = number(program.code);
+    let code = caller.map_or(code.clone(), |caller| [code, caller].join(&b' ').into());
+    let head = [name, program.sha.clone(), rights, code, program.text.clone(), place.clone()];
     let rest = [number(keys.len())].into_iter().chain(keys.iter().cloned()).chain(args.iter().cloned());
     Task::new(&INTERNAL[0], arguments(head.into_iter().chain(rest)), db, quorum)
+}
+
+/// Where the script's code begins, and its [`Session::caller`] if that lacks some right. Both are one argument so that a
+/// program without users finds no number there, and runs nothing.
+fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
+    let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
+    (parts.next().unwrap_or_default(), parts.next())
 }
 
 fn key_count(args: &[Bytes]) -> Option<usize> {
@@ -160,13 +172,21 @@ fn keys(args: &[Bytes]) -> Vec<usize> {
 }
 
 fn eval(call: &Call, draft: &mut Draft) -> Answer {
-    perform(call, draft, Around { overseer: Arc::new(Unwatched), note: &mut |_, _| {}, publish: &mut |_| 0 })
+    perform(
+        call,
+        draft,
+        Around { caller: None, overseer: Arc::new(Unwatched), note: &mut |_, _| {}, publish: &mut |_| 0 },
+    )
 }
 
 /// Runs a script over a draft. The second argument says whether it may write, and the name of the function if it is one.
 pub(super) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
-    let code = parse_i64(call.arg(3)).and_then(|code| usize::try_from(code).ok()).ok_or(SYNTAX)?;
+    let (code, caller) = code_and_caller(call);
+    if caller.is_some() && around.caller.is_none() {
+        return Err("NOPERM the user of this script is not known here".into());
+    }
+    let code = parse_i64(code).and_then(|code| usize::try_from(code).ok()).ok_or(SYNTAX)?;
     let (rights, function) = call.arg(2).split_first().ok_or(SYNTAX)?;
     let program =
         Program { sha: call.arg(1).clone(), text: call.arg(4).clone(), code, permissions: Permissions::default() };
@@ -215,7 +235,15 @@ impl Coordinator {
             }
             note(call, draft);
         };
-        perform(call, draft, Around { overseer: run.0.clone(), note: &mut note, publish: &mut publish })
+        let around = Around { caller: None, overseer: run.0.clone(), note: &mut note, publish: &mut publish };
+        if let Some(caller) = code_and_caller(call).1
+            && let Some(access) = self.access()
+            && let Some((session, command)) = Session::of_caller(caller, access.all_users())
+        {
+            let deny = |denial: &Denial| access.deny(&session, &command, denial, Context::Script);
+            return perform(call, draft, Around { caller: Some(Caller { session: &session, deny: &deny }), ..around });
+        }
+        perform(call, draft, around)
     }
 
     /// The script that a client calls, if this node knows it; with an EVAL the script itself comes.
@@ -390,7 +418,7 @@ mod tests {
     fn a_script_names_its_keys_and_what_is_none_of_ours_is_refused() {
         let program: Found = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let (keys_of_it, args) = (["a".into(), "b".into()], ["c".into()]);
-        let task = task(Db(0), Quorum::default(), &program, false, &"a".into(), (&keys_of_it, &args));
+        let task = task(Db(0), Quorum::default(), &program, false, None, &"a".into(), (&keys_of_it, &args));
         let named: Vec<&[u8]> = keys(&task.args).into_iter().map(|at| &task.args[at][..]).collect();
         assert_eq!(named, [b"a", b"a", b"b"]);
         for count in ["x", "-1", "4", "9223372036854775807"] {

@@ -227,7 +227,7 @@ impl Link {
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
             match timeout(CONNECT_PATIENCE, dial(&addr, &greeting)).await {
-                Ok(Ok(Welcome { stream, membership, former })) => {
+                Ok(Ok(Welcome { stream, membership, former, .. })) => {
                     pause = RETRY.0;
                     let node = current.get();
                     node.was_known(former);

@@ -11,7 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use super::founding::{Claim, Claims};
 use super::links::invalid;
-use crate::cluster::{Member, Membership};
+use crate::cluster::{Member, Membership, USERS};
+use crate::commands::acl::Record;
 use crate::node::{CurrentNode, Entry, Node};
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::handshake::{ELSEWHERE, Hello, LinkSecret, NONCE_BYTES, Side, Step, VERSION};
@@ -79,6 +80,8 @@ pub struct Welcome {
     pub membership: Membership,
     /// See [`Step::Welcome`].
     pub former: Option<u64>,
+    /// The users of the cluster, for a node that joins it.
+    pub users: Vec<Record>,
 }
 
 /// How long a peer's system may leave what was sent unacknowledged, and how long a link may be idle before it is asked for a sign
@@ -128,11 +131,15 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
         Step::Refused(why) => return Err(refusal(&why)),
         _ => return Err(refusal("an unexpected step")),
     }
-    match receive(&mut stream, &mut input).await? {
-        Step::Welcome { membership, former } => Ok(Welcome { stream, membership, former }),
-        Step::Dismissed(why) => Err(Error::new(DISMISSED, why)),
-        Step::Refused(why) => Err(refusal(&why)),
-        _ => Err(refusal("an unexpected step")),
+    let mut users = Vec::new();
+    loop {
+        match receive(&mut stream, &mut input).await? {
+            Step::User(record) => users.push(record),
+            Step::Welcome { membership, former } => return Ok(Welcome { stream, membership, former, users }),
+            Step::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
+            Step::Refused(why) => return Err(refusal(&why)),
+            _ => return Err(refusal("an unexpected step")),
+        }
     }
 }
 
@@ -180,6 +187,10 @@ pub async fn accept(
     };
     let membership = node.membership();
     let is_member = membership.members.contains_key(&member.id);
+    let access = node.coordinator.access().filter(|_| hello.cluster.is_none() && member.features & USERS != 0);
+    for record in access.map(|access| access.all_users().records()).unwrap_or_default() {
+        send(stream, &Step::User(record)).await?;
+    }
     send(stream, &Step::Welcome { membership, former }).await?;
     if is_member {
         Ok((member, input))

@@ -154,6 +154,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
     server.keep_closed();
     listeners.serve(&server);
+    tokio::spawn(server.clone().watch_logins());
     let store = open_store(&config)?;
     let introduction = Introduction {
         cluster_name: config.cluster_name.clone(),
@@ -169,6 +170,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         joined = members(&*store, &config, &introduction, me.member, &seeds, founds) => joined?,
     };
     let Joined { membership, me, last_life, returning, founded } = joined;
+    server.read_users(&*store).map_err(|error| unreadable(&config, &error))?;
     let replica = Arc::new(open_replica(&config, store.clone(), &membership, returning)?);
     let life = Life { committing: start_committing(replica.committer())?, store };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
@@ -186,7 +188,9 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     }
     tokio::spawn(meeting::keep_announced(seeds, introduction.clone(), current.clone()));
     tokio::spawn(links.clone().keep(current.clone(), introduction.clone()));
+    server.take_up_users(&*life.store).await.map_err(|error| unreadable(&config, &error))?;
     server.open();
+    tokio::spawn(server.clone().keep_users_equal());
     tokio::spawn(server.clone().sample_loop());
     tokio::spawn(server.clone().watch_slots());
     tokio::spawn(server.clone().finish_orphans());
@@ -490,10 +494,12 @@ async fn members(
         return Ok(Joined { membership, me: id, last_life, returning: false, founded: false });
     }
     if !config.join.is_empty()
-        && let Some(Welcome { mut membership, former, .. }) = meeting::join(seeds, introduction, &me, founds).await
+        && let Some(Welcome { mut membership, former, users, .. }) =
+            meeting::join(seeds, introduction, &me, founds).await
     {
         tracing::info!("Joined cluster {} with {} members", membership.cluster, membership.members.len());
         note_fixed(config, &membership);
+        server::users::store_joined(store, &users).map_err(StartError::because)?;
         let me = adopt(store, &membership, me)?;
         let id = me.id;
         if former.is_some() {

@@ -117,6 +117,8 @@ struct Connection {
     last: Option<&'static Spec>,
     /// Something has run that may have changed the session.
     altered: bool,
+    /// Whether the limits are those of a client that has logged in.
+    trusted: bool,
 }
 
 impl Server {
@@ -128,8 +130,10 @@ impl Server {
 
     async fn serve_counted(self: Arc<Self>, stream: TcpStream, session: Session, client: Arc<Client>) {
         let id = session.id;
+        self.logins.set_pending(id, !session.authenticated);
         let connection = Connection {
             decoder: Decoder::new(self.limits(session.authenticated)),
+            trusted: session.authenticated,
             session,
             input: BytesMut::new(),
             output: BytesMut::new(),
@@ -155,6 +159,7 @@ impl Server {
             () = connection.run(stream) => {}
         }
         self.clients.remove(id);
+        self.logins.set_pending(id, false);
         self.pubsub.forget(id);
     }
 
@@ -186,7 +191,9 @@ impl Connection {
                 Err(end) => Err(end),
             };
             self.publish();
-            match ended {
+            // Its user may have changed before others could see what this batch did.
+            self.refresh();
+            match ended.and(if self.session.closing { Err(End::AfterReply) } else { Ok(()) }) {
                 Ok(()) => {}
                 Err(End::Gone) => return,
                 Err(End::AfterReply) => {
@@ -201,6 +208,22 @@ impl Connection {
         }
     }
 
+    /// Brings the session up to date with its user.
+    fn refresh(&mut self) {
+        self.altered |= self.session.early.is_some();
+        self.server.refresh(&mut self.session);
+        self.follow_login();
+    }
+
+    /// Sets the limits by whether the client has logged in.
+    fn follow_login(&mut self) {
+        if self.trusted != self.session.authenticated {
+            self.trusted = self.session.authenticated;
+            self.decoder.set_limits(self.server.limits(self.trusted));
+            self.server.logins.set_pending(self.session.id, !self.trusted);
+        }
+    }
+
     /// Whether the client has had the node end.
     fn ends_node(&self) -> bool {
         self.session.closing && self.last.is_some_and(|spec| spec.name == "SHUTDOWN")
@@ -208,6 +231,7 @@ impl Connection {
 
     /// Starts every whole request that has come, and writes the replies.
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut TcpStream) -> Result<(), End> {
+        self.refresh();
         let (mut began, mut served) = (Instant::now(), 0);
         loop {
             match self.decoder.decode(&mut self.input) {
@@ -293,7 +317,6 @@ impl Connection {
         let spec = called.as_ref().ok().copied();
         // Hardly anything waits for others where there are none, and what does may well hold up what comes behind it.
         let keys = spec.filter(|_| !node.coordinator.view.load().is_alone()).and_then(|spec| touched(spec, &args));
-        let authenticated = self.session.authenticated;
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
         let may_wait = self.may_wait(spec, &args);
@@ -302,15 +325,13 @@ impl Connection {
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
         let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
         let start = || self.server.start(node, &mut self.session, called, args, self.wrote);
-        let (started, spec) = match &trace {
+        let (started, ran) = match &trace {
             Some((trace, _)) => trace.around(start),
             None => start(),
         };
-        if authenticated != self.session.authenticated {
-            self.decoder.set_limits(self.server.limits(self.session.authenticated));
-        }
-        self.last = spec.or(self.last);
-        let running = Running { spec, began: *began, held, trace };
+        self.follow_login();
+        self.last = ran.or(self.last);
+        let running = Running { spec: ran, began: *began, held, trace };
         match may_wait {
             Some(waiting) => Some(Box::pin(self.wait_if_nothing(started, waiting, running, began))),
             None => self.take_started(started, keys, running, began),
@@ -443,7 +464,8 @@ impl Connection {
         let changed =
             (seen.db, seen.protocol, seen.authenticated, seen.no_evict, seen.no_touch, seen.subscribed, seen.multi)
                 != (own.db, own.protocol, own.authenticated, own.no_evict, own.no_touch, own.subscribed, own.multi)
-                || (seen.monitors, seen.notices) != (own.monitors, own.notices)
+                || (seen.monitors, seen.notices, seen.login.removals)
+                    != (own.monitors, own.notices, own.login.removals)
                 || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
                     != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
         if changed {

@@ -14,7 +14,7 @@ use crate::commands::host::{Holds, Host, Pause};
 use crate::commands::session::{Face, Quorum};
 use crate::commands::spec::{ClusterCall, Flags, Run};
 use crate::commands::transactions::aborted;
-use crate::commands::{Call, CommandError, Session, Spec, debug, resolve};
+use crate::commands::{Answer, Call, CommandError, Session, Spec, debug, find, resolve};
 use crate::node::Node;
 use crate::replication::sweep::Scope;
 use crate::replication::trace::{Trace, shown};
@@ -56,12 +56,16 @@ impl Server {
             }
             Err(error) => {
                 self.stats.here().unknown_commands.add(1);
+                // To Redis DEBUG is one command: a user without the right to it is told so, whatever follows.
+                let whole = args.first().and_then(|name| find(name)).filter(|spec| spec.internal);
+                let denied = whole.and_then(|spec| self.admits(session, &Call { spec, args: &args }, session.db).err());
+                let error = denied.unwrap_or(error);
                 return (uncallable(session, error), None);
             }
         };
-        if let Err(error) = self.admits(session, spec) {
+        if let Err(error) = self.admits(session, &Call { spec, args: &args }, session.db) {
             self.stats.rejected(spec);
-            return (done(error.into_reply()), Some(spec));
+            return (done(error.into_reply()), None);
         }
         (self.start_admitted(node, session, spec, args, session.quorum, wrote), Some(spec))
     }
@@ -81,8 +85,8 @@ impl Server {
         }
         match spec.run {
             Run::Read(_) | Run::Write(_) => node.coordinator.start(Task::new(spec, args, session.db, quorum)),
-            Run::Session(run) => done(run(&call, session, &**self).unwrap_or_else(CommandError::into_reply)),
-            Run::Node(run) => done(run(&call, session, &**self).unwrap_or_else(CommandError::into_reply)),
+            Run::Session(run) => self.start_local(spec, session, |session| run(&call, session, &**self)),
+            Run::Node(run) => self.start_local(spec, session, |session| run(&call, session, &**self)),
             Run::Cluster(run) => match run(&call, session) {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
@@ -112,6 +116,29 @@ impl Server {
             Run::Container => {
                 done(Reply::error(format!("ERR wrong number of arguments for '{}' command", spec.full_name())))
             }
+        }
+    }
+
+    /// Runs a command about the connection or this node. Its reply waits if it has changed users, or is a slowed login.
+    fn start_local(
+        self: &Arc<Self>,
+        spec: &Spec,
+        session: &mut Session,
+        run: impl FnOnce(&mut Session) -> Answer,
+    ) -> Started {
+        let generation = self.users.generation();
+        let reply = run(session).unwrap_or_else(CommandError::into_reply);
+        if spec.flags.has(Flags::ADMIN) && generation != self.users.generation() {
+            self.enforce(Some(session.id));
+            self.refresh(session);
+            return self.after_spreading(reply);
+        }
+        match std::mem::take(&mut session.delay) {
+            Duration::ZERO => done(reply),
+            delay => Started::Later(Box::pin(async move {
+                sleep(delay).await;
+                reply.into()
+            })),
         }
     }
 

@@ -156,6 +156,7 @@ fn stats(server: &Server) -> StatsFacts {
         patterns,
         shards,
         connections: stats.total(|all| &all.connections),
+        access_denied: crate::metrics::ACCESS_DENIED.all().collect(),
         rejected_connections: stats.total(|all| &all.rejected_connections),
         commands: stats.total_calls(),
         commands_per_s,

@@ -7,13 +7,15 @@ use bytes::Bytes;
 
 use super::clients::Client;
 use super::system;
-use super::{Server, facts, files};
+use super::{Server, facts, files, users};
+use crate::commands::acl::{DenialLog, Users};
 use crate::commands::events::Classes;
 use crate::commands::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
 use crate::commands::host::{Host, Pause};
 use crate::commands::operate::Asked;
 use crate::commands::pubsub::News;
-use crate::commands::session::{DEFAULT_USER, Subscription};
+use crate::commands::session::Subscription;
+use crate::commands::{Call, CommandError, Session};
 use crate::config::{Config, Fsync};
 use crate::env::blocking;
 use crate::node::Node;
@@ -43,18 +45,34 @@ impl Host for Server {
         self.node().options().databases.into()
     }
 
-    fn password_required(&self) -> bool {
-        self.settings.config().requirepass.is_some()
+    fn users(&self) -> &Users {
+        &self.users
     }
 
-    fn authenticate(&self, user: &[u8], password: &[u8]) -> bool {
-        let config = self.settings.config();
-        // Comparing hashes takes as long wherever they differ, and says nothing about lengths.
-        let fits = config
-            .requirepass
-            .as_ref()
-            .is_none_or(|set| blake3::hash(set.as_str().as_bytes()) == blake3::hash(password));
-        fits & (user == DEFAULT_USER.as_bytes())
+    fn may_change_users(&self) -> Result<(), String> {
+        self.all_know_users()
+    }
+
+    fn load_users(&self) -> Result<(), String> {
+        self.load_acl_file()
+    }
+
+    fn save_users(&self) -> Result<(), String> {
+        self.save_acl_file()
+    }
+
+    fn denials(&self) -> &DenialLog {
+        &self.denials
+    }
+
+    fn authenticate(
+        &self,
+        call: &Call,
+        session: &mut Session,
+        user: &[u8],
+        password: &[u8],
+    ) -> Result<(), CommandError> {
+        self.log_in(call, session, user, password)
     }
 
     fn clients(&self) -> Vec<ClientFacts> {
@@ -127,7 +145,7 @@ impl Host for Server {
     }
 
     fn config_rewrite(&self) -> Result<(), String> {
-        self.settings.rewrite()
+        self.rewrite_with_users()
     }
 
     fn reset_stats(&self) {
@@ -226,6 +244,7 @@ impl Server {
             "strict-databases" => quorums.set_strict(|db| config.strict_databases.contains(db.0)),
             "maxmemory" => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
             "latency-monitor-threshold" => self.spikes.set_threshold(config.latency_threshold_ms),
+            "requirepass" => self.users.set_requirepass(users::requirepass(config)),
             "trace-one-in" => self.spans.configure(config),
             "slowlog-log-slower-than" | "slowlog-max-len" | "slowlog-trace" => self.slow.configure(config),
             // What else changes is in here, or read from the settings where it is needed.
@@ -281,7 +300,7 @@ fn sync_policy(fsync: Fsync) -> SyncPolicy {
 }
 
 /// A connection as it was after its last batch of requests.
-fn client_facts(client: &Client) -> ClientFacts {
+pub(super) fn client_facts(client: &Client) -> ClientFacts {
     let state = client.state.lock();
     let (query_buffer, output_buffer_peak) = (state.query_buffer as u64, state.output_peak as u64);
     ClientFacts {
@@ -302,7 +321,6 @@ fn client_facts(client: &Client) -> ClientFacts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::Session;
     use crate::commands::find;
     use crate::replication::admission::Reason;
     use crate::server::testing::{run, server, server_and_store};
@@ -312,25 +330,30 @@ mod tests {
         server.config_set(&[(Bytes::from_static(name.as_bytes()), Bytes::from_static(value.as_bytes()))])
     }
 
+    fn accepts(server: &Server, user: &[u8], password: &[u8]) -> bool {
+        let call = Call { spec: find(b"auth").unwrap(), args: &[] };
+        server.authenticate(&call, &mut Session::default(), user, password).is_ok()
+    }
+
     #[test]
     fn a_password_fits_whole_or_not_at_all() {
         let server = server_and_store("requirepass hush").0;
-        assert!(server.password_required());
-        assert!(server.authenticate(b"default", b"hush"));
+        assert!(!server.users.is_open());
+        assert!(accepts(&server, b"default", b"hush"));
         for wrong in ["", "hus", "hush ", "Hush", "hushhush"] {
-            assert!(!server.authenticate(b"default", wrong.as_bytes()), "{wrong}");
+            assert!(!accepts(&server, b"default", wrong.as_bytes()), "{wrong}");
         }
-        assert!(!server.authenticate(b"other", b"hush"));
+        assert!(!accepts(&server, b"other", b"hush"));
     }
 
     #[test]
     fn without_a_password_the_default_user_may_come_with_any() {
         let server = server();
-        assert!(!server.password_required());
-        assert!(server.authenticate(b"default", b"anything"));
-        assert!(!server.authenticate(b"other", b"anything"));
+        assert!(server.users.is_open());
+        assert!(accepts(&server, b"default", b"anything"));
+        assert!(!accepts(&server, b"other", b"anything"));
         set(&server, "requirepass", "new").unwrap();
-        assert!(!server.authenticate(b"default", b"anything"));
+        assert!(!accepts(&server, b"default", b"anything"));
     }
 
     #[test]

@@ -12,15 +12,16 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::Server;
+use super::starting::LOADING;
 use crate::commands::Session;
-use crate::commands::host::Host;
+use crate::commands::acl::Credential;
 use crate::commands::session::Face;
 
-const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
+const TOO_MANY: &str = "ERR max number of clients reached";
 
-const PROTECTED: &[u8] = b"-DENIED this node is in protected mode, because no password is set. It serves this machine \
+const PROTECTED: &str = "DENIED this node is in protected mode, because no password is set. It serves this machine \
 only. To serve others: set a password with 'requirepass' (in the configuration, or with CONFIG SET from this machine); \
-or, if the network is trusted, set 'protected-mode no'.\r\n";
+or, if the network is trusted, set 'protected-mode no'.";
 
 impl Server {
     /// Accepts clients of a face for as long as the listener lives.
@@ -55,20 +56,28 @@ impl Server {
         self.clients.len() >= self.settings.config().maxclients as usize
     }
 
+    /// Whether protected mode keeps a client out.
+    pub(super) fn is_protected_from(&self, peer: SocketAddr) -> bool {
+        !peer.ip().to_canonical().is_loopback() && self.settings.config().protected_mode && self.users.is_open()
+    }
+
     fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, face: Face) {
         let config = self.settings.config();
         if self.is_full() {
             return self.turn_away(stream, TOO_MANY);
         }
-        if config.protected_mode && !self.password_required() && !peer.ip().to_canonical().is_loopback() {
-            return self.turn_away(stream, PROTECTED);
+        let is_early = self.is_starting();
+        if self.is_protected_from(peer) {
+            // A node that starts may yet learn of a password.
+            return self.turn_away(stream, if is_early { LOADING } else { PROTECTED });
         }
         let _ = stream.set_nodelay(true);
         if let Some(interval) = config.tcp_keepalive {
             let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive(interval));
         }
         let laddr = stream.local_addr().map_or_else(|_| String::new(), |addr| addr.to_string());
-        let mut session = Session::new(self.clients.next_id(), peer.to_string(), laddr, !self.password_required());
+        let mut session = Session::new(self.clients.next_id(), peer.to_string(), laddr, self.users.is_open());
+        session.early = is_early.then(|| (session.user.clone(), Credential::Nothing));
         session.face = face;
         session.slots_seen = Some(self.node().coordinator.view.load().slots.hash);
         if face == Face::Cluster {
@@ -78,15 +87,16 @@ impl Server {
         tokio::spawn(self.serve(stream, session));
     }
 
-    fn turn_away(&self, mut stream: TcpStream, why: &'static [u8]) {
+    fn turn_away(&self, mut stream: TcpStream, why: &str) {
+        let why = format!("-{why}\r\n").into_bytes();
         self.stats.here().rejected_connections.add(1);
         // They do not count as clients, and each has a file open: in a crowd the others are gone at once.
         let Ok(place) = SENT_AWAY.try_acquire() else {
-            let _ = stream.into_std().and_then(|mut stream| stream.write(why));
+            let _ = stream.into_std().and_then(|mut stream| stream.write(&why));
             return;
         };
         tokio::spawn(async move {
-            let _ = stream.write_all(why).await;
+            let _ = stream.write_all(&why).await;
             let _ = timeout(MOMENT, see_out(&mut stream)).await;
             drop(place);
         });

@@ -4,8 +4,11 @@
 //! runs it, [`rename`] under which names; [`pubsub`] knows who listens to what, [`monitor`] shows what is asked; [`host`] is the node as commands see it, [`facts`], [`sampler`] and [`system`] what it knows of itself, [`slow`]
 //! and [`spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`starting`] what they are told before it is there, [`slots`] how they hear of nodes that have gone, [`hot`] which keys are used most, [`spans`] what a collector of traces is sent, [`survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
 //!
+//! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
+//!
 //! Deliberately absent: anything about data. What a command does to keys is the coordinator's business.
 
+mod access;
 pub mod admin;
 pub mod clients;
 pub mod connection;
@@ -18,6 +21,7 @@ pub mod hot;
 pub mod http;
 mod layouts;
 pub mod listener;
+mod logins;
 mod measure;
 mod monitor;
 mod operate;
@@ -36,6 +40,7 @@ pub mod survey;
 pub mod system;
 #[cfg(test)]
 mod testing;
+pub mod users;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -43,14 +48,16 @@ use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
+use crate::commands::acl::{DenialLog, Users};
 use crate::commands::host::Pause;
 use crate::config::Settings;
 use crate::node::{CurrentNode, Node};
 
 use self::clients::Clients;
 use self::hot::HotKeys;
+use self::logins::Logins;
 use self::pubsub::PubSub;
 use self::rename::Renames;
 use self::roaming::Roaming;
@@ -82,6 +89,15 @@ pub struct Server {
     pub renames: Option<Renames>,
     /// Who is connected.
     pub clients: Clients,
+    /// Who may do what.
+    users: Users,
+    /// Wakes clients that wait in a command when that has changed.
+    users_changed: watch::Sender<()>,
+    /// Held while a change of users is on its way to the other nodes.
+    spreading: tokio::sync::Mutex<()>,
+    /// What users were refused.
+    denials: DenialLog,
+    logins: Logins,
     /// Who listens to what.
     pub pubsub: Arc<PubSub>,
     /// What scripts of several slots share.
@@ -132,6 +148,11 @@ impl Server {
         let spikes = Spikes::default();
         spikes.set_threshold(settings.config().latency_threshold_ms);
         let server = Arc::new(Server {
+            users: Users::new(current.load().coordinator.env.random(), users::requirepass(&settings.config())),
+            users_changed: watch::Sender::new(()),
+            spreading: tokio::sync::Mutex::new(()),
+            denials: DenialLog::default(),
+            logins: Logins::new(),
             spikes,
             pubsub,
             current,
@@ -165,6 +186,10 @@ impl Server {
         self.speak_for(&node);
         self.current.replace(node);
         self.apply_again();
+        // A store that failed may have lost some.
+        if let Err(error) = self.store_users(true) {
+            tracing::warn!("the users could not be stored: {error}");
+        }
     }
 
     /// How the disk is.

@@ -20,13 +20,15 @@ use super::Server;
 use super::dispatch::Wrote;
 use super::scripts::Calling;
 use crate::base::id::Db;
-use crate::commands::scripting::verify::{is_command, unwaited, verify};
+use crate::commands::acl::Context;
+use crate::commands::scripting::verify::{may_call, unwaited, verify};
 use crate::commands::session::Quorum;
 use crate::commands::spec::{Flags, Run};
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::lua::{Called, Host};
 use crate::node::Node;
 use crate::peer::{Errand, Will};
+use crate::replication::access::Access;
 use crate::replication::errands::PATIENCES;
 use crate::replication::publish::Audience;
 use crate::replication::running::Running;
@@ -120,13 +122,13 @@ impl Calling {
     }
 
     /// What another node needs to run it.
-    fn will(&self, number: u64, db: Db) -> Will {
+    fn will(&self, number: u64, db: Db, session: &Session) -> Will {
         let mut args = self.args.to_vec();
         if self.found.function.is_none() {
             // Its text may be known here only.
             args.splice(..2, [Bytes::from_static(b"EVAL"), self.found.program.text.clone()]);
         }
-        Will { number, db, quorum: self.quorum, args }
+        Will { number, db, quorum: self.quorum, args, caller: session.caller(self.command()) }
     }
 }
 
@@ -144,7 +146,7 @@ impl Server {
     }
 
     async fn finish(self: Arc<Self>, node: Arc<Node>, will: Will, replies: VecDeque<Reply>) {
-        let Will { number, db, quorum, args } = will;
+        let Will { number, db, quorum, args, caller } = will;
         let args: Arguments = args.into_iter().collect();
         let Ok(spec) = resolve(&args) else { return };
         let Run::Script(run) = spec.run else { return };
@@ -153,7 +155,12 @@ impl Server {
             Ok(found) => found,
             Err(error) => return tracing::warn!(?error, "a script stays unfinished"),
         };
-        let session = Session { db, ..Session::new(0, String::new(), String::new(), true) };
+        let session = match caller.map(|caller| Session::of_caller(&caller, &self.users)) {
+            None => Session::new(0, String::new(), String::new(), true),
+            Some(Some((session, _))) => session,
+            Some(None) => return,
+        };
+        let session = Session { db, ..session };
         let calling = Calling { server: self, node, found, args, called, quorum };
         let finished = calling.roam_among_others(session, Some(Begun { number, replies })).await;
         if let Reply::Error(error) = finished.reply {
@@ -202,7 +209,8 @@ impl Roams<'_> {
             Heir::None => {}
             Heir::Told(testament) => testament.add(untold),
             Heir::Unasked(db) => {
-                let (will, coordinator) = (self.calling.will(self.number, *db), &self.calling.node.coordinator);
+                let (will, coordinator) =
+                    (self.calling.will(self.number, *db, &self.session), &self.calling.node.coordinator);
                 let made = block_in_place(|| Handle::current().block_on(coordinator.make_will(will, untold)));
                 self.heir = made.map_or(Heir::None, Heir::Told);
             }
@@ -273,7 +281,8 @@ impl Host for Roams<'_> {
             Ok(spec) => spec,
             Err(refused) => return Called::Answered(refused),
         };
-        if let Some(reply) = unwaited(spec) {
+        let permitted = self.session.may(&Call { spec, args: &args }, self.session.db);
+        if let Some(reply) = unwaited(spec).filter(|_| permitted.is_ok()) {
             return Called::Answered(reply);
         }
         let writes = spec.flags.has(Flags::WRITE);
@@ -286,6 +295,13 @@ impl Host for Roams<'_> {
         if let Some(reply) = self.replies.pop_front() {
             return Called::Answered(reply);
         }
+        // A refusal is a reply like any other, so that an heir keeps in step though rights have changed.
+        if let Err(denial) = permitted {
+            let command = String::from_utf8_lossy(self.calling.command()).to_lowercase();
+            let refused = Reply::error(self.calling.server.deny(&self.session, &command, &denial, Context::Script));
+            self.note(&refused);
+            return Called::Answered(refused);
+        }
         self.calling.server.pubsub.watch(self.session.db, &Call { spec, args: &args });
         let finished = self.perform(spec, &args);
         self.wrote = finished.wrote.or(self.wrote);
@@ -294,6 +310,6 @@ impl Host for Roams<'_> {
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {
-        is_command(args).then_some(true)
+        may_call(Some(&self.session), args, self.session.db)
     }
 }

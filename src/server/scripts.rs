@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::Server;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::commands::scripting::ScriptCall;
-use crate::commands::scripting::verify::{forbidden, is_command, verify};
+use crate::commands::scripting::verify::{forbidden, may_call, verify};
 use crate::commands::session::Quorum;
 use crate::commands::spec::Run;
 use crate::commands::{Call, Session, Spec};
@@ -101,9 +101,15 @@ impl Calling {
         self.called.read_only || self.found.permissions.no_writes
     }
 
-    /// What the first line of the script forbids.
+    /// The name of the command that calls it.
+    pub(super) fn command(&self) -> &[u8] {
+        self.args.first().map_or(&[], |name| name)
+    }
+
+    /// What the first line of the script forbids; or that not every node could hold it to its user's rights.
     fn refusal(&self, session: &Session) -> Option<Reply> {
         forbidden(self.found.permissions, self.called.read_only, session.face)
+            .or_else(|| session.restricted().and_then(|_| self.server.all_know_users().err()).map(Reply::error))
     }
 
     async fn run(self, session: Session) -> Finished {
@@ -123,7 +129,7 @@ impl Calling {
             return Started::Done(Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into());
         }
         let place = match self.keys() {
-            [] => match self.first_key() {
+            [] => match self.first_key(session) {
                 Ok(place) => place,
                 Err(reply) => return Started::Done(reply.into()),
             },
@@ -140,8 +146,8 @@ impl Calling {
 
     /// The first key that a script uses which names none; nothing if its first command is about no key. One that calls no
     /// command at all has its answer already.
-    fn first_key(&self) -> Result<Option<Bytes>, Reply> {
-        let mut looking = Looking { read_only: self.read_only(), found: None };
+    fn first_key(&self, session: &Session) -> Result<Option<Bytes>, Reply> {
+        let mut looking = Looking { session, read_only: self.read_only(), found: None };
         let reply = self.run_with(&mut looking, self.begin().0.clone());
         looking.found.ok_or(reply)
     }
@@ -163,7 +169,15 @@ impl Calling {
     /// What runs it where a key lies.
     fn task(&self, session: &Session, place: &Bytes) -> Task {
         let (keys, rest) = (self.keys(), self.rest());
-        script::task(session.db, self.quorum, &self.found, self.read_only(), place, (keys, rest))
+        script::task(
+            session.db,
+            self.quorum,
+            &self.found,
+            self.read_only(),
+            session.caller(self.command()),
+            place,
+            (keys, rest),
+        )
     }
 
     /// Runs it where a key lies.
@@ -190,12 +204,13 @@ impl Calling {
 }
 
 /// Ends a script at its first command, and keeps what key that is about.
-struct Looking {
+struct Looking<'a> {
+    session: &'a Session,
     read_only: bool,
     found: Option<Option<Bytes>>,
 }
 
-impl Host for Looking {
+impl Host for Looking<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         match verify(&args, self.read_only) {
             Ok(spec) => {
@@ -208,6 +223,6 @@ impl Host for Looking {
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {
-        is_command(args).then_some(true)
+        may_call(Some(self.session), args, self.session.db)
     }
 }

@@ -4,6 +4,8 @@
 //! word, wait and ask again, and those of a cluster turn to another node. As in Redis they may authenticate meanwhile, choose
 //! their protocol and name, and ask how the server does. A start that takes no longer than a moment is not worth an error:
 //! whoever connects then is kept waiting.
+//!
+//! A node that starts does not know its users yet. So nothing that needs a right is run, and logins are checked again later.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,15 +14,17 @@ use tokio::time::sleep;
 
 use super::Server;
 use super::sampler::Samples;
+use crate::commands::acl::{Credential, Login};
+use crate::commands::session::DEFAULT_USER;
 use crate::commands::spec::{Flags, Group, Run};
-use crate::commands::{CommandError, Session, Spec};
+use crate::commands::{Call, CommandError, Session, Spec};
 
 /// How long after its start a node keeps clients waiting before it tells them so.
 const MOMENT: Duration = Duration::from_secs(2);
 /// How often to look whether it is there.
 const LOOK: Duration = Duration::from_millis(5);
 
-const LOADING: &str = "LOADING Redis is loading the dataset in memory";
+pub(super) const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 
 impl Server {
     /// Has clients told that the node is not there yet, until [`Server::open`].
@@ -31,24 +35,36 @@ impl Server {
     /// The node takes commands from now on.
     pub fn open(&self) {
         *self.samples.lock() = Samples::new();
-        self.starting.store(false, Ordering::Relaxed);
+        self.starting.store(false, Ordering::Release);
     }
 
     /// Whether the node is not there yet.
     pub fn is_starting(&self) -> bool {
-        self.starting.load(Ordering::Relaxed)
+        self.starting.load(Ordering::Acquire)
     }
 
-    /// Whether a client may run a command now.
-    ///
-    /// # Errors
-    /// What it is told instead.
-    pub(super) fn admits(&self, session: &Session, spec: &Spec) -> Result<(), CommandError> {
-        session.admits(spec)?;
-        if self.is_starting() && !needs_no_node(spec) {
+    /// Refuses a call that has to wait for the node.
+    pub(super) fn admits_while_starting(&self, session: &Session, call: &Call) -> Result<(), CommandError> {
+        // It would be told that there is no password, and there may be one.
+        let is_misled = || call.spec.name == "AUTH" && call.args.len() == 2 && self.users.is_open();
+        if (self.is_starting() || session.early.is_some()) && (!needs_no_node(call.spec) || is_misled()) {
             return Err(LOADING.into());
         }
         Ok(())
+    }
+
+    /// Once the node is there, decides anew who a connection is that came before.
+    #[cold]
+    pub(super) fn confirm_early_login(&self, session: &mut Session) {
+        let Some((user, credential)) = session.early.take_if(|_| !self.is_starting()) else { return };
+        session.authenticated = false;
+        session.user = DEFAULT_USER.into();
+        session.login = Login::default();
+        if session.addr.parse().is_ok_and(|peer| self.is_protected_from(peer)) {
+            session.closing = true;
+        } else if !session.log_in(&self.users, &user, credential) && credential == Credential::Certificate {
+            session.log_in(&self.users, DEFAULT_USER.as_bytes(), Credential::Nothing);
+        }
     }
 
     /// Waits until the node is there, if that is a matter of a moment.
@@ -59,10 +75,13 @@ impl Server {
     }
 }
 
-/// Whether it is about the connection or the server alone. What a cluster is made of is for those to say who know it.
+/// Whether it is about the client's own connection, or asks what the server is.
 fn needs_no_node(spec: &Spec) -> bool {
-    let is_own = matches!(spec.run, Run::Session(_) | Run::Node(_)) && spec.group != Group::Cluster;
-    is_own && spec.flags.has(Flags::LOADING)
+    let command = if spec.container.is_empty() { spec.name } else { spec.container };
+    let is_harmless =
+        matches!(spec.group, Group::Connection | Group::Transactions) || matches!(command, "INFO" | "COMMAND" | "TIME");
+    let is_own = matches!(spec.run, Run::Session(_) | Run::Node(_));
+    is_own && is_harmless && spec.flags.has(Flags::LOADING) && !spec.flags.has(Flags::ADMIN)
 }
 
 #[cfg(test)]
@@ -74,11 +93,20 @@ mod tests {
     fn a_node_that_starts_says_so_to_who_wants_more_than_to_introduce_himself() {
         let server = server();
         server.keep_closed();
-        for command in ["PING", "GET k", "SET k v", "DBSIZE", "CLUSTER SLOTS", "WATCH k", "EVAL x 0", "DYNAMO NODES"] {
+        for command in [
+            "PING",
+            "GET k",
+            "SET k v",
+            "DBSIZE",
+            "CLUSTER SLOTS",
+            "WATCH k",
+            "EVAL x 0",
+            "DYNAMO NODES",
+            "CONFIG GET port",
+        ] {
             assert_eq!(run(&server, command), Reply::error(super::LOADING), "{command}");
         }
-        for command in ["HELLO 3", "CLIENT SETNAME a", "SELECT 1", "CONFIG GET port", "MULTI", "TIME", "COMMAND COUNT"]
-        {
+        for command in ["HELLO 3", "CLIENT SETNAME a", "SELECT 1", "MULTI", "TIME", "COMMAND COUNT"] {
             assert!(!run(&server, command).is_error(), "{command}");
         }
         let Reply::Verbatim { text, .. } = run(&server, "INFO persistence") else { panic!("a text") };

@@ -3,14 +3,13 @@
 //! Plain atomics, one for each thread that counts, found by the address of the command's declaration; INFO, LATENCY and
 //! /metrics add them up.
 
-use std::collections::{BTreeMap, HashMap};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::base::lanes::Lanes;
 use crate::commands::spec::{Across, Combine, Run};
-use crate::commands::{Spec, everything};
+use crate::commands::{Spec, everything, place};
 use crate::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
 use crate::resp::Reply;
 
@@ -66,8 +65,6 @@ pub struct CommandStats {
 #[derive(Debug)]
 pub struct Stats {
     specs: Vec<&'static Spec>,
-    /// By the address of a declaration: its place among all.
-    places: HashMap<usize, usize, BuildHasherDefault<Address>>,
     counts: Lanes<Counts>,
     /// Error replies, by their code; beyond so many codes those that are not ours under one.
     pub errors: dashmap::DashMap<String, u64>,
@@ -95,24 +92,6 @@ pub struct Counts {
     pub misses: Sum,
     /// Requests that named no command.
     pub unknown_commands: Sum,
-}
-
-/// Addresses differ in their lower bits, all but the last few.
-#[derive(Debug, Default)]
-struct Address(u64);
-
-impl Hasher for Address {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
-    }
-
-    fn write_usize(&mut self, address: usize) {
-        self.0 = (address as u64 >> 3).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
 }
 
 impl Default for Counts {
@@ -143,12 +122,7 @@ impl Stats {
     #[expect(clippy::new_without_default, reason = "it is built from the command tables, which is worth saying")]
     pub fn new() -> Self {
         let specs: Vec<&'static Spec> = everything().collect();
-        Stats {
-            places: specs.iter().enumerate().map(|(at, spec)| (address(spec), at)).collect(),
-            specs,
-            counts: Lanes::default(),
-            errors: dashmap::DashMap::new(),
-        }
+        Stats { specs, counts: Lanes::default(), errors: dashmap::DashMap::new() }
     }
 
     /// Where this thread counts.
@@ -162,7 +136,7 @@ impl Stats {
     }
 
     fn of(&self, spec: &'static Spec) -> Option<&CommandStats> {
-        self.here().commands.get(*self.places.get(&address(spec))?)
+        self.here().commands.get(place(spec)?)
     }
 
     /// Counts a call that ran.
@@ -255,9 +229,4 @@ impl Stats {
         }
         self.errors.clear();
     }
-}
-
-/// Every declaration comes out of one static table, where it stays: its address names it.
-fn address(spec: &'static Spec) -> usize {
-    std::ptr::from_ref(spec).addr()
 }

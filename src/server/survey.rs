@@ -141,10 +141,11 @@ impl Describes for Server {
 }
 
 impl Server {
-    /// Has a node describe itself to others in this server's words.
+    /// Has a node describe itself to others in this server's words, and go by this server's users.
     pub(super) fn speak_for(self: &Arc<Self>, node: &OwnNode) {
         let this: Arc<dyn Describes> = self.clone();
         node.set_description(Arc::downgrade(&this));
+        node.coordinator.set_access(Arc::<Server>::downgrade(self));
     }
 
     /// The screen of `redynamo status`, line by line.

@@ -34,6 +34,7 @@ mod old;
 mod planted;
 mod probes;
 mod queue;
+mod users;
 
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/place.rs"]

@@ -10,7 +10,7 @@ mod sweep;
 use super::call::Call;
 use super::errors::{Answer, NO_SUCH_KEY};
 use super::help::help;
-use super::spec::{Combine, Flags, Group, Keys, Run, Spec};
+use super::spec::{Combine, Flags, Group, Keys, Reach, Run, Spec};
 use crate::base::kind::Kind;
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
@@ -113,6 +113,7 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]]),
     cluster("COPY", "source destination [DB destination-db] [REPLACE]", sweep::copy)
+        .reach(Reach::DatabasesFrom(3))
         .doc(
             "Copies what a key holds to another name or database.",
             "6.2.0",
@@ -123,11 +124,13 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO_KEYS)
         .access(&[&["RO", "access"], &["OW", "update"]]),
     cluster("MOVE", "key db", sweep::move_key)
+        .reach(Reach::DatabasesFrom(2))
         .doc("Moves a key to another database unless it has one of that name.", "1.0.0", "O(1)")
         .arity(3)
         .flags(Flags::WRITE.and(FAST))
         .keys(Keys::FIRST),
     server("SWAPDB", "index1 index2", sweep::swapdb)
+        .reach(Reach::DatabasesFrom(1))
         .doc("Refused: each database has a clock of its own on every replica.", "4.0.0", "O(1)")
         .arity(3)
         .flags(Flags::WRITE.and(FAST))
@@ -167,6 +170,7 @@ pub const TABLE: &[Spec] = &[
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     server("FLUSHALL", "[ASYNC | SYNC]", sweep::flushall)
+        .reach(Reach::AllDatabases)
         .doc(
             "Deletes all keys of all databases.",
             "1.0.0",

@@ -60,6 +60,7 @@ pub const TABLE: &[Spec] = &[
     .arity(-6)
     .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(search::keys_of_radius))
+    .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument"),
     write(
         "GEORADIUSBYMEMBER",
@@ -71,6 +72,7 @@ pub const TABLE: &[Spec] = &[
     .arity(-5)
     .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(search::keys_of_radius))
+    .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments"),
     read(
         "GEORADIUS_RO",

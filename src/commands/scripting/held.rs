@@ -17,10 +17,12 @@ use crate::lua::{self, Called, Host, Overseer, Program};
 use crate::model::{Draft, Fault};
 use crate::resp::{Arguments, Reply};
 
-use super::verify::{is_command, news_of, unwaited, verify};
+use super::verify::{Caller, may_call, news_of, unwaited, verify};
 
 /// Who looks on while a script runs.
 pub struct Around<'a> {
+    /// Whose rights it has; none for all rights.
+    pub caller: Option<Caller<'a>>,
     /// Who may end it.
     pub overseer: Arc<dyn Overseer>,
     /// Told of each command that was done, while what that changed can be told apart.
@@ -128,6 +130,9 @@ impl Host for Held<'_, '_, '_> {
             Err(refused) => return Called::Answered(refused),
         };
         let call = Call { spec, args: &args };
+        if let Some(Err(refused)) = self.around.caller.map(|caller| caller.may(&call, self.draft.db())) {
+            return Called::Answered(refused);
+        }
         let answer = match spec.run {
             Run::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
             Run::Write(write) if self.covers(&call) => {
@@ -155,7 +160,6 @@ impl Host for Held<'_, '_, '_> {
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {
-        // There is one user, who may do everything.
-        is_command(args).then_some(true)
+        may_call(self.around.caller.map(|caller| caller.session), args, self.draft.db())
     }
 }

@@ -2,17 +2,43 @@
 
 use bytes::Bytes;
 
+use crate::base::id::Db;
+use crate::commands::acl::Denial;
 use crate::commands::session::Face;
 use crate::commands::spec::{Flags, Spec};
-use crate::commands::{Call, lookup};
+use crate::commands::{Call, Session, lookup, resolve};
 use crate::lua::Permissions;
 use crate::resp::Reply;
 
-/// The command that a script calls, if it may.
+/// The client that a script runs for.
+#[derive(Clone, Copy)]
+pub struct Caller<'a> {
+    /// Its session.
+    pub session: &'a Session,
+    /// Logs a refusal, and answers the error for it.
+    pub deny: &'a dyn Fn(&Denial) -> String,
+}
+
+impl Caller<'_> {
+    /// Whether its user may make a call; the error is the reply for the script.
+    pub fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
+        self.session.may(call, db).map_err(|denial| Reply::error((self.deny)(&denial)))
+    }
+}
+
+/// The command that a script calls, if a script may.
 ///
 /// # Errors
 /// Redis' own error for why it may not.
 pub fn verify(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
+    let spec = verify_one(args, read_only)?;
+    if let Some(inner) = (Call { spec, args }).behind_prefix() {
+        verify_one(inner.args, read_only)?;
+    }
+    Ok(spec)
+}
+
+fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
     let spec = lookup(args).map_err(|_| Reply::error("ERR Unknown Redis command called from script"))?;
     if !spec.allows(args.len()) {
         return Err(Reply::error("ERR Wrong number of args calling Redis command from script"));
@@ -68,9 +94,10 @@ pub fn unwaited(spec: &Spec) -> Option<Reply> {
     }
 }
 
-/// Whether there is a command that could be called so.
-pub fn is_command(args: &[Bytes]) -> bool {
-    lookup(args).is_ok_and(|spec| spec.allows(args.len()))
+/// `redis.acl_check_cmd`; none if there is no command that could be called so.
+pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<bool> {
+    let call = Call { spec: resolve(args).ok()?, args };
+    Some(session.is_none_or(|session| session.may(&call, db).is_ok()))
 }
 
 /// The message that a command sends to subscribers, if that is what it does.

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::base::limits::PART_TAKEN_WITHIN;
+use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use crate::commands::Session;
 use crate::config::OutputLimit;
 use crate::node::Node;
@@ -75,6 +75,11 @@ impl Connection {
         if (self.input.len() + self.decoder.held()) as u64 > limit {
             let Session { id, addr, .. } = &self.session;
             tracing::info!("Client id={id} addr={addr} closed: its requests are more than client-query-buffer-limit.");
+            return Err(End::Gone);
+        }
+        if !self.trusted && self.input.len() + self.exchange.unsent.len() > MAX_BUFFERED_UNAUTHENTICATED {
+            let Session { id, addr, .. } = &self.session;
+            tracing::info!("Client id={id} addr={addr} closed: it has not logged in, and does not read its replies.");
             return Err(End::Gone);
         }
         if self.input.capacity() - self.input.len() < READ_BYTES {

@@ -4,7 +4,7 @@
 use tokio::net::TcpStream;
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::commands::Spec;
+use crate::commands::{Call, Spec};
 use crate::resp::{Arguments, encode};
 use crate::server::pubsub::Inbox;
 
@@ -16,6 +16,7 @@ impl Connection {
         let runs = |spec: &&Spec| spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec);
         if self.server.pubsub.is_monitored()
             && let Some(spec) = spec.filter(runs)
+            && self.session.may(&Call { spec, args }, self.session.db).is_ok()
         {
             self.server.show(&self.session, self.session.db, spec, args);
         }

@@ -16,7 +16,7 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::commands::errors::miscounted;
 use crate::commands::host::Host;
-use crate::commands::session::Quorum;
+use crate::commands::session::{Face, Quorum};
 use crate::commands::spec::{Flags, Run};
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
@@ -42,12 +42,14 @@ pub(super) struct Queued {
     db: Db,
     /// Of a script: what runs it among others that read and write, if that can be.
     held: Option<Arguments>,
+    /// The user has lost the right to it since it was queued: it is refused in its turn, and the others run.
+    denied: bool,
 }
 
 impl Queued {
     fn is_data(&self) -> bool {
         let strays = || self.spec.strays.is_some_and(|strays| strays(&Call { spec: self.spec, args: &self.args }));
-        self.held.is_some() || (matches!(self.spec.run, Run::Read(_) | Run::Write(_)) && !strays())
+        !self.denied && (self.held.is_some() || (matches!(self.spec.run, Run::Read(_) | Run::Write(_)) && !strays()))
     }
 
     fn data(&self) -> &Arguments {
@@ -56,7 +58,7 @@ impl Queued {
 
     /// Whether it is done on the connection or on this node, at once.
     fn is_local(&self) -> bool {
-        matches!(self.spec.run, Run::Session(_) | Run::Node(_))
+        self.denied || matches!(self.spec.run, Run::Session(_) | Run::Node(_))
     }
 
     fn keys(&self) -> impl Iterator<Item = (Db, &bytes::Bytes)> {
@@ -85,12 +87,18 @@ impl Connection {
                 return self.refuse(error, began);
             }
         };
-        if let Err(error) = self.server.admits(&self.session, spec) {
+        let db = self.queue.last().map_or(self.session.db, |last| self.db_after(last));
+        if let Err(error) = self.server.admits(&mut self.session, &Call { spec, args: &args }, db) {
+            self.server.stats.rejected(spec);
             return self.reject(spec, error, began);
         }
         self.last = Some(spec);
         match (spec.container, spec.name) {
-            ("", "EXEC") => Box::pin(self.exec(node, spec, &args, began)).await,
+            ("", "EXEC") => {
+                self.session.executes = true;
+                Box::pin(self.exec(node, spec, &args, began)).await;
+                self.session.executes = false;
+            }
             ("", "DISCARD" | "MULTI" | "WATCH" | "QUIT" | "RESET") => {
                 self.show(Some(spec), &args);
                 let (started, _) = self.server.start(node, &mut self.session, Ok(spec), args, self.wrote);
@@ -101,7 +109,7 @@ impl Connection {
                 self.settle(finished, None, Running::unwatched(Some(spec), *began), began);
             }
             _ if spec.flags.has(Flags::NO_MULTI) => self.refuse(NOT_IN_MULTI.into(), began),
-            _ => self.enqueue(spec, args, began),
+            _ => self.enqueue(spec, args, db, began),
         }
     }
 
@@ -122,7 +130,7 @@ impl Connection {
         self.settle(error.into_reply().into(), None, Running::unwatched(None, *began), began);
     }
 
-    fn enqueue(&mut self, spec: &'static Spec, args: Arguments, began: &mut Instant) {
+    fn enqueue(&mut self, spec: &'static Spec, args: Arguments, db: Db, began: &mut Instant) {
         let most = self.server.settings.config().client_query_buffer_limit;
         if let Some(multi) = &mut self.session.multi {
             multi.queued = multi.queued.saturating_add(1);
@@ -131,7 +139,7 @@ impl Connection {
             // The same bound as for a request that is not whole, and the same end.
             self.session.closing |= multi.bytes > most;
         }
-        self.queue.push(Queued { spec, args, db: self.session.db, held: None });
+        self.queue.push(Queued { spec, args, db, held: None, denied: false });
         let queued = Finished::reply(Reply::status("QUEUED"));
         self.settle(queued, None, Running::unwatched(None, *began), began);
     }
@@ -173,7 +181,7 @@ impl Connection {
     /// Has scripts run as one with what reads and writes, where they name their keys. Says whether there are such.
     async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) -> bool {
         let mut any = false;
-        for queued in queue.iter_mut().filter(|queued| matches!(queued.spec.run, Run::Script(_))) {
+        for queued in queue.iter_mut().filter(|queued| !queued.denied && matches!(queued.spec.run, Run::Script(_))) {
             let session = Session { db: queued.db, ..self.session.clone() };
             queued.held = self.server.held_script(node, &session, queued.spec, &queued.args).await;
             any |= queued.held.is_some();
@@ -181,19 +189,25 @@ impl Connection {
         any
     }
 
-    /// Each command with the database that it will run in: SELECT may be among them.
-    fn placed(&self, mut queue: Vec<Queued>) -> Vec<Queued> {
-        let (mut db, databases) = (self.session.db, self.server.databases());
+    /// Each command with the database that it will run in, and whether its user may still run it.
+    fn placed(&mut self, mut queue: Vec<Queued>) -> Vec<Queued> {
+        self.refresh();
+        let mut db = self.session.db;
         for queued in &mut queue {
             queued.db = db;
-            let chosen = queued.args.get(1).and_then(|arg| parse_i64(arg)).and_then(|index| u8::try_from(index).ok());
-            if let ("", "SELECT", Some(chosen)) = (queued.spec.container, queued.spec.name, chosen)
-                && u32::from(chosen) < databases
-            {
-                db = Db(chosen);
-            }
+            queued.denied = self.session.may(&Call { spec: queued.spec, args: &queued.args }, db).is_err();
+            db = self.db_after(queued);
         }
         queue
+    }
+
+    /// The database of the command that follows this one, which may be a SELECT.
+    fn db_after(&self, queued: &Queued) -> Db {
+        if queued.spec.name != "SELECT" || queued.denied || self.session.face == Face::Cluster {
+            return queued.db;
+        }
+        let chosen = queued.args.get(1).and_then(|arg| u8::try_from(parse_i64(arg)?).ok());
+        chosen.filter(|chosen| u32::from(*chosen) < self.server.databases()).map_or(queued.db, Db)
     }
 
     /// The region of all keys, if one draft can have them.
@@ -202,7 +216,9 @@ impl Connection {
             let own = |(_, key): (Db, &bytes::Bytes)| key.len() <= MAX_KEY_BYTES;
             queued.is_local() || (queued.is_data() && queued.keys().next().is_some() && queued.keys().all(own))
         };
-        if !queue.iter().all(fits) {
+        // What follows a login or a change of users is checked when its turn has come.
+        let changes_rights = |queued: &Queued| queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.container == "ACL";
+        if !queue.iter().all(fits) || queue.iter().any(changes_rights) {
             return None;
         }
         node.coordinator.one_region(queue.iter().filter(|queued| queued.is_data()).flat_map(Queued::keys))

@@ -9,11 +9,14 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
+use crate::commands::acl::Context;
 use crate::commands::spec::Run;
 use crate::commands::waiting::Patience;
-use crate::commands::{Call, Spec, resolve};
+use crate::commands::{Call, Session, Spec, resolve};
+use crate::replication::access::Access;
 use crate::replication::{Finished, Task, waiting};
 use crate::resp::{Arguments, Reply};
+use crate::server::Server;
 use crate::server::slow::Held;
 
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
@@ -59,13 +62,16 @@ impl Connection {
         let Waiting { spec, task, patience, held } = waiting;
         let (unblock, unblocked) = oneshot::channel();
         self.client.state.lock().unblock = Some(unblock);
+        let server = self.server.clone();
+        let forbidden = forbidden(&server, self.session.clone(), task.clone());
         let ended = async {
             tokio::select! {
-                Ok(with_error) = unblocked => with_error,
-                () = patience_is_over(patience) => false,
+                biased;
+                error = forbidden => (Reply::error(error), None),
+                Ok(with_error) = unblocked => (if with_error { Reply::error(UNBLOCKED) } else { Reply::NilArray }, Some(spec)),
+                () = patience_is_over(patience) => (Reply::NilArray, Some(spec)),
             }
         };
-        let server = self.server.clone();
         let mut waited = pin!(waiting::wait(|| server.node().coordinator.clone(), task, ended));
         let inbox = self.server.pubsub.inbox(self.session.id);
         let waited = loop {
@@ -81,13 +87,13 @@ impl Connection {
             }
         };
         self.client.state.lock().unblock = None;
-        let finished = waited.unwrap_or_else(|with_error| match with_error {
-            true => Finished::reply(Reply::error(UNBLOCKED)),
-            false => Finished::reply(Reply::NilArray),
-        });
+        let (finished, ran) = match waited {
+            Ok(finished) => (finished, Some(spec)),
+            Err((reply, ran)) => (Finished::reply(reply), ran),
+        };
         // What it waited is nothing that the node took.
         let began = Instant::now();
-        self.put(finished, Running { spec: Some(spec), began, held, trace: None });
+        self.put(finished, Running { spec: ran, began, held, trace: None });
         Ok(())
     }
 }
@@ -98,5 +104,19 @@ async fn patience_is_over(patience: Patience) {
     match patience {
         Patience::Endless => std::future::pending().await,
         Patience::For(time) => sleep(time.min(LONGEST)).await,
+    }
+}
+
+/// Resolves, with the error, when the user has lost the right to a command that waits.
+async fn forbidden(server: &Server, mut session: Session, task: Task) -> String {
+    let mut changes = server.users_changed.subscribe();
+    loop {
+        server.refresh(&mut session);
+        if let Err(denial) = session.may(&Call { spec: task.spec, args: &task.args }, task.db) {
+            server.stats.rejected(task.spec);
+            return server.deny(&session, &task.spec.full_name(), &denial, Context::TopLevel);
+        }
+        // The sender lives as long as the server.
+        let _ = changes.changed().await;
     }
 }

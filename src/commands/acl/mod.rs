@@ -1,8 +1,35 @@
-//! `ACL`, as far as one user goes: `default`, who may do everything once authenticated. Also the categories of commands,
-//! which follow from their families and flags.
+//! `ACL`: users, their passwords and their rights, as in Redis 7.2, with the rules for databases of Valkey 9.
+//!
+//! ```text
+//! Users ─▶ Record (one a name, replicated) ─▶ User ─▶ Selector ─▶ Permitted commands, patterns, databases
+//!                                                        ▲
+//!                         a command's declaration ─▶ Needs ─▶ Denial ─▶ DenialLog
+//! ```
+//!
+//! This file has the subcommands.
+
+mod categories;
+mod denial;
+mod log;
+mod login;
+mod needs;
+mod permitted;
+mod record;
+mod rule;
+mod selector;
+mod user;
+mod users;
 
 use bytes::Bytes;
 
+pub use self::categories::{CATEGORIES, categories};
+pub use self::denial::{Context, Denial, Reason};
+pub use self::log::DenialLog;
+pub use self::login::{Credential, Login};
+pub use self::record::Record;
+pub use self::rule::{BadRule, RuleError, is_word};
+pub use self::user::{PasswordHash, User};
+pub use self::users::{Declared, Users};
 use super::call::Call;
 use super::errors::{Answer, CommandError, miscounted, misused};
 use super::help;
@@ -22,7 +49,11 @@ pub static TABLE: &[Spec] = &[
     sub("DELUSER", "username [username ...]", del_user)
         .arity(-3)
         .flags(Flags::ADMIN)
-        .doc("Removes users; there are none to remove.", "6.0.0", "O(1) amortized time considering the typical user.")
+        .doc(
+            "Removes users on all nodes, and ends their connections.",
+            "6.0.0",
+            "O(1) amortized time considering the typical user.",
+        )
         .tips(ALL_NODES),
     sub("DRYRUN", "username command [arg [arg ...]]", dry_run).arity(-4).flags(Flags::ADMIN).doc(
         "Says whether a user may run a command.",
@@ -37,20 +68,24 @@ pub static TABLE: &[Spec] = &[
     ),
     help::spec("ACL", Group::Server, "6.0.0"),
     sub("LIST", "", list).flags(Flags::ADMIN).doc("Describes all users.", "6.0.0", PER_USER),
-    sub("LOAD", "", no_file).flags(Flags::ADMIN).doc("Reads users from a file; there is none.", "6.0.0", PER_USER),
+    new("LOAD", "", Run::Session(load)).flags(Flags::ADMIN).doc(
+        "Replaces the users of all nodes by those in this node's ACL file.",
+        "6.0.0",
+        PER_USER,
+    ),
     sub("LOG", "[count | RESET]", log).arity(-2).flags(Flags::ADMIN).doc(
-        "Returns what users were refused: nothing.",
+        "Returns what this node has refused users lately.",
         "6.0.0",
         "O(N) with N being the number of entries shown.",
     ),
-    sub("SAVE", "", no_file)
+    sub("SAVE", "", save)
         .flags(Flags::ADMIN)
-        .doc("Writes users to a file; there is none.", "6.0.0", PER_USER)
+        .doc("Writes all users to this node's ACL file.", "6.0.0", PER_USER)
         .tips(ALL_NODES),
     sub("SETUSER", "username [rule [rule ...]]", set_user)
         .arity(-3)
         .flags(Flags::ADMIN)
-        .doc("Changes a user; refused.", "6.0.0", "O(N). Where N is the number of rules provided.")
+        .doc("Makes or changes a user, on all nodes.", "6.0.0", "O(N). Where N is the number of rules provided.")
         .tips(ALL_NODES),
     sub("USERS", "", users).flags(Flags::ADMIN).doc("Lists the names of users.", "6.0.0", PER_USER),
     sub("WHOAMI", "", who_am_i).doc("Returns the connection's user.", "6.0.0", "O(1)"),
@@ -60,71 +95,14 @@ const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_su
 const PER_USER: &str = "O(N). Where N is the number of configured users.";
 
 const fn sub(name: &'static str, syntax: &'static str, run: fn(&Call, &Session, &dyn Host) -> Answer) -> Spec {
-    Spec::new(name, syntax, Group::Server, Run::Node(run))
+    new(name, syntax, Run::Node(run))
+}
+
+const fn new(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+    Spec::new(name, syntax, Group::Server, run)
         .of("ACL")
         .arity(2)
         .flags(Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE))
-}
-
-/// All categories, in Redis' order.
-pub const CATEGORIES: [&str; 22] = [
-    "keyspace",
-    "read",
-    "write",
-    "set",
-    "sortedset",
-    "list",
-    "hash",
-    "string",
-    "bitmap",
-    "hyperloglog",
-    "geo",
-    "stream",
-    "pubsub",
-    "admin",
-    "fast",
-    "slow",
-    "blocking",
-    "dangerous",
-    "connection",
-    "transaction",
-    "scripting",
-    "dynamo",
-];
-
-/// The categories of a command, in the order of [`CATEGORIES`]: those it declares or those of its family, and what its
-/// flags imply.
-pub fn categories(spec: &Spec) -> Vec<&'static str> {
-    let family: &[&str] = match spec.group {
-        Group::String => &["string"],
-        Group::Hash => &["hash"],
-        Group::Set => &["set"],
-        Group::List => &["list"],
-        Group::SortedSet => &["sortedset"],
-        Group::Geo => &["geo"],
-        Group::Stream => &["stream"],
-        Group::Bitmap => &["bitmap"],
-        Group::Hyperloglog => &["hyperloglog"],
-        Group::Generic => &["keyspace"],
-        Group::Connection => &["connection"],
-        Group::Dynamo => &["dynamo"],
-        Group::Transactions => &["transaction"],
-        Group::Scripting => &["scripting"],
-        Group::PubSub | Group::Server | Group::Cluster => &[],
-    };
-    let declared = spec.categories.unwrap_or(family);
-    let (fast, is_script) = (spec.flags.has(Flags::FAST), spec.group == Group::Scripting);
-    let implied = |category: &str| match category {
-        "write" => spec.flags.has(Flags::WRITE),
-        "read" => spec.flags.has(Flags::READONLY) && !is_script,
-        "admin" | "dangerous" => spec.flags.has(Flags::ADMIN),
-        "pubsub" => spec.flags.has(Flags::PUBSUB),
-        "blocking" => spec.flags.has(Flags::BLOCKING),
-        "fast" => fast,
-        "slow" => !fast,
-        _ => false,
-    };
-    CATEGORIES.into_iter().filter(|category| declared.contains(category) || implied(category)).collect()
 }
 
 fn cat(call: &Call, _: &Session, _: &dyn Host) -> Answer {
@@ -146,53 +124,59 @@ fn who_am_i(_: &Call, session: &Session, _: &dyn Host) -> Answer {
     Ok(Reply::Bulk(session.user.clone()))
 }
 
-fn users(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::array([Reply::bulk_static(DEFAULT_USER)]))
+fn users(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    Ok(Reply::array(host.users().all().into_iter().map(|(name, _)| Reply::Bulk(name))))
 }
 
-/// The password's hash, which Redis shows here, is nobody's business.
 fn list(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let password = if host.password_required() { "#(hidden)" } else { "nopass" };
-    Ok(Reply::array([Reply::bulk(format!("user {DEFAULT_USER} on {password} sanitize-payload ~* &* +@all"))]))
+    Ok(Reply::array(host.users().all().iter().map(|(name, user)| Reply::bulk(user.line(name)))))
 }
 
 fn get_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    if call.arg(2) != DEFAULT_USER {
-        return Ok(Reply::Nil);
+    Ok(host.users().get(call.arg(2)).map_or(Reply::Nil, |(user, _)| user.describe()))
+}
+
+fn set_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    if !is_word(call.arg(2)) {
+        return Err("ERR Usernames can't contain spaces or null characters".into());
     }
-    let flags: &[&str] = if host.password_required() { &["on"] } else { &["on", "nopass"] };
-    let flags = flags.iter().copied().chain(["sanitize-payload"]);
-    Ok(Reply::map([
-        ("flags", Reply::Set(flags.map(Reply::bulk_static).collect())),
-        ("passwords", Reply::Array(Vec::new())),
-        ("commands", Reply::bulk_static("+@all")),
-        ("keys", Reply::bulk_static("~*")),
-        ("channels", Reply::bulk_static("&*")),
-        ("selectors", Reply::Array(Vec::new())),
-    ]))
+    host.may_change_users()?;
+    let all_channels = host.config_get(&["acl-pubsub-default".into()]).iter().any(|(_, value)| value == "allchannels");
+    let changed = host.users().update(call.arg(2), |user| {
+        user.cloned().unwrap_or_else(|| User::new(all_channels)).with(call.cursor(3).rest(), all_channels)
+    });
+    match changed {
+        Ok(()) => Ok(Reply::ok()),
+        Err(BadRule { rule, why: RuleError::Unmatched }) => {
+            Err(format!("ERR Unmatched parenthesis in acl selector starting at '{rule}'.").into())
+        }
+        Err(BadRule { rule, why }) => Err(format!("ERR Error in ACL SETUSER modifier '{rule}': {why}").into()),
+    }
 }
 
-fn set_user(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Err("ERR there is only the user 'default'; set its password with CONFIG SET requirepass".into())
-}
-
-fn del_user(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    if call.args[2..].iter().any(|name| name == DEFAULT_USER) {
+fn del_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let names = call.cursor(2).rest();
+    if names.iter().any(|name| name == DEFAULT_USER) {
         return Err("ERR The 'default' user cannot be removed".into());
     }
-    Ok(Reply::Int(0))
+    Ok(Reply::Int(names.iter().map(|name| i64::from(host.users().remove(name))).sum()))
 }
 
-fn dry_run(call: &Call, _: &Session, _: &dyn Host) -> Answer {
+fn dry_run(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let refuse = |what: &str, name: &Bytes| -> CommandError {
         format!("ERR {what} '{}' not found", String::from_utf8_lossy(name)).into()
     };
-    if call.arg(2) != DEFAULT_USER {
-        return Err(refuse("User", call.arg(2)));
+    let (user, _) = host.users().get(call.arg(2)).ok_or_else(|| refuse("User", call.arg(2)))?;
+    let args = call.cursor(3).rest();
+    let spec = lookup(args).map_err(|_| refuse("Command", call.arg(3)))?;
+    if !spec.allows(args.len()) {
+        return Err(miscounted(spec, args));
     }
-    let command = call.cursor(3).rest();
-    let spec = lookup(command).map_err(|_| refuse("Command", call.arg(3)))?;
-    if spec.allows(command.len()) { Ok(Reply::ok()) } else { Err(miscounted(spec, command)) }
+    match user.check(&Call { spec, args }, session.db) {
+        // In Redis it is the command itself that refuses those.
+        Ok(()) | Err(Denial { reason: Reason::UnnamedKeys, .. }) => Ok(Reply::ok()),
+        Err(denial) => Ok(Reply::bulk(denial.explanation(call.arg(2)))),
+    }
 }
 
 /// Hexadecimal digits for as many bits as are asked for, rounded up to whole digits.
@@ -212,21 +196,40 @@ fn gen_pass(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::bulk(digits[..bits.div_ceil(4)].to_owned()))
 }
 
-fn log(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    match call.args {
-        [_, _] => Ok(Reply::Array(Vec::new())),
-        [_, _, option] if option.eq_ignore_ascii_case(b"reset") => Ok(Reply::ok()),
-        [_, _, _] => call.int(2).map(|_| Reply::Array(Vec::new())),
-        _ => Err(misused(call)),
-    }
+fn log(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let count = match call.args {
+        [_, _] => 10,
+        [_, _, option] if option.eq_ignore_ascii_case(b"reset") => {
+            host.denials().clear();
+            return Ok(Reply::ok());
+        }
+        [_, _, _] => usize::try_from(call.int(2)?).unwrap_or(0),
+        _ => return Err(misused(call)),
+    };
+    Ok(host.denials().latest(count, host.now_ms()))
 }
 
-fn no_file(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Err("ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER \
-         command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store \
-         users in the Redis configuration."
-        .into())
+/// As in Redis 7.2, this node's connections of all users but `default` end.
+fn load(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    host.load_users()?;
+    let others = host.clients().into_iter().map(|client| client.session).filter(|other| other.id != session.id);
+    host.kill(&others.filter(|other| other.user != DEFAULT_USER).map(|other| other.id).collect::<Vec<_>>());
+    session.closing |= session.user != DEFAULT_USER;
+    Ok(Reply::ok())
 }
+
+fn save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    host.save_users()?;
+    Ok(Reply::ok())
+}
+
+/// The error of `ACL LOAD` and `ACL SAVE` without an `aclfile`.
+pub const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via \
+the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to \
+store users in the Redis configuration.";
+
+#[cfg(test)]
+mod laws_tests;
 
 #[cfg(test)]
 mod tests {
@@ -235,7 +238,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn there_is_one_user() {
+    fn at_first_there_is_one_user() {
         let mut bench = Bench::new();
         bench.check("ACL WHOAMI", "$7\r\ndefault\r\n");
         bench.check("ACL USERS", "*1\r\n$7\r\ndefault\r\n");
@@ -246,7 +249,6 @@ mod tests {
         bench.check("ACL GETUSER other", "$-1\r\n");
         bench.check("ACL DELUSER default", "-ERR The 'default' user cannot be removed\r\n");
         bench.check("ACL DELUSER other", ":0\r\n");
-        assert!(bench.run("ACL SETUSER other on").starts_with("-ERR there is only the user 'default'"));
         bench.check("ACL LOG", "*0\r\n");
         bench.check("ACL LOG RESET", "+OK\r\n");
         bench.check("ACL LOG x", "-ERR value is not an integer or out of range\r\n");

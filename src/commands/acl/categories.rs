@@ -1,0 +1,64 @@
+//! The categories of commands, which follow from their families and flags.
+
+use crate::commands::spec::{Flags, Group, Spec};
+
+/// All categories, in Redis' order.
+pub const CATEGORIES: [&str; 22] = [
+    "keyspace",
+    "read",
+    "write",
+    "set",
+    "sortedset",
+    "list",
+    "hash",
+    "string",
+    "bitmap",
+    "hyperloglog",
+    "geo",
+    "stream",
+    "pubsub",
+    "admin",
+    "fast",
+    "slow",
+    "blocking",
+    "dangerous",
+    "connection",
+    "transaction",
+    "scripting",
+    "dynamo",
+];
+
+/// The categories of a command, in the order of [`CATEGORIES`]: those it declares or those of its family, and what its
+/// flags imply.
+pub fn categories(spec: &Spec) -> Vec<&'static str> {
+    let family: &[&str] = match spec.group {
+        Group::String => &["string"],
+        Group::Hash => &["hash"],
+        Group::Set => &["set"],
+        Group::List => &["list"],
+        Group::SortedSet => &["sortedset"],
+        Group::Geo => &["geo"],
+        Group::Stream => &["stream"],
+        Group::Bitmap => &["bitmap"],
+        Group::Hyperloglog => &["hyperloglog"],
+        Group::Generic => &["keyspace"],
+        Group::Connection => &["connection"],
+        Group::Dynamo => &["dynamo"],
+        Group::Transactions => &["transaction"],
+        Group::Scripting => &["scripting"],
+        Group::PubSub | Group::Server | Group::Cluster => &[],
+    };
+    let declared = spec.categories.unwrap_or(family);
+    let (fast, is_script) = (spec.flags.has(Flags::FAST), spec.group == Group::Scripting);
+    let implied = |category: &str| match category {
+        "write" => spec.flags.has(Flags::WRITE),
+        "read" => spec.flags.has(Flags::READONLY) && !is_script,
+        "admin" | "dangerous" => spec.flags.has(Flags::ADMIN),
+        "pubsub" => spec.flags.has(Flags::PUBSUB),
+        "blocking" => spec.flags.has(Flags::BLOCKING),
+        "fast" => fast,
+        "slow" => !fast,
+        _ => false,
+    };
+    CATEGORIES.into_iter().filter(|category| declared.contains(category) || implied(category)).collect()
+}

@@ -1,0 +1,113 @@
+//! Why a user is refused something, and the words that Redis has for it at each place.
+
+use bytes::Bytes;
+
+use crate::commands::Spec;
+
+/// What was missing. Of the denials of several selectors the greatest is told: that selector came nearest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// The right to a database.
+    Database,
+    /// The right to the command.
+    Command,
+    /// The right to a key.
+    Key,
+    /// The right to a channel.
+    Channel,
+    /// The right to read all keys, which `SORT` needs for its patterns.
+    UnnamedKeys,
+    /// The user's password.
+    Auth,
+    /// A user of the name in a client's certificate.
+    Certificate,
+}
+
+impl Reason {
+    /// Its name in `ACL LOG` and in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Reason::Database => "database",
+            Reason::Command => "command",
+            Reason::Key | Reason::UnnamedKeys => "key",
+            Reason::Channel => "channel",
+            Reason::Auth => "auth",
+            Reason::Certificate => "tls-cert",
+        }
+    }
+}
+
+/// Where a command was called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Context {
+    /// By itself.
+    TopLevel,
+    /// After `MULTI`, to be queued.
+    Queued,
+    /// By `EXEC`.
+    Exec,
+    /// By a script or a function.
+    Script,
+}
+
+/// A refusal.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Denial {
+    /// What was missing.
+    pub reason: Reason,
+    /// The position of the argument that was refused.
+    at: usize,
+    /// That argument, or the command's name.
+    pub object: Bytes,
+}
+
+/// Most bytes of a refused argument that are kept.
+const MAX_OBJECT_BYTES: usize = 1024;
+
+impl Denial {
+    pub(super) fn new(reason: Reason, command: &Spec, args: &[Bytes], at: usize) -> Denial {
+        match args.get(at).filter(|_| at > 0) {
+            Some(arg) => Denial { at, ..Denial::of(reason, arg) },
+            None => Denial::of(reason, command.full_name().as_bytes()),
+        }
+    }
+
+    /// One about something that is no argument.
+    pub fn of(reason: Reason, object: &[u8]) -> Denial {
+        Denial { reason, at: 0, object: Bytes::copy_from_slice(&object[..object.len().min(MAX_OBJECT_BYTES)]) }
+    }
+
+    /// The error that the user is answered with.
+    pub fn error(&self, user: &[u8], context: Context) -> String {
+        let (brief, late) = match self.reason {
+            Reason::UnnamedKeys => return format!("ERR {}", self.explanation(user)),
+            Reason::Command => (self.explanation(user), " to execute the command or subcommand"),
+            Reason::Key => ("No permissions to access a key".to_owned(), " to touch the specified keys"),
+            Reason::Channel => {
+                ("No permissions to access a channel".to_owned(), " to access one of the channels used as arguments")
+            }
+            other => (format!("No permissions to access {}", other.word()), ""),
+        };
+        match context {
+            Context::TopLevel | Context::Queued => format!("NOPERM {brief}"),
+            Context::Script => format!("ERR ACL failure in script: {brief}"),
+            Context::Exec => format!(
+                "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
+                 command is no longer allowed for the following reason: no permission{late}"
+            ),
+        }
+    }
+
+    /// What `ACL DRYRUN` tells an administrator.
+    pub fn explanation(&self, user: &[u8]) -> String {
+        let (user, object) = (String::from_utf8_lossy(user), String::from_utf8_lossy(&self.object));
+        match self.reason {
+            Reason::UnnamedKeys => {
+                format!("{} option of SORT denied due to insufficient ACL permissions.", object.to_uppercase())
+            }
+            Reason::Command => format!("User {user} has no permissions to run the '{object}' command"),
+            Reason::Database => format!("User {user} has no permissions to access database {object}"),
+            other => format!("User {user} has no permissions to access the '{object}' {}", other.word()),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! How a session comes by its user, and keeps up with changes of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::denial::{Context, Denial};
+use super::user::{PasswordHash, User};
+use super::users::Users;
+use crate::base::id::Db;
+use crate::commands::{Call, Session};
+
+/// What a client shows to be a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    /// Nothing: enough for a user with `nopass`.
+    Nothing,
+    /// A password.
+    Password(PasswordHash),
+    /// A certificate that names the user.
+    Certificate,
+}
+
+/// What a session remembers of its user.
+#[derive(Debug, Clone, Default)]
+pub struct Login {
+    /// The user, unless it may do everything.
+    restricted: Option<Arc<User>>,
+    /// See [`super::Record::removals`].
+    pub removals: u64,
+    /// The [`Users::generation`] at which the user was looked up.
+    generation: u64,
+}
+
+impl Session {
+    /// Becomes a user, if the credential is good for it; else nothing changes.
+    pub fn log_in(&mut self, users: &Users, name: &[u8], credential: Credential) -> bool {
+        let generation = users.generation();
+        let Some((user, removals)) = users.get(name) else { return false };
+        let accepted = match credential {
+            Credential::Nothing => user.has_no_password(),
+            Credential::Password(hash) => user.has_password(&hash),
+            Credential::Certificate => true,
+        };
+        if !(accepted & user.is_enabled()) {
+            return false;
+        }
+        self.authenticated = true;
+        self.user = Bytes::copy_from_slice(name);
+        self.login = Login { restricted: Some(user).filter(|user| !user.may_do_everything()), removals, generation };
+        true
+    }
+
+    /// Whether users have changed since it looked.
+    pub fn is_behind(&self, users: &Users) -> bool {
+        self.login.generation != users.generation()
+    }
+
+    /// Looks its user up again. If that is gone, the session may do nothing more, and closes.
+    pub fn catch_up(&mut self, users: &Users) {
+        self.login.generation = users.generation();
+        let user = match users.get(&self.user) {
+            Some((user, removals)) if removals == self.login.removals => user,
+            _ => {
+                self.authenticated = false;
+                self.closing = true;
+                Arc::new(User::new(false))
+            }
+        };
+        self.login.restricted = Some(user).filter(|user| !user.may_do_everything());
+    }
+
+    /// Its user, unless that may do everything.
+    pub fn restricted(&self) -> Option<&User> {
+        self.login.restricted.as_deref()
+    }
+
+    /// Whether its user may make a call in a database.
+    #[inline]
+    pub fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
+        self.restricted().map_or(Ok(()), |user| user.check(call, db))
+    }
+
+    /// Where its commands are called now.
+    pub fn context(&self) -> Context {
+        match (self.executes, self.multi) {
+            (true, _) => Context::Exec,
+            (false, Some(_)) => Context::Queued,
+            (false, None) => Context::TopLevel,
+        }
+    }
+
+    /// What another node needs to run a script of this session with its rights; none if it may do everything.
+    pub fn caller(&self, command: &[u8]) -> Option<Bytes> {
+        self.restricted()?;
+        let client = format!("{} {} {} ", self.login.removals, self.id, self.addr);
+        Some([client.as_bytes(), &command.to_ascii_lowercase(), b" ", &self.user].concat().into())
+    }
+
+    /// The session behind [`Session::caller`], with the rights that its user has here, and the command that it called.
+    pub fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
+        let mut words = caller.splitn(5, |byte| *byte == b' ');
+        let mut text = || String::from_utf8(words.next()?.to_vec()).ok();
+        let (removals, id, addr, command) = (text()?.parse().ok()?, text()?.parse().ok()?, text()?, text()?);
+        let mut session = Session::new(id, addr, String::new(), true);
+        session.user = Bytes::copy_from_slice(words.next()?);
+        session.login.removals = removals;
+        session.catch_up(users);
+        Some((session, command))
+    }
+}

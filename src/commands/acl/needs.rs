@@ -1,0 +1,65 @@
+//! What a command needs of its user. All of it follows from the command's declaration, and is worked out once.
+
+use std::sync::LazyLock;
+
+use super::categories::categories;
+use crate::commands::docs::{access_words, access_words_of_call};
+use crate::commands::spec::{Group, Keys};
+use crate::commands::{Call, Spec, by_full_name, everything, find, place};
+
+/// The right to read a key.
+pub const READ: u8 = 1;
+/// The right to write it.
+pub const WRITE: u8 = 2;
+
+/// What one command needs.
+pub struct Needs {
+    /// The command that rules name it by. `DYNAMO.GET` is `DYNAMO GET`, and the subcommands of `DEBUG` are `DEBUG`.
+    pub command: &'static Spec,
+    /// The place of that command among all.
+    pub place: usize,
+    /// Whether it uses the connection's database.
+    pub uses_db: bool,
+    /// Whether it has keys. Shard channels stand where keys do, and are none.
+    pub has_keys: bool,
+    /// The rights for its first key, unless options decide them.
+    first_key: Option<u8>,
+}
+
+impl Needs {
+    /// The needs of a command; none of one that only nodes send.
+    pub fn of(spec: &Spec) -> Option<&'static Needs> {
+        static ALL: LazyLock<Vec<Needs>> = LazyLock::new(|| everything().enumerate().map(Needs::new).collect());
+        ALL.get(place(spec)?)
+    }
+
+    fn new((own, spec): (usize, &'static Spec)) -> Needs {
+        let undotted = by_full_name(spec.full_name().replace('.', "|").as_bytes());
+        let command = find(spec.container.as_bytes()).filter(|parent| parent.internal).or(undotted).unwrap_or(spec);
+        let first = access_words(spec, 0);
+        let has_keys = !matches!(spec.keys, Keys::None) && !first.contains(&"not_key");
+        let is_data = categories(spec).iter().any(|name| ["keyspace", "read", "write"].contains(name));
+        Needs {
+            command,
+            place: place(command).unwrap_or(own),
+            uses_db: has_keys || (is_data && spec.group != Group::Scripting),
+            has_keys,
+            first_key: (!first.contains(&"variable_flags")).then(|| rights(first)),
+        }
+    }
+
+    /// The rights that a call needs for the `nth` of its keys.
+    pub fn of_key(&self, call: &Call, nth: usize) -> u8 {
+        let fixed = self.first_key.filter(|_| nth == 0);
+        fixed.unwrap_or_else(|| rights(access_words_of_call(call.spec, call.args, nth)))
+    }
+}
+
+/// From the words of a key specification. `EXISTS` and its kin need neither right: any pattern that fits will do.
+fn rights(words: &[&str]) -> u8 {
+    words.iter().fold(0, |rights, word| match *word {
+        "access" => rights | READ,
+        "insert" | "update" | "delete" => rights | WRITE,
+        _ => rights,
+    })
+}

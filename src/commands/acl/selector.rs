@@ -1,0 +1,242 @@
+//! A selector: commands, and the keys, channels and databases that they may touch. A call is permitted if one selector
+//! permits all of it.
+
+use std::collections::BTreeSet;
+
+use super::denial::{Denial, Reason};
+use super::needs::{Needs, READ, WRITE};
+use super::permitted::Permitted;
+use super::rule::{RuleError, is_word};
+use crate::base::glob;
+use crate::base::id::Db;
+use crate::base::num::parse_i64;
+use crate::commands::Call;
+use crate::commands::spec::{Flags, Reach, Run};
+
+/// A pattern for keys or channels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Pattern {
+    text: Vec<u8>,
+    /// How many bytes at its front are no wildcards.
+    literal: usize,
+    rights: u8,
+}
+
+impl Pattern {
+    fn new(text: &[u8], rights: u8) -> Pattern {
+        let literal = text.iter().take_while(|byte| !b"*?[\\".contains(byte)).count();
+        Pattern { text: text.to_vec(), literal, rights }
+    }
+
+    /// Nearly all patterns are `prefix:*`, and prefixes differ near their end: those are compared from there.
+    fn fits(&self, name: &[u8]) -> bool {
+        let (front, rest) = self.text.split_at(self.literal);
+        let begins = name.get(..front.len()).is_some_and(|own| own.iter().zip(front).rev().all(|(a, b)| a == b));
+        begins && ((rest == b"*" && !name.is_empty()) || glob::matches(&self.text, name))
+    }
+}
+
+/// Patterns in the order in which they were given; none stands for everything.
+type Patterns = Option<Vec<Pattern>>;
+
+/// See the module.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Selector {
+    pub commands: Permitted,
+    keys: Patterns,
+    channels: Patterns,
+    /// None stands for all.
+    databases: Option<BTreeSet<i64>>,
+}
+
+impl Selector {
+    /// One that permits no command. `all_channels` is what `acl-pubsub-default` says.
+    pub fn new(all_channels: bool) -> Selector {
+        let channels = (!all_channels).then(Vec::new);
+        Selector { commands: Permitted::new(false), keys: Some(Vec::new()), channels, databases: None }
+    }
+
+    pub fn everything() -> Selector {
+        Selector { commands: Permitted::new(true), keys: None, channels: None, databases: None }
+    }
+
+    pub fn is_everything(&self) -> bool {
+        self.commands.is_all() && self.keys.is_none() && self.channels.is_none() && self.databases.is_none()
+    }
+
+    pub fn rule_count(&self) -> usize {
+        1 + self.commands.rule_count() + self.keys.iter().chain(&self.channels).map(Vec::len).sum::<usize>()
+    }
+
+    pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+        match &rule.to_ascii_lowercase()[..] {
+            b"allkeys" | b"~*" => self.keys = None,
+            b"resetkeys" => self.keys = Some(Vec::new()),
+            b"allchannels" | b"&*" => self.channels = None,
+            b"resetchannels" => self.channels = Some(Vec::new()),
+            b"alldbs" => self.databases = None,
+            b"resetdbs" => self.databases = Some(BTreeSet::new()),
+            b"allcommands" => self.commands = Permitted::new(true),
+            b"nocommands" => self.commands = Permitted::new(false),
+            [b'd', b'b', b'=', list @ ..] => self.databases = Some(databases(list)?),
+            [sign @ (b'+' | b'-'), name @ ..] => self.commands.apply(*sign == b'+', name)?,
+            [b'&', ..] => add(self.channels.as_mut().ok_or(RuleError::AfterAllChannels)?, &rule[1..], READ | WRITE)?,
+            lower @ [b'~' | b'%', ..] => {
+                let keys = self.keys.as_mut().ok_or(RuleError::AfterAllKeys)?;
+                let tilde = lower.iter().position(|byte| *byte == b'~').unwrap_or(lower.len());
+                let rights = match &lower[..tilde] {
+                    b"" | b"%rw" | b"%wr" => READ | WRITE,
+                    b"%r" => READ,
+                    b"%w" => WRITE,
+                    _ => return Err(RuleError::Syntax),
+                };
+                add(keys, rule.get(tilde + 1..).unwrap_or_default(), rights)?;
+            }
+            _ => return Err(RuleError::Syntax),
+        }
+        Ok(())
+    }
+
+    /// Whether it permits a call in a database.
+    pub fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
+        let denied = |reason, at| Denial::new(reason, needs.command, call.args, at);
+        // The command behind a prefix is checked by itself.
+        let is_prefix = matches!(call.spec.run, Run::Prefix(_));
+        if let Some(databases) = self.databases.as_ref().filter(|_| !is_prefix) {
+            check_databases(databases, call, needs.uses_db.then_some(db)).map_err(|at| denied(Reason::Database, at))?;
+        }
+        if !self.commands.contains(needs.place, call.args.get(1)) && !call.spec.flags.has(Flags::NO_AUTH) {
+            return Err(denied(Reason::Command, 0));
+        }
+        if let Some(patterns) = self.keys.as_ref().filter(|_| needs.has_keys && !is_prefix) {
+            check_keys(patterns, call, needs).map_err(|at| denied(Reason::Key, at))?;
+            let reads_all = || patterns.iter().any(|pattern| pattern.text == b"*" && pattern.rights & READ != 0);
+            if call.spec.strays.is_some_and(|strays| strays(call) && !reads_all()) {
+                let option = call.args.windows(2).skip(2).position(|pair| pair[1].contains(&b'*'));
+                return Err(denied(Reason::UnnamedKeys, option.map_or(0, |at| at + 2)));
+            }
+        }
+        let (mut named, are_patterns) = match call.spec.reach {
+            Reach::Channel => (1..2, false),
+            Reach::Channels => (1..call.args.len(), false),
+            Reach::ChannelPatterns => (1..call.args.len(), true),
+            _ => return Ok(()),
+        };
+        let refused = named.find(|at| !self.has_channel(call.arg(*at), are_patterns));
+        refused.map_or(Ok(()), |at| Err(denied(Reason::Channel, at)))
+    }
+
+    /// A client's pattern must be one of the selector's, letter for letter.
+    pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+        let fits = |pattern: &Pattern| if is_pattern { pattern.text == name } else { pattern.fits(name) };
+        self.channels.as_ref().is_none_or(|patterns| patterns.iter().any(fits))
+    }
+
+    pub fn key_words(&self) -> Vec<Vec<u8>> {
+        let Some(patterns) = &self.keys else { return vec![b"~*".to_vec()] };
+        let word = |pattern: &Pattern| {
+            let front: &[u8] = match pattern.rights {
+                READ => b"%R~",
+                WRITE => b"%W~",
+                // No pattern may follow `~*`.
+                _ if pattern.text == b"*" && patterns.len() > 1 => b"%RW~",
+                _ => b"~",
+            };
+            [front, &pattern.text].concat()
+        };
+        patterns.iter().map(word).collect()
+    }
+
+    pub fn channel_words(&self) -> Vec<Vec<u8>> {
+        let Some(patterns) = &self.channels else { return vec![b"&*".to_vec()] };
+        patterns.iter().map(|pattern| [b"&", &pattern.text[..]].concat()).collect()
+    }
+
+    /// None where all databases are permitted: Redis has no word for that, and is to read what is saved here.
+    pub fn database_word(&self) -> Option<Vec<u8>> {
+        let numbers: Vec<String> = self.databases.as_ref()?.iter().map(i64::to_string).collect();
+        Some(if numbers.is_empty() { b"resetdbs".to_vec() } else { format!("db={}", numbers.join(",")).into_bytes() })
+    }
+
+    /// The rules that make it, with spaces between them.
+    pub fn text(&self) -> Vec<u8> {
+        let mut words = self.key_words();
+        words.extend(self.channels.as_ref().map(|_| b"resetchannels".to_vec()));
+        words.extend(self.channel_words());
+        words.extend(self.database_word());
+        words.extend(self.commands.words());
+        words.join(&b' ')
+    }
+
+    /// A selector that permits nothing but what both do. Patterns are compared as texts, so it may permit less.
+    pub fn intersection(&self, other: &Selector) -> Selector {
+        let patterns = |mine: &Vec<Pattern>, theirs: &Vec<Pattern>| {
+            let common = |pattern: &Pattern| {
+                let rights = pattern.rights & theirs.iter().find(|their| their.text == pattern.text)?.rights;
+                (rights != 0).then(|| Pattern::new(&pattern.text, rights))
+            };
+            mine.iter().filter_map(common).collect()
+        };
+        Selector {
+            commands: self.commands.intersection(&other.commands),
+            keys: narrower(&self.keys, &other.keys, patterns),
+            channels: narrower(&self.channels, &other.channels, patterns),
+            databases: narrower(&self.databases, &other.databases, |mine, theirs| mine & theirs),
+        }
+    }
+}
+
+/// The intersection of two sets, where none stands for everything.
+pub(super) fn narrower<T: Clone>(one: &Option<T>, other: &Option<T>, common: impl Fn(&T, &T) -> T) -> Option<T> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(common(one, other)),
+        (only, None) | (None, only) => only.clone(),
+    }
+}
+
+fn add(patterns: &mut Vec<Pattern>, text: &[u8], rights: u8) -> Result<(), RuleError> {
+    if !is_word(text) {
+        return Err(RuleError::Syntax);
+    }
+    match patterns.iter_mut().find(|known| known.text == text) {
+        Some(known) => known.rights |= rights,
+        None => patterns.push(Pattern::new(text, rights)),
+    }
+    Ok(())
+}
+
+fn databases(list: &[u8]) -> Result<BTreeSet<i64>, RuleError> {
+    let number = |text| match parse_i64(text) {
+        Some(number) if (0..=i64::from(i32::MAX)).contains(&number) => Ok(number),
+        Some(_) => Err(RuleError::Database),
+        None => Err(RuleError::Syntax),
+    };
+    list.split(|byte| *byte == b',').map(number).collect()
+}
+
+/// The error is the position of the first key that no pattern permits.
+fn check_keys(patterns: &[Pattern], call: &Call, needs: &Needs) -> Result<(), usize> {
+    let permits = |nth, key: &[u8]| {
+        let rights = needs.of_key(call, nth);
+        patterns.iter().any(|pattern| pattern.rights & rights == rights && pattern.fits(key))
+    };
+    // Without an allocation for most commands.
+    if call.spec.keys.single(call.args).is_some_and(|key| permits(0, key)) {
+        return Ok(());
+    }
+    let mut keys = call.spec.keys.positions(call.args).into_iter().enumerate();
+    keys.find(|(nth, at)| !permits(*nth, call.arg(*at))).map_or(Ok(()), |(_, at)| Err(at))
+}
+
+/// The error is the position of the argument that names a database which is not permitted, or 0 if none names it.
+fn check_databases(permitted: &BTreeSet<i64>, call: &Call, current: Option<Db>) -> Result<(), usize> {
+    // What is no number the command itself refuses.
+    let refused = |at: &usize| parse_i64(call.arg(*at)).is_some_and(|db| !permitted.contains(&db));
+    let at = match call.spec.reach {
+        _ if current.is_some_and(|db| !permitted.contains(&db.0.into())) => Some(0),
+        Reach::AllDatabases => Some(0),
+        Reach::DatabasesFrom(first) => (first..call.args.len()).find(refused),
+        _ => None,
+    };
+    at.map_or(Ok(()), Err)
+}

@@ -1,0 +1,210 @@
+//! All users as this node knows them: the cluster's [`Record`]s, and the node's own `requirepass`.
+//!
+//! Deliberately absent: disks and peers. Changes are noted here, and `server::users` stores and sends them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::record::Record;
+use super::user::{PasswordHash, User};
+use crate::commands::session::DEFAULT_USER;
+
+const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();
+
+/// Users by their names, as a file declares them.
+pub type Declared = BTreeMap<Bytes, User>;
+
+/// A user, and how often one of its name was removed before it.
+pub type Account = (Arc<User>, u64);
+
+/// See the module.
+pub struct Users {
+    /// Names this process' writes. Random, so that a node that lost its disk repeats no version.
+    actor: u64,
+    /// Grows with every change: a connection looks its user up only then.
+    generation: AtomicU64,
+    table: Mutex<Table>,
+}
+
+struct Table {
+    records: BTreeMap<Bytes, Record>,
+    /// What the records come to. It always has `default`.
+    accounts: BTreeMap<Bytes, Account>,
+    /// The password of `default` on this node, as long as the cluster gives it none.
+    requirepass: Option<PasswordHash>,
+    /// The exclusive or of the hashes of all records.
+    digest: u128,
+    unstored: BTreeSet<Bytes>,
+    unsent: BTreeSet<Bytes>,
+}
+
+impl Default for Users {
+    fn default() -> Users {
+        Users::new(0, None)
+    }
+}
+
+impl Users {
+    /// Nobody but `default`.
+    pub fn new(actor: u64, requirepass: Option<PasswordHash>) -> Users {
+        let mut table = Table {
+            records: BTreeMap::new(),
+            accounts: BTreeMap::new(),
+            requirepass,
+            digest: 0,
+            unstored: BTreeSet::new(),
+            unsent: BTreeSet::new(),
+        };
+        table.resolve(DEFAULT);
+        Users { actor, generation: AtomicU64::new(1), table: Mutex::new(table) }
+    }
+
+    /// A number that is another one after each change.
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// Has all connections look their user up again.
+    fn touch(&self) {
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+
+    /// The user of a name.
+    pub fn get(&self, name: &[u8]) -> Option<Account> {
+        self.table.lock().accounts.get(name).cloned()
+    }
+
+    /// All users in the order of their names.
+    pub fn all(&self) -> Vec<(Bytes, Arc<User>)> {
+        self.table.lock().accounts.iter().map(|(name, (user, _))| (name.clone(), user.clone())).collect()
+    }
+
+    /// Whether a new connection is `default` without a login.
+    pub fn is_open(&self) -> bool {
+        self.get(DEFAULT).is_some_and(|(user, _)| user.is_enabled() && user.has_no_password())
+    }
+
+    /// Whether the cluster has a record of this name, be it a tombstone.
+    pub fn has_record(&self, name: &[u8]) -> bool {
+        self.table.lock().records.contains_key(name)
+    }
+
+    /// Changes a user, or makes one. No merge comes between reading and writing it.
+    pub fn update<E>(&self, name: &[u8], change: impl FnOnce(Option<&User>) -> Result<User, E>) -> Result<(), E> {
+        let mut table = self.table.lock();
+        let user = change(table.accounts.get(name).map(|(user, _)| &**user))?;
+        if name == DEFAULT && user.has_no_password() {
+            table.requirepass = None;
+        }
+        self.write(&mut table, name, Some(&user));
+        Ok(())
+    }
+
+    /// Makes a user exactly this one.
+    pub fn put(&self, name: &[u8], user: &User) {
+        self.write(&mut self.table.lock(), name, Some(user));
+    }
+
+    /// Removes a user; says whether there was one. `default` becomes what it was at first.
+    pub fn remove(&self, name: &[u8]) -> bool {
+        let mut table = self.table.lock();
+        let exists = table.accounts.contains_key(name) && table.records.contains_key(name);
+        if exists {
+            self.write(&mut table, name, (name == DEFAULT).then(User::unrestricted).as_ref());
+        }
+        exists
+    }
+
+    /// Takes a new `requirepass`. If the cluster gives `default` its passwords, it replaces those.
+    pub fn set_requirepass(&self, password: Option<PasswordHash>) {
+        let mut table = self.table.lock();
+        table.requirepass = password;
+        match table.records.get(DEFAULT).and_then(Record::user).filter(|user| !user.has_no_password()) {
+            Some(user) => self.write(&mut table, DEFAULT, Some(&user.with_password(password))),
+            None => {
+                table.resolve(DEFAULT);
+                self.touch();
+            }
+        }
+    }
+
+    fn write(&self, table: &mut Table, name: &[u8], user: Option<&User>) {
+        table.change(name, |record| record.write(self.actor, user));
+        table.unsent.insert(Bytes::copy_from_slice(name));
+        self.touch();
+    }
+
+    /// Takes in what another node knows, or the disk. Answers the records that changed.
+    pub fn merge(&self, records: &[Record]) -> Vec<Record> {
+        let mut table = self.table.lock();
+        let merged = |theirs: &Record| table.change(&theirs.name, |mine| mine.merge(theirs));
+        let changed: Vec<Record> = records.iter().filter_map(merged).collect();
+        if !changed.is_empty() {
+            self.touch();
+        }
+        changed
+    }
+
+    /// Equal on two nodes that have the same records; 0 where there are none.
+    pub fn digest(&self) -> u128 {
+        self.table.lock().digest
+    }
+
+    /// All records.
+    pub fn records(&self) -> Vec<Record> {
+        self.table.lock().records.values().cloned().collect()
+    }
+
+    /// The records that were written here since the last call.
+    pub fn take_unsent(&self) -> Vec<Record> {
+        let mut table = self.table.lock();
+        std::mem::take(&mut table.unsent).iter().filter_map(|name| table.records.get(name).cloned()).collect()
+    }
+
+    /// Hands `store` the records that changed since it last succeeded, or `all`. Calls do not overtake each other.
+    pub fn store<T, E>(&self, all: bool, store: impl FnOnce(Vec<&Record>) -> Result<T, E>) -> Result<T, E> {
+        let mut table = self.table.lock();
+        if all {
+            table.unstored = table.records.keys().cloned().collect();
+        }
+        let stored = store(table.unstored.iter().filter_map(|name| table.records.get(name)).collect())?;
+        table.unstored.clear();
+        Ok(stored)
+    }
+}
+
+impl Table {
+    /// Answers the record if it is another one afterwards.
+    fn change(&mut self, name: &[u8], change: impl FnOnce(&mut Record)) -> Option<Record> {
+        let old = self.records.get(name);
+        let mut new = old.cloned().unwrap_or_else(|| Record::new(name));
+        change(&mut new);
+        if old == Some(&new) {
+            return None;
+        }
+        self.digest ^= old.map_or(0, |old| xxh3_128(&old.encode())) ^ xxh3_128(&new.encode());
+        self.unstored.insert(new.name.clone());
+        self.records.insert(new.name.clone(), new.clone());
+        self.resolve(name);
+        Some(new)
+    }
+
+    fn resolve(&mut self, name: &[u8]) {
+        let record = self.records.get(name);
+        let mut user = record.and_then(Record::user);
+        if name == DEFAULT {
+            let shared = user.unwrap_or_else(|| if record.is_some() { User::new(false) } else { User::unrestricted() });
+            user = Some(if shared.has_no_password() { shared.with_password(self.requirepass) } else { shared });
+        }
+        let removals = record.map_or(0, |record| record.removals);
+        match user {
+            Some(user) => self.accounts.insert(Bytes::copy_from_slice(name), (Arc::new(user), removals)),
+            None => self.accounts.remove(name),
+        };
+    }
+}

@@ -1,0 +1,32 @@
+//! What a node needs of whatever keeps its users: scripts run where their keys are, and peers tell of changes.
+
+use std::sync::{Arc, Weak};
+
+use super::Coordinator;
+use crate::commands::Session;
+use crate::commands::acl::{Context, Denial, Record, Users};
+use crate::storage::{StoreError, Ticket};
+
+/// The users of a process. They outlive its node, which is made anew when the store has failed.
+pub trait Access: Send + Sync {
+    /// All of them.
+    fn all_users(&self) -> &Users;
+
+    /// Takes in records of a peer; answers the commit that stores them.
+    fn learn_users(&self, records: &[Record]) -> Result<Option<Ticket>, StoreError>;
+
+    /// Counts and logs that a session was refused something in `command`; answers the error for it.
+    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: Context) -> String;
+}
+
+impl Coordinator {
+    /// Says who keeps the users. Only the first call counts.
+    pub fn set_access(&self, access: Weak<dyn Access>) {
+        let _ = self.access.set(access);
+    }
+
+    /// Who keeps the users; nobody in a simulated node.
+    pub fn access(&self) -> Option<Arc<dyn Access>> {
+        self.access.get()?.upgrade()
+    }
+}

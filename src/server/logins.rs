@@ -1,0 +1,168 @@
+//! Logins, and the limits for connections that have not logged in: how long they may stay, how many they may be, and how
+//! fast they may guess.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
+use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Server;
+use super::starting::LOADING;
+use crate::commands::acl::{Credential, Denial, PasswordHash, Reason};
+use crate::commands::connection::WRONG_PASSWORD;
+use crate::commands::host::Host;
+use crate::commands::{Call, CommandError, Session};
+
+/// Failed logins of one host as one user that cost nothing. Each further one adds [`DELAY_STEP`] to every login of that
+/// host as that user, right or wrong: else a reply that does not come at once would be as good as a refusal.
+const FREE_FAILURES: u32 = 10;
+const DELAY_STEP: Duration = Duration::from_millis(20);
+const MAX_DELAY: Duration = Duration::from_secs(1);
+/// Failures are forgotten after so long without another, and kept for so many pairs of a host and a user.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+const MAX_GUESSERS: usize = 4096;
+/// The log hears of failures once in this time.
+const LOGGED_EVERY: Duration = Duration::from_secs(10);
+
+/// Every connection has this long for its login, however many there are: a pool opens thousands at once.
+const GRACE: Duration = Duration::from_secs(1);
+const LOOK: Duration = Duration::from_millis(250);
+
+/// See the module.
+pub(super) struct Logins {
+    /// By host and user: how many failed, and when the last one did.
+    failures: Mutex<Cache<u128, (u32, Instant)>>,
+    /// When the log last heard of a failure, and how many there were since.
+    logged: Mutex<(Option<Instant>, u64)>,
+    /// Connections that have not logged in, by their id, and since when.
+    pending: Mutex<BTreeMap<u64, Instant>>,
+}
+
+impl Logins {
+    pub fn new() -> Logins {
+        Logins { failures: Mutex::new(Cache::new(MAX_GUESSERS)), logged: Mutex::default(), pending: Mutex::default() }
+    }
+
+    /// Notes whether a connection has yet to log in.
+    pub fn set_pending(&self, client: u64, is_pending: bool) {
+        let mut pending = self.pending.lock();
+        if is_pending {
+            pending.entry(client).or_insert_with(Instant::now);
+        } else {
+            pending.remove(&client);
+        }
+    }
+
+    /// Notes a login; answers how long its reply waits.
+    fn note(&self, address: &str, user: &[u8], failed: bool) -> Duration {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let guesser = xxh3_128(&[host.as_bytes(), b" ", user].concat());
+        let mut failures = self.failures.lock();
+        let recent = failures.get(&guesser).filter(|(_, last)| last.elapsed() < FORGOTTEN_AFTER);
+        let before = recent.map_or(0, |(count, _)| *count);
+        if failed {
+            failures.insert(guesser, (before.saturating_add(1), Instant::now()));
+        }
+        (DELAY_STEP * before.saturating_sub(FREE_FAILURES)).min(MAX_DELAY)
+    }
+
+    /// The user is not named: people type their password there.
+    fn log_failure(&self, address: &str) {
+        let (last, count) = &mut *self.logged.lock();
+        *count += 1;
+        if last.is_none_or(|last| last.elapsed() >= LOGGED_EVERY) {
+            tracing::warn!("Failed login from {address} ({count} since the last such line): see ACL LOG");
+            (*last, *count) = (Some(Instant::now()), 0);
+        }
+    }
+
+    /// The connections that have taken longer than `timeout`, and the oldest ones beyond `most`.
+    fn overdue(&self, timeout: Option<Duration>, most: usize) -> Vec<u64> {
+        let pending = self.pending.lock();
+        let surplus = pending.len().saturating_sub(most);
+        let is_overdue = |(at, (_, since)): &(usize, (&u64, &Instant))| {
+            let allowed = if *at < surplus { Some(GRACE) } else { timeout };
+            allowed.is_some_and(|allowed| since.elapsed() >= allowed)
+        };
+        pending.iter().enumerate().filter(is_overdue).map(|(_, (id, _))| *id).collect()
+    }
+}
+
+impl Server {
+    /// `AUTH` and `HELLO … AUTH`.
+    pub(super) fn log_in(
+        &self,
+        call: &Call,
+        session: &mut Session,
+        user: &[u8],
+        password: &[u8],
+    ) -> Result<(), CommandError> {
+        let credential = Credential::Password(PasswordHash::of(password));
+        let accepted = session.log_in(&self.users, user, credential);
+        session.delay = self.logins.note(&session.addr, user, !accepted);
+        match (accepted, &mut session.early) {
+            (true, None) => {}
+            (true, Some(early)) => *early = (Bytes::copy_from_slice(user), credential),
+            // The user may be one that this node has yet to hear of.
+            (false, Some(_)) => return Err(LOADING.into()),
+            (false, None) => {
+                let denial = Denial::of(Reason::Auth, call.arg(0));
+                self.log_denial(session, user, &call.spec.full_name(), &denial, session.context());
+                self.logins.log_failure(&session.addr);
+                return Err(WRONG_PASSWORD.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends connections that do not log in, for as long as the node runs.
+    pub async fn watch_logins(self: Arc<Self>) {
+        loop {
+            sleep(LOOK).await;
+            let config = self.settings.config();
+            let overdue = self.logins.overdue(config.login_timeout, config.maxclients_unauthenticated);
+            if !overdue.is_empty() {
+                let count = overdue.len();
+                tracing::info!("{count} connections closed without a login: login-timeout, maxclients-unauthenticated");
+                self.kill(&overdue);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn guessing_slows_down_one_host_for_one_user_until_it_stops() {
+        let logins = Logins::new();
+        let delays: Vec<_> = (0..100).map(|port| logins.note(&format!("10.0.0.1:{port}"), b"app", true)).collect();
+        assert_eq!([delays[10], delays[11], delays[99]], [Duration::ZERO, DELAY_STEP, MAX_DELAY]);
+        assert_eq!(logins.note("10.0.0.1:1", b"app", false), MAX_DELAY, "the time does not tell a right password");
+        assert!(
+            logins.note("10.0.0.2:1", b"app", false).is_zero() && logins.note("10.0.0.1:1", b"ops", false).is_zero()
+        );
+        advance(FORGOTTEN_AFTER).await;
+        assert!(logins.note("10.0.0.1:1", b"app", false).is_zero());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn in_a_crowd_the_oldest_go_but_each_has_a_moment() {
+        let (logins, timeout) = (Logins::new(), Some(Duration::from_secs(60)));
+        (1..=5).for_each(|id| logins.set_pending(id, true));
+        logins.set_pending(2, false);
+        assert!(logins.overdue(timeout, 2).is_empty());
+        advance(GRACE).await;
+        assert_eq!(logins.overdue(timeout, 2), [1, 3]);
+        advance(Duration::from_secs(60)).await;
+        assert_eq!((logins.overdue(timeout, 9), logins.overdue(None, 9)), (vec![1, 3, 4, 5], vec![]));
+    }
+}

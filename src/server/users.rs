@@ -1,0 +1,268 @@
+//! Keeping the users: on this node's disk, equal on all nodes, and in step with the files that declare them.
+//!
+//! A change is synced here and sent to every live node before its reply leaves. Several times a second nodes compare digests
+//! and exchange all records if those differ, which reaches nodes that were away. A node that joins gets the records in its
+//! handshake, and one that starts asks the others before it serves.
+//!
+//! Files are one more way to make a change: at its start a node applies what was edited in its files since it last read
+//! them. So an old file undoes nothing that was changed in the cluster meanwhile.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Server;
+use crate::base::codec::{Decoded, Reader, put_bytes};
+use crate::base::id::NodeId;
+use crate::cluster::USERS;
+use crate::commands::acl::{Declared, NO_FILE, PasswordHash, Record, User};
+use crate::commands::session::DEFAULT_USER;
+use crate::config::{self, Config};
+use crate::env::blocking;
+use crate::peer::{Request, Response};
+use crate::replication::{Finished, Started};
+use crate::resp::Reply;
+use crate::storage::{Change, Durability, Space, Store, StoreError, Ticket};
+
+/// Keys in [`Space::Node`]: the range of the records, the digests of the declared users, and that of `requirepass`.
+const RECORDS: (&[u8], &[u8]) = (b"user:", b"user;");
+const DECLARED: &[u8] = b"declared-users";
+const DECLARED_PASSWORD: &[u8] = b"declared-password";
+
+/// How often nodes compare their users.
+const COMPARE_EVERY: Duration = Duration::from_millis(250);
+
+/// The hash of `requirepass`.
+pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
+    config.requirepass.as_ref().map(|password| PasswordHash::of(password.as_str().as_bytes()))
+}
+
+/// Stores the users of the cluster that a node has just joined.
+pub fn store_joined(store: &dyn Store, records: &[Record]) -> Result<(), StoreError> {
+    if records.is_empty() { Ok(()) } else { store.write(records.iter().map(row).collect(), Durability::Synced) }
+}
+
+fn row(record: &Record) -> Change {
+    Change::put(Space::Node, [RECORDS.0, blake3::hash(&record.name).as_bytes()].concat(), record.encode())
+}
+
+fn damaged(error: impl std::fmt::Display) -> StoreError {
+    StoreError::Damaged(format!("the users: {error}").into())
+}
+
+impl Server {
+    /// Reads the users that this node has stored.
+    pub fn read_users(&self, store: &dyn Store) -> Result<(), StoreError> {
+        let rows = store.range(Space::Node, RECORDS.0, RECORDS.1, usize::MAX)?;
+        let records: Decoded<Vec<_>> = rows.into_iter().map(|(_, raw)| Record::read(&mut Reader::new(raw))).collect();
+        self.users.merge(&records.map_err(damaged)?);
+        Ok(())
+    }
+
+    /// Submits the records that changed, or `all`, to the store.
+    pub(super) fn store_users(&self, all: bool) -> Result<Option<Ticket>, StoreError> {
+        let node = self.node();
+        let submit = |records: Vec<&Record>| node.replica().committer().submit(records.into_iter().map(row), &[]);
+        self.users.store(all, |records| (!records.is_empty()).then(|| submit(records)).transpose())
+    }
+
+    /// Takes in what a peer knows.
+    pub(super) fn merge_users(&self, records: &[Record]) -> Result<Option<Ticket>, StoreError> {
+        let changed = self.users.merge(records);
+        for record in changed.iter().filter(|record| record.is_in_conflict()) {
+            let name = record.name.escape_ascii();
+            tracing::warn!("User '{name}' was changed on two nodes at once: it keeps only what both changes allow");
+        }
+        if !changed.is_empty() {
+            self.enforce(None);
+        }
+        self.store_users(false)
+    }
+
+    /// Holds back the reply to a command that changed users until the change is on this disk and at all live nodes.
+    pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> Started {
+        let server = self.clone();
+        Started::Later(
+            self.node()
+                .coordinator
+                .detached(async move { server.spread_users().await.map_or_else(Finished::unknown, |()| reply.into()) }),
+        )
+    }
+
+    async fn spread_users(&self) -> Result<(), StoreError> {
+        // A command whose records another one has taken along waits here until they have arrived.
+        let _turn = self.spreading.lock().await;
+        let records = self.users.take_unsent();
+        let stored = self.store_users(false);
+        if records.is_empty() {
+            return stored.map(drop);
+        }
+        let request = Request::Users { records, digest: None };
+        join_all(self.peers_with_users().into_iter().map(|peer| self.ask_about_users(peer, &request))).await;
+        stored?;
+        let node = self.node();
+        let committer = node.replica().committer().clone();
+        committer.wait(committer.last()).await?;
+        blocking(&*node.coordinator.env, move || committer.sync()).await.unwrap_or(Ok(()))
+    }
+
+    fn peers_with_users(&self) -> Vec<NodeId> {
+        let view = self.node().coordinator.view.load_full();
+        view.nodes.keys().copied().filter(|id| *id != view.me && view.is_live(*id) && view.can(*id, USERS)).collect()
+    }
+
+    /// Takes in what the peer answers, and returns its digest.
+    async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
+        let patience = self.node().options().peer_timeout;
+        let call = self.node().coordinator.env.call(peer, request);
+        let Ok(Ok(Response::Users { records, digest })) = timeout(patience, call).await else { return None };
+        // A store that has failed gets all records when it is opened again.
+        let _ = self.merge_users(&records);
+        Some(digest)
+    }
+
+    async fn compare_users(self: Arc<Self>, peer: NodeId) {
+        let request = Request::Users { records: Vec::new(), digest: Some(self.users.digest()) };
+        if self.ask_about_users(peer, &request).await.is_some_and(|theirs| theirs != self.users.digest()) {
+            self.ask_about_users(peer, &Request::Users { records: self.users.records(), digest: None }).await;
+        }
+    }
+
+    /// Compares users with the other nodes for as long as this one runs. A cluster without users sends nothing.
+    pub async fn keep_users_equal(self: Arc<Self>) {
+        loop {
+            sleep(COMPARE_EVERY).await;
+            if self.users.digest() != 0 {
+                for peer in self.peers_with_users() {
+                    tokio::spawn(self.clone().compare_users(peer));
+                }
+            }
+        }
+    }
+
+    /// Refuses what a node of an earlier version would not keep to.
+    pub(super) fn all_know_users(&self) -> Result<(), String> {
+        let view = self.node().coordinator.view.load_full();
+        match view.nodes.iter().find(|(id, _)| !view.can(**id, USERS)) {
+            Some((_, old)) => Err(format!("ERR node {} has no ACL users: upgrade it first", old.member.name)),
+            None => Ok(()),
+        }
+    }
+
+    /// Before the node serves: hears the others, then applies what was edited in its files.
+    pub async fn take_up_users(self: &Arc<Self>, store: &dyn Store) -> Result<(), StoreError> {
+        join_all(self.peers_with_users().into_iter().map(|peer| self.clone().compare_users(peer))).await;
+        let declared = self.settings.users();
+        let before = store.get(Space::Node, DECLARED)?.map(read_digests).transpose().map_err(damaged)?;
+        for (name, user) in declared {
+            let edited = before.as_ref().is_some_and(|before| before.get(name) != Some(&digest(user)));
+            if edited || !self.users.has_record(name) {
+                self.users.put(name, user);
+            } else if self.users.get(name).is_none_or(|(known, _)| digest(&known) != digest(user)) {
+                let name = name.escape_ascii();
+                tracing::warn!("User '{name}' differs from its line in this node's files: the cluster's version holds");
+            }
+        }
+        for name in before.iter().flat_map(BTreeMap::keys).filter(|name| !declared.contains_key(*name)) {
+            self.users.remove(name);
+        }
+        // A password that is taken out of one node's file must not open all nodes.
+        let password = requirepass(&self.settings.config());
+        let edited =
+            store.get(Space::Node, DECLARED_PASSWORD)?.is_some_and(|before| before != password_digest(password));
+        if edited && password.is_some() && !declared.contains_key(DEFAULT_USER.as_bytes()) {
+            self.users.set_requirepass(password);
+        }
+        self.note_declared(declared);
+        self.note_declared_password();
+        if let Err(error) = self.spread_users().await {
+            tracing::warn!("the users could not be stored: {error}");
+        }
+        Ok(())
+    }
+
+    /// Remembers what the files say now.
+    fn note_declared(&self, declared: &Declared) {
+        let mut digests = Vec::new();
+        for (name, user) in declared {
+            put_bytes(&mut digests, name);
+            digests.put_u128(digest(user));
+        }
+        self.note(DECLARED, digests);
+    }
+
+    fn note_declared_password(&self) {
+        self.note(DECLARED_PASSWORD, password_digest(requirepass(&self.settings.config())));
+    }
+
+    /// The records go first: an edit must not count as applied when they are lost.
+    fn note(&self, key: &'static [u8], value: Vec<u8>) {
+        let submit = |_| self.node().replica().committer().submit([Change::put(Space::Node, key, value)], &[]);
+        if let Err(error) = self.store_users(false).and_then(submit) {
+            tracing::warn!("what the files say of users could not be stored: {error}");
+        }
+    }
+
+    /// `ACL LOAD`.
+    pub(super) fn load_acl_file(&self) -> Result<(), String> {
+        let config = self.settings.config();
+        let declared = config::users::read_file(config.acl_file.as_ref().ok_or(NO_FILE)?, config.acl_all_channels)
+            .map_err(|why| format!("ERR {why}"))?;
+        self.all_know_users()?;
+        declared.iter().for_each(|(name, user)| self.users.put(name, user));
+        for (name, _) in self.users.all().iter().filter(|(name, _)| !declared.contains_key(name)) {
+            self.users.remove(name);
+        }
+        self.note_declared(&declared);
+        Ok(())
+    }
+
+    /// `ACL SAVE`.
+    pub(super) fn save_acl_file(&self) -> Result<(), String> {
+        let users = self.users_to_write().collect();
+        config::users::write_file(self.settings.config().acl_file.as_ref().ok_or(NO_FILE)?, &users).map_err(|why| {
+            tracing::warn!("ACL SAVE: {why}");
+            "ERR There was an error trying to save the ACLs. Please check the server logs for more information"
+        })?;
+        self.note_declared(&users);
+        Ok(())
+    }
+
+    /// `CONFIG REWRITE`, which writes the users too unless they have a file of their own.
+    pub(super) fn rewrite_with_users(&self) -> Result<(), String> {
+        let has_file = self.settings.config().acl_file.is_some();
+        let users = self.users_to_write().filter(|(name, _)| !has_file && self.users.has_record(name)).collect();
+        self.settings.rewrite(&users)?;
+        if !has_file {
+            self.note_declared(&users);
+        }
+        self.note_declared_password();
+        Ok(())
+    }
+
+    fn users_to_write(&self) -> impl Iterator<Item = (Bytes, User)> {
+        self.users.all().into_iter().map(|(name, user)| (name, Arc::unwrap_or_clone(user)))
+    }
+}
+
+fn digest(user: &User) -> u128 {
+    xxh3_128(&user.encode())
+}
+
+fn password_digest(password: Option<PasswordHash>) -> Vec<u8> {
+    password.map(|hash| hash.as_bytes().to_vec()).unwrap_or_default()
+}
+
+fn read_digests(raw: Bytes) -> Decoded<BTreeMap<Bytes, u128>> {
+    let mut reader = Reader::new(raw);
+    let mut digests = BTreeMap::new();
+    while reader.remaining() > 0 {
+        digests.insert(reader.bytes()?, reader.u128()?);
+    }
+    Ok(digests)
+}

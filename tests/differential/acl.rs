@@ -1,0 +1,87 @@
+//! `ACL`, beside Redis. Its texts change from version to version, so `acl.txt` holds what Redis 7.2 answers: the program is
+//! always compared with that, and so is a redis-server of that version, whose answers `REDYNAMO_RECORD=1` writes there.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use redynamo::resp::Protocol;
+
+use super::calls::Caller;
+use super::script::words;
+use super::servers::Server;
+use super::wire::Frame;
+
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/differential/acl.txt");
+
+/// The dialogue with this server's answers. `name> command` is sent on the connection of that name.
+fn replay(server: &Server, dialogue: &str) -> String {
+    let mut connections = BTreeMap::new();
+    let mut replayed = String::new();
+    for line in dialogue.lines().filter(|line| !line.starts_with(' ')) {
+        replayed += &format!("{line}\n");
+        let Some((name, command)) = line.split_once("> ") else { continue };
+        let protocol = if name.ends_with('3') { Protocol::Resp3 } else { Protocol::Resp2 };
+        let connection = connections.entry(name).or_insert_with(|| server.connect(protocol));
+        let reply = match connection.try_call(&words(command)) {
+            // What follows in an entry are times and addresses.
+            Ok(reply) => String::from_utf8_lossy(&reply).split("age-seconds").next().unwrap().replace("\r\n", "¶"),
+            Err(_) => "closed".to_owned(),
+        };
+        replayed += &format!("  {reply}\n");
+    }
+    replayed
+}
+
+#[test]
+fn users_are_answered_byte_for_byte_as_by_redis_7_2() {
+    let is_7_2 = |redis: &Server| {
+        String::from_utf8_lossy(&redis.connect(Protocol::Resp2).call(&words("INFO server")))
+            .contains("redis_version:7.2.")
+    };
+    let mut redis = Server::redis().filter(is_7_2);
+    let mut dialogue = std::fs::read_to_string(PATH).unwrap();
+    if std::env::var_os("REDYNAMO_RECORD").is_some() {
+        dialogue = replay(&redis.take().expect("a redis-server 7.2"), &dialogue);
+        std::fs::write(PATH, &dialogue).unwrap();
+    }
+    for server in redis.into_iter().chain([Server::ours()]) {
+        let replayed = replay(&server, &dialogue);
+        let differing: Vec<_> =
+            (1..).zip(dialogue.lines().zip(replayed.lines())).filter(|(_, (a, b))| a != b).collect();
+        assert!(differing.is_empty(), "{differing:#?}");
+    }
+}
+
+/// Which keys a command names, and whether it reads or writes each, for any options.
+#[test]
+fn calls_need_the_rights_that_they_need_in_redis() {
+    let Some(redis) = Server::redis() else { return };
+    let ours = Server::ours();
+    let [mut real, mut own] = [&redis, &ours].map(|server| server.connect(Protocol::Resp2));
+    let users =
+        ["+@all", "+@all %R~*", "+@all %W~*", "+@all %R~* %W~*", "~* +@read +@fast -@hash", "~* +@write -@slow +@set"];
+    for (name, rules) in users.iter().enumerate() {
+        let set = words(&format!("ACL SETUSER {name} {rules}"));
+        assert_eq!(real.call(&set), own.call(&set));
+    }
+    let mut caller = Caller::new(|name| real.call(&words(&format!("COMMAND INFO {name}"))).len() > 20);
+    let mut differing = BTreeMap::new();
+    for seed in 0..10_000 {
+        caller.begin(seed);
+        let call = caller.call();
+        // Of a call that cannot run it does not matter what is taken for its keys.
+        // And Redis finds no key in a PFMERGE without sources.
+        if real.call(&call).starts_with(b"-") || (call[0] == "pfmerge" && call.len() == 2) {
+            continue;
+        }
+        let asked: Vec<_> =
+            (0..users.len()).map(|name| [words(&format!("ACL DRYRUN {name}")), call.clone()].concat()).collect();
+        let verdict = |reply: &Bytes| Frame::parse(reply).text().rsplit("permissions").next().unwrap().to_owned();
+        let [theirs, mine] =
+            [&mut real, &mut own].map(|to| to.pipeline(&asked).iter().map(verdict).collect::<Vec<_>>());
+        if theirs != mine {
+            differing.insert(call[0].clone(), format!("{call:?}: {theirs:?} and {mine:?}"));
+        }
+    }
+    assert!(differing.is_empty(), "{differing:#?}");
+}
