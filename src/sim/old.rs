@@ -27,6 +27,7 @@ const AT_ONCE: u64 = 500;
 /// How many members each of these collections has when it begins; none in most runs.
 pub fn draw(rng: &mut Rng) -> Vec<u64> {
     let sizes: &[u64] = match rng.below(200) {
+        0 if rng.clone().chance(0.25) => return vec![100_000, 1, 300],
         0 => &[20_000, 1_000, 3],
         1..=30 => &[3_000, 400, 40, 3],
         _ => &[800, 300, 300, 40, 3],

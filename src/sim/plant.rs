@@ -4,8 +4,10 @@
 //! started), so that the code under test carries no switch and is the code that ships.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::sleep;
 
 use super::config::{Config, Faults};
 use crate::base::id::{ActorId, NodeId, Partition};
@@ -16,7 +18,7 @@ use crate::cluster::{Membership, Outlook};
 use crate::env::CallError;
 use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
-use crate::node::Node;
+use crate::node::{Node, NodeOptions};
 use crate::peer::{Request, Response};
 use crate::replica::{Difference, Found, LAST_KEY};
 use crate::storage::{Batch, Space, SyncPolicy};
@@ -137,6 +139,8 @@ plants! {
     RowsMisplaced,
     /// A forwarded command may be begun whenever it arrives.
     CommandsWithoutEnd,
+    /// A coordinator deletes what has expired by its own rows, without hearing the others.
+    ReapedUnasked,
     /// Nobody hears whom others reach.
     OwnEyesOnly,
     /// Owners of a partition who only change places are taken to hold all that is to be theirs.
@@ -336,6 +340,7 @@ impl Plant {
                 config.operators.count > 0 && strict
             }
             Plant::PagesTakenForAll | Plant::RowsMisplaced => !config.old.is_empty() && config.earlier == 0,
+            Plant::ReapedUnasked => !config.old.is_empty() && cuts + ambushes > 0,
             Plant::RemovedHeard => config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0,
             _ if !config.shows_much() => false,
             Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold | Plant::FormerOwnersForget => {
@@ -400,6 +405,22 @@ impl Plant {
             Plant::HintWithoutRows if hints => batch.retain(|change| change.space != Space::Data),
             Plant::RowsForgottenWithoutClock if forgets => batch.retain(|change| change.space != Space::Clocks),
             _ => {}
+        }
+    }
+}
+
+/// What a node does by itself under [`Plant::ReapedUnasked`].
+pub async fn reap_unasked(node: Arc<Node>) {
+    let (coordinator, replica) = (&node.coordinator, node.replica());
+    loop {
+        sleep(Duration::from_millis(100)).await;
+        let NodeOptions { max_skew, peer_timeout, .. } = *node.options();
+        let now = coordinator.env.now_ms().saturating_sub((max_skew + peer_timeout).as_millis() as u64);
+        let view = coordinator.view.load_full();
+        for region in replica.regions().filter(|region| view.coordinator(region.partition) == Some(node.me)) {
+            for expired in replica.expired(region, now, 100).unwrap_or_default() {
+                let _ = coordinator.reap_key(region, now, |draft| draft.reap(&expired.key, |_| false));
+            }
         }
     }
 }

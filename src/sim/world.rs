@@ -228,6 +228,9 @@ impl World {
         let rules = Rules { page: self.config.page, ..Rules::default() };
         node.coordinator.admission.set_rules(rules);
         running.up = Some((node.clone(), env.clone()));
+        if self.plant == Some(Plant::ReapedUnasked) {
+            node.coordinator.env.spawn(Box::pin(super::plant::reap_unasked(node.clone())));
+        }
         self.net.up(life, node.clone(), env);
         node.start();
     }

@@ -2,14 +2,13 @@
 //! owners that differ.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use redynamo::sim::{Choice, Plant, run};
 
 use super::simulate;
 
 /// What the first seed that shows a bug says of a key of each family.
-fn seen(plant: Plant, families: &str, seeds: Range<u64>) -> BTreeMap<char, (u64, String)> {
+fn seen(plant: Plant, families: &str, seeds: impl Iterator<Item = u64>) -> BTreeMap<char, (u64, String)> {
     let mut seen = BTreeMap::new();
     for seed in seeds {
         let report = simulate(run(
@@ -32,8 +31,9 @@ fn seen(plant: Plant, families: &str, seeds: Range<u64>) -> BTreeMap<char, (u64,
 
 /// Clients of these families of keys (see `redynamo::sim::collections`) must see the bug in one of a thousand seeds. Replicas are
 /// hardly ever compared, which would mend most of it before anybody looks.
-fn must_see(plant: Plant, families: &str) {
-    let seen = seen(plant, families, 0..1000);
+/// The `likely` seeds are tried first, which only saves time.
+fn must_see(plant: Plant, families: &str, likely: &[u64]) {
+    let seen = seen(plant, families, likely.iter().copied().chain(0..1000));
     println!("{plant:?}: {seen:#?}");
     let missed: String = families.chars().filter(|family| !seen.contains_key(family)).collect();
     assert!(missed.is_empty(), "{plant:?} was not seen by clients of {missed}");
@@ -41,21 +41,21 @@ fn must_see(plant: Plant, families: &str) {
 
 #[test]
 fn clients_of_every_type_see_what_is_done_twice() {
-    must_see(Plant::ForwardedTwice, "kghzpxy");
+    must_see(Plant::ForwardedTwice, "kghzpxy", &[1, 3, 17, 22, 40, 50, 176]);
 }
 
 /// Of the others only who takes from a queue meanwhile is given it again.
 #[test]
 fn clients_of_queues_see_what_was_replaced_and_stays() {
-    must_see(Plant::SupersededForgotten, "xy");
+    must_see(Plant::SupersededForgotten, "xy", &[]);
 }
 
 #[test]
 fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
-    must_see(Plant::AcknowledgedUnapplied, "kghzpxy");
+    must_see(Plant::AcknowledgedUnapplied, "kghzpxy", &[49, 69, 123, 310]);
 }
 
 #[test]
 fn clients_of_every_type_see_half_a_batch() {
-    must_see(Plant::BatchTorn, "kghzpxy");
+    must_see(Plant::BatchTorn, "kghzpxy", &[14, 91, 133, 179, 441]);
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use redynamo::base::id::{Db, Partition};
 use redynamo::config::StrictDatabases;
 use redynamo::resp::Reply;
+use redynamo::resp::parts::{field, items};
 use redynamo::sim::client::ask;
 use redynamo::sim::net::Cut;
 use redynamo::sim::{Plant, World, check};
@@ -101,6 +102,28 @@ fn no_number_is_given_twice_where_nodes_run_two_programs() {
         let counted = count_beside(None, earlier);
         assert!(counted.unknown < 2_000, "of 8,000: {counted:?}");
     }
+}
+
+/// Until the third node's word counts, both ends of a link that refuses coordinate.
+#[test]
+fn a_coordinator_that_does_not_hear_that_it_was_deposed_writes_beside_its_successor() {
+    let is_replaced = |plant| {
+        simulate(async {
+            let (world, owners) = three(1, plant).await;
+            let [first, second, third] = owners[..] else { panic!("three owners") };
+            assert_eq!(say(&world, first, "SET k 1").await, Reply::ok());
+            world.set_cut(first, second, Some(Cut::Refuse));
+            world.set_cut(second, first, Some(Cut::Refuse));
+            while say(&world, second, "SET k 2").await != Reply::ok() {
+                sleep(Duration::from_millis(10)).await;
+            }
+            assert_eq!(say(&world, first, "SET k 3").await, Reply::ok());
+            let siblings = say(&world, third, "DYNAMO.GET k").await;
+            world.end();
+            items(field(&siblings, "siblings")).len() == 1
+        })
+    };
+    assert_eq!([is_replaced(None), is_replaced(Some(Plant::DeposedUnheard))], [true, false]);
 }
 
 /// Its clock is ahead, so that plain reads would show it.

@@ -16,6 +16,18 @@ use super::{number, simulate};
 /// Seeds among which a planted bug must be found.
 const SEEDS_TO_FIND: u64 = 1000;
 
+/// Seeds that are tried first for bugs that few seeds show. That only saves time: where one no longer does, the others are tried.
+const LIKELY: &[(Plant, u64)] = &[
+    (Plant::ClockAfterTrees, 518),
+    (Plant::ClearUnheard, 366),
+    (Plant::WipeUnnoticed, 378),
+    (Plant::AmnesiaIgnored, 942),
+    (Plant::LayoutUnheard, 202),
+    (Plant::NewOwnersUntold, 254),
+    (Plant::OneNForAll, 1163),
+    (Plant::RemovedHeard, 191),
+];
+
 /// Bugs that the simulator does not show yet in so many seeds: its weather does not bring about what they take. They are
 /// no proof of anything, and stand here so that nobody takes them for one.
 const ELUSIVE: &[Plant] = &[
@@ -32,6 +44,8 @@ const ELUSIVE: &[Plant] = &[
     // was done.
     Plant::OwnEyesOnly,
     Plant::CommandsWithoutEnd,
+    // Shown in `links` too. Two coordinators last only until a third node has been heard, and seeds seldom write just then.
+    Plant::DeposedUnheard,
 ];
 
 #[test]
@@ -79,7 +93,8 @@ fn shows(plant: Plant, seed: u64) -> Option<String> {
 
 /// Whether one of the seeds shows it.
 fn is_caught(plant: Plant) -> bool {
-    let seeds = seeds(plant);
+    let mut seeds = seeds(plant);
+    seeds.sort_by_key(|seed| !LIKELY.contains(&(plant, *seed)));
     for (tried, seed) in seeds.iter().enumerate() {
         if let Some(line) = shows(plant, *seed) {
             println!("{plant:?}: seed {seed}, after {tried}: {line}");
