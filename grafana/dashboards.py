@@ -166,6 +166,7 @@ CLIENTS = {
     "Clients": [
         graph("Connections", "Clients connected.", "none", by_instance("redynamo_connections{S}")),
         graph("New connections", "Connections accepted, and those turned away. Many new ones cost more than the commands they bring: use a pool.", "cps", ("accepted {{instance}}", "rate(redynamo_connections_accepted_total{S}[R])"), ("rejected {{instance}}", "rate(redynamo_connections_rejected_total{S}[R])")),
+        graph("Refused", "Failed logins, commands that users had no right to, and failed TLS handshakes. ACL LOG and the log say whose.", "cps", ("{{reason}}", "sum by (reason) (rate(redynamo_access_denied_total{S}[R]))"), ("handshake", "sum(rate(redynamo_tls_handshakes_failed_total{S}[R]))")),
         graph("Bytes", "Bytes from and to clients.", "Bps", ("in {{instance}}", "rate(redynamo_client_input_bytes_total{S}[R])"), ("out {{instance}}", "rate(redynamo_client_output_bytes_total{S}[R])")),
     ],
     "Commands": [

@@ -24,6 +24,8 @@
 //! tasks, peers) only through [`env`](mod@env). There are two worlds: [`runtime`], of sockets, threads and signals, and
 //! [`sim`], of a seed, in which whole clusters run on one thread and break in every way that the seed says.
 //!
+//! [`tls`] encrypts the connections of the real world.
+//!
 //! [`config`] declares every setting once, [`metrics`] every metric; [`cli`] reads the command line and runs a local
 //! cluster; [`log`] writes lines as Redis does. [`base`] has what everyone uses.
 
@@ -52,3 +54,4 @@ pub mod runtime;
 pub mod server;
 pub mod sim;
 pub mod storage;
+pub mod tls;

@@ -7,14 +7,17 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redynamo::cli::survey::Entrance;
 use redynamo::cli::{self, Invocation, Surroundings};
 use redynamo::config::{self, Settings};
+use redynamo::tls::Tls;
 use redynamo::{log, runtime};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    cli::secrets::hide();
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
@@ -28,7 +31,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Serve(settings)) => serve(settings, said.get().map_or("", String::as_str)),
         Ok(Invocation::Check(settings)) => check(&settings),
         Ok(Invocation::Local(plan)) => ended(cli::local::run_until_signal(&plan)),
-        Ok(Invocation::Ping(address)) => ping(&address),
+        Ok(Invocation::Ping(entrance)) => ping(&entrance),
         Ok(Invocation::Wait(entrance, patience)) => ended(cli::ping::wait(&entrance, patience)),
         Ok(Invocation::Show(view, entrance)) => cli::show(view, &entrance),
         Ok(Invocation::Explain(text)) => {
@@ -61,19 +64,22 @@ fn serve(settings: Settings, said: &str) -> ExitCode {
 }
 
 fn check(settings: &Settings) -> ExitCode {
+    if let Err(why) = Tls::default().configure(&settings.config().tls) {
+        return ended(Err(format!("Failed to configure TLS: {why}")));
+    }
     settings.notes().iter().for_each(|note| println!("{note}"));
     settings.config().facts().iter().chain(&settings.config().doubts).for_each(|line| println!("{line}"));
     println!("The configuration is sound");
     ExitCode::SUCCESS
 }
 
-fn ping(address: &str) -> ExitCode {
-    match cli::ping::ping(address, Duration::from_secs(2)) {
+fn ping(entrance: &Entrance) -> ExitCode {
+    match cli::ping::ping(entrance, Duration::from_secs(2)) {
         Ok(answer) => {
             println!("{answer}");
             if cli::ping::is_serving(&answer) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
-        Err(error) => ended(Err(format!("{address} does not answer: {error}"))),
+        Err(error) => ended(Err(format!("{} does not answer: {error}", entrance.address))),
     }
 }
 

@@ -166,6 +166,7 @@ mod local {
     use parking_lot::Mutex;
     use redynamo::cli::local::{Plan, run};
     use redynamo::cli::ping::ping;
+    use redynamo::cli::survey::Entrance;
     use tokio::sync::oneshot;
 
     /// More than any step takes on a busy machine.
@@ -276,7 +277,11 @@ mod local {
             assert!(text(&said).contains(&format!("{node} | the lifeline is cut")), "{}", text(&said));
         }
         for node in 0..3 {
-            assert!(ping(&format!("127.0.0.1:{}", port + node), PATIENCE).is_err(), "node {node} still answers");
+            assert!(
+                ping(&Entrance { address: format!("127.0.0.1:{}", port + node), ..Entrance::default() }, PATIENCE)
+                    .is_err(),
+                "node {node} still answers"
+            );
         }
     }
 
@@ -301,6 +306,7 @@ mod real_local {
     use std::time::{Duration, Instant};
 
     use redynamo::cli::ping::ping;
+    use redynamo::cli::survey::Entrance;
 
     const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -352,7 +358,12 @@ mod real_local {
         fn until_silent(&self) {
             let began = Instant::now();
             for node in 0..3 {
-                while ping(&format!("127.0.0.1:{}", self.port + node), PATIENCE).is_ok() {
+                while ping(
+                    &Entrance { address: format!("127.0.0.1:{}", self.port + node), ..Entrance::default() },
+                    PATIENCE,
+                )
+                .is_ok()
+                {
                     assert!(began.elapsed() < PATIENCE, "node {node} still answers");
                     sleep(Duration::from_millis(10));
                 }
@@ -392,7 +403,9 @@ mod real_local {
         let returned = Command::new("sh").args(["-c", &format!("exec {command}")]).stdout(Stdio::null()).spawn();
         let mut returned = Ended(returned.unwrap());
         let began = Instant::now();
-        while ping(&format!("127.0.0.1:{}", local.port + 1), PATIENCE).is_err() {
+        while ping(&Entrance { address: format!("127.0.0.1:{}", local.port + 1), ..Entrance::default() }, PATIENCE)
+            .is_err()
+        {
             assert!(began.elapsed() < PATIENCE, "it does not return: {command}");
             sleep(Duration::from_millis(10));
         }

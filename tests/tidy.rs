@@ -31,6 +31,7 @@ const ROOMS: &[&str] = &[
     "replication",
     "node",
     "sim",
+    "tls",
     "server",
     "runtime",
     "log",
@@ -50,7 +51,7 @@ const FORBIDDEN: &[(&str, &str, &str)] = &[
 
 /// Words that only these rooms say, outside of tests.
 const RESERVED: &[(&str, &[&str], &str)] = &[
-    ("tokio::net", &["runtime", "server"], "sockets end where the node begins"),
+    ("tokio::net", &["runtime", "server", "tls"], "sockets end where the node begins"),
     ("std::net::Tcp", &["cli", "runtime", "server"], "sockets end where the node begins"),
     ("socket2::", &["runtime", "server"], "sockets end where the node begins"),
     ("fjall::", &["storage"], "other rooms know a Store"),
@@ -68,7 +69,7 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
     ),
     (
         "spawn_blocking",
-        &["cli", "runtime", "server", "sim"],
+        &["cli", "runtime", "server", "sim", "tls"],
         "tasks begin through Env, so that the simulator orders them",
     ),
     (

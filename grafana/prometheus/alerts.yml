@@ -116,6 +116,15 @@ groups:
           description: Nothing was concluded from it, and what was missed was put back. Still it must not happen.
           runbook_url: http://localhost:9090/user/RedynamoSyncMissedRows.md
 
+      - alert: RedynamoCertificateExpiring
+        expr: (redynamo_tls_certificate_expiry_timestamp_seconds{job="redynamo"} > 0) - time() < 30 * 86400
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left"
+          description: After that neither clients nor other nodes can connect to it.
+          runbook_url: http://localhost:9090/user/RedynamoCertificateExpiring.md
+
       - alert: RedynamoLayoutDisagreement
         expr: >-
           redynamo_layout_disputes{job="redynamo"} > 0

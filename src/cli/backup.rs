@@ -61,7 +61,7 @@ pub(super) async fn take_in(
 }
 
 fn begin(entrance: &Entrance, node: &Node, words: &[&str]) -> io::Result<Client> {
-    let mut client = connect(&Entrance { address: node.address.clone(), ..entrance.clone() })?;
+    let mut client = connect(&entrance.at(node))?;
     client.ask(words).map(|_| client)
 }
 

@@ -5,8 +5,11 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use bytes::Bytes;
+use rustls::{ClientConnection, StreamOwned};
 
+use super::survey::Entrance;
 use crate::base::num::parse_i64;
+use crate::commands::session::DEFAULT_USER;
 use crate::resp::Reply;
 pub use crate::resp::parts::{field, int, items, text};
 
@@ -14,29 +17,56 @@ pub use crate::resp::parts::{field, int, items, text};
 const MAX_BYTES: usize = 64 << 20;
 const MAX_DEPTH: usize = 16;
 
+/// A socket, with TLS or without.
+pub trait Duplex: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Duplex for T {}
+
+/// Connects to a node; nothing may take longer than `patience`.
+pub fn open(entrance: &Entrance, patience: Duration) -> io::Result<Box<dyn Duplex>> {
+    let mut connected = Err(Error::new(ErrorKind::NotFound, "no such address"));
+    for candidate in entrance.address.to_socket_addrs()? {
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, patience));
+    }
+    let socket = connected?;
+    socket.set_read_timeout(Some(patience))?;
+    socket.set_write_timeout(Some(patience))?;
+    let Some(tls) = &entrance.tls else { return Ok(Box::new(socket)) };
+    let session = ClientConnection::new(tls.clone(), socket.peer_addr()?.ip().into()).map_err(Error::other)?;
+    Ok(Box::new(StreamOwned::new(session, socket)))
+}
+
+/// Says what to try where a node has closed a connection at its first words.
+pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
+    let advice = match entrance.tls {
+        Some(_) => "it hangs up; is this its tls-port, and does it want --cert FILE --key FILE?",
+        None => "it hangs up; if this port speaks TLS, say --tls --cacert FILE",
+    };
+    match error.kind() {
+        kind @ (ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
+            Error::new(kind, advice)
+        }
+        _ => error,
+    }
+}
+
 /// A connection to a node.
 pub struct Client {
-    stream: BufReader<TcpStream>,
+    stream: BufReader<Box<dyn Duplex>>,
     patience: Duration,
 }
 
 impl Client {
-    /// Connects to `address` (`host:port`), where nothing may take longer than `patience`.
-    pub fn connect(address: &str, password: Option<&str>, patience: Duration) -> io::Result<Client> {
-        let mut failure = Error::new(ErrorKind::NotFound, "no such address");
-        for candidate in address.to_socket_addrs()? {
-            match TcpStream::connect_timeout(&candidate, patience) {
-                Ok(stream) => {
-                    stream.set_read_timeout(Some(patience))?;
-                    stream.set_write_timeout(Some(patience))?;
-                    let mut client = Client { stream: BufReader::new(stream), patience };
-                    let words = password.map_or(vec!["HELLO", "3"], |word| vec!["HELLO", "3", "AUTH", "default", word]);
-                    return client.ask(&words).map(|_| client).map_err(admitted);
-                }
-                Err(error) => failure = error,
-            }
+    /// Connects and logs in; nothing may take longer than `patience`.
+    pub fn connect(entrance: &Entrance, patience: Duration) -> io::Result<Client> {
+        let mut client = Client { stream: BufReader::new(open(entrance, patience)?), patience };
+        let mut words = vec!["HELLO", "3"];
+        let (user, password) = (entrance.user.as_deref(), entrance.password.as_deref());
+        if user.or(password).is_some() {
+            words.extend(["AUTH", user.unwrap_or(DEFAULT_USER), password.unwrap_or_default()]);
         }
-        Err(failure)
+        client.ask(&words).map_err(|error| admitted(hung_up(entrance, error)))?;
+        Ok(client)
     }
 
     /// The reply to a command; one that is an error is one here.

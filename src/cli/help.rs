@@ -8,7 +8,7 @@ use crate::config::{example, nearest_of, table};
 
 pub(super) const USAGE: &str = "\
 redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
-       redynamo local [N] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
+       redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
        redynamo ping | wait | status | top | doctor | transfers [--port 6379]
        redynamo layout | join | leave | drain | remove | replace | weight | zone | replicas | where | sync ... [--port 6379]";
 
@@ -28,7 +28,14 @@ Examples:
 /// What stands below the help of `redynamo local`.
 pub(super) const LOCAL: &str = "\
 N is 3 if you do not say it. Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
-Directives go to every node. Kill one with 'kill -9' and go on: the command that brings it back is printed.";
+Directives go to every node. Kill one with 'kill -9' and go on: the command that brings it back is printed.
+With --tls everything is encrypted, with throw-away certificates in tls/ of the directory.";
+
+/// What stands below the help of subcommands that ask a node.
+pub(super) const LOGIN: &str = "\
+As with redis-cli, here and in all subcommands that ask a node:
+  --user NAME --pass PASSWORD                       log in as an ACL user
+  --tls --cacert FILE [--cert FILE --key FILE]      speak TLS";
 
 /// The directives that the help shows.
 const SHOWN: [&str; 15] = [
@@ -56,6 +63,7 @@ macro_rules! pages {
     };
 }
 pages!(
+    "RedynamoCertificateExpiring",
     "RedynamoClockSkew",
     "RedynamoCompactionBacklog",
     "RedynamoDiskNearlyFull",

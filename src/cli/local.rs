@@ -20,7 +20,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Refusal;
 use super::ping::{is_serving, ping};
+use super::secrets::conceal;
+use super::survey::Entrance;
 use crate::config::{Config, Settings, Sources};
+use crate::tls::Tls;
+use crate::tls::authority::Authority;
 
 /// How long a node may take from its start to its first answer.
 const START_PATIENCE: Duration = Duration::from_secs(60);
@@ -34,7 +38,7 @@ const ASK_PATIENCE: Duration = Duration::from_secs(1);
 /// Settings that every node must have for itself: whoever gives one to all of them is told so.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Environment variables that must not reach the nodes: the plan has read them.
-const PLANNED: [&str; 5] = ["port", "cluster-port", "peer-port", "admin-port", "dir"];
+const PLANNED: [&str; 6] = ["port", "tls-port", "cluster-port", "peer-port", "admin-port", "dir"];
 /// Nodes that a machine is expected to bear.
 pub const MOST_NODES: u16 = 32;
 
@@ -53,8 +57,10 @@ struct Node {
     /// Its command line, without the program.
     arguments: Vec<String>,
     port: u16,
-    /// Where it answers clients, `host:port`.
-    address: String,
+    /// What redis-cli needs beside that port.
+    tls_flags: String,
+    /// Where it answers clients.
+    entrance: Entrance,
     metrics: Option<String>,
 }
 
@@ -92,7 +98,7 @@ impl Node {
         let dir = config.dir.join(&name).to_string_lossy().into_owned();
         let mut own = vec!["--node-name".to_owned(), name.clone(), "--dir".to_owned(), dir];
         for (directive, port) in ports(first, &config) {
-            let port = port.checked_add(index).ok_or_else(|| too_high(directive))?;
+            let port = port.checked_add(if port == 0 { 0 } else { index }).ok_or_else(|| too_high(directive))?;
             own.extend([format!("--{directive}"), port.to_string()]);
         }
         if index > 0 {
@@ -112,22 +118,54 @@ impl Node {
         Ok(Node {
             name,
             arguments,
-            port: config.port.or(config.cluster_port).unwrap_or_default(),
-            address: config.client_address(),
+            port: config.client_port(),
+            tls_flags: tls_flags(&config),
+            entrance: Entrance::of(&config, false)?,
             metrics: config.metrics_url(),
         })
     }
 
     /// The command that starts this node by hand.
     fn command(&self, program: &[String]) -> String {
-        program.iter().chain(&self.arguments).map(|word| shell_quoted(word)).collect::<Vec<_>>().join(" ")
+        program.iter().chain(&conceal(&self.arguments).0).map(|word| shell_quoted(word)).collect::<Vec<_>>().join(" ")
     }
+}
+
+/// The directives of `redynamo local --tls`. Certificates are made, unless those of an earlier run are still good.
+pub(super) fn with_tls(directives: Vec<String>, environment: &[(String, String)]) -> Result<Vec<String>, Refusal> {
+    let load = |flags: &[String]| {
+        Sources { environment: environment.to_vec(), flags: flags.to_vec(), ..Sources::default() }.load()
+    };
+    let config = load(&directives)?.config();
+    let dir = config.dir.join("tls");
+    let port = config.tls.port.unwrap_or(config.client_port()).to_string();
+    let mut words = Vec::from(["--port", "0", "--tls-port", &port, "--tls-cluster", "yes"].map(str::to_owned));
+    for (flag, file) in
+        [("--tls-cert-file", "local.crt"), ("--tls-key-file", "local.key"), ("--tls-ca-cert-file", "ca.crt")]
+    {
+        words.extend([flag.to_owned(), dir.join(file).to_string_lossy().into_owned()]);
+    }
+    if Tls::default().configure(&load(&words)?.config().tls).is_err() {
+        let made = Authority::create(&dir).and_then(|authority| authority.issue("local", 365));
+        made.map_err(|error| Refusal::Other(format!("redynamo local: {}: {error}", dir.display())))?;
+    }
+    Ok([words, crate::config::without(&directives, &["port", "tls-port"])?].concat())
+}
+
+/// What redis-cli must be told where a node has no plain port.
+fn tls_flags(config: &Config) -> String {
+    let Some(own) = config.tls.server.as_ref().filter(|_| config.port.is_none()) else { return String::new() };
+    let here = std::env::current_dir().unwrap_or_default();
+    let authority = config.tls.authority_file.as_ref().unwrap_or(&own.certificate);
+    let [authority, certificate, key] = [authority, &own.certificate, &own.key]
+        .map(|path| shell_quoted(&path.strip_prefix(&here).unwrap_or(path).to_string_lossy()));
+    format!("--tls --cacert {authority} --cert {certificate} --key {key} ")
 }
 
 /// The ports that must be spelt out for each node: those that do not follow from another.
 fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
     let given = |name: &str| first.get(&[name]).iter().any(|(_, text)| text != "0" && text != "off");
-    let mut ports = vec![("port", config.port)];
+    let mut ports = vec![("port", config.port.or(Some(0))), ("tls-port", config.tls.port)];
     ports.push(("cluster-port", config.cluster_port));
     ports.push(("peer-port", Some(config.peer_port).filter(|_| given("peer-port"))));
     ports.push(("admin-port", config.admin_port.filter(|_| given("admin-port"))));
@@ -258,8 +296,8 @@ impl<'p> Cluster<'p> {
         let deadline = Instant::now() + START_PATIENCE;
         for node in &self.plan.nodes {
             tokio::select! {
-                answered = timeout_at(deadline, answers(&node.address)) => {
-                    answered.map_err(|_| format!("{} does not answer at {}", node.name, node.address))?;
+                answered = timeout_at(deadline, answers(&node.entrance)) => {
+                    answered.map_err(|_| format!("{} does not answer at {}", node.name, node.entrance.address))?;
                 }
                 Some((index, status)) = self.deaths.recv() => {
                     self.alive -= 1;
@@ -279,7 +317,7 @@ impl<'p> Cluster<'p> {
     fn introduce(&self) {
         let mut text = format!("\n{} nodes are ready. Any of them takes any command:\n", self.plan.nodes.len());
         for node in &self.plan.nodes {
-            text += &format!("  redis-cli -p {:<6} # {}", node.port, node.name);
+            text += &format!("  redis-cli {}-p {:<6} # {}", node.tls_flags, node.port, node.name);
             text += &node.metrics.as_ref().map_or_else(String::new, |url| format!(", metrics at {url}"));
             text.push('\n');
         }
@@ -359,10 +397,10 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
     }
 }
 
-/// Returns when the node at `address` serves.
-async fn answers(address: &str) {
+/// Returns when a node serves.
+async fn answers(entrance: &Entrance) {
     loop {
-        let asked = address.to_owned();
+        let asked = entrance.clone();
         let answer = spawn_blocking(move || ping(&asked, ASK_PATIENCE)).await;
         if matches!(answer, Ok(Ok(answer)) if is_serving(&answer)) {
             return;
@@ -387,13 +425,13 @@ mod tests {
     fn nodes_get_ports_in_a_row_directories_of_their_own_and_join_the_first() {
         let plan = plan(3, &["--port", "7000", "--dir", "/d", "--requirepass", "x"]).unwrap();
         let commands: Vec<String> = plan.nodes.iter().map(|node| node.command(&["redynamo".to_owned()])).collect();
-        let common = "redynamo --requirepass x";
+        let common = "redynamo --requirepass '(hidden-1)'";
         let own = |n: u16| format!("--node-name node-{n} --dir /d/node-{n} --port {}", 6999 + n);
         let join = "--join 127.0.0.1:17000";
         assert_eq!(commands[0], format!("{common} {}", own(1)));
         assert_eq!(commands[1], format!("{common} {} {join}", own(2)));
         assert_eq!(commands[2], format!("{common} {} {join}", own(3)));
-        assert_eq!(plan.nodes[2].address, "127.0.0.1:7002");
+        assert_eq!(plan.nodes[2].entrance.address, "127.0.0.1:7002");
         assert_eq!(plan.nodes[2].metrics.as_deref(), Some("http://127.0.0.1:27002/metrics"));
     }
 

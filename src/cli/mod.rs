@@ -11,6 +11,7 @@ mod help;
 pub mod local;
 pub mod orders;
 pub mod ping;
+pub mod secrets;
 pub mod survey;
 pub mod top;
 
@@ -26,9 +27,21 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::config::{ConfigError, REDIS_VERSION, Settings, Sources};
 use crate::server::survey::{doctor, status};
+use crate::tls::TlsError;
 
 /// The variable in which redis-cli looks for a password.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+/// Flags of redis-cli, and the settings that they stand for.
+const REDIS_CLI_FLAGS: [(&str, &str); 7] = [
+    ("-p", "--port"),
+    ("-a", "--requirepass"),
+    ("--pass", "--requirepass"),
+    ("--cacert", "--tls-ca-cert-file"),
+    ("--cacertdir", "--tls-ca-cert-dir"),
+    ("--cert", "--tls-client-cert-file"),
+    ("--key", "--tls-client-key-file"),
+];
 
 /// How long `redynamo wait` waits if nothing else is said.
 const WAIT: Duration = Duration::from_secs(60);
@@ -42,8 +55,8 @@ pub enum Invocation {
     Check(Settings),
     /// Run several nodes on this machine.
     Local(local::Plan),
-    /// Ask the node at this address whether it answers.
-    Ping(String),
+    /// Ask a node whether it answers.
+    Ping(survey::Entrance),
     /// Wait until a node is ready, up to so long.
     Wait(survey::Entrance, Duration),
     /// Show a cluster, beginning at one of its nodes.
@@ -111,6 +124,12 @@ impl From<ConfigError> for Refusal {
     }
 }
 
+impl From<TlsError> for Refusal {
+    fn from(error: TlsError) -> Refusal {
+        Refusal::Other(error.to_string())
+    }
+}
+
 impl From<clap::Error> for Refusal {
     fn from(error: clap::Error) -> Refusal {
         Refusal::Usage(error)
@@ -128,7 +147,8 @@ pub struct Surroundings<'a> {
 /// Reads a command line. `words` begin with the program's name; the name of a server that this one stands in for may
 /// follow, as in command lines that were written for its containers.
 pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>) -> Result<Invocation, Refusal> {
-    let mut words: Vec<OsString> = words.into_iter().collect();
+    let words = words.into_iter().map(|word| secrets::reveal(word, &around.environment));
+    let mut words = words.collect::<Result<Vec<_>, _>>().map_err(Refusal::Other)?;
     if words.get(1).is_some_and(|word| names_a_server(word)) {
         words.remove(1);
     }
@@ -136,6 +156,7 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
     match matches.subcommand() {
         Some(("local", matches)) => {
             let mut words = directives(matches);
+            let tls = take_flag(&mut words, "--tls");
             let nodes =
                 if words.first().is_some_and(|word| !word.starts_with("--")) { words.remove(0) } else { "3".into() };
             let nodes = nodes.parse().ok().filter(|nodes| (1..=local::MOST_NODES).contains(nodes));
@@ -145,6 +166,9 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
                     local::MOST_NODES
                 ))
             })?;
+            if tls {
+                words = local::with_tls(words, &around.environment)?;
+            }
             Ok(Invocation::Local(local::Plan::new(nodes, words, around.environment)?))
         }
         Some(("help", matches)) => help::about(&directives(matches)),
@@ -154,8 +178,9 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             if flags.iter().any(|word| word == "--help" || word == "-h") {
                 return help::about(&[name.to_owned()]);
             }
-            // As redis-cli has them.
-            for (short, long) in [("-p", "--port"), ("-a", "--requirepass")] {
+            let tls = take_flag(&mut flags, "--tls");
+            let user = take_value(&mut flags, "--user");
+            for (short, long) in REDIS_CLI_FLAGS {
                 flags.iter_mut().filter(|word| *word == short).for_each(|word| long.clone_into(word));
             }
             let patience = if name == "wait" { take_seconds(&mut flags)? } else { Duration::ZERO };
@@ -171,10 +196,11 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
                 _ => View::Doctor,
             };
             let settings = Sources { environment: around.environment, flags, ..Sources::default() }.load()?;
-            let entrance = survey::Entrance::of(&settings.config(), password);
+            let entrance = survey::Entrance::of(&settings.config(), tls)?;
+            let entrance = survey::Entrance { user, password: entrance.password.or(password), ..entrance };
             Ok(match (order, name) {
                 (Some(order), _) => Invocation::Order(order, entrance),
-                (None, "ping") => Invocation::Ping(entrance.address),
+                (None, "ping") => Invocation::Ping(entrance),
                 (None, "wait") => Invocation::Wait(entrance, patience),
                 _ => Invocation::Show(view, entrance),
             })
@@ -187,6 +213,17 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
 fn names_a_server(word: &OsStr) -> bool {
     word == "redynamo"
         || Path::new(word).file_name().is_some_and(|name| name == "redis-server" || name == "valkey-server")
+}
+
+/// Takes a flag out; says whether it was there.
+fn take_flag(words: &mut Vec<String>, flag: &str) -> bool {
+    words.extract_if(.., |word| word == flag).count() > 0
+}
+
+/// Takes a flag and its value out.
+fn take_value(words: &mut Vec<String>, flag: &str) -> Option<String> {
+    let at = words.windows(2).position(|pair| pair[0] == flag)?;
+    words.drain(at..at + 2).next_back()
 }
 
 /// Takes a number of seconds from the front.
@@ -322,7 +359,7 @@ fn command() -> Command {
         .subcommand(
             Command::new("local")
                 .about("Run a cluster of several nodes on this machine, to try things out")
-                .override_usage("redynamo local [N] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]")
+                .override_usage("redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]")
                 .after_help(help::LOCAL)
                 .arg(raw_words()),
         )
@@ -359,7 +396,7 @@ fn command() -> Command {
 fn shows(name: &'static str, about: &'static str) -> Command {
     let json = if name == "status" { " [--json]" } else { "" };
     let usage = format!("redynamo {name}{json} [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]");
-    Command::new(name).about(about).override_usage(usage).arg(raw_words())
+    Command::new(name).about(about).override_usage(usage).after_help(help::LOGIN).arg(raw_words())
 }
 
 /// Words that are handed on as they are.
@@ -440,7 +477,10 @@ mod tests {
         assert!(matches!(run(&["local", "--port", "7000"]), Ok(Invocation::Local(_))));
         assert!(matches!(run(&["local", "0"]), Err(Refusal::Other(_))));
         assert!(matches!(run(&["local", "many"]), Err(Refusal::Other(_))));
-        let Ok(Invocation::Ping(address)) = run(&["ping", "--port", "7000", "--bind", "*"]) else { panic!() };
+        let Ok(Invocation::Ping(survey::Entrance { address, .. })) = run(&["ping", "--port", "7000", "--bind", "*"])
+        else {
+            panic!()
+        };
         assert_eq!(address, "127.0.0.1:7000");
         for (words, expected) in [
             (&["status"][..], View::Status),

@@ -1,26 +1,19 @@
 //! Asking a node whether it answers, without a client library, and waiting until it is ready.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::client::{hung_up, open};
 use super::survey::{Entrance, Own, connect};
 use crate::resp::Reply;
 
 /// Longest answer that is read: an error's text, not data.
 const MAX_ANSWER_BYTES: u64 = 1024;
 
-/// What the node at `address` (`host:port`) answers to PING: a line of RESP without its end, as `+PONG`.
-pub fn ping(address: &str, patience: Duration) -> io::Result<String> {
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "no such address");
-    for candidate in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&candidate, patience).and_then(|stream| ask(&stream, patience)) {
-            Ok(answer) => return Ok(answer),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
+/// What a node answers to PING: a line of RESP without its end, as `+PONG`.
+pub fn ping(entrance: &Entrance, patience: Duration) -> io::Result<String> {
+    ask(open(entrance, patience)?).map_err(|error| hung_up(entrance, error))
 }
 
 /// How often to ask a node that is awaited.
@@ -52,12 +45,10 @@ pub fn wait(entrance: &Entrance, patience: Duration) -> Result<(), String> {
 
 /// Whether an answer comes from a node that serves: one that wants a password first does.
 pub fn is_serving(answer: &str) -> bool {
-    answer == "+PONG" || answer.starts_with("-NOAUTH")
+    answer == "+PONG" || answer.starts_with("-NOAUTH") || answer.starts_with("-NOPERM")
 }
 
-fn ask(mut stream: &TcpStream, patience: Duration) -> io::Result<String> {
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+fn ask(mut stream: impl Read + Write) -> io::Result<String> {
     stream.write_all(b"PING\r\n")?;
     let mut answer = String::new();
     BufReader::new(stream.take(MAX_ANSWER_BYTES)).read_line(&mut answer)?;
@@ -82,7 +73,7 @@ mod tests {
             assert_eq!(&asked, b"PING\r\n");
             stream.write_all(answer).unwrap();
         });
-        let result = ping(&address, Duration::from_secs(20));
+        let result = ping(&Entrance { address, ..Entrance::default() }, Duration::from_secs(20));
         server.join().unwrap();
         result
     }
@@ -104,6 +95,6 @@ mod tests {
     #[test]
     fn nobody_there_is_an_error() {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        assert!(ping(&free.to_string(), Duration::from_secs(20)).is_err());
+        assert!(ping(&Entrance { address: free.to_string(), ..Entrance::default() }, Duration::from_secs(20)).is_err());
     }
 }

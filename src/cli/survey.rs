@@ -1,15 +1,18 @@
 //! What all nodes of a cluster say of themselves and of each other, asked at once: what `status`, `top` and `doctor` show.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
 
 use super::client::{Client, items, text};
 use crate::config::Config;
 use crate::resp::Reply;
 pub use crate::server::survey::{Node, Own, Survey};
+use crate::tls::{self, TlsError};
 
 /// How long a node may take for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -18,19 +21,35 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const SETTINGS: &str = "*";
 
 /// Where to begin to ask, and how.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Entrance {
     /// `host:port` of a node.
     pub address: String,
-    /// What clients must say.
+    /// The user to log in as; none for `default`.
+    pub user: Option<String>,
+    /// Its password.
     pub password: Option<String>,
+    /// How TLS is spoken, if it is.
+    pub tls: Option<Arc<ClientConfig>>,
 }
 
 impl Entrance {
-    /// The node of these settings; `otherwise` is the password if they have none.
-    pub fn of(config: &Config, otherwise: Option<String>) -> Entrance {
-        let password = config.requirepass.as_ref().map(|password| password.as_str().to_owned()).or(otherwise);
-        Entrance { address: config.client_address(), password }
+    /// The node of these settings, with TLS if they have a port for it or if it is `wanted`.
+    pub fn of(config: &Config, wanted: bool) -> Result<Entrance, TlsError> {
+        let address = config.tls_address();
+        Ok(Entrance {
+            tls: (wanted || address.is_some()).then(|| tls::for_command_line(&config.tls)).transpose()?,
+            address: address.unwrap_or_else(|| config.client_address()),
+            user: None,
+            password: config.requirepass.as_ref().map(|password| password.as_str().to_owned()),
+        })
+    }
+
+    /// The way into another node of the cluster.
+    pub fn at(&self, node: &Node) -> Entrance {
+        let address =
+            if self.tls.is_some() && !node.tls_address.is_empty() { &node.tls_address } else { &node.address };
+        Entrance { address: address.clone(), ..self.clone() }
     }
 }
 
@@ -43,7 +62,7 @@ impl Survey {
         let (at, first) = (Instant::now(), entrance.clone());
         let members = spawn_blocking(move || connect(&first)?.ask(&["DYNAMO.NODES"])).await??;
         let asked = items(&members).iter().map(Node::of).map(|node| {
-            let entrance = Entrance { address: node.address.clone(), ..entrance.clone() };
+            let entrance = entrance.at(&node);
             async move {
                 let own = spawn_blocking(move || ask(&entrance)).await.map_err(io::Error::other).flatten();
                 Node { own: own.map_err(|error| error.to_string()), ..node }
@@ -56,7 +75,7 @@ impl Survey {
 }
 
 pub(super) fn connect(entrance: &Entrance) -> io::Result<Client> {
-    let client = Client::connect(&entrance.address, entrance.password.as_deref(), PATIENCE);
+    let client = Client::connect(entrance, PATIENCE);
     client.map_err(|error| {
         let refuses = if error.kind() == io::ErrorKind::PermissionDenied { "refuses" } else { "does not answer" };
         io::Error::new(error.kind(), format!("{} {refuses}: {error}", entrance.address))
@@ -64,7 +83,7 @@ pub(super) fn connect(entrance: &Entrance) -> io::Result<Client> {
 }
 
 fn ask(entrance: &Entrance) -> io::Result<Own> {
-    let mut client = Client::connect(&entrance.address, entrance.password.as_deref(), PATIENCE)?;
+    let mut client = Client::connect(entrance, PATIENCE)?;
     let info = client.ask(&["INFO", "everything"])?;
     let (settings, members) = (client.ask(&["CONFIG", "GET", SETTINGS])?, client.ask(&["DYNAMO.NODES"])?);
     let hot = client.ask(&["DYNAMO.HOT"])?;

@@ -104,6 +104,8 @@ pub struct Member {
     pub port: u16,
     /// Port for cluster clients; 0: it has no such face.
     pub cluster_port: u16,
+    /// Port for clients that speak TLS; 0: none.
+    pub tls_port: u16,
     /// Port for peers.
     pub peer_port: u16,
     /// Where it stands; owners are spread over zones.
@@ -132,6 +134,10 @@ impl Member {
         own.put_u8(self.state as u8);
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
+        // Left out where it can be: programs that drop it would never have the same digest of the members.
+        if self.tls_port != 0 || !more.is_empty() {
+            own.put_u16(self.tls_port);
+        }
         if !more.is_empty() {
             put_bytes(&mut own, more);
         }
@@ -152,6 +158,7 @@ impl Member {
         member.decision = own.varint()?;
         // A program before this one did not say.
         member.cluster_port = if own.remaining() > 0 { own.u16()? } else { 0 };
+        member.tls_port = own.u16().unwrap_or(0);
         let more = own.bytes().unwrap_or_default();
         Ok((member, more))
     }
@@ -176,6 +183,7 @@ impl Member {
             host: reader.text()?,
             port: reader.u16()?,
             cluster_port: 0,
+            tls_port: 0,
             peer_port: reader.u16()?,
             zone: reader.text()?,
             weight: u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("weight"))?,
@@ -198,7 +206,7 @@ impl Member {
         let described = |member: &Member| {
             let mut out = Vec::new();
             member.put_described(&mut out);
-            (member.incarnation, out, member.features, member.cluster_port)
+            (member.incarnation, out, member.features, member.cluster_port, member.tls_port)
         };
         if described(other) > described(self) {
             *self = other.clone();
@@ -215,6 +223,12 @@ impl Member {
     /// the last colon for the port.
     pub fn cluster_addr(&self) -> String {
         format!("{}:{}", self.host, self.cluster_port)
+    }
+
+    /// The member as a client with or without TLS reaches it, if it does: `port` is the one for that client.
+    pub fn for_client(&self, tls: bool) -> Option<Member> {
+        let has_port = if tls { self.tls_port != 0 } else { self.port != self.tls_port };
+        has_port.then(|| Member { port: if tls { self.tls_port } else { self.port }, ..self.clone() })
     }
 
     /// `host:port`.
@@ -402,6 +416,7 @@ mod tests {
             host: "h".into(),
             port: 1,
             cluster_port: 0,
+            tls_port: 0,
             peer_port: 2,
             zone: "z".into(),
             weight: 1,

@@ -347,6 +347,7 @@ mod tests {
             host: "h".into(),
             port: 1,
             cluster_port: 0,
+            tls_port: 0,
             peer_port: 2,
             zone: "z".into(),
             weight: 1,

@@ -71,7 +71,7 @@ pub(super) fn unknown(name: &str) -> String {
 }
 
 /// The directive whose name is nearest to `name`.
-fn nearest(name: &str) -> Option<&'static str> {
+pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let directives = super::table::all().filter(|directive| !directive.hidden);
     nearest_of(name, directives.flat_map(|directive| std::iter::once(directive.name).chain(directive.alias)))
 }

@@ -1,8 +1,8 @@
 //! What the settings amount to, in lines for people: what a node tells when it starts, and what of it does not work as
 //! somebody who comes from Redis expects.
 
-use super::Bind;
 use super::typed::{Config, Values};
+use super::{Bind, Requirement};
 
 impl Config {
     /// What an operator wants to see when a node starts, one line each: data, names, quorums, addresses.
@@ -15,7 +15,8 @@ impl Config {
         for (db, read, write) in &self.database_quorums {
             facts.push(format!("In database {db} reads need {read}, writes need {write}"));
         }
-        let faces = [("clients", self.port), ("cluster clients", self.cluster_port)];
+        let faces =
+            [("clients", self.port), ("clients with TLS", self.tls.port), ("cluster clients", self.cluster_port)];
         for (who, port) in faces.into_iter().filter_map(|(who, port)| Some((who, port?))) {
             facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
         }
@@ -31,12 +32,24 @@ impl Config {
 
     /// Where Prometheus finds this node, as seen from this machine.
     pub fn metrics_url(&self) -> Option<String> {
-        Some(format!("http://{}/metrics", join_port(self.local_host(), self.admin_port?)))
+        let scheme = if self.tls.admin_port == Requirement::Yes { "https" } else { "http" };
+        Some(format!("{scheme}://{}/metrics", join_port(self.local_host(), self.admin_port?)))
     }
 
     /// `host:port` at which a program on this machine reaches the plain face, or the cluster face if that is all.
     pub fn client_address(&self) -> String {
-        join_port(self.local_host(), self.port.or(self.cluster_port).unwrap_or_default())
+        join_port(self.local_host(), self.client_port())
+    }
+
+    /// The port by which the node is known.
+    pub fn client_port(&self) -> u16 {
+        self.port.or(self.tls.port).or(self.cluster_port).unwrap_or_default()
+    }
+
+    /// `host:port` at which a program on this machine reaches the node with TLS, if it has to or has a port for it.
+    pub fn tls_address(&self) -> Option<String> {
+        let only_port = self.cluster_port.filter(|_| self.port.is_none() && self.tls.cluster_port == Requirement::Yes);
+        Some(join_port(self.local_host(), self.tls.port.or(only_port)?))
     }
 
     /// An address of this node that is reachable from this machine.
@@ -69,6 +82,10 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
         (
             text("min-replicas-to-write") != "0",
             "min-replicas-to-write: write-quorum says how many nodes must have a write".to_owned(),
+        ),
+        (
+            text("tls-replication") == "yes" && text("tls-cluster") == "no",
+            "tls-replication yes: what nodes send each other is encrypted by tls-cluster yes".to_owned(),
         ),
         (!text("unixsocket").is_empty(), "unixsocket: there is no such socket, clients need bind and port".to_owned()),
         (

@@ -61,7 +61,6 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("stream-idmp-duration", int(0, LONG), "100", Live),
     hidden("stream-idmp-maxsize", int(0, LONG), "100", Live),
     hidden("tcp-keepalive-probes", int(1, LONG), "3", Live),
-    hidden("tls-auth-clients-user", Kind::Text, "off", Live),
     hidden("tls-auto-reload-interval", int(0, LONG), "0", Live),
     hidden("unixsocketgroup", Kind::Text, "", Fixed),
     hidden("vset-force-single-threaded-execution", Kind::Bool, "no", Live),

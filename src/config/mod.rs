@@ -20,6 +20,7 @@ pub mod source;
 mod special;
 mod statement;
 pub mod table;
+mod tls;
 mod typed;
 mod types;
 pub mod users;
@@ -31,6 +32,7 @@ pub use settings::Settings;
 pub use source::{Sources, without};
 pub use statement::decode;
 pub use table::{Change, Directive, Meaning, find};
+pub use tls::{KeyFiles, Requirement, TlsConfig};
 pub use typed::Config;
 pub use types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised};
 pub use value::Kind;
@@ -40,3 +42,6 @@ pub const REDIS_VERSION: &str = "7.2.4";
 
 /// What names of environment variables begin with.
 pub const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
+
+/// What the variables begin with that hold the secrets of a command line.
+pub const HIDDEN_PREFIX: &str = "REDYNAMO_HIDDEN_";

@@ -31,24 +31,16 @@ const PROPAGATION: &[&str] = &["ignore", "panic", "panic-on-replicas"];
 pub(super) const PROTECTED_ACTION: &[&str] = &["no", "yes", "local"];
 const SANITIZE: &[&str] = &["no", "yes", "clients"];
 const SHUTDOWN: &[&str] = &["default", "save", "nosave", "now", "force"];
-const TLS_AUTH: &[&str] = &["no", "yes", "optional"];
-
-const NO_TLS: &str = "there is no TLS in this version: put a TLS proxy in front, or a private network between";
 
 /// Directives whose harmless value is accepted and whose other values are refused with a reason.
-pub(super) const REFUSED: &[Directive] = &[
-    refused(
-        "replicaof",
-        Kind::Words(special::replica_of),
-        "",
-        Fixed,
-        "every node is the same here, none replicates another: use 'join host:peer-port' to make a cluster",
-    )
-    .alias("slaveof"),
-    refused("tls-cluster", Kind::Bool, "no", Live, NO_TLS),
-    refused("tls-port", int(0, 65535), "0", Live, NO_TLS),
-    refused("tls-replication", Kind::Bool, "no", Live, NO_TLS),
-];
+pub(super) const REFUSED: &[Directive] = &[refused(
+    "replicaof",
+    Kind::Words(special::replica_of),
+    "",
+    Fixed,
+    "every node is the same here, none replicates another: use 'join host:peer-port' to make a cluster",
+)
+.alias("slaveof")];
 
 /// Directives that are accepted and do nothing, by name.
 pub(super) const IGNORED: &[Directive] = &[
@@ -119,7 +111,7 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("list-max-listpack-size", int(-INT - 1, INT), "-2", Live).alias("list-max-ziplist-size"),
     hidden("loading-process-events-interval-bytes", int(1024, INT), "2097152", Live),
     ignored("locale-collate", Kind::Text, "", Live),
-    ignored("masterauth", Kind::Text, "", Live).alias("primaryauth"),
+    ignored("masterauth", Kind::Text, "", Live).alias("primaryauth").concealed(),
     ignored("masteruser", Kind::Text, "", Live).alias("primaryuser"),
     ignored("maxmemory-clients", Kind::BytesOrPercent, "0", Live),
     ignored("maxmemory-eviction-tenacity", int(0, 100), "10", Live),
@@ -170,23 +162,8 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("syslog-enabled", Kind::Bool, "no", Fixed),
     ignored("syslog-facility", Kind::Choice(FACILITY), "local0", Fixed),
     ignored("syslog-ident", Kind::Text, "redis", Fixed),
-    ignored("tls-auth-clients", Kind::Choice(TLS_AUTH), "yes", Live),
-    ignored("tls-ca-cert-dir", Kind::Text, "", Live),
-    ignored("tls-ca-cert-file", Kind::Text, "", Live),
-    ignored("tls-cert-file", Kind::Text, "", Live),
-    ignored("tls-ciphers", Kind::Text, "", Live),
-    ignored("tls-ciphersuites", Kind::Text, "", Live),
-    ignored("tls-client-cert-file", Kind::Text, "", Live),
-    ignored("tls-client-key-file", Kind::Text, "", Live),
-    ignored("tls-client-key-file-pass", Kind::Text, "", Live),
     ignored("tls-dh-params-file", Kind::Text, "", Live),
-    ignored("tls-key-file", Kind::Text, "", Live),
-    ignored("tls-key-file-pass", Kind::Text, "", Live),
-    ignored("tls-prefer-server-ciphers", Kind::Bool, "no", Live),
-    ignored("tls-protocols", Kind::Text, "", Live),
-    ignored("tls-session-cache-size", int(0, INT), "20480", Live),
-    ignored("tls-session-cache-timeout", int(0, INT), "300", Live),
-    ignored("tls-session-caching", Kind::Bool, "yes", Live),
+    ignored("tls-replication", Kind::Bool, "no", Live),
     ignored("tracking-table-max-keys", int(0, LONG), "1000000", Live),
     ignored("unixsocket", Kind::Text, "", Fixed),
     ignored("unixsocketperm", Kind::Octal { max: 0o777 }, "0", Fixed),
@@ -198,7 +175,17 @@ pub(super) const IGNORED: &[Directive] = &[
 
 const fn ignored(name: &'static str, kind: Kind, default: &'static str, change: Change) -> Directive {
     let doc = "A directive of Redis without meaning here.";
-    Directive { name, alias: None, kind, default, change, meaning: Meaning::Ignored, doc, hidden: false }
+    Directive {
+        name,
+        alias: None,
+        kind,
+        default,
+        change,
+        meaning: Meaning::Ignored,
+        doc,
+        hidden: false,
+        concealed: false,
+    }
 }
 
 /// As [`ignored`], and listed by no pattern: Redis 7.2 does not list these either.

@@ -120,6 +120,15 @@ impl Settings {
 
     /// `CONFIG SET`: all of `pairs` or none. The answer is the names that got another value; the error is Redis' reply.
     pub fn set<N: AsRef<[u8]>, V: AsRef<[u8]>>(&self, pairs: &[(N, V)]) -> Result<Vec<&'static str>, String> {
+        self.set_if(pairs, |_| Ok(()))
+    }
+
+    /// [`Settings::set`], if `accept` has nothing against the outcome. Once it has accepted, nothing fails any more.
+    pub fn set_if<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+        &self,
+        pairs: &[(N, V)],
+        accept: impl FnOnce(&Config) -> Result<(), String>,
+    ) -> Result<Vec<&'static str>, String> {
         let mut values = self.values.lock();
         let pairs = resolve(pairs, &values)?;
         let mut next = values.clone();
@@ -127,7 +136,16 @@ impl Settings {
             let text = read(directive, value, &next).map_err(|why| failed(name, &why))?;
             next.put(directive, text);
         }
-        let config = Config::from_values(&next).map_err(|unfit| failed(unfit.name, &unfit.why))?;
+        let is_named = |name: &str| pairs.iter().any(|(directive, ..)| directive.name == name);
+        let config = next
+            .read_secrets(is_named)
+            .and_then(|()| Config::from_values(&next))
+            .map_err(|unfit| failed(unfit.name, &unfit.why))?;
+        if config.cluster_secret.is_none() && self.config().cluster_secret.is_some() {
+            // The peer port stays open to other machines.
+            return Err(failed("cluster-secret", "the secret of a running node can be changed, but not removed"));
+        }
+        accept(&config).map_err(|why| failed(pairs.first().map_or("", |(_, name, _)| name), &why))?;
         let changed = |directive: &Directive| values.text(directive) != next.text(directive);
         let changed: Vec<&'static Directive> =
             pairs.iter().map(|(directive, ..)| *directive).filter(|directive| changed(directive)).collect();
@@ -174,7 +192,7 @@ fn shown(values: &Values, directive: &Directive) -> String {
     let text = values.text(directive);
     match directive.kind {
         Kind::Path => directive.kind.read(&[text.to_owned()], "").unwrap_or_else(|_| text.to_owned()),
-        _ if directive.concealed() && !text.is_empty() => "***".to_owned(),
+        _ if directive.concealed && !text.is_empty() => "***".to_owned(),
         _ => text.to_owned(),
     }
 }
@@ -193,7 +211,9 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     let mut refused = None;
     for (name, (_, value)) in names.iter().zip(pairs) {
         let directive = table::find(name).ok_or_else(|| unknown(name))?;
-        if directive.change == Change::Fixed && shown(values, directive).as_bytes() == value.as_ref() {
+        if (directive.change == Change::Fixed || directive.concealed)
+            && shown(values, directive).as_bytes() == value.as_ref()
+        {
             continue;
         }
         let used = directive.alias.filter(|alias| alias.eq_ignore_ascii_case(name)).unwrap_or(directive.name);
@@ -299,7 +319,7 @@ mod tests {
         }
         let error = settings.set(&[("loglevel", "loud")]).unwrap_err();
         assert!(error.ends_with("argument(s) must be one of the following: debug, verbose, notice, warning, nothing"));
-        assert!(settings.set(&[("tls-port", "6380")]).unwrap_err().contains("there is no TLS"));
+        assert!(settings.set(&[("tls-port", "6380")]).unwrap_err().contains("immutable"));
         assert!(settings.set(&[("requirepass", b"\xff")]).is_err());
     }
 

@@ -196,7 +196,7 @@ impl Loader {
             let is = |name: &str| table::variable_part(name) == part;
             let directive = table::all().find(|directive| is(directive.name) || directive.alias.is_some_and(is));
             match directive {
-                Some(_) if value.starts_with("tcp://") => {
+                Some(directive) if value.starts_with("tcp://") && !directive.concealed => {
                     self.notes.push(format!("{variable}={value} is a service link, not a setting: passed over"));
                 }
                 Some(directive) => {
@@ -210,7 +210,7 @@ impl Loader {
                     let words = vec!["include".to_owned(), value.clone()];
                     statements.push(Statement::from_words(origin, format!("{variable}={value}"), words));
                 }
-                None if part == DEFAULTS => {}
+                None if part == DEFAULTS || variable.starts_with(super::HIDDEN_PREFIX) => {}
                 None => self.notes.push(format!("{variable} in the environment names no directive: passed over")),
             }
         }
@@ -221,11 +221,10 @@ impl Loader {
         if let Some((_, error)) = self.refused.into_iter().next() {
             return Err(error);
         }
-        let config = Config::from_values(&self.values).map_err(|unfit| ConfigError {
-            origin: Origin::Whole,
-            statement: unfit.name.to_owned(),
-            why: unfit.why,
-        })?;
+        let config =
+            self.values.read_secrets(|_| true).and_then(|()| Config::from_values(&self.values)).map_err(|unfit| {
+                ConfigError { origin: Origin::Whole, statement: unfit.name.to_owned(), why: unfit.why }
+            })?;
         if !self.ignored.is_empty() {
             self.notes.insert(0, format!("Directives without meaning here, ignored: {}", self.ignored.join(", ")));
         }
@@ -296,7 +295,8 @@ mod tests {
         let flags = ["--port", "7777", "--bind", "127.0.0.1", "::1", "--requirepass", "--x", "--save", "--timeout=5"];
         let settings = from_flags(&flags).unwrap();
         let values = ["port", "bind", "requirepass", "save", "timeout"].map(|name| value(&settings, name));
-        assert_eq!(values, ["7777", "127.0.0.1 ::1", "--x", "", "5"]);
+        assert_eq!(values, ["7777", "127.0.0.1 ::1", "***", "", "5"]);
+        assert_eq!(settings.config().requirepass.as_ref().unwrap().as_str(), "--x");
         let settings = from_flags(&["--save 60 1", "--loglevel verbose", "--save", "20 2"]).unwrap();
         assert_eq!(["save", "loglevel"].map(|name| value(&settings, name)), ["60 1 20 2", "verbose"]);
         assert_eq!(value(&from_flags(&["--port", "1", "--save"]).unwrap(), "save"), "");
@@ -384,9 +384,8 @@ mod tests {
         let cases = [
             ("replicaof 10.0.0.1 6379", "join"),
             ("slaveof 10.0.0.1 6379", "join"),
-            ("tls-port 6380", "TLS"),
-            ("aclfile /etc/users.acl", "requirepass"),
-            ("user default on nopass ~* +@all", "requirepass"),
+            ("aclfile /no/such/users.acl", "opening file"),
+            ("aclfile users.acl\nuser default on", "not both"),
             ("loadmodule /x.so", "modules"),
         ];
         for (line, reason) in cases {

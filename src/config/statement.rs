@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::error::{ConfigError, Origin};
-use super::words;
+use super::{table, words};
 use crate::base::glob;
 
 /// How deep files may include files: an own limit, so that a file that includes itself is an error and not a hang.
@@ -28,7 +28,16 @@ impl Statement {
 
     /// The error that `why` makes of this statement.
     pub(super) fn wrong(&self, why: impl Into<String>) -> ConfigError {
-        ConfigError { origin: self.origin.clone(), statement: self.text.clone(), why: why.into() }
+        ConfigError { origin: self.origin.clone(), statement: self.shown(), why: why.into() }
+    }
+
+    /// The text without what may be a secret, also where its name is misspelt.
+    fn shown(&self) -> String {
+        let first = self.text.split([' ', '\t', '=']).next().unwrap_or_default();
+        let name = self.words.first().map_or(first.trim_start_matches('-'), String::as_str);
+        let meant = table::find(name).or_else(|| table::find(super::error::nearest(name)?));
+        let is_secret = name.eq_ignore_ascii_case("user") || meant.is_some_and(|directive| directive.concealed);
+        if is_secret && first != self.text { format!("{first} ***") } else { self.text.clone() }
     }
 }
 

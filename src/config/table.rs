@@ -26,6 +26,8 @@ pub struct Directive {
     pub doc: &'static str,
     /// Whether `CONFIG GET` answers it to its exact name only.
     pub hidden: bool,
+    /// Whether its value is a secret, which is shown to nobody. One of ours may come from the file that `NAME-file` names.
+    pub concealed: bool,
 }
 
 /// Whether `CONFIG SET` may change a setting of a running node.
@@ -80,9 +82,9 @@ impl Directive {
         matches!(self.name, "join" | "save")
     }
 
-    /// Whether its value is never shown to clients.
-    pub fn concealed(&self) -> bool {
-        self.name == "cluster-secret"
+    /// Makes it a secret.
+    pub(super) const fn concealed(self) -> Directive {
+        Directive { concealed: true, ..self }
     }
 
     /// Its environment variable.
@@ -118,7 +120,17 @@ pub(super) const fn bytes(min: i128, max: i128) -> Kind {
 }
 
 const fn ours(name: &'static str, kind: Kind, default: &'static str, change: Change) -> Directive {
-    Directive { name, alias: None, kind, default, change, meaning: Meaning::Ours, doc: "", hidden: false }
+    Directive {
+        name,
+        alias: None,
+        kind,
+        default,
+        change,
+        meaning: Meaning::Ours,
+        doc: "",
+        hidden: false,
+        concealed: false,
+    }
 }
 
 const INT: i128 = i32::MAX as i128;
@@ -141,6 +153,7 @@ pub static GROUPS: &[Group] = &[
     Group { title: "Background work", rows: BACKGROUND },
     Group { title: "Clients", rows: CLIENTS },
     Group { title: "Security", rows: SECURITY },
+    Group { title: "TLS", rows: TLS },
     Group { title: "Log and process", rows: PROCESS },
 ];
 
@@ -180,8 +193,13 @@ const CLUSTER: &[Directive] = &[
         .doc("What this node is called in logs and listings. Empty: hostname-port."),
     ours("cluster-name", Kind::Text, "redynamo", Fixed)
         .doc("Name of the cluster: nodes of another name are turned away."),
-    ours("cluster-secret", Kind::Text, "", Fixed)
+    ours("cluster-secret", Kind::Text, "", Live).concealed()
         .doc("What nodes prove to each other that they know. Needed as soon as a node is not on loopback."),
+    ours("cluster-secret-file", Kind::Text, "", Live).doc("File that holds cluster-secret. It is read whenever this is set."),
+    ours("cluster-secret-alternate", Kind::Text, "", Live)
+        .concealed()
+        .doc("A second secret that other nodes may have, while cluster-secret is being changed. Empty: none."),
+    ours("cluster-secret-alternate-file", Kind::Text, "", Live).doc("File that holds cluster-secret-alternate."),
     ours("zone", Kind::Text, "default", Fixed)
         .doc("What fails together with this node (a rack, a data centre): replicas are spread over zones."),
     ours("weight", int(1, 10_000), "1", Fixed)
@@ -287,7 +305,8 @@ const CLIENTS: &[Directive] = &[
 
 const SECURITY: &[Directive] = &[
     ours("protected-mode", Kind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
-    ours("requirepass", Kind::Text, "", Live).doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
+    ours("requirepass", Kind::Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
+    ours("requirepass-file", Kind::Text, "", Live).doc("File that holds requirepass. It is read whenever this is set."),
     ours("aclfile", Kind::Text, "", Fixed)
         .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
     ours("acl-pubsub-default", Kind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
@@ -299,6 +318,50 @@ const SECURITY: &[Directive] = &[
         .doc("Clients that may be connected for more than a second without having logged in; of more the oldest go."),
     ours("enable-debug-command", Kind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
         .doc("Who may use DEBUG: nobody (no), clients of this machine (local), everybody (yes)."),
+];
+
+const REQUIREMENT: Kind = Kind::Choice(&["no", "yes", "optional"]);
+const PORT_TLS: Kind = Kind::Choice(&["auto", "no", "yes", "optional"]);
+
+const TLS: &[Directive] = &[
+    ours("tls-port", PORT, "0", Fixed)
+        .doc("Port for clients that speak TLS. With 'port 0' there are no others. 0: none."),
+    ours("tls-cluster", REQUIREMENT, "no", Live).doc(
+        "TLS between nodes, with certificates on both sides. optional: where both can, while a cluster changes over.",
+    ),
+    ours("cluster-port-tls", PORT_TLS, "auto", Live)
+        .doc("TLS on cluster-port. auto: yes with tls-port and 'port 0', else no. optional: as each client likes."),
+    ours("admin-port-tls", PORT_TLS, "auto", Live)
+        .doc("HTTPS on admin-port, with the values of cluster-port-tls. Certificates of clients are not asked for."),
+    ours("tls-cert-file", Kind::Text, "", Live)
+        .doc("This node's certificate and its chain, in PEM. All files for TLS are read again when they change."),
+    ours("tls-key-file", Kind::Text, "", Live).doc("The key of tls-cert-file, in PEM."),
+    ours("tls-key-file-pass", Kind::Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
+    ours("tls-key-file-pass-file", Kind::Text, "", Live).doc("File that holds tls-key-file-pass."),
+    ours("tls-client-cert-file", Kind::Text, "", Live)
+        .doc("The certificate that this node shows when it dials another. Empty: tls-cert-file."),
+    ours("tls-client-key-file", Kind::Text, "", Live).doc("The key of tls-client-cert-file."),
+    ours("tls-client-key-file-pass", Kind::Text, "", Live)
+        .concealed()
+        .doc("Password of tls-client-key-file, if that is encrypted."),
+    ours("tls-client-key-file-pass-file", Kind::Text, "", Live).doc("File that holds tls-client-key-file-pass."),
+    ours("tls-ca-cert-file", Kind::Text, "", Live).doc("Authorities whose certificates clients and nodes may show."),
+    ours("tls-ca-cert-dir", Kind::Text, "", Live).doc("A directory of such authorities, after 'openssl rehash'."),
+    ours("tls-auth-clients", REQUIREMENT, "yes", Live)
+        .doc("Whether clients show a certificate: yes, no, optional (one that is shown must be good)."),
+    ours("tls-auth-clients-user", Kind::Choice(&["CN", "off"]), "off", Live)
+        .doc("CN: a client is logged in as the user that its certificate's common name names."),
+    ours("tls-protocols", Kind::Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
+    ours("tls-ciphersuites", Kind::Text, "", Live).doc("Suites of TLS 1.3, as OpenSSL lists them. Empty: all."),
+    ours("tls-ciphers", Kind::Text, "", Live)
+        .doc("Suites of TLS 1.2, as OpenSSL lists them; those with ECDHE and GCM or ChaCha20 exist. Empty: all."),
+    ours("tls-prefer-server-ciphers", Kind::Bool, "no", Live)
+        .doc("Choose a suite by this node's order, not by the client's."),
+    ours("tls-session-caching", Kind::Bool, "yes", Live)
+        .doc("Let clients resume a session, which saves most of a handshake."),
+    ours("tls-session-cache-size", int(0, INT), "20480", Live)
+        .doc("How many sessions are kept, up to a million. 0: that many."),
+    ours("tls-session-cache-timeout", int(0, INT), "300", Live).doc("Seconds for which a session is kept."),
 ];
 
 const PROCESS: &[Directive] = &[

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::facts;
+use super::statement::decode;
 use super::table::{self, Directive};
+use super::tls::TlsConfig;
 use super::types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback};
 use super::value::Kind;
 
@@ -20,6 +22,8 @@ const LOOPBACK: &str = "127.0.0.1 -::1";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Values {
     given: BTreeMap<&'static str, String>,
+    /// Secrets that were read from files, by the name of their own setting.
+    from_files: BTreeMap<&'static str, Secret>,
 }
 
 impl Values {
@@ -37,15 +41,15 @@ impl Values {
         table::find(name).map_or("", |directive| self.text(directive))
     }
 
-    fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<T, Unfit> {
+    pub(super) fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<T, Unfit> {
         self.named(name).parse().map_err(|_| Unfit::new(name, "the number is too large for this machine"))
     }
 
-    fn yes(&self, name: &'static str) -> bool {
+    pub(super) fn yes(&self, name: &'static str) -> bool {
         self.named(name) == "yes"
     }
 
-    fn owned(&self, name: &'static str) -> String {
+    pub(super) fn owned(&self, name: &'static str) -> String {
         self.named(name).to_owned()
     }
 
@@ -55,9 +59,37 @@ impl Values {
 
     /// A file beside the data, as in Redis, which goes to `dir` before it opens one. Without `dir` it stays where it was
     /// started.
-    fn file(&self, name: &'static str) -> Option<PathBuf> {
+    pub(super) fn file(&self, name: &'static str) -> Option<PathBuf> {
         let path = PathBuf::from(self.optional(name)?);
         Some(self.given.get("dir").map_or(path.clone(), |dir| Path::new(dir).join(path)))
+    }
+
+    /// Reads the files of secrets whose settings are `wanted`. The end of the line is no part of a secret.
+    pub(super) fn read_secrets(&mut self, wanted: impl Fn(&str) -> bool) -> Result<(), Unfit> {
+        for secret in table::all().filter(|directive| directive.concealed) {
+            let Some(Directive { name, .. }) = table::find(&format!("{}-file", secret.name)) else { continue };
+            let Some(path) = self.file(name) else {
+                self.from_files.remove(secret.name);
+                continue;
+            };
+            if !self.text(secret).is_empty() {
+                return Err(Unfit::new(name, format!("{} and {name} cannot both be set", secret.name)));
+            }
+            if wanted(name) {
+                let wrong = |why: &str| Unfit::new(name, format!("{}: {why}", path.display()));
+                let text = decode(&std::fs::read(&path).map_err(|error| wrong(&error.to_string()))?);
+                let text = text.trim_end_matches(['\r', '\n']);
+                if text.is_empty() || text.contains(['\n', char::REPLACEMENT_CHARACTER]) {
+                    return Err(wrong("it must hold one line of UTF-8 text"));
+                }
+                self.from_files.insert(secret.name, Secret::new(text.to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn secret(&self, name: &'static str) -> Option<Secret> {
+        self.optional(name).map(Secret::new).or_else(|| self.from_files.get(name).cloned())
     }
 
     fn milliseconds(&self, name: &'static str) -> Result<Duration, Unfit> {
@@ -122,6 +154,8 @@ pub struct Config {
     pub cluster_name: String,
     /// What nodes prove to each other that they know.
     pub cluster_secret: Option<Secret>,
+    /// What they may prove instead.
+    pub alternate_secret: Option<Secret>,
     /// What fails together with this node.
     pub zone: String,
     /// Share of the data, against the weights of other nodes.
@@ -210,6 +244,8 @@ pub struct Config {
     pub protected_mode: bool,
     /// Password of clients.
     pub requirepass: Option<Secret>,
+    /// Which ports speak TLS, and how.
+    pub tls: TlsConfig,
     /// File of users.
     pub acl_file: Option<PathBuf>,
     /// Whether a new user may use all channels.
@@ -251,7 +287,11 @@ impl Config {
     fn read(values: &Values) -> Result<Config, Unfit> {
         let port = non_zero(values.number("port")?);
         let cluster_port = non_zero(values.number("cluster-port")?);
-        let base = port.or(cluster_port).ok_or_else(|| Unfit::new("port", "port and cluster-port cannot both be 0"))?;
+        let tls = TlsConfig::read(values)?;
+        let base = port
+            .or(tls.port)
+            .or(cluster_port)
+            .ok_or_else(|| Unfit::new("port", "port and cluster-port cannot both be 0 without a tls-port"))?;
         let limit = |class| output_limit(values, class);
         Ok(Config {
             bind: Bind::list(values.named("bind")),
@@ -274,7 +314,8 @@ impl Config {
             join: values.named("join").split_whitespace().map(str::to_owned).collect(),
             node_name: values.optional("node-name").unwrap_or_else(|| format!("{}-{base}", host_name())),
             cluster_name: values.owned("cluster-name"),
-            cluster_secret: values.optional("cluster-secret").map(Secret::new),
+            cluster_secret: values.secret("cluster-secret"),
+            alternate_secret: values.secret("cluster-secret-alternate"),
             zone: values.owned("zone"),
             weight: values.number("weight")?,
             partitions: values.number("partitions")?,
@@ -320,7 +361,8 @@ impl Config {
             latency_tracking: values.yes("latency-tracking"),
             latency_percentiles: values.owned("latency-tracking-info-percentiles"),
             protected_mode: values.yes("protected-mode"),
-            requirepass: values.optional("requirepass").map(Secret::new),
+            requirepass: values.secret("requirepass"),
+            tls,
             acl_file: values.file("aclfile"),
             acl_all_channels: values.named("acl-pubsub-default") == "allchannels",
             acl_log_max_len: values.number("acllog-max-len")?,
@@ -385,6 +427,7 @@ impl Config {
     fn check_ports(&self) -> Result<(), Unfit> {
         let ports = [
             ("port", self.port),
+            ("tls-port", self.tls.port),
             ("cluster-port", self.cluster_port),
             ("peer-port", Some(self.peer_port)),
             ("admin-port", self.admin_port),
@@ -442,7 +485,7 @@ fn peer_bind(values: &Values) -> Vec<Bind> {
         return given;
     }
     let bind = Bind::list(values.named("bind"));
-    if values.optional("cluster-secret").is_some() || bind.iter().all(Bind::is_loopback) {
+    if values.secret("cluster-secret").is_some() || bind.iter().all(Bind::is_loopback) {
         return bind;
     }
     Bind::list(LOOPBACK)

@@ -238,6 +238,7 @@ counts! {
     FORWARDS = "redynamo_forwards_total", "Commands sent on to their coordinator.";
     SECOND_HOPS = "redynamo_second_hops_total", "Of these, commands that had been sent on once before, by a node that did not know better.";
     NUDGES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
+    TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections that were refused for their TLS, or for the lack of it.";
     PUBLISHED = "redynamo_published_total", "Messages published at this node, keyspace events among them.";
     HEDGED_READS = "redynamo_hedged_reads_total", "Replicas asked in addition because another took long.";
     HEDGES_WON = "redynamo_hedges_won_total", "Replicas asked in addition that answered while the slow one had not.";
@@ -299,6 +300,8 @@ families! {
     CONNECTIONS: Gauge = "redynamo_connections" [], "Clients connected.";
     CONNECTIONS_LIMIT: Gauge = "redynamo_connections_limit" [], "Clients that may be connected at once.";
     CONNECTIONS_ACCEPTED: Counter = "redynamo_connections_accepted_total" [], "Connections of clients that were accepted.";
+    CERTIFICATE_EXPIRY: Gauge = "redynamo_tls_certificate_expiry_timestamp_seconds" [], "When this node's certificate, its chain or its authority first expires, in seconds since the epoch; 0 without TLS.";
+    PLAIN_LINKS: Gauge = "redynamo_unencrypted_links" [], "Connections from other nodes to this one that are not encrypted.";
     CONNECTIONS_REJECTED: Counter = "redynamo_connections_rejected_total" [], "Connections of clients that were turned away.";
     CLIENT_INPUT_BYTES: Counter = "redynamo_client_input_bytes_total" [], "Bytes received from clients.";
     CLIENT_OUTPUT_BYTES: Counter = "redynamo_client_output_bytes_total" [], "Bytes sent to clients.";

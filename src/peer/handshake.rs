@@ -8,6 +8,9 @@
 //!   Proof ──▶
 //!         ◀── Welcome(membership, former life), Refused(why) or Dismissed(why)
 //! ```
+//! The acceptor proves its `cluster-secret`; the dialler answers with that one, which may be its alternate. Over TLS the
+//! proofs cover the session too, so that the holder of some other certificate cannot pass them on between two nodes.
+//!
 //! Without a secret the proofs are over an empty one: that is for loopback, where the configuration allows it.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -80,20 +83,20 @@ pub struct Hello {
 }
 
 /// The key that proofs are made with.
-#[derive(Clone)]
-pub struct LinkSecret([u8; 32]);
+#[derive(Clone, PartialEq, Eq)]
+pub struct LinkSecret(blake3::Hash);
 
 impl LinkSecret {
     /// Derives it from the configured secret, which may be empty.
     pub fn derive(secret: &[u8]) -> Self {
-        LinkSecret(blake3::derive_key("redynamo 2026-11 link secret", secret))
+        LinkSecret(blake3::derive_key("redynamo 2026-11 link secret", secret).into())
     }
 
     /// The proof of one side over what was said: the hello as it was sent, since a later program may say more in it than this
     /// one understands.
     pub fn proof(&self, side: Side, hello: &[u8], nonce: &[u8; NONCE_BYTES]) -> Proof {
         let said = [&[side as u8][..], nonce, hello].concat();
-        *blake3::keyed_hash(&self.0, &said).as_bytes()
+        *blake3::keyed_hash(self.0.as_bytes(), &said).as_bytes()
     }
 
     /// Whether a proof is right; takes as long whatever is wrong with it.
@@ -225,6 +228,7 @@ mod tests {
             host: "127.0.0.1".into(),
             port: 1,
             cluster_port: 0,
+            tls_port: 0,
             peer_port: 2,
             zone: "z".into(),
             weight: 1,

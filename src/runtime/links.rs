@@ -4,6 +4,7 @@
 //! Many requests are in flight on a link; what is ready to go leaves in one write.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use dashmap::DashMap;
 use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::meeting::{DISMISSED, Introduction, STRANGER, Welcome, abandon, dial};
+use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, Welcome, abandon, dial};
+use super::protection::{self, LinkPolicy, Protection};
 use crate::base::id::NodeId;
 use crate::cluster::{FEATURES, Member};
 use crate::env::CallError;
@@ -26,6 +27,7 @@ use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::{Request, Response};
+use crate::tls::Stream;
 
 /// Most bytes of requests that may wait for one peer: a peer that does not read is as good as away.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -44,6 +46,13 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_m
 const SILENCE: Duration = Duration::from_secs(3);
 /// Bytes that a peer takes in a microsecond, at least, before it gets to the pings behind them.
 const TAKEN_PER_MICRO: u64 = 4;
+
+/// When a link moves to a better connection: how long requests wait so that they overtake none on the old one, and how long
+/// answers may still come on that.
+const SWITCH: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+
+/// A connection that both sides trust.
+type Trusted = (Stream, Protection);
 
 type Answer = Result<Response, CallError>;
 
@@ -227,7 +236,7 @@ impl Link {
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
             match timeout(CONNECT_PATIENCE, dial(&addr, &greeting)).await {
-                Ok(Ok(Welcome { stream, membership, former, .. })) => {
+                Ok(Ok(Welcome { stream, protection, membership, former, .. })) => {
                     pause = RETRY.0;
                     let node = current.get();
                     node.was_known(former);
@@ -236,7 +245,7 @@ impl Link {
                     self.state.lock().rise(membership.members.get(&id));
                     tokio::spawn(node.ping(id));
                     let began = Instant::now();
-                    let ended = self.carry(stream).await;
+                    let ended = self.carry_on((stream, protection), &addr, &greeting, &introduction.policy).await;
                     tracing::debug!(peer = %id, ?ended, "link ended");
                     self.state.lock().fall();
                     current.get().broke(id);
@@ -268,34 +277,51 @@ impl Link {
         }
     }
 
-    async fn carry(&self, stream: TcpStream) -> std::io::Result<()> {
-        let (mut reading, mut writing) = stream.into_split();
+    /// Carries requests until the link breaks, on better connections as the settings come to want them.
+    async fn carry_on(
+        self: &Arc<Self>,
+        mut current: Trusted,
+        addr: &str,
+        greeting: &Greeting,
+        policy: &LinkPolicy,
+    ) -> std::io::Error {
+        loop {
+            let (stream, protection) = current;
+            let successor = async {
+                tokio::select! {
+                    better = dial_better(addr, greeting, policy, &protection) => Ok(better),
+                    why = policy.revokes(&protection) => Err(why),
+                }
+            };
+            match self.carry(stream, successor).await {
+                Ok(better) => current = better,
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Carries requests on one connection, until it breaks or has a `successor`.
+    async fn carry(
+        self: &Arc<Self>,
+        stream: Stream,
+        successor: impl Future<Output = std::io::Result<Trusted>>,
+    ) -> std::io::Result<Trusted> {
+        let (mut reading, mut writing) = tokio::io::split(stream);
+        let mut input = BytesMut::new();
         let write = async {
-            loop {
+            // In a set of its own it is polled only when it has something to do, not for each batch.
+            let mut successor = FuturesUnordered::from_iter([successor]);
+            let better = loop {
+                tokio::select! {
+                    biased;
+                    Some(better) = successor.next() => break better?,
+                    () = self.has_requests() => {}
+                }
                 let out = self.state.lock().take();
-                if out.is_empty() {
-                    self.bell.notified().await;
-                } else {
-                    self.write(&mut writing, &out).await?;
-                }
-            }
-        };
-        let read = async {
-            let mut input = BytesMut::new();
-            loop {
-                input.reserve(16 * 1024);
-                let read = reading.read_buf(&mut input).await?;
-                if read == 0 {
-                    return Err(ErrorKind::UnexpectedEof.into());
-                }
-                metrics::PEER_INPUT_BYTES.add(read as u64);
-                while let Some(frame) = take_frame(&mut input).map_err(invalid)? {
-                    let response = Response::read(frame.body).map_err(invalid)?;
-                    if let Some(sender) = self.state.lock().hear(frame.id) {
-                        let _ = sender.send(Ok(response));
-                    }
-                }
-            }
+                self.write(&mut writing, &out).await?;
+            };
+            let _ = timeout(SWITCH.0, self.last_is_answered()).await;
+            Ok(better)
         };
         let watch = async {
             loop {
@@ -308,18 +334,58 @@ impl Link {
         let ended = tokio::select! {
             biased;
             // What has arrived while this process stood still is heard first.
-            ended = read => ended,
+            Err(error) = self.read(&mut reading, &mut input) => Err(error),
             ended = write => ended,
             ended = watch => ended,
         };
-        if ended.as_ref().is_err_and(|error: &std::io::Error| error.kind() == ErrorKind::TimedOut) {
-            abandon(reading.as_ref());
+        let stream = reading.unsplit(writing);
+        match &ended {
+            Ok(_) => drop(tokio::spawn(self.clone().hear_out(stream, input, self.state.lock().last_taken))),
+            Err(error) if error.kind() == ErrorKind::TimedOut => abandon(stream.socket()),
+            Err(_) => {}
         }
         ended
     }
 
+    async fn has_requests(&self) {
+        while self.state.lock().out.is_empty() {
+            self.bell.notified().await;
+        }
+    }
+
+    async fn last_is_answered(&self) {
+        let last = self.state.lock().last_taken;
+        while self.state.lock().waiting.contains_key(&last) {
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Takes the answers that still come on a former connection, which carried the requests up to `last`.
+    async fn hear_out(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
+        let _ = timeout(SWITCH.1, self.read(&mut stream, &mut input)).await;
+        self.state.lock().waiting.retain(|id, _| *id > last);
+    }
+
+    /// Hands answers to their callers until the connection fails.
+    async fn read(&self, reading: &mut (impl AsyncRead + Unpin), input: &mut BytesMut) -> std::io::Result<Infallible> {
+        loop {
+            input.reserve(16 * 1024);
+            let read = reading.read_buf(input).await?;
+            if read == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            metrics::PEER_INPUT_BYTES.add(read as u64);
+            while let Some(frame) = take_frame(input).map_err(invalid)? {
+                let response = Response::read(frame.body).map_err(invalid)?;
+                if let Some(sender) = self.state.lock().hear(frame.id) {
+                    let _ = sender.send(Ok(response));
+                }
+            }
+        }
+    }
+
     /// Writes all of it. Whenever there is room for more, the peer has taken some: it is there, though it answers nothing meanwhile.
-    async fn write(&self, writing: &mut OwnedWriteHalf, out: &[u8]) -> std::io::Result<()> {
+    async fn write(&self, writing: &mut WriteHalf<Stream>, out: &[u8]) -> std::io::Result<()> {
         let mut left = out;
         while !left.is_empty() {
             let written = writing.write(left).await?;
@@ -328,6 +394,7 @@ impl Link {
                 self.state.lock().silent_since = Some(Instant::now());
             }
         }
+        writing.flush().await?;
         metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
         self.state.lock().busy_until = Some(Instant::now() + Duration::from_micros(out.len() as u64 / TAKEN_PER_MICRO));
         Ok(())
@@ -337,6 +404,19 @@ impl Link {
     fn give_up(&self, node: &Node, id: NodeId) {
         self.state.lock().fall();
         node.lost(id);
+    }
+}
+
+/// Resolves with a connection that is nearer to what the settings want than the `present` one.
+async fn dial_better(addr: &str, greeting: &Greeting, policy: &LinkPolicy, present: &Protection) -> Trusted {
+    loop {
+        sleep(protection::LOOK).await;
+        if !policy.prefers(present)
+            && let Ok(Ok(welcome)) = timeout(CONNECT_PATIENCE, dial(addr, greeting)).await
+            && welcome.protection != *present
+        {
+            return (welcome.stream, welcome.protection);
+        }
     }
 }
 

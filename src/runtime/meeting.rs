@@ -11,11 +11,14 @@ use tokio::time::{sleep, timeout};
 
 use super::founding::{Claim, Claims};
 use super::links::invalid;
+use super::protection::{LinkPolicy, Protection};
 use crate::cluster::{Member, Membership, USERS};
 use crate::commands::acl::Record;
+use crate::config::Requirement;
 use crate::node::{CurrentNode, Entry, Node};
 use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::handshake::{ELSEWHERE, Hello, LinkSecret, NONCE_BYTES, Side, Step, VERSION};
+use crate::peer::handshake::{ELSEWHERE, Hello, NONCE_BYTES, Side, Step, VERSION};
+use crate::tls::Stream;
 
 /// How long one attempt to join may take.
 const JOIN_PATIENCE: Duration = Duration::from_secs(3);
@@ -23,6 +26,8 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(3);
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// How often a member that sees nobody asks where everyone is.
 const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
+/// How long TLS is tried where it is optional: a node of a version without it takes a handshake for the start of a long frame.
+const TLS_PATIENCE: Duration = Duration::from_secs(1);
 const OTHER_SECRET: &str = "the two sides do not have the same 'cluster-secret', or one has none";
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
@@ -42,8 +47,8 @@ pub struct Introduction {
     pub cluster_name: String,
     /// What the node is called.
     pub name: String,
-    /// What proofs are made with.
-    pub secret: LinkSecret,
+    /// What its links are made with.
+    pub policy: LinkPolicy,
     /// Whether others took this node for one of theirs.
     pub claims: Claims,
 }
@@ -75,7 +80,9 @@ impl Greeting {
 /// What whoever dialled gets of a link that both sides trust.
 pub struct Welcome {
     /// The link.
-    pub stream: TcpStream,
+    pub stream: Stream,
+    /// How it is protected.
+    pub protection: Protection,
     /// The members, as the other side knows them.
     pub membership: Membership,
     /// See [`Step::Welcome`].
@@ -109,10 +116,47 @@ pub(super) fn abandon(stream: &TcpStream) {
 
 /// Dials a peer.
 pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
-    let mut stream = TcpStream::connect(addr).await?;
-    tune(&stream);
+    let policy = &greeting.introduction.policy;
+    let connect = || async { TcpStream::connect(addr).await.inspect(tune) };
+    let plain = || async { greet(Stream::Plain(connect().await?), greeting).await };
+    if policy.encryption() == Requirement::No {
+        return plain().await;
+    }
+    let handshake = policy.tls.connect(connect().await?);
+    if policy.encryption() == Requirement::Yes {
+        return greet(handshake.await.map_err(explain_tls)?, greeting).await.map_err(explain_tls);
+    }
+    let Ok(Ok(stream)) = timeout(TLS_PATIENCE, handshake).await else { return plain().await };
+    match greet(stream, greeting).await {
+        // In TLS 1.3 the dialler learns only now that its certificate is refused.
+        Err(error) if ![DISMISSED, STRANGER].contains(&error.kind()) => plain().await,
+        welcome => welcome,
+    }
+}
+
+/// Makes a refusal of what TLS has against the other side, so that the log names it.
+fn explain_tls(error: Error) -> Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(why) => {
+            refusal(&format!("TLS failed ({why}): both sides need tls-cluster, and trust each other's authority"))
+        }
+        None => error,
+    }
+}
+
+/// Tells a dialler in plain that it and this node differ about TLS: a node that is only hung up on would take this one for
+/// absent, and might found a cluster of its own.
+pub async fn refuse_encryption(socket: TcpStream) {
+    let mut stream = Stream::Plain(socket);
+    refuse(&mut stream, "the two sides differ in 'tls-cluster'").await;
+    let _ = stream.shutdown().await;
+    let _ = timeout(LOOK_PATIENCE, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+}
+
+/// The dialler's side of the handshake.
+async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welcome> {
     let member = greeting.member.clone().ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is no member"))?;
-    let Introduction { cluster_name, secret, .. } = &greeting.introduction;
+    let Introduction { cluster_name, policy, .. } = &greeting.introduction;
     let hello = Hello {
         version: VERSION,
         cluster_name: cluster_name.clone(),
@@ -123,19 +167,23 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     };
     let mut input = BytesMut::new();
     let hello = send(&mut stream, &Step::Hello(hello)).await?;
-    match receive(&mut stream, &mut input).await? {
-        Step::Challenge { nonce, proof } if secret.accepts(&proof, Side::Acceptor, &hello, &nonce) => {
-            send(&mut stream, &Step::Proof(secret.proof(Side::Dialler, &hello, &nonce))).await?;
-        }
-        Step::Challenge { .. } => return Err(refusal(OTHER_SECRET)),
+    let said = [&hello[..], &stream.channel_binding()?].concat();
+    let (nonce, proof) = match receive(&mut stream, &mut input).await? {
+        Step::Challenge { nonce, proof } => (nonce, proof),
         Step::Refused(why) => return Err(refusal(&why)),
         _ => return Err(refusal("an unexpected step")),
-    }
+    };
+    let proved = policy.secrets().into_iter().find(|secret| secret.accepts(&proof, Side::Acceptor, &said, &nonce));
+    let secret = proved.ok_or_else(|| refusal(OTHER_SECRET))?;
+    send(&mut stream, &Step::Proof(secret.proof(Side::Dialler, &said, &nonce))).await?;
+    let protection = Protection { tls: stream.is_tls(), secret };
     let mut users = Vec::new();
     loop {
         match receive(&mut stream, &mut input).await? {
             Step::User(record) => users.push(record),
-            Step::Welcome { membership, former } => return Ok(Welcome { stream, membership, former, users }),
+            Step::Welcome { membership, former } => {
+                return Ok(Welcome { stream, protection, membership, former, users });
+            }
             Step::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
             Step::Refused(why) => return Err(refusal(&why)),
             _ => return Err(refusal("an unexpected step")),
@@ -145,10 +193,10 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
 
 /// Answers a dialler; with a link that both trust comes who it is, and what of its requests has arrived already.
 pub async fn accept(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     node: &Node,
     introduction: &Introduction,
-) -> std::io::Result<(Member, BytesMut)> {
+) -> std::io::Result<(Member, Protection, BytesMut)> {
     let mut input = BytesMut::new();
     let said = hear(stream, &mut input).await?;
     let Step::Hello(hello) = Step::read(said.clone()).map_err(invalid)? else {
@@ -161,16 +209,18 @@ pub async fn accept(
         return Err(refuse(stream, why).await);
     }
     let nonce = nonce();
-    let proof = introduction.secret.proof(Side::Acceptor, &said, &nonce);
+    let secret = introduction.policy.secret();
+    let said = [&said[..], &stream.channel_binding()?].concat();
+    let proof = secret.proof(Side::Acceptor, &said, &nonce);
     send(stream, &Step::Challenge { nonce, proof }).await?;
     match receive(stream, &mut input).await? {
-        Step::Proof(proof) if introduction.secret.accepts(&proof, Side::Dialler, &said, &nonce) => {}
+        Step::Proof(proof) if secret.accepts(&proof, Side::Dialler, &said, &nonce) => {}
         _ => return Err(refuse(stream, OTHER_SECRET).await),
     }
     let mut member = hello.member;
     if member.host.is_empty() {
         // It listens everywhere: others reach it where this node sees it.
-        member.host = stream.peer_addr()?.ip().to_canonical().to_string();
+        member.host = stream.socket().peer_addr()?.ip().to_canonical().to_string();
     }
     if let Some(clusters) = objection {
         introduction.claims.make(Claim { at: member.peer_addr(), clusters: clusters.clone() });
@@ -193,7 +243,7 @@ pub async fn accept(
     }
     send(stream, &Step::Welcome { membership, former }).await?;
     if is_member {
-        Ok((member, input))
+        Ok((member, Protection { tls: stream.is_tls(), secret }, input))
     } else {
         Err(refusal("it will come back under the id of the member of its name"))
     }
@@ -303,20 +353,21 @@ pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, curr
 }
 
 /// Sends a step; answers its bytes.
-async fn send(stream: &mut TcpStream, step: &Step) -> std::io::Result<Bytes> {
+async fn send(stream: &mut Stream, step: &Step) -> std::io::Result<Bytes> {
     let (mut said, mut out) = (BytesMut::new(), BytesMut::new());
     step.put(&mut said);
     put_frame(&mut out, 0, |out| out.extend_from_slice(&said));
     stream.write_all(&out).await?;
+    stream.flush().await?;
     Ok(said.freeze())
 }
 
-async fn receive(stream: &mut TcpStream, input: &mut BytesMut) -> std::io::Result<Step> {
+async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Step> {
     Step::read(hear(stream, input).await?).map_err(invalid)
 }
 
 /// The bytes of the next step.
-async fn hear(stream: &mut TcpStream, input: &mut BytesMut) -> std::io::Result<Bytes> {
+async fn hear(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Bytes> {
     loop {
         if let Some(frame) = take_frame(input).map_err(invalid)? {
             return Ok(frame.body);
@@ -330,7 +381,7 @@ async fn hear(stream: &mut TcpStream, input: &mut BytesMut) -> std::io::Result<B
     }
 }
 
-async fn refuse(stream: &mut TcpStream, why: &str) -> Error {
+async fn refuse(stream: &mut Stream, why: &str) -> Error {
     let _ = send(stream, &Step::Refused(why.to_owned())).await;
     refusal(why)
 }

@@ -19,6 +19,7 @@ mod links;
 mod meeting;
 mod peers;
 mod pidfile;
+mod protection;
 mod sockets;
 pub mod supervisor;
 mod vacant;
@@ -40,6 +41,7 @@ use self::keeper::{Ended, Keeper, Life};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
 use self::pidfile::PidFile;
+use self::protection::LinkPolicy;
 use self::sockets::Listeners;
 use self::supervisor::Supervisor;
 use self::vacant::vacant_node;
@@ -48,7 +50,6 @@ use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::config::{Config, Fsync, Settings};
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
-use crate::peer::handshake::LinkSecret;
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
 use crate::server::rename::Renames;
@@ -152,6 +153,8 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     let env = Arc::new(TokioEnv::new(links.clone()));
     let current = CurrentNode::new(vacant_node(&config, env.clone())?);
     let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
+    server.tls.configure(&config.tls).map_err(|why| StartError(format!("Failed to configure TLS: {why}")))?;
+    tokio::spawn(server.tls.clone().watch_files());
     server.keep_closed();
     listeners.serve(&server);
     tokio::spawn(server.clone().watch_logins());
@@ -160,7 +163,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         cluster_name: config.cluster_name.clone(),
         name: config.node_name.clone(),
         claims: Claims::default(),
-        secret: LinkSecret::derive(config.cluster_secret.as_ref().map_or("", |secret| secret.as_str()).as_bytes()),
+        policy: LinkPolicy { settings: settings.clone(), tls: server.tls.clone() },
     };
     let me = Whoami::take_up(&*store, &config)?;
     let (seeds, founds) = founding::others(&config);
@@ -435,7 +438,8 @@ impl Whoami {
             incarnation: wall_ms(),
             name: config.node_name.clone(),
             host: sockets::announced_host(config),
-            port: config.port.or(config.cluster_port).unwrap_or_default(),
+            port: config.client_port(),
+            tls_port: config.tls.port.unwrap_or_default(),
             cluster_port: config.cluster_port.map(|port| config.announce_port.unwrap_or(port)).unwrap_or_default(),
             peer_port: config.peer_port,
             zone: config.zone.clone(),

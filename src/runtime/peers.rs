@@ -9,16 +9,18 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Duration, timeout};
+use tokio::time::{Duration, Instant, timeout};
 
 use super::files::place_last;
 use super::links::{Links, invalid};
-use super::meeting::{Introduction, accept, tune};
+use super::meeting::{Introduction, accept, refuse_encryption, tune};
+use super::protection::LinkPolicy;
 use crate::base::id::NodeId;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::{Request, Response};
+use crate::tls::{Party, Refused, Stream};
 
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
 /// Strangers that may introduce themselves at once; others wait in the listener's queue.
@@ -76,20 +78,45 @@ pub async fn accept_peers(listener: TcpListener, current: CurrentNode, links: Ar
     }
 }
 
+/// The TLS handshake, as `tls-cluster` wants it. A node that is refused dials again and again, so the log names each
+/// reason once a minute.
+async fn secure(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Stream> {
+    static LOGGED: Mutex<Option<(String, Instant)>> = Mutex::new(None);
+    let from = socket.peer_addr()?;
+    let Refused { error, socket } = match policy.tls.accept(socket, Party::Peer, policy.encryption()).await {
+        Ok(stream) => return Ok(stream),
+        Err(refused) => refused,
+    };
+    let why = error.to_string();
+    let is_known =
+        LOGGED.lock().as_ref().is_some_and(|(last, at)| *last == why && at.elapsed() < Duration::from_secs(60));
+    if !is_known && error.kind() != std::io::ErrorKind::UnexpectedEof {
+        tracing::warn!("A connection from {from} is refused on the port for nodes: {why} (see tls-cluster)");
+        *LOGGED.lock() = Some((why, Instant::now()));
+    }
+    if let Some(socket) = socket {
+        refuse_encryption(socket).await;
+    }
+    Err(error)
+}
+
 async fn serve(
-    mut stream: TcpStream,
+    socket: TcpStream,
     current: CurrentNode,
     links: &Links,
     introduction: Introduction,
     place: OwnedSemaphorePermit,
 ) -> std::io::Result<()> {
-    tune(&stream);
-    let met = timeout(HANDSHAKE_PATIENCE, accept(&mut stream, &current.get(), &introduction)).await;
-    let (member, input) = met.map_err(|_| std::io::ErrorKind::TimedOut)??;
+    tune(&socket);
+    let policy = &introduction.policy;
+    let mut stream = timeout(HANDSHAKE_PATIENCE, secure(place_last(socket)?, policy)).await??;
+    let (member, protection, input) =
+        timeout(HANDSHAKE_PATIENCE, accept(&mut stream, &current.get(), &introduction)).await??;
+    let _counted = (!protection.tls).then(|| policy.tls.count_plain_link());
     drop(place);
     links.is_there(member.id);
     let answers = Arc::new(Answers::default());
-    let (mut reading, mut writing) = place_last(stream)?.into_split();
+    let (mut reading, mut writing) = tokio::io::split(stream);
     let write = async {
         loop {
             let out = std::mem::take(&mut *answers.out.lock());
@@ -98,6 +125,7 @@ async fn serve(
             } else {
                 answers.written.notify_one();
                 writing.write_all(&out).await?;
+                writing.flush().await?;
                 metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
             }
         }
@@ -125,6 +153,7 @@ async fn serve(
         biased;
         ended = read => ended,
         ended = write => ended,
+        why = policy.revokes(&protection) => Err(why),
     }
 }
 

@@ -10,14 +10,15 @@ use super::StartError;
 use super::links::Links;
 use super::meeting::Introduction;
 use super::peers::accept_peers;
-use crate::commands::session::Face;
 use crate::config::{Bind, Config};
 use crate::node::CurrentNode;
+use crate::server::listener::ClientPort;
 use crate::server::{Server, admin};
 
 /// Everything this node listens on.
 pub struct Listeners {
     clients: Vec<TcpListener>,
+    tls_clients: Vec<TcpListener>,
     cluster_clients: Vec<TcpListener>,
     peers: Vec<TcpListener>,
     admin: Vec<TcpListener>,
@@ -29,6 +30,7 @@ impl Listeners {
         let backlog = config.tcp_backlog;
         Ok(Listeners {
             clients: bind_all(&config.bind, config.port, backlog)?,
+            tls_clients: bind_all(&config.bind, config.tls.port, backlog)?,
             cluster_clients: bind_all(&config.bind, config.cluster_port, backlog)?,
             peers: bind_all(&config.peer_bind, Some(config.peer_port), backlog)?,
             admin: match bind_all(&config.bind, config.admin_port, backlog) {
@@ -58,10 +60,13 @@ impl Listeners {
             tokio::spawn(admin::serve(listener, server.clone()));
         }
         for listener in self.clients.drain(..) {
-            tokio::spawn(server.clone().accept(listener, Face::Plain));
+            tokio::spawn(server.clone().accept(listener, ClientPort::Plain));
+        }
+        for listener in self.tls_clients.drain(..) {
+            tokio::spawn(server.clone().accept(listener, ClientPort::Tls));
         }
         for listener in self.cluster_clients.drain(..) {
-            tokio::spawn(server.clone().accept(listener, Face::Cluster));
+            tokio::spawn(server.clone().accept(listener, ClientPort::Cluster));
         }
     }
 }

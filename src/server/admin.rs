@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::Server;
 use super::http::{MAX_HEAD, Parsed, Request, Status, parse, response};
 use crate::env::blocking;
+use crate::tls::Party;
 
 /// How long an exchange may take.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -29,7 +30,11 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
                 let server = server.clone();
                 tokio::spawn(async move {
                     // Who is slower gets nothing more, and whoever failed is gone.
-                    let _ = timeout(PATIENCE, exchange(stream, &server)).await;
+                    let _ = timeout(PATIENCE, async {
+                        let tls = server.settings.config().tls.admin_port;
+                        exchange(server.accept_or_log(stream, Party::Admin, tls).await?, &server).await.ok()
+                    })
+                    .await;
                     drop(place);
                 });
             }

@@ -11,7 +11,6 @@ mod pushes;
 mod transaction;
 mod waiting;
 
-use std::os::fd::IntoRawFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -39,12 +38,14 @@ use crate::commands::host::{Host, Pause};
 use crate::commands::session::Face;
 use crate::commands::spec::Run;
 use crate::commands::{CommandError, Session, Spec};
+use crate::config::Requirement;
 use crate::node::Node;
 use crate::replication::trace::Trace;
 use crate::replication::waiting::is_nothing;
 use crate::replication::{Finished, Started};
 use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, Shape, encode};
 use crate::storage::{StoreError, Ticket};
+use crate::tls::Stream;
 
 /// Replies of a pipeline are written when they reach this size, not only at its end.
 const FLUSH_BYTES: usize = 256 * 1024;
@@ -123,14 +124,25 @@ struct Connection {
 
 impl Server {
     /// Serves a client until it leaves or is ended. It counts from now on: others may be accepted before it has its turn.
-    pub fn serve(self: Arc<Self>, stream: TcpStream, session: Session) -> impl Future<Output = ()> + Send {
+    pub fn serve(
+        self: Arc<Self>,
+        socket: TcpStream,
+        tls: Requirement,
+        session: Session,
+    ) -> impl Future<Output = ()> + Send {
         let client = self.clients.add(session.clone());
-        self.serve_counted(stream, session, client)
+        self.serve_counted(socket, tls, session, client)
     }
 
-    async fn serve_counted(self: Arc<Self>, stream: TcpStream, session: Session, client: Arc<Client>) {
+    async fn serve_counted(
+        self: Arc<Self>,
+        socket: TcpStream,
+        tls: Requirement,
+        session: Session,
+        client: Arc<Client>,
+    ) {
         let id = session.id;
-        self.logins.set_pending(id, !session.authenticated);
+        self.logins.set_pending(id, !session.authenticated || tls == Requirement::Yes);
         let connection = Connection {
             decoder: Decoder::new(self.limits(session.authenticated)),
             trusted: session.authenticated,
@@ -156,7 +168,7 @@ impl Server {
         tokio::select! {
             biased;
             () = client.kill.notified() => {}
-            () = connection.run(stream) => {}
+            () = connection.run(socket, tls) => {}
         }
         self.clients.remove(id);
         self.logins.set_pending(id, false);
@@ -170,7 +182,11 @@ impl Server {
 }
 
 impl Connection {
-    async fn run(mut self, mut stream: TcpStream) {
+    async fn run(mut self, socket: TcpStream, tls: Requirement) {
+        let Some(mut stream) = Box::pin(self.server.meet(socket, tls, &mut self.session)).await else { return };
+        self.server.logins.set_pending(self.session.id, !self.trusted);
+        self.follow_login();
+        self.client.state.lock().session = self.session.clone();
         loop {
             // What came behind a command that waited is served before more is read.
             let waited = match self.waits.take() {
@@ -200,7 +216,7 @@ impl Connection {
                     let _ = self.say_farewell(&node, &mut stream).await;
                     if self.ends_node() {
                         // Closed by the end of the process, as with Redis: who sees it may start the node again at once.
-                        let _ = stream.into_std().map(IntoRawFd::into_raw_fd);
+                        std::mem::forget(stream);
                     }
                     return;
                 }
@@ -230,7 +246,7 @@ impl Connection {
     }
 
     /// Starts every whole request that has come, and writes the replies.
-    async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut TcpStream) -> Result<(), End> {
+    async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
         let (mut began, mut served) = (Instant::now(), 0);
         loop {

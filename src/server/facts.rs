@@ -74,7 +74,7 @@ fn server_facts(server: &Server) -> ServerFacts {
         supervised: supervised(server.settings.config().supervised),
         process_id: std::process::id(),
         run_id: server.run_id.clone(),
-        tcp_port: server.settings.config().port.unwrap_or(0),
+        tcp_port: server.settings.config().port.or(server.settings.config().tls.port).unwrap_or(0),
         now_us: server.now_us(),
         uptime_s: server.started.elapsed().as_secs(),
         executable: std::env::current_exe().map(|exe| path(&exe)).unwrap_or_default(),
@@ -268,6 +268,14 @@ fn identity(server: &Server) -> Vec<(&'static str, String)> {
         ("actor_id", server.node().replica().actor().to_string()),
         ("cluster_id", server.node().membership().cluster.to_string()),
         ("cluster_name", config.cluster_name.clone()),
+        (
+            "certificate_seconds_left",
+            server
+                .tls
+                .expires()
+                .map(|at| (at.cast_signed() - system::wall().as_secs().cast_signed()).to_string())
+                .unwrap_or_default(),
+        ),
     ]
 }
 

@@ -54,7 +54,7 @@ impl Server {
 
     /// Waits until clients have gone to others, if there are any.
     async fn see_off(&self, node: &Arc<Node>) {
-        if self.successor(&Session::default()).is_none() {
+        if [false, true].into_iter().all(|tls| self.successor(&Session { tls, ..Session::default() }).is_none()) {
             return;
         }
         node.resign().await;
@@ -104,16 +104,15 @@ impl Server {
     /// `host:port` of the node where a client is to go on, if there is any: not all at the same one.
     pub(super) fn successor(&self, client: &Session) -> Option<String> {
         let view = self.node().coordinator.view.load_full();
-        let port = view.nodes.get(&view.me)?.member.port;
-        let others = view.nodes.values().filter(|standing| {
-            let Standing { member, live, health, .. } = standing;
+        let port = view.nodes.get(&view.me)?.member.for_client(client.tls).map(|own| own.port);
+        let others = view.nodes.values().filter_map(|Standing { member, live, health, .. }| {
+            let member = member.for_client(client.tls)?;
             // It goes to another host and keeps the port: on one machine it would come back at once.
-            let finds = member.port == port || !is_redis_py(client);
-            member.id != view.me && *live && health.ready && finds && address_for(client, member).is_some()
+            let finds = Some(member.port) == port || !is_redis_py(client);
+            address_for(client, &member).filter(|_| member.id != view.me && *live && health.ready && finds)
         });
         let others: Vec<_> = others.collect();
-        let chosen = (client.id % others.len().max(1) as u64) as usize;
-        others.get(chosen).and_then(|standing| address_for(client, &standing.member))
+        others.get((client.id % others.len().max(1) as u64) as usize).cloned()
     }
 }
 

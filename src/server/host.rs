@@ -138,8 +138,19 @@ impl Host for Server {
 
     fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         check_files(pairs)?;
-        let changed = self.settings.set(pairs)?;
+        let before = self.settings.config().clone();
+        // Setting a file to the name that it has is how Redis is told to read it again.
+        let names_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with(b"tls-"));
+        let changed = self.settings.set_if(pairs, |config| {
+            if names_tls || config.tls != before.tls {
+                self.tls.configure(&config.tls).map_err(|why| format!("Unable to update TLS configuration: {why}"))?;
+            }
+            Ok(())
+        })?;
         let config = self.settings.config();
+        if config.requirepass != before.requirepass {
+            self.users.set_requirepass(users::requirepass(&config));
+        }
         changed.into_iter().for_each(|name| self.apply(name, &config));
         Ok(())
     }
@@ -244,7 +255,6 @@ impl Server {
             "strict-databases" => quorums.set_strict(|db| config.strict_databases.contains(db.0)),
             "maxmemory" => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
             "latency-monitor-threshold" => self.spikes.set_threshold(config.latency_threshold_ms),
-            "requirepass" => self.users.set_requirepass(users::requirepass(config)),
             "trace-one-in" => self.spans.configure(config),
             "slowlog-log-slower-than" | "slowlog-max-len" | "slowlog-trace" => self.slow.configure(config),
             // What else changes is in here, or read from the settings where it is needed.

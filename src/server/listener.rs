@@ -1,6 +1,6 @@
 //! Accepting clients: limits, protected mode, and sockets set as Redis sets them; and sending them away.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,8 @@ use super::starting::LOADING;
 use crate::commands::Session;
 use crate::commands::acl::Credential;
 use crate::commands::session::Face;
+use crate::config::{Config, Requirement};
+use crate::tls::{Party, Stream};
 
 const TOO_MANY: &str = "ERR max number of clients reached";
 
@@ -23,12 +25,33 @@ const PROTECTED: &str = "DENIED this node is in protected mode, because no passw
 only. To serve others: set a password with 'requirepass' (in the configuration, or with CONFIG SET from this machine); \
 or, if the network is trusted, set 'protected-mode no'.";
 
+/// The ports on which clients are served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientPort {
+    /// `port`
+    Plain,
+    /// `tls-port`
+    Tls,
+    /// `cluster-port`
+    Cluster,
+}
+
+impl ClientPort {
+    fn face_and_tls(self, config: &Config) -> (Face, Requirement) {
+        match self {
+            ClientPort::Plain => (Face::Plain, Requirement::No),
+            ClientPort::Tls => (Face::Plain, Requirement::Yes),
+            ClientPort::Cluster => (Face::Cluster, config.tls.cluster_port),
+        }
+    }
+}
+
 impl Server {
-    /// Accepts clients of a face for as long as the listener lives.
-    pub async fn accept(self: Arc<Self>, listener: TcpListener, face: Face) {
+    /// Accepts clients for as long as the listener lives.
+    pub async fn accept(self: Arc<Self>, listener: TcpListener, port: ClientPort) {
         loop {
             match listener.accept().await {
-                Ok((stream, peer)) => self.clone().receive(stream, peer, face),
+                Ok((stream, peer)) => self.clone().receive(stream, peer, port),
                 Err(error) => {
                     // Out of descriptors, most likely: others must leave first.
                     tracing::warn!("a client could not be accepted: {error}");
@@ -39,16 +62,16 @@ impl Server {
     }
 
     /// Lets a client in, if there is room for it. Whoever has just left may still be counted.
-    fn receive(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, face: Face) {
+    fn receive(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
         match SENT_AWAY.try_acquire() {
             Ok(place) if self.is_full() => {
                 tokio::spawn(async move {
                     sleep(LEAVING).await;
                     drop(place);
-                    self.admit(stream, peer, face);
+                    self.admit(stream, peer, port);
                 });
             }
-            _ => self.admit(stream, peer, face),
+            _ => self.admit(stream, peer, port),
         }
     }
 
@@ -61,15 +84,16 @@ impl Server {
         !peer.ip().to_canonical().is_loopback() && self.settings.config().protected_mode && self.users.is_open()
     }
 
-    fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, face: Face) {
+    fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
         let config = self.settings.config();
+        let (face, tls) = port.face_and_tls(&config);
         if self.is_full() {
-            return self.turn_away(stream, TOO_MANY);
+            return self.turn_away(stream, tls, TOO_MANY);
         }
         let is_early = self.is_starting();
         if self.is_protected_from(peer) {
             // A node that starts may yet learn of a password.
-            return self.turn_away(stream, if is_early { LOADING } else { PROTECTED });
+            return self.turn_away(stream, tls, if is_early { LOADING } else { PROTECTED });
         }
         let _ = stream.set_nodelay(true);
         if let Some(interval) = config.tcp_keepalive {
@@ -84,18 +108,51 @@ impl Server {
             self.slots.note(&self.node());
         }
         self.stats.here().connections.add(1);
-        tokio::spawn(self.serve(stream, session));
+        tokio::spawn(self.serve(stream, tls, session));
     }
 
-    fn turn_away(&self, mut stream: TcpStream, why: &str) {
+    /// The handshake of a client, where its port has one. Its certificate may log it in.
+    pub(super) async fn meet(&self, socket: TcpStream, tls: Requirement, session: &mut Session) -> Option<Stream> {
+        let stream = self.handshake(socket, tls).await?;
+        session.tls = stream.is_tls();
+        if self.settings.config().tls.user_by_name
+            && let Some(name) = stream.common_name()
+        {
+            self.log_in_by_certificate(session, &name);
+        }
+        Some(stream)
+    }
+
+    async fn handshake(&self, socket: TcpStream, tls: Requirement) -> Option<Stream> {
+        // A plain client may be told something before it has said a word.
+        if tls == Requirement::No {
+            return Some(Stream::Plain(socket));
+        }
+        self.accept_or_log(socket, Party::Client, tls).await
+    }
+
+    /// A connection after its handshake; the log says why there is none.
+    pub(super) async fn accept_or_log(&self, socket: TcpStream, party: Party, tls: Requirement) -> Option<Stream> {
+        let (from, port) = (socket.peer_addr().ok()?, socket.local_addr().ok()?.port());
+        let met = self.tls.accept(socket, party, tls).await.map_err(|refused| refused.error);
+        if let Some(error) = met.as_ref().err().filter(|error| error.kind() != ErrorKind::UnexpectedEof) {
+            tracing::warn!("A client from {from} is refused on port {port}: {error}");
+        }
+        met.ok()
+    }
+
+    fn turn_away(self: Arc<Self>, stream: TcpStream, tls: Requirement, why: &str) {
         let why = format!("-{why}\r\n").into_bytes();
         self.stats.here().rejected_connections.add(1);
         // They do not count as clients, and each has a file open: in a crowd the others are gone at once.
         let Ok(place) = SENT_AWAY.try_acquire() else {
-            let _ = stream.into_std().and_then(|mut stream| stream.write(&why));
+            if tls == Requirement::No {
+                let _ = stream.into_std().and_then(|mut stream| stream.write(&why));
+            }
             return;
         };
         tokio::spawn(async move {
+            let Ok(Some(mut stream)) = timeout(MOMENT, self.handshake(stream, tls)).await else { return };
             let _ = stream.write_all(&why).await;
             let _ = timeout(MOMENT, see_out(&mut stream)).await;
             drop(place);
@@ -114,7 +171,7 @@ const MOMENT: Duration = Duration::from_secs(1);
 
 /// Ends a connection from this side. What its client still sends is read: else the kernel would reset the connection, and a
 /// client that is writing would never read why.
-pub(super) async fn see_out(stream: &mut TcpStream) {
+pub(super) async fn see_out(stream: &mut Stream) {
     let _ = stream.shutdown().await;
     let mut rest = vec![0; 16 * 1024];
     while let Ok(Ok(1..)) = timeout(MOMENT, stream.read(&mut rest)).await {}

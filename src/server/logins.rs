@@ -120,6 +120,16 @@ impl Server {
         Ok(())
     }
 
+    /// `tls-auth-clients-user`. A client whose certificate names no user that is on stays `default`, as in Redis.
+    pub(super) fn log_in_by_certificate(&self, session: &mut Session, name: &[u8]) {
+        let accepted = session.log_in(&self.users, name, Credential::Certificate);
+        if let Some(early) = &mut session.early {
+            *early = (Bytes::copy_from_slice(name), Credential::Certificate);
+        } else if !accepted {
+            self.log_denial(session, name, "", &Denial::of(Reason::Certificate, b""), session.context());
+        }
+    }
+
     /// Ends connections that do not log in, for as long as the node runs.
     pub async fn watch_logins(self: Arc<Self>) {
         loop {

@@ -94,6 +94,8 @@ impl Server {
         page.whole(&m::CONNECTIONS_LIMIT, &[], self.settings.config().maxclients.into());
         page.count(&m::CONNECTIONS_ACCEPTED, &[], stats.total(|all| &all.connections));
         page.count(&m::CONNECTIONS_REJECTED, &[], stats.total(|all| &all.rejected_connections));
+        page.whole(&m::CERTIFICATE_EXPIRY, &[], self.tls.expires().unwrap_or(0));
+        page.whole(&m::PLAIN_LINKS, &[], self.tls.plain_links());
         page.count(&m::CLIENT_INPUT_BYTES, &[], stats.total(|all| &all.input_bytes));
         page.count(&m::CLIENT_OUTPUT_BYTES, &[], stats.total(|all| &all.output_bytes));
     }

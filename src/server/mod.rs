@@ -54,6 +54,7 @@ use crate::commands::acl::{DenialLog, Users};
 use crate::commands::host::Pause;
 use crate::config::Settings;
 use crate::node::{CurrentNode, Node};
+use crate::tls::Tls;
 
 use self::clients::Clients;
 use self::hot::HotKeys;
@@ -87,6 +88,8 @@ pub struct Server {
     pub settings: Arc<Settings>,
     /// Names that its commands have; none when they have their own.
     pub renames: Option<Renames>,
+    /// Its certificates.
+    pub tls: Arc<Tls>,
     /// Who is connected.
     pub clients: Clients,
     /// Who may do what.
@@ -161,6 +164,7 @@ impl Server {
             spans: Spans::new(&settings.config()),
             settings,
             renames,
+            tls: Arc::default(),
             clients: Clients::default(),
             roaming: Roaming::default(),
             stats: Stats::new(),

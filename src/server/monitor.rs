@@ -16,7 +16,7 @@ use crate::commands::{Call, Spec};
 
 impl Server {
     /// Shows monitors a command that a client has `db` for.
-    pub(super) fn show(&self, session: &Session, db: Db, spec: &Spec, args: &[Bytes]) {
+    pub(super) fn show(&self, session: &Session, db: Db, spec: &'static Spec, args: &[Bytes]) {
         // Only scripts are flagged SKIP_MONITOR, and are shown all the same: Redis does that where it runs them.
         if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
             return;
@@ -33,7 +33,7 @@ pub(super) fn line_of_script(db: Db, call: &Call) -> Bytes {
 }
 
 /// `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.
-fn line(now_us: u64, db: Db, from: &str, spec: &Spec, args: &[Bytes]) -> Bytes {
+fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) -> Bytes {
     let secret = slow::secrets(spec, args);
     let mut line = format!("{}.{:06} [{} {from}]", now_us / 1_000_000, now_us % 1_000_000, db.0);
     for (at, arg) in args.iter().enumerate() {

@@ -50,7 +50,8 @@ impl Server {
             let described = described(&view, &members, standing);
             let believed = believed(&view, standing, opinion(id));
             let own = self.known_of_itself(id == view.me);
-            Reply::map(described.into_iter().chain(believed).chain(self.round_trip(id)).chain(own))
+            let tls = standing.member.for_client(true).map(|member| ("tls-address", Reply::bulk(member.client_addr())));
+            Reply::map(described.into_iter().chain(believed).chain(self.round_trip(id)).chain(own).chain(tls))
         }))
     }
 

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use crate::commands::facts::{SlowEntry, TracedStep};
 use crate::commands::spec::Flags;
-use crate::commands::{Session, Spec};
-use crate::config::Config;
+use crate::commands::{Call, Session, Spec};
+use crate::config::{self, Config};
 use crate::resp::Arguments;
 
 /// Redis keeps so many arguments of a command; the last place says how many more there were.
@@ -22,8 +22,6 @@ const MAX_ARGUMENTS: usize = 32;
 const MAX_BYTES: usize = 128;
 /// Stands for what nobody may read.
 pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
-/// Settings whose values are secrets, on any server whose configuration somebody may try here.
-const SECRETS: [&[u8]; 5] = [b"requirepass", b"masterauth", b"masteruser", b"cluster-secret", b"tls-key-file-pass"];
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -152,16 +150,26 @@ fn shortened(arg: &Bytes) -> Bytes {
 }
 
 /// Which arguments nobody may read afterwards.
-pub(super) fn secrets<'a>(spec: &Spec, args: &'a [Bytes]) -> Box<dyn Fn(usize) -> bool + 'a> {
-    let named =
-        |at: usize| args.get(at).is_some_and(|name| SECRETS.iter().any(|secret| name.eq_ignore_ascii_case(secret)));
+pub(super) fn secrets<'a>(spec: &'static Spec, args: &'a [Bytes]) -> Box<dyn Fn(usize) -> bool + 'a> {
+    let named = |at: usize| {
+        let directive = args.get(at).and_then(|name| config::find(str::from_utf8(name).ok()?));
+        directive.is_some_and(|directive| directive.concealed || directive.name == "masteruser")
+    };
+    if let Some(inner) = (Call { spec, args }).behind_prefix() {
+        let skipped = args.len() - inner.args.len();
+        if inner.behind_prefix().is_some() {
+            return Box::new(move |at| at > skipped);
+        }
+        let secret = secrets(inner.spec, inner.args);
+        return Box::new(move |at| at.checked_sub(skipped).is_some_and(&secret));
+    }
     match (spec.container, spec.name) {
         (_, "AUTH") => Box::new(|at| at > 0),
         ("ACL", _) => Box::new(|at| at > 1),
         ("CONFIG", "SET") => Box::new(move |at| at > 2 && at % 2 == 1 && named(at - 1)),
         (_, "HELLO") => {
-            let auth = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth")).unwrap_or(usize::MAX);
-            Box::new(move |at| at > auth && at - auth <= 2)
+            let is_auth = |at: usize| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"));
+            Box::new(move |at| (at.saturating_sub(2)..at).any(is_auth))
         }
         _ => Box::new(|_| false),
     }
@@ -229,6 +237,8 @@ mod tests {
             ("hello 3 auth me hush setname x", "hello 3 auth (redacted) (redacted) setname x"),
             ("config set timeout 5 requirepass hush", "config set timeout 5 requirepass (redacted)"),
             ("acl setuser me >hush", "acl setuser (redacted) (redacted)"),
+            ("dynamo.with r 1 auth hush", "dynamo.with r 1 auth (redacted)"),
+            ("config set cluster-secret-alternate hush", "config set cluster-secret-alternate (redacted)"),
             ("set auth hush", "set auth hush"),
         ];
         for (command, shown) in cases {

@@ -34,6 +34,8 @@ pub struct Node {
     pub name: String,
     /// `host:port` for clients.
     pub address: String,
+    /// `host:port` for clients with TLS; empty if it has no port of its own for them.
+    pub tls_address: String,
     /// What fails together with it.
     pub zone: String,
     /// Its share of the data against those of others.
@@ -86,6 +88,7 @@ impl Node {
         Node {
             name: said("name"),
             address: said("address"),
+            tls_address: said("tls-address"),
             zone: said("zone"),
             weight: number("weight"),
             owned: number("owned"),

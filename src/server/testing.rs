@@ -83,6 +83,7 @@ pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore
         host: "127.0.0.1".into(),
         port: 6379,
         cluster_port: 7000,
+        tls_port: 0,
         peer_port: 16379,
         zone: "here".into(),
         weight: 1,

@@ -111,6 +111,7 @@ fn member(id: NodeId) -> Member {
         host: String::new(),
         port: 1,
         cluster_port: 0,
+        tls_port: 0,
         peer_port: 2,
         zone: String::new(),
         weight: 1,

@@ -24,6 +24,7 @@ const LEFT_OUT: &[&str] = &[
     "CLIENT|KILL",
     "CLIENT|REPLY",
     "CONFIG|SET",
+    "ACL|SETUSER",
     "WAIT",
     "WAITAOF",
     "BLPOP",

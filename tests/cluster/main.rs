@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
 mod backup;
+mod certificates;
 mod clients;
 mod crowd;
 mod disk;
@@ -17,6 +18,7 @@ mod grow;
 mod kill;
 mod large;
 mod limits;
+mod links;
 mod moving;
 mod operate;
 mod order;
@@ -28,13 +30,16 @@ mod publish;
 mod replicas;
 mod restart;
 mod scripts;
+mod secrets;
 mod see;
 #[path = "../common/skip.rs"]
 mod skip;
 mod startup;
 mod streams;
+mod tls;
 mod transactions;
 mod upgrade;
+mod users;
 mod wiped;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/wire.rs"]

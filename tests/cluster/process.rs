@@ -229,6 +229,15 @@ pub fn is_starting(answer: &Value) -> bool {
     matches!(answer, Value::Error(text) if text.starts_with("LOADING "))
 }
 
+/// Waits until something is so.
+pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
+        assert!(began.elapsed() < PATIENCE, "it never became so: {what}");
+        sleep(Duration::from_millis(20));
+    }
+}
+
 /// Sends a signal by name.
 pub fn signal(pid: u32, name: &str) {
     assert!(Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap().success());

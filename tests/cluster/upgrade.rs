@@ -80,6 +80,7 @@ impl Program {
             host: "127.0.0.1".into(),
             port: 1,
             cluster_port: 0,
+            tls_port: 0,
             peer_port: port,
             zone: "default".into(),
             weight: 1,

@@ -69,8 +69,8 @@ impl From<&str> for Value {
 }
 
 /// A connection.
-pub struct Wire {
-    stream: BufReader<TcpStream>,
+pub struct Wire<S = TcpStream> {
+    stream: BufReader<S>,
 }
 
 impl Wire {
@@ -87,12 +87,23 @@ impl Wire {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(patience))?;
         stream.set_write_timeout(Some(patience))?;
-        Ok(Wire { stream: BufReader::with_capacity(64 * 1024, stream) })
+        Ok(Wire::new(stream))
     }
 
     /// A connection to a node that is there.
     pub fn to(port: u16) -> Wire {
         Wire::open(port).unwrap_or_else(|error| panic!("port {port}: {error}"))
+    }
+
+    /// Another hand on the same connection, for writing while this one reads.
+    pub fn writer(&self) -> TcpStream {
+        self.stream.get_ref().try_clone().unwrap()
+    }
+}
+
+impl<S: Read + Write> Wire<S> {
+    pub fn new(stream: S) -> Wire<S> {
+        Wire { stream: BufReader::with_capacity(64 * 1024, stream) }
     }
 
     /// One command, one reply.
@@ -141,11 +152,6 @@ impl Wire {
             b'%' => self.many(number()? * 2),
             _ => Err(Error::new(ErrorKind::InvalidData, format!("a reply that begins {:?}", char::from(*mark)))),
         }
-    }
-
-    /// Another hand on the same connection, for writing while this one reads.
-    pub fn writer(&self) -> TcpStream {
-        self.stream.get_ref().try_clone().unwrap()
     }
 
     fn bulk(&mut self, length: i64) -> Result<Value> {

@@ -23,7 +23,7 @@ fn target(name: &'static str) -> Target {
 
 /// Every number that a message may begin with, before zeros and before ones.
 fn beginnings() -> Vec<Vec<u8>> {
-    (0..40u8).flat_map(|number| [0, 1].map(|byte| [vec![number], vec![byte; 60]].concat())).collect()
+    (0..50u8).flat_map(|number| [0, 1].map(|byte| [vec![number], vec![byte; 60]].concat())).collect()
 }
 
 /// What is read is written as something that is read as the same.

@@ -4,7 +4,7 @@
     tests/redis/run.py REDIS [--binary target/release/redynamo] [--server redis-server] [UNIT ...]
 
 REDIS is a checkout of Redis 7.2 (`git clone --branch 7.2 https://github.com/redis/redis`). If it was built, its own server
-is the one to compare with. Needs tclsh. A unit is a file of its suite without the ending, such as `unit/type/string`.
+is the one to compare with. Needs tclsh, and for `unit/tls` tcl-tls, openssl and a server with TLS. A unit is a file of its suite without the ending, such as `unit/type/string`.
 
 Printed are the tests that the redis-server passes and the node does not, with what the suite says of each, and the share
 of those that pass. `docs/redis-suite.md` has the reasons; a test that fails and is not named there is an error, as is one
@@ -17,6 +17,8 @@ import hashlib
 import json
 import pathlib
 import re
+import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -36,6 +38,8 @@ UNITS = """
     unit/introspection-2 unit/bitops unit/bitfield unit/geo unit/hyperloglog unit/lazyfree unit/wait unit/pause unit/querybuf
     unit/networking unit/replybufsize integration/redis-cli
 """.split()
+# These start servers of their own, with their own settings.
+STARTING = ["unit/auth", "unit/acl", "unit/acl-v2", "unit/tls"]
 DENIED = "-needs:debug -needs:pfdebug -needs:repl -needs:save -needs:config-maxmemory -needs:config-resetstat -needs:latency"
 OPTIONS = ["--durable", "--ignore-encoding", "--ignore-digest", "--no-latency", "--tags", DENIED, "--clients", "1"]
 UNREACHED = "was not reached"
@@ -54,10 +58,13 @@ def main():
     server = options.server or (str(own) if own.exists() else "redis-server")
     RESULTS.mkdir(parents=True, exist_ok=True)
     reasons, expected, failed, unexplained = named(), 0, 0, []
-    for unit in options.units or UNITS:
+    for unit in options.units or UNITS + STARTING:
         real = run_real(options.redis, unit, server)
         log = RESULTS / f"{unit.replace('/', '-')}.log"
-        ours = run_unit(options.redis, unit, lambda directory: node(options.binary, directory), log)
+        if unit in STARTING:
+            ours = run_starting(options.redis, unit, options.binary, log)
+        else:
+            ours = run_unit(options.redis, unit, lambda directory: node(options.binary, directory), log)
         wanted = [test for test, outcome in real.items() if outcome is None]
         failing = {test: ours.get(test, UNREACHED) for test in wanted if ours.get(test, UNREACHED) is not None}
         expected, failed = expected + len(wanted), failed + len(failing)
@@ -96,7 +103,10 @@ def run_real(redis, unit, binary):
     version = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
     kept = RESULTS / f"{unit.replace('/', '-')}-{hashlib.sha256(version.encode()).hexdigest()[:8]}.json"
     if not kept.exists():
-        found = run_unit(redis, unit, lambda directory: real_server(binary, directory))
+        if unit in STARTING:
+            found = run_starting(redis, unit, binary)
+        else:
+            found = run_unit(redis, unit, lambda directory: real_server(binary, directory))
         kept.write_text(json.dumps([[*test, why] for test, why in found.items()]))
     return {(name, number): why for name, number, why in json.loads(kept.read_text())}
 
@@ -128,6 +138,33 @@ def run_unit(redis, unit, start, log=None):
             output = (expired.stdout or b"").decode(errors="replace")
         finally:
             stop()
+    if log:
+        log.write_text(output)
+    return outcomes(re.sub(r"\x1b\[[0-9;]*m", "", output), unit)
+
+
+def run_starting(redis, unit, binary, log=None):
+    """As run_unit, in a copy of the suite in which `binary` is the server that it starts."""
+    with tempfile.TemporaryDirectory() as directory:
+        copy = pathlib.Path(directory)
+        shutil.copytree(redis / "tests", copy / "tests")
+        (copy / "src").mkdir()
+        server = copy / "src" / "redis-server"
+        program = shlex.quote(str(pathlib.Path(shutil.which(binary)).resolve()))
+        # The suite waits for this line of a Redis.
+        server.write_text(f'#!/bin/sh\necho " PID: $$ Server initialized"\nexec {program} "$@" --pidfile ""\n')
+        server.chmod(0o755)
+        command = ["tclsh", "tests/test_helper.tcl", "--single", unit, "--durable", "--clients", "1"]
+        command += ["--baseport", str(nodes.free_base(100)), "--portcount", "100"]
+        if unit == "unit/tls":
+            (copy / "tests" / "tls").mkdir(exist_ok=True)
+            # A known group, since making one takes minutes.
+            group = "openssl genpkey -genparam -algorithm DH -pkeyopt group:ffdhe2048 -out tests/tls/redis.dh"
+            for words in (group.split(), [redis.resolve() / "utils" / "gen-test-certs.sh"]):
+                subprocess.run(words, cwd=copy, check=True, capture_output=True)
+            # It needs REPLICAOF, and its failure leaves the suite without a server for the tests behind it.
+            command += ["--tls", "--skiptest", "TLS: Verify tls-cert-file is also used as a client cert if none specified"]
+        output = subprocess.run(command, cwd=copy, capture_output=True, text=True, errors="replace", timeout=PATIENCE).stdout
     if log:
         log.write_text(output)
     return outcomes(re.sub(r"\x1b\[[0-9;]*m", "", output), unit)

@@ -10,19 +10,20 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::{Connection, End, FLUSH_BYTES};
 use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use crate::commands::Session;
 use crate::config::OutputLimit;
+use crate::metrics;
 use crate::node::Node;
 use crate::replication::Finished;
 use crate::replication::long::{count, read_on};
 use crate::resp::{Long, Protocol, Reply, encode};
 use crate::server::clients::Unread;
 use crate::server::listener::see_out;
+use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 
 /// Bytes that a read makes room for.
 const READ_BYTES: usize = 16 * 1024;
@@ -43,6 +44,8 @@ pub(super) struct Exchange {
     has_read: bool,
     /// The client sends nothing more. It may still read.
     at_end: bool,
+    /// The client has sent something.
+    has_spoken: bool,
 }
 
 impl Exchange {
@@ -54,7 +57,7 @@ impl Exchange {
 
 impl Connection {
     /// Waits for requests, and sends meanwhile what is unsent.
-    pub(super) async fn read(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn read(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !std::mem::take(&mut self.exchange.has_read) {
             if self.exchange.at_end {
                 return Err(End::AfterReply);
@@ -70,7 +73,7 @@ impl Connection {
     }
 
     /// Reads some of what the client sends, or sends some of what it has not taken, whichever can be done first.
-    async fn go_on(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    async fn go_on(&mut self, stream: &mut Stream) -> Result<(), End> {
         let limit = self.server.settings.config().client_query_buffer_limit;
         if (self.input.len() + self.decoder.held()) as u64 > limit {
             let Session { id, addr, .. } = &self.session;
@@ -90,7 +93,7 @@ impl Connection {
         let read = if unsent.is_empty() {
             stream.read_buf(&mut self.input).await
         } else {
-            let (mut reader, mut writer) = stream.split();
+            let (mut reader, mut writer) = tokio::io::split(stream);
             tokio::select! {
                 sent = writer.write_buf(unsent) => return self.note_sent(sent),
                 read = reader.read_buf(&mut self.input), if !*at_end => read,
@@ -99,7 +102,13 @@ impl Connection {
         };
         match read.map_err(|_| End::Gone)? {
             0 => self.exchange.at_end = true,
+            _ if !self.exchange.has_spoken && self.input.starts_with(&[HANDSHAKE, 3]) => {
+                tracing::warn!("A client from {} is refused: {UNEXPECTED_TLS}", self.session.addr);
+                metrics::TLS_HANDSHAKES_FAILED.increment();
+                return Err(End::Gone);
+            }
             count => {
+                self.exchange.has_spoken = true;
                 self.exchange.has_read = true;
                 self.server.stats.here().reads.add(1);
                 self.server.stats.here().input_bytes.add(count as u64);
@@ -121,7 +130,7 @@ impl Connection {
     }
 
     /// Waits for what the replies depend on, then sends them.
-    pub(super) async fn finish_batch(&mut self, node: &Node, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn finish_batch(&mut self, node: &Node, stream: &mut Stream) -> Result<(), End> {
         self.drain().await;
         let mut ended = Ok(());
         if let Some((ticket, at)) = self.commit.take()
@@ -141,7 +150,7 @@ impl Connection {
     }
 
     /// Sends the replies, as far as the client takes them. While it leaves too many unread, its requests are read and wait.
-    pub(super) async fn write(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn write(&mut self, stream: &mut Stream) -> Result<(), End> {
         self.server.stats.here().writes.add(1);
         self.server.stats.here().output_bytes.add(self.output.len() as u64);
         let (size, mut written) = (self.output.len(), 0);
@@ -166,7 +175,7 @@ impl Connection {
     }
 
     /// Sends everything; requests that come meanwhile wait.
-    pub(super) async fn send_all(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn send_all(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;
         }
@@ -174,7 +183,7 @@ impl Connection {
     }
 
     /// Reads and sends a part at a time.
-    async fn write_long(&mut self, stream: &mut TcpStream, protocol: Protocol, long: &Long) -> Result<(), End> {
+    async fn write_long(&mut self, stream: &mut Stream, protocol: Protocol, long: &Long) -> Result<(), End> {
         let env = self.server.node().coordinator.env.clone();
         let (mut part, mut more) = (BytesMut::new(), true);
         let shape = long.shape();
@@ -222,7 +231,7 @@ impl Connection {
     }
 
     /// Ends the connection once the client has what it was answered. What it still sends is not run.
-    pub(super) async fn say_farewell(&mut self, node: &Node, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn say_farewell(&mut self, node: &Node, stream: &mut Stream) -> Result<(), End> {
         self.finish_batch(node, stream).await?;
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;
@@ -238,7 +247,7 @@ impl Connection {
 }
 
 /// Sends what the kernel takes at once.
-fn send_now(stream: &TcpStream, bytes: &[u8]) -> Result<usize, End> {
+fn send_now(stream: &mut Stream, bytes: &[u8]) -> Result<usize, End> {
     match stream.try_write(bytes) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
         sent => sent.map_err(|_| End::Gone),

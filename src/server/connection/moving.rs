@@ -2,12 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use tokio::net::TcpStream;
-
 use super::{Connection, End};
 use crate::commands::session::{Face, Notices};
 use crate::resp::{Reply, encode};
 use crate::server::handover::patience;
+use crate::tls::Stream;
 
 impl Connection {
     /// Whether the client asked for notices, and has not been sent away by one.
@@ -15,7 +14,7 @@ impl Connection {
         self.session.notices != Notices::Off && !self.told
     }
 
-    pub(super) async fn read_or_move(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn read_or_move(&mut self, stream: &mut Stream) -> Result<(), End> {
         while self.may_be_moved() {
             let client = self.client.clone();
             tokio::select! {
@@ -31,14 +30,14 @@ impl Connection {
         self.read(stream).await
     }
 
-    async fn say_where_slots_went(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    async fn say_where_slots_went(&mut self, stream: &mut Stream) -> Result<(), End> {
         let Some(notice) = self.server.tell_of_slots(&mut self.session) else { return Ok(()) };
         encode(&notice, self.session.protocol, &mut self.output);
         self.write(stream).await
     }
 
     /// `MOVING`, the number of the notice, seconds that are left, and where to go.
-    async fn say_where_to_go(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    async fn say_where_to_go(&mut self, stream: &mut Stream) -> Result<(), End> {
         self.told = true;
         let Some(address) = self.server.successor(&self.session) else { return Ok(()) };
         let address = match self.session.notices {

@@ -1,12 +1,11 @@
 //! Writing what a connection did not ask for: messages of its subscriptions and what it monitors, while it waits for requests and after each
 //! batch of replies. A connection without subscriptions never comes here.
 
-use tokio::net::TcpStream;
-
 use super::{Connection, End, FLUSH_BYTES};
 use crate::commands::{Call, Spec};
 use crate::resp::{Arguments, encode};
 use crate::server::pubsub::Inbox;
+use crate::tls::Stream;
 
 impl Connection {
     /// Shows monitors a request that will be run.
@@ -23,7 +22,7 @@ impl Connection {
     }
 
     /// Waits for requests, and writes what is heard meanwhile. Such a connection is never idle.
-    pub(super) async fn read_or_hear(&mut self, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn read_or_hear(&mut self, stream: &mut Stream) -> Result<(), End> {
         let Some(inbox) = self.server.pubsub.inbox(self.session.id) else { return self.read(stream).await };
         loop {
             self.write_heard(stream, &inbox).await?;
@@ -36,7 +35,7 @@ impl Connection {
     }
 
     /// Writes all that its inbox has.
-    pub(super) async fn write_heard(&mut self, stream: &mut TcpStream, inbox: &Inbox) -> Result<(), End> {
+    pub(super) async fn write_heard(&mut self, stream: &mut Stream, inbox: &Inbox) -> Result<(), End> {
         loop {
             let heard = inbox.take(FLUSH_BYTES);
             if heard.is_empty() {

@@ -4,7 +4,6 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -18,6 +17,7 @@ use crate::replication::{Finished, Task, waiting};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
 use crate::server::slow::Held;
+use crate::tls::Stream;
 
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
@@ -58,7 +58,7 @@ impl Connection {
 
     /// Waits until the command has something, its time is over, or somebody ends its waiting; then its reply stands in the
     /// buffer.
-    pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut TcpStream) -> Result<(), End> {
+    pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut Stream) -> Result<(), End> {
         let Waiting { spec, task, patience, held } = waiting;
         let (unblock, unblocked) = oneshot::channel();
         self.client.state.lock().unblock = Some(unblock);

@@ -7,7 +7,7 @@ use std::fmt;
 use super::{Node, Own, Survey};
 
 /// Settings that have to be the same on every node.
-pub(super) const ALIKE: [&str; 8] = [
+pub(super) const ALIKE: [&str; 9] = [
     "databases",
     "read-quorum",
     "write-quorum",
@@ -16,6 +16,7 @@ pub(super) const ALIKE: [&str; 8] = [
     "strict-databases",
     "max-clock-skew-ms",
     "notify-keyspace-events",
+    "tls-cluster",
 ];
 
 /// Files that the store and the links to other nodes need besides clients.
@@ -64,7 +65,7 @@ impl fmt::Display for Finding {
 type Check = fn(&Survey) -> Vec<Finding>;
 
 /// Every check, with what is so when it finds nothing.
-const CHECKS: [(Check, &str); 11] = [
+const CHECKS: [(Check, &str); 12] = [
     (answers, "all nodes answer"),
     (reachability, "all nodes reach each other"),
     (layouts, "all nodes have the same layout"),
@@ -74,6 +75,7 @@ const CHECKS: [(Check, &str); 11] = [
     (disks, "there is room on all disks"),
     (limits, "enough files may be open for all clients"),
     (settings, "settings that have to be alike are"),
+    (certificates, "no certificate expires within a month"),
     (versions, "all nodes run the same version"),
     (repairs, "copies are compared in time, and nothing waits for long"),
 ];
@@ -100,6 +102,18 @@ fn bad(what: String, advice: &str) -> Finding {
 
 fn doubtful(what: String, advice: &str) -> Finding {
     Finding { grade: Grade::Doubtful, what, advice: advice.to_owned() }
+}
+
+fn certificates(survey: &Survey) -> Vec<Finding> {
+    let advice = "write a new one to the same files: redynamo help RedynamoCertificateExpiring";
+    let finding =
+        |(node, own): (&Node, &Own)| match own.text("certificate_seconds_left").parse::<i64>().ok()?.div_euclid(86_400)
+        {
+            ..0 => Some(bad(format!("the certificate of {} has expired", node.name), advice)),
+            days @ 0..30 => Some(doubtful(format!("the certificate of {} expires in {days} days", node.name), advice)),
+            _ => None,
+        };
+    survey.answered().filter_map(finding).collect()
 }
 
 fn answers(survey: &Survey) -> Vec<Finding> {
@@ -272,6 +286,7 @@ pub(crate) mod tests {
         };
         let node = |name: &&str| Node {
             name: (*name).to_owned(),
+            tls_address: String::new(),
             address: "127.0.0.1:1".to_owned(),
             zone: "default".to_owned(),
             weight: 1,

@@ -1,0 +1,120 @@
+//! The settings of TLS, typed. Their files are read by [`crate::tls`], and only if some port uses TLS.
+
+use std::path::PathBuf;
+
+use super::typed::{Unfit, Values};
+use super::types::Secret;
+
+/// The cache of sessions takes its room at once, so there is a limit, also where Redis has none.
+const MAX_SESSIONS: usize = 1 << 20;
+
+/// Whether something is asked of the other side of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requirement {
+    /// It is not.
+    No,
+    /// The other side chooses.
+    Optional,
+    /// It is required.
+    Yes,
+}
+
+/// A certificate and its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyFiles {
+    /// The certificate, with its chain behind it.
+    pub certificate: PathBuf,
+    /// The key; it may be in the same file.
+    pub key: PathBuf,
+    /// What the key is encrypted with.
+    pub password: Option<Secret>,
+}
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// Port of the plain face over TLS.
+    pub port: Option<u16>,
+    /// TLS between nodes.
+    pub cluster: Requirement,
+    /// TLS on the port of the cluster face.
+    pub cluster_port: Requirement,
+    /// TLS on the admin port.
+    pub admin_port: Requirement,
+    /// What this node shows.
+    pub server: Option<KeyFiles>,
+    /// What it shows when it dials, if that is something else.
+    pub client: Option<KeyFiles>,
+    /// A file of trusted authorities.
+    pub authority_file: Option<PathBuf>,
+    /// A directory of them.
+    pub authority_dir: Option<PathBuf>,
+    /// Certificates of clients.
+    pub auth_clients: Requirement,
+    /// Whether the common name of a client's certificate is its user.
+    pub user_by_name: bool,
+    /// Versions, in OpenSSL's words.
+    pub protocols: String,
+    /// Suites of TLS 1.3, likewise.
+    pub ciphersuites: String,
+    /// Suites of TLS 1.2, likewise.
+    pub ciphers: String,
+    /// Whether this node's order of suites counts, and not the client's.
+    pub prefer_server_ciphers: bool,
+    /// How many sessions of clients can be resumed, and for how many seconds.
+    pub session_cache: Option<(usize, u64)>,
+}
+
+impl TlsConfig {
+    pub(super) fn read(values: &Values) -> Result<TlsConfig, Unfit> {
+        let port = Some(values.number("tls-port")?).filter(|port| *port > 0);
+        let requirement = |name| match values.named(name) {
+            "yes" => Requirement::Yes,
+            "optional" => Requirement::Optional,
+            "auto" if port.is_some() && values.named("port") == "0" => Requirement::Yes,
+            _ => Requirement::No,
+        };
+        let files = |certificate, key, password| {
+            let certificate = values.file(certificate)?;
+            let key = values.file(key).unwrap_or_else(|| certificate.clone());
+            Some(KeyFiles { certificate, key, password: values.secret(password) })
+        };
+        let sessions = match values.number("tls-session-cache-size")? {
+            size @ 1..MAX_SESSIONS => size,
+            _ => MAX_SESSIONS,
+        };
+        Ok(TlsConfig {
+            port,
+            cluster: requirement("tls-cluster"),
+            cluster_port: requirement("cluster-port-tls"),
+            admin_port: requirement("admin-port-tls"),
+            server: files("tls-cert-file", "tls-key-file", "tls-key-file-pass"),
+            client: files("tls-client-cert-file", "tls-client-key-file", "tls-client-key-file-pass"),
+            authority_file: values.file("tls-ca-cert-file"),
+            authority_dir: values.file("tls-ca-cert-dir"),
+            auth_clients: requirement("tls-auth-clients"),
+            user_by_name: values.named("tls-auth-clients-user") == "CN",
+            protocols: values.owned("tls-protocols"),
+            ciphersuites: values.owned("tls-ciphersuites"),
+            ciphers: values.owned("tls-ciphers"),
+            prefer_server_ciphers: values.yes("tls-prefer-server-ciphers"),
+            session_cache: values
+                .yes("tls-session-caching")
+                .then_some((sessions, values.number("tls-session-cache-timeout")?)),
+        })
+    }
+
+    /// Whether any port speaks TLS.
+    pub fn is_used(&self) -> bool {
+        self.serves_clients() || self.cluster != Requirement::No || self.admin_port != Requirement::No
+    }
+
+    /// Whether certificates of others are judged.
+    pub fn needs_authority(&self) -> bool {
+        self.cluster != Requirement::No || (self.serves_clients() && self.auth_clients != Requirement::No)
+    }
+
+    fn serves_clients(&self) -> bool {
+        self.port.is_some() || self.cluster_port != Requirement::No
+    }
+}

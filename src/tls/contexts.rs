@@ -1,0 +1,167 @@
+//! What rustls is told for each kind of connection, made from the settings and their files.
+
+use std::sync::Arc;
+
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::UnixTime;
+use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache, StoresServerSessions};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
+use webpki::KeyUsage;
+
+use super::trust::Trust;
+use super::{Party, TlsError, files, suites};
+use crate::config::{KeyFiles, Requirement, TlsConfig};
+
+/// See the module.
+pub struct Contexts {
+    clients: Arc<ServerConfig>,
+    peers: Arc<ServerConfig>,
+    admin: Arc<ServerConfig>,
+    pub dialling: Arc<ClientConfig>,
+    /// See [`super::Tls::expires`].
+    pub expires: u64,
+}
+
+impl Contexts {
+    pub fn load(config: &TlsConfig) -> Result<Contexts, TlsError> {
+        let own_files = config.server.as_ref().ok_or_else(|| TlsError("tls-cert-file is not set".into()))?;
+        let own = files::identity(own_files)?;
+        let dialler = config.client.as_ref().map_or_else(|| Ok(own.clone()), files::identity)?;
+        let authorities = files::authorities(config)?;
+        if authorities.is_empty() && config.needs_authority() {
+            let why = "tls-ca-cert-file or tls-ca-cert-dir must be set for tls-cluster and for tls-auth-clients";
+            return Err(TlsError(why.into()));
+        }
+        let trust = Trust::new(authorities);
+        if config.cluster != Requirement::No {
+            check_own(&trust, &own, own_files, KeyUsage::server_auth())?;
+            check_own(&trust, &dialler, config.client.as_ref().unwrap_or(own_files), KeyUsage::client_auth())?;
+        }
+        let of_clients = match config.auth_clients {
+            Requirement::Yes => Some(trust.clone()),
+            Requirement::Optional => Some(trust.clone().optional()),
+            Requirement::No => None,
+        };
+        Ok(Contexts {
+            clients: Arc::new(with_sessions(accepting(config, &own, of_clients)?, config)),
+            peers: Arc::new(accepting(config, &own, Some(trust.clone()))?),
+            admin: Arc::new(accepting(config, &own, None)?),
+            expires: trust.expiry_of(&own.cert).min(trust.expiry_of(&dialler.cert)),
+            dialling: dialling(config, Some(dialler), trust)?,
+        })
+    }
+
+    pub fn for_accepting(&self, party: Party) -> Arc<ServerConfig> {
+        match party {
+            Party::Client => self.clients.clone(),
+            Party::Peer => self.peers.clone(),
+            Party::Admin => self.admin.clone(),
+        }
+    }
+}
+
+/// How `redynamo status` and its kin meet a node. Given a node's own settings, they trust its certificate too.
+pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
+    let mut trusted = files::authorities(config)?;
+    if let Some(own) = &config.server {
+        trusted.extend(files::certificates(&own.certificate)?.into_iter().take(1));
+    }
+    if trusted.is_empty() {
+        return Err(TlsError("TLS needs an authority to trust: say --cacert FILE".into()));
+    }
+    let own = config.client.as_ref().or(config.server.as_ref()).map(files::identity).transpose()?;
+    dialling(config, own, Trust::new(trusted))
+}
+
+/// Other nodes will judge this node's certificate as it judges theirs: better to hear now what they would say.
+fn check_own(trust: &Trust, own: &CertifiedKey, from: &KeyFiles, usage: KeyUsage) -> Result<(), TlsError> {
+    let Some((leaf, chain)) = own.cert.split_first() else { return Ok(()) };
+    match trust.verify(leaf, chain, usage, UnixTime::now()) {
+        Ok(()) | Err(rustls::Error::InvalidCertificate(rustls::CertificateError::NotValidYet)) => Ok(()),
+        Err(why) => {
+            let needs = "tls-cluster needs one of the trusted authority, for use by servers and by clients";
+            Err(files::wrong(&from.certificate, format!("other nodes would refuse it ({why}): {needs}")))
+        }
+    }
+}
+
+fn provider(config: &TlsConfig) -> Result<(Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>), TlsError> {
+    let cipher_suites = suites::chosen(&config.protocols, &config.ciphersuites, &config.ciphers)?;
+    let mut versions = ALL_VERSIONS.to_vec();
+    versions.retain(|version| cipher_suites.iter().any(|suite| suite.version() == *version));
+    Ok((Arc::new(CryptoProvider { cipher_suites, ..suites::provider() }), versions))
+}
+
+impl From<rustls::Error> for TlsError {
+    fn from(error: rustls::Error) -> TlsError {
+        TlsError(error.to_string())
+    }
+}
+
+fn accepting(config: &TlsConfig, own: &Arc<CertifiedKey>, trust: Option<Trust>) -> Result<ServerConfig, TlsError> {
+    let (provider, versions) = provider(config)?;
+    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
+    let builder = match trust {
+        Some(trust) => builder.with_client_cert_verifier(Arc::new(trust)),
+        None => builder.with_no_client_auth(),
+    };
+    let mut context = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));
+    context.ignore_client_order = config.prefer_server_ciphers;
+    context.session_storage = Arc::new(NoServerSessionStorage {});
+    Ok(context)
+}
+
+fn dialling(config: &TlsConfig, own: Option<Arc<CertifiedKey>>, trust: Trust) -> Result<Arc<ClientConfig>, TlsError> {
+    let (provider, versions) = provider(config)?;
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trust));
+    let mut context = match own {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => builder.with_no_client_auth(),
+    };
+    context.resumption = Resumption::disabled();
+    // Without it, channel binding means nothing in TLS 1.2.
+    context.require_ems = true;
+    Ok(Arc::new(context))
+}
+
+/// The cache is a new one for each context: a session must not outlive the rules under which it began.
+fn with_sessions(mut context: ServerConfig, config: &TlsConfig) -> ServerConfig {
+    if let Some((size, seconds)) = config.session_cache {
+        context.session_storage = Arc::new(Sessions { cache: ServerSessionMemoryCache::new(size), seconds });
+    }
+    context
+}
+
+/// rustls' cache of sessions, each with the time at which it ends.
+#[derive(Debug)]
+struct Sessions {
+    cache: Arc<ServerSessionMemoryCache>,
+    seconds: u64,
+}
+
+fn unexpired(kept: Vec<u8>) -> Option<Vec<u8>> {
+    let (session, ends) = kept.split_last_chunk()?;
+    (UnixTime::now().as_secs() <= u64::from_be_bytes(*ends)).then(|| session.to_vec())
+}
+
+impl StoresServerSessions for Sessions {
+    fn put(&self, key: Vec<u8>, mut session: Vec<u8>) -> bool {
+        session.extend((UnixTime::now().as_secs() + self.seconds).to_be_bytes());
+        self.cache.put(key, session)
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.cache.get(key).and_then(unexpired)
+    }
+
+    fn take(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.cache.take(key).and_then(unexpired)
+    }
+
+    fn can_cache(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,138 @@
+//! Reading certificates and keys from PEM files. Every error names the file and the cause.
+
+use std::fmt::Display;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
+use rustls::crypto::ring::sign::any_supported_type;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::sign::CertifiedKey;
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::TlsError;
+use super::trust::public_key;
+use crate::config::{KeyFiles, Secret, TlsConfig, decode};
+
+pub fn wrong(path: &Path, why: impl Display) -> TlsError {
+    TlsError(format!("{}: {why}", path.display()))
+}
+
+/// A file's text without indentation, which is what pasting it into YAML leaves.
+fn text(path: &Path) -> Result<String, TlsError> {
+    let text = decode(&fs::read(path).map_err(|error| wrong(path, error))?);
+    Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
+/// The sections of a PEM text whose label ends in `label`, each with the number of its first line.
+fn sections<'t>(text: &'t str, label: &'t str) -> impl Iterator<Item = (usize, String)> + 't {
+    let mut lines = (1..).zip(text.lines());
+    std::iter::from_fn(move || {
+        let begins = |line: &str| line.starts_with("-----BEGIN ") && line.trim_end_matches('-').ends_with(label);
+        let (number, first) = lines.find(|(_, line)| begins(line))?;
+        let mut section = format!("{first}\n");
+        for (_, line) in lines.by_ref().filter(|(_, line)| !line.is_empty()) {
+            section.extend([line, "\n"]);
+            if line.starts_with("-----END ") {
+                break;
+            }
+        }
+        Some((number, section))
+    })
+}
+
+/// The certificates of a file; at least one.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let read = |(line, section): (usize, String)| {
+        let certificate = CertificateDer::from_pem_slice(section.as_bytes()).ok();
+        let sound = certificate.filter(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
+        sound.ok_or_else(|| wrong(path, format!("the certificate that begins in line {line} is damaged or cut off")))
+    };
+    let all = sections(&text(path)?, "CERTIFICATE").map(read).collect::<Result<Vec<_>, _>>()?;
+    if all.is_empty() { Err(wrong(path, "it holds no certificate in PEM form")) } else { Ok(all) }
+}
+
+fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let found = sections(&text(path)?, "PRIVATE KEY").next();
+    let (line, section) = found.ok_or_else(|| wrong(path, "it holds no private key in PEM form"))?;
+    let damaged = || wrong(path, format!("the key that begins in line {line} is damaged or cut off"));
+    let outdated = || wrong(path, "the key is encrypted in an outdated way: convert it with 'openssl pkcs8 -topk8'");
+    if section.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err(outdated());
+    }
+    if !section.starts_with("-----BEGIN ENCRYPTED") {
+        return PrivateKeyDer::from_pem_slice(section.as_bytes()).map_err(|_| damaged());
+    }
+    let password = password.ok_or_else(|| wrong(path, "the key is encrypted, and no password is set for it"))?;
+    let (_, document) = SecretDocument::from_pem(&section).map_err(|_| damaged())?;
+    let encrypted = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| outdated())?;
+    let plain =
+        encrypted.decrypt(password.as_str()).map_err(|_| wrong(path, "the password does not decrypt the key"))?;
+    Ok(PrivateKeyDer::Pkcs8(plain.as_bytes().to_vec().into()))
+}
+
+/// A certificate that is valid now, its chain, and the key that belongs to it.
+pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
+    let chain = certificates(&files.certificate)?;
+    let key = any_supported_type(&key(&files.key, files.password.as_ref())?).map_err(|_| {
+        wrong(&files.key, "the key must be RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519")
+    })?;
+    let leaf = Certificate::from_der(&chain[0]).map_err(|error| wrong(&files.certificate, error))?;
+    if key.public_key() != public_key(&leaf) {
+        let why = format!("the certificate does not match the key in {}", files.key.display());
+        return Err(wrong(&files.certificate, why));
+    }
+    let (validity, now) = (leaf.tbs_certificate.validity, UnixTime::now().as_secs());
+    if validity.not_after.to_unix_duration().as_secs() < now {
+        return Err(wrong(&files.certificate, format!("the certificate expired at {}", validity.not_after)));
+    }
+    // One that was issued a moment ago by a machine whose clock is ahead is no reason to stay down.
+    if validity.not_before.to_unix_duration().as_secs() > now + 60 {
+        return Err(wrong(&files.certificate, format!("the certificate is not valid before {}", validity.not_before)));
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
+}
+
+/// The certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`.
+pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let mut all = config.authority_file.as_deref().map(certificates).transpose()?.unwrap_or_default();
+    if let Some(dir) = &config.authority_dir {
+        let files = hashed_files(dir).map_err(|error| wrong(dir, error))?;
+        if files.is_empty() && all.is_empty() {
+            return Err(wrong(dir, "it has no certificates under their hashes: run 'openssl rehash' on it"));
+        }
+        for file in files {
+            all.extend(certificates(&file)?);
+        }
+    }
+    Ok(all)
+}
+
+/// The files of a directory that OpenSSL, and so Redis, trusts: those with names like `5ed36f99.0`.
+fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let is_hashed = |path: &PathBuf| {
+        let parts = path.file_name().and_then(|name| name.to_str()?.split_once('.'));
+        parts.is_some_and(|(hash, nth)| {
+            hash.len() == 8 && u32::from_str_radix(hash, 16).is_ok() && nth.parse::<u8>().is_ok()
+        })
+    };
+    let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+    let mut files: Vec<PathBuf> = paths.filter(|path| is_hashed(path) && path.is_file()).collect();
+    files.sort();
+    Ok(files)
+}
+
+/// A number that changes with the content of any of the files.
+pub fn digest(config: &TlsConfig) -> u128 {
+    let own = config.server.iter().chain(&config.client).flat_map(|files| [&files.certificate, &files.key]);
+    let hashed = config.authority_dir.as_deref().and_then(|dir| hashed_files(dir).ok()).unwrap_or_default();
+    let mut digest = Xxh3::new();
+    for path in own.chain(&config.authority_file).chain(&hashed) {
+        digest.update(&fs::read(path).unwrap_or_default());
+    }
+    digest.digest128()
+}

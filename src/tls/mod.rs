@@ -1,0 +1,186 @@
+//! TLS, by rustls: for clients, between nodes, on the admin port, and for the command line.
+//!
+//! ```text
+//! settings ─▶ files ─▶ Contexts (one for each kind of connection) ─▶ handshake ─▶ Stream
+//!                         ▲ replaced whole when settings or files change; connections keep the one that they began with
+//! ```
+//!
+//! `files` reads certificates and keys, `trust` judges the other side's, `suites` reads OpenSSL's names, and [`authority`]
+//! makes certificates for trying things out.
+
+pub mod authority;
+mod contexts;
+mod files;
+mod stream;
+mod suites;
+mod trust;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use self::contexts::Contexts;
+pub use self::contexts::for_command_line;
+pub use self::stream::Stream;
+use crate::config::{Requirement, TlsConfig};
+use crate::metrics;
+
+/// The first byte of every TLS handshake, and of nothing else that a node is sent.
+pub const HANDSHAKE: u8 = 0x16;
+/// What the log says of a handshake on a plain port.
+pub const UNEXPECTED_TLS: &str = "it speaks TLS, and this port does not";
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the files are looked at.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// Why TLS cannot be had with some settings: one line that names the file or the setting, and the cause.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TlsError(String);
+
+/// Who is expected on a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Party {
+    /// Clients, whose certificates are asked for as `tls-auth-clients` says.
+    Client,
+    /// Other nodes, which must show one.
+    Peer,
+    /// Prometheus and health probes, which show none.
+    Admin,
+}
+
+/// A connection that is not served.
+pub struct Refused {
+    /// `UnexpectedEof` if it ended without a word, as probes do; any other error is worth a line in the log.
+    pub error: io::Error,
+    /// Its socket, if nothing was read from it.
+    pub socket: Option<TcpStream>,
+}
+
+impl From<io::Error> for Refused {
+    fn from(error: io::Error) -> Refused {
+        Refused { error, socket: None }
+    }
+}
+
+/// The TLS of a node.
+#[derive(Default)]
+pub struct Tls {
+    /// None while nothing uses TLS.
+    contexts: ArcSwapOption<Contexts>,
+    /// The settings in force, and the digest of their files when they were last read.
+    source: Mutex<Option<(TlsConfig, u128)>>,
+    /// Each unencrypted connection of a peer holds a reference.
+    plain_links: Arc<()>,
+}
+
+impl Tls {
+    /// Reads the files and goes by these settings from now on; after an error everything is as it was.
+    pub fn configure(&self, config: &TlsConfig) -> Result<(), TlsError> {
+        let mut source = self.source.lock();
+        let read = config.is_used().then(|| (config.clone(), files::digest(config)));
+        self.contexts.store(config.is_used().then(|| Contexts::load(config)).transpose()?.map(Arc::new));
+        *source = read;
+        Ok(())
+    }
+
+    /// When the first of the certificates that this node depends on expires, in seconds since the epoch.
+    pub fn expires(&self) -> Option<u64> {
+        self.contexts.load().as_ref().map(|contexts| contexts.expires)
+    }
+
+    /// Counts an unencrypted connection of a peer, until the answer is dropped.
+    pub fn count_plain_link(&self) -> Arc<()> {
+        self.plain_links.clone()
+    }
+
+    /// How many of them there are.
+    pub fn plain_links(&self) -> u64 {
+        Arc::strong_count(&self.plain_links) as u64 - 1
+    }
+
+    /// Reads the files again whenever they have changed, for as long as the node runs.
+    pub async fn watch_files(self: Arc<Self>) {
+        let mut seen = None;
+        loop {
+            sleep(LOOK).await;
+            if self.expires().is_some() {
+                let tls = self.clone();
+                seen = spawn_blocking(move || tls.reload(seen)).await.unwrap_or_default();
+            }
+        }
+    }
+
+    /// Answers the digest of the files. They are read only if it was `seen` a moment ago as well: a certificate and its key
+    /// are seldom replaced in one step.
+    fn reload(&self, seen: Option<u128>) -> Option<u128> {
+        let mut source = self.source.lock();
+        let (config, read) = source.as_mut()?;
+        let digest = files::digest(config);
+        if digest != *read && Some(digest) == seen {
+            *read = digest;
+            match Contexts::load(config) {
+                Ok(contexts) => {
+                    self.contexts.store(Some(Arc::new(contexts)));
+                    tracing::info!("The files for TLS have changed: new connections use them");
+                }
+                Err(error) => {
+                    tracing::warn!("The files for TLS have changed, and the former ones stay in use: {error}")
+                }
+            }
+        }
+        Some(digest)
+    }
+
+    /// Meets a connection that a listener has accepted.
+    pub async fn accept(&self, socket: TcpStream, party: Party, required: Requirement) -> Result<Stream, Refused> {
+        let met = self.meet(socket, party, required).await;
+        if met.as_ref().is_err_and(|refused| refused.error.kind() != io::ErrorKind::UnexpectedEof) {
+            metrics::TLS_HANDSHAKES_FAILED.increment();
+        }
+        met
+    }
+
+    async fn meet(&self, socket: TcpStream, party: Party, required: Requirement) -> Result<Stream, Refused> {
+        let mut first = [0];
+        // A plain client may be silent for as long as it likes.
+        let silence = if required == Requirement::Yes { HANDSHAKE_TIMEOUT } else { Duration::MAX };
+        if timeout(silence, socket.peek(&mut first)).await.map_err(too_slow)?.unwrap_or(0) == 0 {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        let why = match (first == [HANDSHAKE], required) {
+            (true, Requirement::No) => UNEXPECTED_TLS,
+            (false, Requirement::Yes) => "it does not speak TLS, and this port requires it",
+            (false, _) => return Ok(Stream::Plain(socket)),
+            (true, _) => {
+                let acceptor = TlsAcceptor::from(self.loaded()?.for_accepting(party));
+                let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket)).await.map_err(too_slow)??;
+                return Ok(Stream::Tls(Box::new(stream.into())));
+            }
+        };
+        Err(Refused { error: io::Error::other(why), socket: Some(socket) })
+    }
+
+    /// Begins TLS with another node.
+    pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
+        let connector = TlsConnector::from(self.loaded()?.dialling.clone());
+        let stream = connector.connect(socket.peer_addr()?.ip().into(), socket).await?;
+        Ok(Stream::Tls(Box::new(stream.into())))
+    }
+
+    fn loaded(&self) -> io::Result<Arc<Contexts>> {
+        self.contexts.load_full().ok_or_else(|| io::Error::other("this node has no certificate"))
+    }
+}
+
+fn too_slow(_: tokio::time::error::Elapsed) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "its TLS handshake took too long")
+}

@@ -1,0 +1,103 @@
+//! A connection that is encrypted or not.
+
+use std::io::{self, ErrorKind};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsStream;
+
+use super::trust::common_name;
+
+/// See the module. What TLS has taken and the socket has not goes out while the stream is read, so a task that writes and
+/// then waits for input need not flush.
+pub enum Stream {
+    /// Not encrypted.
+    Plain(TcpStream),
+    /// After its handshake.
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    /// Whether it is encrypted.
+    pub fn is_tls(&self) -> bool {
+        matches!(self, Stream::Tls(_))
+    }
+
+    /// The socket below it.
+    pub fn socket(&self) -> &TcpStream {
+        match self {
+            Stream::Plain(socket) => socket,
+            Stream::Tls(stream) => stream.get_ref().0,
+        }
+    }
+
+    /// The common name in the other side's certificate, if it has shown one.
+    pub fn common_name(&self) -> Option<Vec<u8>> {
+        let Stream::Tls(stream) = self else { return None };
+        common_name(stream.get_ref().1.peer_certificates()?.first()?)
+    }
+
+    /// Bytes that both ends of this TLS session know, and no other session has (RFC 9266); none without TLS.
+    pub fn channel_binding(&self) -> io::Result<Vec<u8>> {
+        const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
+        let Stream::Tls(stream) = self else { return Ok(Vec::new()) };
+        match &**stream {
+            TlsStream::Client(stream) => stream.get_ref().1.export_keying_material(vec![0; 32], LABEL, Some(&[])),
+            TlsStream::Server(stream) => stream.get_ref().1.export_keying_material(vec![0; 32], LABEL, Some(&[])),
+        }
+        .map_err(io::Error::other)
+    }
+
+    /// Writes what is taken at once.
+    pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Stream::Plain(socket) => socket.try_write(bytes),
+            Stream::Tls(stream) => match Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
+                Poll::Ready(written) => written,
+                Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+            },
+        }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut stream = match self.get_mut() {
+            Stream::Plain(socket) => return Pin::new(socket).poll_read(cx, buf),
+            Stream::Tls(stream) => Pin::new(stream),
+        };
+        if TlsStream::get_ref(&stream).1.wants_write() {
+            let _ = stream.as_mut().poll_flush(cx)?;
+        }
+        match stream.poll_read(cx, buf) {
+            // Most clients close without telling TLS. Requests and frames say their own length, so none is cut short unseen.
+            Poll::Ready(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => read,
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Stream::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
+            Stream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Stream::Plain(socket) => Pin::new(socket).poll_flush(cx),
+            Stream::Tls(stream) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Stream::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
+            Stream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}
