@@ -216,6 +216,8 @@ impl Config {
         }
         self.old = old::draw(&mut rng);
         self.page = 2 << (10 + rng.below(5));
+        // No collection takes more than some thousand pages.
+        self.page = self.page.max(self.old.iter().sum::<u64>() / 100_000 * 32_768);
         if rng.chance(0.3) && self.faults.cuts + self.faults.pauses > 0 {
             self.faults.longest = Duration::from_secs(60);
             self.chaos += Duration::from_secs(30 + rng.below(60));

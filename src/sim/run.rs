@@ -31,6 +31,10 @@ use crate::model::Visible;
 
 /// How long nodes may take to heal once everything is calm.
 const HEALING: Duration = Duration::from_secs(60);
+/// Collections of so many members take longer, by this for each: a small page holds a dozen, and several changes of layout
+/// may move them one after the other.
+const LARGE: u64 = 10_000;
+const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
 /// What a run came to.
 #[derive(Debug)]
@@ -152,8 +156,10 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
 /// Heals everything, and waits until all owners are equal and every node serves.
 async fn calm(world: &Arc<World>) -> Result<(), String> {
     world.calm();
-    world.rests(HEALING).await?;
-    if !world.settled(HEALING).await {
+    let large: u64 = world.config.old.iter().filter(|members| **members >= LARGE).sum();
+    let patience = HEALING + MOVING_A_MEMBER * large as u32;
+    world.rests(patience).await?;
+    if !world.settled(patience).await {
         return Err(format!("nodes are not ready although all is calm:{}", world.unready()));
     }
     // Time for what still hides, expires or repairs.
@@ -166,7 +172,7 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             return Err(format!("node {at} does not serve although all is calm: {:?}", told.reply));
         }
     }
-    let end = Instant::now() + HEALING;
+    let end = Instant::now() + patience;
     loop {
         sleep(world.config.options.sync_interval).await;
         match check::converged(world).and_then(|()| check::given_back(world)) {

@@ -47,7 +47,7 @@ fn clients_of_every_type_see_what_is_done_twice() {
 /// Of the others only who takes from a queue meanwhile is given it again.
 #[test]
 fn clients_of_queues_see_what_was_replaced_and_stays() {
-    must_see(Plant::SupersededForgotten, "xy", &[]);
+    must_see(Plant::SupersededForgotten, "xy", &[3, 118]);
 }
 
 #[test]
