@@ -70,6 +70,7 @@ fn hash(name: &[u8]) -> u64 {
 }
 
 /// The place of a command among [`everything`]. Each declaration stays in one static table, so its address names it.
+#[inline]
 pub fn place(spec: &Spec) -> Option<usize> {
     static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();
     let address = |spec: &Spec| std::ptr::from_ref(spec).addr();

@@ -70,8 +70,11 @@ fn calls_need_the_rights_that_they_need_in_redis() {
         caller.begin(seed);
         let call = caller.call();
         // Of a call that cannot run it does not matter what is taken for its keys.
-        // And Redis finds no key in a PFMERGE without sources.
-        if real.call(&call).starts_with(b"-") || (call[0] == "pfmerge" && call.len() == 2) {
+        // And Redis finds no key in a PFMERGE without sources, and does not take `%R~*` to fit the empty key.
+        if real.call(&call).starts_with(b"-")
+            || (call[0] == "pfmerge" && call.len() == 2)
+            || call.iter().any(Bytes::is_empty)
+        {
             continue;
         }
         let asked: Vec<_> =

@@ -121,6 +121,15 @@ proptest! {
     }
 
     #[test]
+    fn a_pattern_fits_the_keys_that_it_fits_elsewhere(front in "a{0,10}", rest in r"[ab*?\\]{0,3}\*?", end in r"[ab\x00]{1,3}") {
+        let (pattern, key) = (format!("{front}{rest}"), format!("{front}{end}"));
+        let fits = crate::base::glob::matches(pattern.as_bytes(), key.as_bytes());
+        for command in ["GET", "MGET"] {
+            prop_assert_eq!(refusal(&user(&format!("+@all ~{pattern}")), &format!("{command} {key}"), 0).is_none(), fits);
+        }
+    }
+
+    #[test]
     fn any_rule_is_taken_or_refused(rule in r#"[-+~%&(>#!<]?(db=|@|R|W|~|\||get|config|[ ()"'\\*\[,0-9\n\x00é]){0,8}"#) {
         let _ = User::decode(rule.as_bytes());
         if let Ok(user) = User::new(false).with(&[rule.into()], false) {

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use super::categories::categories;
 use crate::commands::docs::{access_words, access_words_of_call};
-use crate::commands::spec::{Group, Keys};
+use crate::commands::spec::{Group, Keys, Reach};
 use crate::commands::{Call, Spec, by_full_name, everything, find, place};
 
 /// The right to read a key.
@@ -22,12 +22,13 @@ pub struct Needs {
     pub uses_db: bool,
     /// Whether it has keys. Shard channels stand where keys do, and are none.
     pub has_keys: bool,
-    /// The rights for its first key, unless options decide them.
-    first_key: Option<u8>,
+    /// Of a command that touches one key and nothing else: where that stands, and rights that suffice with any options.
+    pub one_key: Option<(usize, u8)>,
 }
 
 impl Needs {
     /// The needs of a command; none of one that only nodes send.
+    #[inline]
     pub fn of(spec: &Spec) -> Option<&'static Needs> {
         static ALL: LazyLock<Vec<Needs>> = LazyLock::new(|| everything().enumerate().map(Needs::new).collect());
         ALL.get(place(spec)?)
@@ -44,15 +45,21 @@ impl Needs {
             place: place(command).unwrap_or(own),
             uses_db: has_keys || (is_data && spec.group != Group::Scripting),
             has_keys,
-            first_key: (!first.contains(&"variable_flags")).then(|| rights(first)),
+            one_key: match spec.keys {
+                Keys::Range { first: at, last, .. }
+                    if last == at.cast_signed() && spec.reach == Reach::None && spec.strays.is_none() =>
+                {
+                    Some((at, rights(first)))
+                }
+                _ => None,
+            },
         }
     }
+}
 
-    /// The rights that a call needs for the `nth` of its keys.
-    pub fn of_key(&self, call: &Call, nth: usize) -> u8 {
-        let fixed = self.first_key.filter(|_| nth == 0);
-        fixed.unwrap_or_else(|| rights(access_words_of_call(call.spec, call.args, nth)))
-    }
+/// The rights that a call needs for the `nth` of its keys.
+pub fn rights_for_key(call: &Call, nth: usize) -> u8 {
+    rights(access_words_of_call(call.spec, call.args, nth))
 }
 
 /// From the words of a key specification. `EXISTS` and its kin need neither right: any pattern that fits will do.

@@ -47,7 +47,8 @@ impl Permitted {
             })
     }
 
-    fn has_whole(&self, place: usize) -> bool {
+    #[inline]
+    pub fn has_whole(&self, place: usize) -> bool {
         self.whole.get(place) == Some(&true)
     }
 

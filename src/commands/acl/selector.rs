@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::denial::{Denial, Reason};
-use super::needs::{Needs, READ, WRITE};
+use super::needs::{Needs, READ, WRITE, rights_for_key};
 use super::permitted::Permitted;
 use super::rule::{RuleError, is_word};
 use crate::base::glob;
@@ -17,23 +17,45 @@ use crate::commands::spec::{Flags, Reach, Run};
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Pattern {
     text: Vec<u8>,
-    /// How many bytes at its front are no wildcards.
-    literal: usize,
     rights: u8,
+    /// The first bytes before any wildcard, up to eight, as by [`head`], and which bits those are. Most patterns are
+    /// `prefix:*`, so one comparison rules a name out.
+    head: u64,
+    mask: u64,
+    /// The length of the prefix, if a `*` at its end is the only wildcard.
+    prefix: Option<usize>,
+}
+
+/// The first eight bytes as a number.
+fn head(name: &[u8]) -> u64 {
+    match name.first_chunk() {
+        Some(first) => u64::from_le_bytes(*first),
+        None => name.iter().rev().fold(0, |head, byte| head << 8 | u64::from(*byte)),
+    }
 }
 
 impl Pattern {
     fn new(text: &[u8], rights: u8) -> Pattern {
         let literal = text.iter().take_while(|byte| !b"*?[\\".contains(byte)).count();
-        Pattern { text: text.to_vec(), literal, rights }
+        let mask = head(&[0xff; 8][..literal.min(8)]);
+        let prefix = (&text[literal..] == b"*").then_some(literal);
+        Pattern { text: text.to_vec(), rights, head: head(text) & mask, mask, prefix }
     }
+}
 
-    /// Nearly all patterns are `prefix:*`, and prefixes differ near their end: those are compared from there.
-    fn fits(&self, name: &[u8]) -> bool {
-        let (front, rest) = self.text.split_at(self.literal);
-        let begins = name.get(..front.len()).is_some_and(|own| own.iter().zip(front).rev().all(|(a, b)| a == b));
-        begins && ((rest == b"*" && !name.is_empty()) || glob::matches(&self.text, name))
-    }
+/// Whether one of the patterns fits a name, and gives these rights.
+#[inline]
+fn any_fits(patterns: &[Pattern], name: &[u8], rights: u8) -> bool {
+    let head = head(name);
+    patterns.iter().any(|pattern| {
+        head & pattern.mask == pattern.head
+            && pattern.rights & rights == rights
+            && match pattern.prefix {
+                Some(..=8) => true,
+                Some(length) => name.starts_with(&pattern.text[..length]),
+                None => glob::matches(&pattern.text, name),
+            }
+    })
 }
 
 /// Patterns in the order in which they were given; none stands for everything.
@@ -97,6 +119,16 @@ impl Selector {
         Ok(())
     }
 
+    /// The short way for a call with one key. Where it says no, [`Selector::check`] decides.
+    #[inline]
+    pub fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
+        needs.one_key.is_some_and(|(at, rights)| {
+            self.commands.has_whole(needs.place)
+                && self.databases.as_ref().is_none_or(|databases| databases.contains(&db.0.into()))
+                && self.keys.as_ref().is_none_or(|patterns| any_fits(patterns, call.arg(at), rights))
+        })
+    }
+
     /// Whether it permits a call in a database.
     pub fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
         let denied = |reason, at| Denial::new(reason, needs.command, call.args, at);
@@ -109,7 +141,7 @@ impl Selector {
             return Err(denied(Reason::Command, 0));
         }
         if let Some(patterns) = self.keys.as_ref().filter(|_| needs.has_keys && !is_prefix) {
-            check_keys(patterns, call, needs).map_err(|at| denied(Reason::Key, at))?;
+            check_keys(patterns, call).map_err(|at| denied(Reason::Key, at))?;
             let reads_all = || patterns.iter().any(|pattern| pattern.text == b"*" && pattern.rights & READ != 0);
             if call.spec.strays.is_some_and(|strays| strays(call) && !reads_all()) {
                 let option = call.args.windows(2).skip(2).position(|pair| pair[1].contains(&b'*'));
@@ -128,8 +160,8 @@ impl Selector {
 
     /// A client's pattern must be one of the selector's, letter for letter.
     pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
-        let fits = |pattern: &Pattern| if is_pattern { pattern.text == name } else { pattern.fits(name) };
-        self.channels.as_ref().is_none_or(|patterns| patterns.iter().any(fits))
+        let Some(patterns) = &self.channels else { return true };
+        if is_pattern { patterns.iter().any(|pattern| pattern.text == name) } else { any_fits(patterns, name, 0) }
     }
 
     pub fn key_words(&self) -> Vec<Vec<u8>> {
@@ -215,17 +247,10 @@ fn databases(list: &[u8]) -> Result<BTreeSet<i64>, RuleError> {
 }
 
 /// The error is the position of the first key that no pattern permits.
-fn check_keys(patterns: &[Pattern], call: &Call, needs: &Needs) -> Result<(), usize> {
-    let permits = |nth, key: &[u8]| {
-        let rights = needs.of_key(call, nth);
-        patterns.iter().any(|pattern| pattern.rights & rights == rights && pattern.fits(key))
-    };
-    // Without an allocation for most commands.
-    if call.spec.keys.single(call.args).is_some_and(|key| permits(0, key)) {
-        return Ok(());
-    }
+fn check_keys(patterns: &[Pattern], call: &Call) -> Result<(), usize> {
     let mut keys = call.spec.keys.positions(call.args).into_iter().enumerate();
-    keys.find(|(nth, at)| !permits(*nth, call.arg(*at))).map_or(Ok(()), |(_, at)| Err(at))
+    keys.find(|(nth, at)| !any_fits(patterns, call.arg(*at), rights_for_key(call, *nth)))
+        .map_or(Ok(()), |(_, at)| Err(at))
 }
 
 /// The error is the position of the argument that names a database which is not permitted, or 0 if none names it.

@@ -159,6 +159,9 @@ impl User {
 
     /// Whether it may make a call in a database.
     pub fn check(&self, call: &Call, db: Db) -> Result<(), Denial> {
+        if Needs::of(call.spec).is_some_and(|needs| self.root.clearly_permits(call, needs, db)) {
+            return Ok(());
+        }
         self.check_one(call, db)?;
         call.behind_prefix().map_or(Ok(()), |inner| self.check_one(&inner, db))
     }
