@@ -117,7 +117,7 @@ groups:
           runbook_url: http://localhost:9090/user/RedynamoSyncMissedRows.md
 
       - alert: RedynamoCertificateExpiring
-        expr: (redynamo_tls_certificate_expiry_timestamp_seconds{job="redynamo"} > 0) - time() < 30 * 86400
+        expr: (redynamo_tls_certificate_expiry_time_seconds{job="redynamo"} > 0) - time() < 30 * 86400
         for: 0s
         labels: {severity: warning}
         annotations:

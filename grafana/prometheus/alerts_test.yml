@@ -107,8 +107,8 @@ tests:
   - name: a certificate is named a month before it ends, and a node without one never
     interval: 1m
     input_series:
-      - {series: 'redynamo_tls_certificate_expiry_timestamp_seconds{job="redynamo", instance="a:1"}', values: "2592300x10"}
-      - {series: 'redynamo_tls_certificate_expiry_timestamp_seconds{job="redynamo", instance="b:1"}', values: "0x10"}
+      - {series: 'redynamo_tls_certificate_expiry_time_seconds{job="redynamo", instance="a:1"}', values: "2592300x10"}
+      - {series: 'redynamo_tls_certificate_expiry_time_seconds{job="redynamo", instance="b:1"}', values: "0x10"}
     promql_expr_test:
       - {expr: 'count(ALERTS)', eval_time: 4m, exp_samples: []}
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})

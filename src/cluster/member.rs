@@ -134,12 +134,10 @@ impl Member {
         own.put_u8(self.state as u8);
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
-        // Left out where it can be: programs that drop it would never have the same digest of the members.
+        // Left out where they can be: programs that drop them would never have the same digest of the members.
         if self.tls_port != 0 || !more.is_empty() {
-            own.put_u16(self.tls_port);
-        }
-        if !more.is_empty() {
             put_bytes(&mut own, more);
+            own.put_u16(self.tls_port);
         }
         put_bytes(out, &own);
     }
@@ -158,8 +156,8 @@ impl Member {
         member.decision = own.varint()?;
         // A program before this one did not say.
         member.cluster_port = if own.remaining() > 0 { own.u16()? } else { 0 };
+        let Ok(more) = own.bytes() else { return Ok((member, Bytes::new())) };
         member.tls_port = own.u16().unwrap_or(0);
-        let more = own.bytes().unwrap_or_default();
         Ok((member, more))
     }
 

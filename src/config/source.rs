@@ -381,18 +381,15 @@ mod tests {
 
     #[test]
     fn what_would_be_dangerous_to_ignore_is_refused_with_a_reason() {
-        let cases = [
-            ("replicaof 10.0.0.1 6379", "join"),
-            ("slaveof 10.0.0.1 6379", "join"),
-            ("aclfile /no/such/users.acl", "opening file"),
-            ("aclfile users.acl\nuser default on", "not both"),
-            ("loadmodule /x.so", "modules"),
-        ];
+        let cases =
+            [("replicaof 10.0.0.1 6379", "join"), ("slaveof 10.0.0.1 6379", "join"), ("loadmodule /x.so", "modules")];
         for (line, reason) in cases {
             let error = from_text(line).unwrap_err();
             assert!(error.why.contains(reason), "{line}: {error}");
             assert_eq!(error.statement, line);
         }
+        assert!(from_text("aclfile /no/such/users.acl").unwrap_err().why.contains("opening file '/no/such/users.acl'"));
+        assert!(from_text("aclfile users.acl\nuser default on").unwrap_err().why.contains("not both"));
         let taken_back = from_text("tls-port 6380\nreplicaof a 1\ntls-port 0\nreplicaof no one").unwrap();
         assert_eq!(["tls-port", "slaveof"].map(|name| value(&taken_back, name)), ["0", ""]);
     }

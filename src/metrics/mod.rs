@@ -300,7 +300,7 @@ families! {
     CONNECTIONS: Gauge = "redynamo_connections" [], "Clients connected.";
     CONNECTIONS_LIMIT: Gauge = "redynamo_connections_limit" [], "Clients that may be connected at once.";
     CONNECTIONS_ACCEPTED: Counter = "redynamo_connections_accepted_total" [], "Connections of clients that were accepted.";
-    CERTIFICATE_EXPIRY: Gauge = "redynamo_tls_certificate_expiry_timestamp_seconds" [], "When this node's certificate, its chain or its authority first expires, in seconds since the epoch; 0 without TLS.";
+    CERTIFICATE_EXPIRY: Gauge = "redynamo_tls_certificate_expiry_time_seconds" [], "When this node's certificate, its chain or its authority first expires, in seconds since the epoch; 0 without TLS.";
     PLAIN_LINKS: Gauge = "redynamo_unencrypted_links" [], "Connections from other nodes to this one that are not encrypted.";
     CONNECTIONS_REJECTED: Counter = "redynamo_connections_rejected_total" [], "Connections of clients that were turned away.";
     CLIENT_INPUT_BYTES: Counter = "redynamo_client_input_bytes_total" [], "Bytes received from clients.";

@@ -120,7 +120,7 @@ fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connecti
         let words = ["doctor", "--tls", "-p", &port.to_string(), "--cacert", &certificates.path("ca.crt")];
         String::from_utf8(program().args(words).output().unwrap().stdout).unwrap()
     };
-    let ends = || node.figure("redynamo_tls_certificate_expiry_timestamp_seconds");
+    let ends = || node.figure("redynamo_tls_certificate_expiry_time_seconds");
     let (before, mut open) = (ends(), connect(&certificates.client(None), port));
     Wire::new(&mut open).say("PING");
     assert!(doctor().contains("warn  the certificate of data expires in "), "{}", doctor());
