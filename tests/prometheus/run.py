@@ -16,6 +16,7 @@ import json
 import os
 import pathlib
 import re
+import socket
 import subprocess
 import sys
 import tempfile
@@ -172,6 +173,14 @@ def crowded(run):
     wire.ask("CONFIG", "SET", "maxclients", 10_000)
 
 
+def refused(run):
+    """A login that fails, and the start of a TLS handshake on the plain port: a panel shows both."""
+    for sent in (b"AUTH nobody wrong\r\n", b"\x16\x03\x01"):
+        with socket.create_connection((run.two.host, arena.PORT), 5) as connection:
+            connection.sendall(sent)
+            connection.recv(100)
+
+
 def dead(run):
     run.begin("RedynamoNodeDown", "RedynamoQuorumAtRisk", "RedynamoHintsPilingUp")
     run.three.kill()
@@ -227,7 +236,7 @@ def machines(run):
     run.three.free_disk()
 
 
-FAULTS = [slow, crowded, dead, paused, cut, machines]
+FAULTS = [slow, crowded, refused, dead, paused, cut, machines]
 
 
 def expressions():
