@@ -37,8 +37,12 @@ use crate::storage::{Committer, Store, StoreError, Usage};
 
 /// How often to look.
 const LOOK: Duration = Duration::from_millis(100);
-/// How often it is said that lines were left out of the log, in looks.
-const LOOKS_TO_MENTION: u32 = 100;
+/// How often while little room is left: a fast writer uses up a small reserve between two usual looks.
+const CLOSE_LOOK: Duration = Duration::from_millis(5);
+/// How long others have to learn that this node leaves the quorums.
+const NOTICE: Duration = Duration::from_millis(100);
+/// How often it is said that lines were left out of the log.
+const MENTION: Duration = Duration::from_secs(10);
 /// Pauses between probes of a sick disk: at first; at most, when it fails again and again.
 const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// A store that was well for so long is not failing again and again.
@@ -84,6 +88,8 @@ pub struct Keeper {
     room: Questions<std::io::Result<(Room, Usage)>>,
     probes: Questions<std::io::Result<()>>,
     intake: Intake,
+    intake_since: Instant,
+    room_is_tight: bool,
     pause: Duration,
     /// Lines that had been left out of the log when that was last said.
     left_out: u64,
@@ -103,6 +109,8 @@ impl Keeper {
             room: Questions::default(),
             probes: Questions::default(),
             intake: Intake::All,
+            intake_since: Instant::now(),
+            room_is_tight: false,
             pause: PROBE_PAUSE.0,
             left_out: 0,
         }
@@ -110,17 +118,18 @@ impl Keeper {
 
     /// Keeps the node until it cannot be kept.
     pub async fn run(&mut self) -> Ended {
-        let mut looks = 0u32;
+        let mut mentioned = Instant::now();
         loop {
             let node = self.current.get();
+            let closely = self.room_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
             tokio::select! {
                 biased;
                 why = node.dismissed() => return Ended::Dismissed(why),
-                () = sleep(LOOK) => drop(node),
+                () = sleep(if closely { CLOSE_LOOK } else { LOOK }) => drop(node),
             }
-            looks = looks.wrapping_add(1);
             self.look_at_room().await;
-            if looks.is_multiple_of(LOOKS_TO_MENTION) {
+            if mentioned.elapsed() >= MENTION {
+                mentioned = Instant::now();
                 self.mention_what_was_left_out();
             }
             let failure = self.committer().failed();
@@ -153,9 +162,12 @@ impl Keeper {
     /// Takes in less when room runs out, and all again when there is some.
     async fn look_at_room(&mut self) {
         let Some(Left { room, needs }) = self.room().await else { return };
+        self.room_is_tight = needs.is_tight(room.free);
+        let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(room.free);
         let next = match (self.intake, needs.intake(room.free, self.intake)) {
             // Others learn first: what they coordinate then is not refused here.
             (Intake::All, Intake::Removals) => Intake::Leaving,
+            (Intake::Leaving, Intake::Removals) if may_wait => Intake::Leaving,
             (_, next) => next,
         };
         if next == Intake::All && self.intake == next {
@@ -173,7 +185,7 @@ impl Keeper {
             Intake::Removals => tracing::warn!("Nothing but deletions is taken in: {why}"),
             Intake::Nothing => tracing::warn!("No changes are taken in: {why}"),
         }
-        self.intake = next;
+        (self.intake, self.intake_since) = (next, Instant::now());
         if next == Intake::All {
             node.catch_up_again();
         }

@@ -73,6 +73,16 @@ impl Needs {
         }
     }
 
+    /// Whether so little is to spare that writers may use it up in a moment.
+    pub fn is_tight(&self, free: u64) -> bool {
+        self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
+    }
+
+    /// Whether writes have taken so much of the reserve that they must end now, whoever has not heard of it yet.
+    pub fn is_urgent(&self, free: u64) -> bool {
+        free < self.all().saturating_sub(self.least / 2)
+    }
+
     /// Why less is taken in.
     pub fn complaint(&self, free: u64) -> String {
         let part = if self.least < self.set {
@@ -157,6 +167,14 @@ mod tests {
         for before in [All, Removals, Nothing] {
             assert_eq!(none.intake(0, before), All, "no margin, no limit");
         }
+    }
+
+    #[test]
+    fn room_is_tight_before_the_reserve_is_touched_and_urgent_when_half_of_it_is_gone() {
+        let needs = Needs::of(12 * MIB, 100 * MIB, &Usage { memtable_bytes: 9 * MIB, ..Usage::default() });
+        let seen = [85, 84, 15, 14].map(|free| (needs.is_tight(free * MIB), needs.is_urgent(free * MIB)));
+        assert_eq!(seen, [(false, false), (true, false), (true, false), (true, true)]);
+        assert!(!Needs::of(0, 100 * MIB, &Usage::default()).is_tight(0), "no margin, no limit");
     }
 
     #[test]
