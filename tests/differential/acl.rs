@@ -71,9 +71,10 @@ fn calls_need_the_rights_that_they_need_in_redis() {
         let call = caller.call();
         // Of a call that cannot run it does not matter what is taken for its keys.
         // And Redis finds no key in a PFMERGE without sources, and does not take `%R~*` to fit the empty key.
+        // Redis 7.0 ends the key in its message at a zero byte; 7.2 does not.
         if real.call(&call).starts_with(b"-")
             || (call[0] == "pfmerge" && call.len() == 2)
-            || call.iter().any(Bytes::is_empty)
+            || call.iter().any(|word| word.is_empty() || word.contains(&0))
         {
             continue;
         }
