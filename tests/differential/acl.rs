@@ -52,6 +52,15 @@ fn users_are_answered_byte_for_byte_as_by_redis_7_2() {
     }
 }
 
+/// What `ACL DRYRUN` says, without what differs between Redis 7.0 and 7.2: how the user is named, and a key after a zero byte.
+fn verdict(reply: &Bytes) -> String {
+    let said = Frame::parse(reply).text().rsplit("permissions").next().unwrap().to_owned();
+    match (said.find('\0'), said.rfind('\'')) {
+        (Some(zero), Some(quote)) => [&said[..zero], &said[quote..]].concat(),
+        _ => said,
+    }
+}
+
 /// Which keys a command names, and whether it reads or writes each, for any options.
 #[test]
 fn calls_need_the_rights_that_they_need_in_redis() {
@@ -71,16 +80,14 @@ fn calls_need_the_rights_that_they_need_in_redis() {
         let call = caller.call();
         // Of a call that cannot run it does not matter what is taken for its keys.
         // And Redis finds no key in a PFMERGE without sources, and does not take `%R~*` to fit the empty key.
-        // Redis 7.0 ends the key in its message at a zero byte; 7.2 does not.
         if real.call(&call).starts_with(b"-")
             || (call[0] == "pfmerge" && call.len() == 2)
-            || call.iter().any(|word| word.is_empty() || word.contains(&0))
+            || call.iter().any(Bytes::is_empty)
         {
             continue;
         }
         let asked: Vec<_> =
             (0..users.len()).map(|name| [words(&format!("ACL DRYRUN {name}")), call.clone()].concat()).collect();
-        let verdict = |reply: &Bytes| Frame::parse(reply).text().rsplit("permissions").next().unwrap().to_owned();
         let [theirs, mine] =
             [&mut real, &mut own].map(|to| to.pipeline(&asked).iter().map(verdict).collect::<Vec<_>>());
         if theirs != mine {
