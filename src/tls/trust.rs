@@ -14,6 +14,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity};
 use x509_cert::der::oid::db::rfc4519::CN;
 use x509_cert::der::{Decode, Encode};
+use x509_cert::ext::pkix;
 use x509_cert::{Certificate, Version};
 
 /// The authorities that are trusted.
@@ -28,8 +29,9 @@ pub struct Trust {
 
 impl Trust {
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Trust {
-        let anchors =
-            certificates.iter().filter_map(|der| Some(webpki::anchor_from_trusted_cert(der).ok()?.to_owned()));
+        let authorities =
+            certificates.iter().filter(|der| Certificate::from_der(der).is_ok_and(|one| is_authority(&one)));
+        let anchors = authorities.filter_map(|der| Some(webpki::anchor_from_trusted_cert(der).ok()?.to_owned()));
         let algorithms = super::suites::provider().signature_verification_algorithms;
         Trust { anchors: anchors.collect(), certificates, algorithms, mandatory: true }
     }
@@ -68,7 +70,7 @@ impl Trust {
         let body = &leaf.tbs_certificate;
         let (Ok(signed), Some(signature)) = (body.to_der(), leaf.signature.as_bytes()) else { return false };
         let has_signed = |issuer: Certificate| {
-            let constraints = issuer.tbs_certificate.get::<x509_cert::ext::pkix::NameConstraints>();
+            let constraints = issuer.tbs_certificate.get::<pkix::NameConstraints>();
             matches!(constraints, Ok(None))
                 && now.as_secs() <= expiry(&issuer)
                 && public_key(&issuer).is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
@@ -78,7 +80,7 @@ impl Trust {
 
     fn issuers(&self, of: &Certificate) -> impl Iterator<Item = Certificate> {
         let all = self.certificates.iter().filter_map(|der| Certificate::from_der(der).ok());
-        all.filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
+        all.filter(is_authority).filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
     }
 
     /// When the first certificate of a chain expires, or the authority behind it; in seconds since the epoch.
@@ -104,6 +106,18 @@ impl Trust {
 }
 
 type Signed = Result<HandshakeSignatureValid, Error>;
+
+/// Whether a trusted certificate may sign others, as OpenSSL judges it. webpki does not ask, so a client whose own
+/// certificate is trusted could make one for any user.
+fn is_authority(certificate: &Certificate) -> bool {
+    let body = &certificate.tbs_certificate;
+    match (body.get::<pkix::BasicConstraints>(), body.get::<pkix::KeyUsage>()) {
+        (Err(_), _) | (_, Err(_)) => false,
+        (_, Ok(Some((_, usage)))) if !usage.key_cert_sign() => false,
+        (Ok(Some((_, constraints))), _) => constraints.ca,
+        (Ok(None), Ok(usage)) => usage.is_some() || (body.version == Version::V1 && body.subject == body.issuer),
+    }
+}
 
 fn is_signature(
     key: &SubjectPublicKeyInfoDer,

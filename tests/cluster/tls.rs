@@ -211,6 +211,38 @@ fn files_that_openssl_makes_are_taken() {
 }
 
 #[test]
+fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
+    if Command::new("openssl").arg("version").output().is_err() {
+        return eprintln!("skipped: openssl is not installed");
+    }
+    let made = Certificates::new();
+    made.openssl("req -new -key app.key -subj /CN=pinned -out pinned.csr");
+    made.openssl("req -new -key node.key -subj /CN=admin -out admin.csr");
+    fs::write(made.path("admin.ext"), "basicConstraints=CA:FALSE").unwrap();
+    for (extensions, is_authority) in [
+        ("basicConstraints=CA:TRUE", true),
+        ("keyUsage=keyCertSign,digitalSignature", true),
+        ("basicConstraints=CA:FALSE", false),
+        ("basicConstraints=CA:TRUE\nkeyUsage=digitalSignature", false),
+        ("subjectAltName=DNS:pinned", false),
+    ] {
+        fs::write(made.path("pinned.ext"), extensions).unwrap();
+        made.openssl("x509 -req -in pinned.csr -signkey app.key -extfile pinned.ext -out pinned.crt");
+        let sign = "x509 -req -in admin.csr -CA pinned.crt -CAkey app.key -set_serial 1";
+        made.openssl(&format!("{sign} -out v1.crt"));
+        made.openssl(&format!("{sign} -extfile admin.ext -out v3.crt"));
+        let verify = ["verify", "-CAfile", &made.path("pinned.crt"), &made.path("v3.crt")];
+        let by_openssl = Command::new("openssl").args(verify).output().unwrap().status.success();
+        assert_eq!(by_openssl, is_authority, "OpenSSL, {extensions}");
+        let (node, port) = made.node(&[]);
+        assert_eq!(node.wire().call(&["CONFIG", "SET", "tls-ca-cert-file", &made.path("pinned.crt")]), "OK".into());
+        let shown = [("pinned", "app"), ("v1", "node"), ("v3", "node")];
+        let got_in = shown.map(|shown| user_of(&made.client_of(&TLS13, Some(shown)), port).is_some());
+        assert_eq!(got_in, [true, is_authority, is_authority], "{extensions}");
+    }
+}
+
+#[test]
 fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
     let (certificates, ports) = (Certificates::new(), Mutex::new(Vec::new()));
     let cluster = Cluster::placed(2, &[], |node| ports.lock().unwrap().push(certificates.equip(node)));
