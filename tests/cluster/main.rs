@@ -6,15 +6,18 @@
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
 mod backup;
+mod bucket;
 mod certificates;
 mod clients;
 mod crowd;
 mod disk;
+mod export;
 mod face;
 mod founding;
 mod frozen;
 mod fuzz;
 mod grow;
+mod import;
 mod kill;
 mod large;
 mod limits;

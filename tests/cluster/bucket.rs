@@ -1,0 +1,1 @@
+//! Backups in buckets, and on a schedule.

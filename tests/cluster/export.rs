@@ -1,0 +1,1 @@
+//! `redynamo export`, `SYNC` and `MIGRATE`, into real servers.

@@ -1,0 +1,1 @@
+//! `redynamo import`, from real servers and their files.
