@@ -1,0 +1,245 @@
+//! Writing RDB: values, `DUMP` payloads, and the records of a file.
+//!
+//! Values use the plain encodings, which every Redis and Valkey loads and converts to its compact ones. Each value
+//! carries the oldest version that can hold it, so that a payload or file loads into as many servers as possible.
+
+mod listpack;
+mod stream;
+
+use bytes::{BufMut, Bytes};
+
+pub use self::stream::{ConsumerState, Delivery, GroupState, StreamState, StreamWriter};
+use crate::base::crc64::crc64;
+use crate::base::kind::Kind;
+
+const STRING: u8 = 0;
+const LIST: u8 = 1;
+const SET: u8 = 2;
+const HASH: u8 = 4;
+const SORTED_SET: u8 = 5;
+const VALKEY_EXPIRING_HASH: u8 = 22;
+const EXPIRING_HASH: u8 = 24;
+
+const FUNCTION: u8 = 245;
+const AUX: u8 = 250;
+const EXPIRY_MS: u8 = 252;
+const SELECT_DB: u8 = 254;
+/// The last record of a file. The checksum follows it.
+pub const END: u8 = 255;
+
+/// Redis refuses a hash with a field that expires later than this.
+pub const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
+
+/// The versions that can be written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[repr(u8)]
+pub enum Version {
+    /// Redis 5 to 6.2.
+    #[default]
+    Redis5 = 9,
+    /// Adds functions and the counters of streams.
+    Redis7 = 10,
+    /// Adds when a consumer was last active. Also Valkey 7 and 8.
+    Redis72 = 11,
+    /// Adds hash fields that expire.
+    Redis74 = 12,
+    /// Has its own encoding of hash fields that expire.
+    Valkey9 = 80,
+}
+
+impl Version {
+    /// The numbers of all versions, for messages.
+    pub const NUMBERS: &str = "9, 10, 11, 12 or 80";
+
+    /// The version with this number.
+    pub fn from_number(number: u64) -> Option<Version> {
+        let all = [Version::Redis5, Version::Redis7, Version::Redis72, Version::Redis74, Version::Valkey9];
+        all.into_iter().find(|version| *version as u64 == number)
+    }
+
+    /// The oldest servers that load it.
+    pub fn servers(self) -> &'static str {
+        match self {
+            Version::Redis5 => "Redis 5 or Valkey 7",
+            Version::Redis7 => "Redis 7.0 or Valkey 7",
+            Version::Redis72 => "Redis 7.2 or Valkey 7",
+            Version::Redis74 => "Redis 7.4",
+            Version::Valkey9 => "Valkey 9",
+        }
+    }
+}
+
+/// An encoded value.
+#[derive(Debug, Clone)]
+pub struct Value {
+    /// The oldest version that has its encoding.
+    pub version: Version,
+    encoding: u8,
+    /// The length, which is known last. It is kept apart so that a large body is not moved for it.
+    prefix: Vec<u8>,
+    body: Bytes,
+}
+
+impl Value {
+    fn new(encoding: u8, version: Version, length: u64, body: Bytes) -> Value {
+        let mut prefix = Vec::new();
+        put_length(&mut prefix, length);
+        Value { version, encoding, prefix, body }
+    }
+
+    /// A string.
+    pub fn string(text: Bytes) -> Value {
+        Value::new(STRING, Version::Redis5, text.len() as u64, text)
+    }
+
+    /// The value as `DUMP` returns it.
+    pub fn payload(&self) -> Bytes {
+        seal([&[self.encoding], &self.prefix[..], &self.body].concat(), self.version)
+    }
+
+    /// Appends the start of a key's record, and returns the rest of it, which may be large.
+    pub fn put_record(self, out: &mut Vec<u8>, key: &[u8], expires_ms: Option<u64>) -> Bytes {
+        if let Some(ms) = expires_ms {
+            out.push(EXPIRY_MS);
+            out.put_u64_le(ms);
+        }
+        out.push(self.encoding);
+        put_string(out, key);
+        out.put_slice(&self.prefix);
+        self.body
+    }
+}
+
+/// Encodes a list, set, sorted set or hash, element by element.
+#[derive(Debug, Default)]
+pub struct CollectionWriter {
+    count: u64,
+    body: Vec<u8>,
+    /// Each hash field's length in the body, and its expiry. One that expires changes the encoding of all.
+    fields: Vec<(usize, Option<u64>)>,
+}
+
+impl CollectionWriter {
+    /// Adds an element of a list or a member of a set.
+    pub fn element(&mut self, element: &[u8]) {
+        self.count += 1;
+        put_string(&mut self.body, element);
+    }
+
+    /// Adds a member of a sorted set.
+    pub fn scored(&mut self, member: &[u8], score: f64) {
+        self.element(member);
+        self.body.put_f64_le(score);
+    }
+
+    /// Adds a field of a hash.
+    pub fn field(&mut self, name: &[u8], value: &[u8], expires_ms: Option<u64>) {
+        let start = self.body.len();
+        self.element(name);
+        put_string(&mut self.body, value);
+        self.fields.push((self.body.len() - start, expires_ms.map(|ms| ms.min(LATEST_FIELD_EXPIRY))));
+    }
+
+    /// How many fields expire.
+    pub fn expiring_fields(&self) -> u64 {
+        self.fields.iter().filter(|(_, expiry)| expiry.is_some()).count() as u64
+    }
+
+    /// The value. Fields lose their expiry if `newest` has no encoding for it.
+    pub fn finish(self, kind: Kind, newest: Version) -> Value {
+        let earliest = self.fields.iter().filter_map(|(_, expiry)| *expiry).min();
+        let encoding = match (kind, earliest) {
+            (Kind::List, _) => LIST,
+            (Kind::Set, _) => SET,
+            (Kind::Zset, _) => SORTED_SET,
+            (_, Some(_)) if newest == Version::Valkey9 => return self.expiring_for_valkey(),
+            (_, Some(earliest)) if newest == Version::Redis74 => return self.expiring_for_redis(earliest),
+            _ => HASH,
+        };
+        Value::new(encoding, Version::Redis5, self.count, self.body.into())
+    }
+
+    fn encoded_fields(&self) -> impl Iterator<Item = (&[u8], Option<u64>)> {
+        let mut rest = &self.body[..];
+        self.fields.iter().map_while(move |(length, expiry)| Some((rest.split_off(..*length)?, *expiry)))
+    }
+
+    fn expiring_for_redis(&self, earliest: u64) -> Value {
+        let mut prefix = earliest.to_le_bytes().to_vec();
+        put_length(&mut prefix, self.count);
+        let mut body = Vec::with_capacity(self.body.len());
+        for (field, expiry) in self.encoded_fields() {
+            put_length(&mut body, expiry.map_or(0, |ms| ms - earliest + 1));
+            body.put_slice(field);
+        }
+        Value { version: Version::Redis74, encoding: EXPIRING_HASH, prefix, body: body.into() }
+    }
+
+    fn expiring_for_valkey(&self) -> Value {
+        let mut body = Vec::with_capacity(self.body.len());
+        for (field, expiry) in self.encoded_fields() {
+            body.put_slice(field);
+            body.put_i64_le(expiry.map_or(-1, u64::cast_signed));
+        }
+        Value::new(VALKEY_EXPIRING_HASH, Version::Valkey9, self.count, body.into())
+    }
+}
+
+/// Libraries as `FUNCTION DUMP` returns them.
+pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
+    let mut out = Vec::new();
+    libraries.into_iter().for_each(|code| put_library(&mut out, code));
+    seal(out, Version::Redis7)
+}
+
+/// Appends the first bytes of a file.
+pub fn put_header(out: &mut Vec<u8>, version: Version) {
+    let magic = if version == Version::Valkey9 { "VALKEY" } else { "REDIS0" };
+    out.put_slice(format!("{magic}{:03}", version as u8).as_bytes());
+}
+
+/// Appends a fact about the file.
+pub fn put_aux(out: &mut Vec<u8>, name: &str, value: &str) {
+    out.push(AUX);
+    put_string(out, name.as_bytes());
+    put_string(out, value.as_bytes());
+}
+
+/// Appends a library of functions.
+pub fn put_library(out: &mut Vec<u8>, code: &[u8]) {
+    out.push(FUNCTION);
+    put_string(out, code);
+}
+
+/// Appends the database of the keys that follow.
+pub fn put_database(out: &mut Vec<u8>, db: u8) {
+    out.push(SELECT_DB);
+    put_length(out, db.into());
+}
+
+fn seal(mut payload: Vec<u8>, version: Version) -> Bytes {
+    payload.reserve_exact(size_of::<u16>() + size_of::<u64>());
+    payload.put_u16_le(version as u16);
+    payload.put_u64_le(crc64(&payload));
+    payload.into()
+}
+
+fn put_length(out: &mut Vec<u8>, length: u64) {
+    match length {
+        0..0x40 => out.push(length as u8),
+        0x40..0x4000 => out.put_u16(0x4000 | length as u16),
+        0x4000..=0xffff_ffff => {
+            out.push(0x80);
+            out.put_u32(length as u32);
+        }
+        _ => {
+            out.push(0x81);
+            out.put_u64(length);
+        }
+    }
+}
+
+fn put_string(out: &mut Vec<u8>, text: &[u8]) {
+    put_length(out, text.len() as u64);
+    out.put_slice(text);
+}

@@ -1,0 +1,76 @@
+//! Writing listpacks, in which streams keep their entries.
+
+use bytes::BufMut;
+
+/// The total length, the number of items, and the end mark.
+const FRAME_BYTES: usize = 4 + 2 + 1;
+
+/// A listpack being written.
+#[derive(Debug, Default)]
+pub(super) struct Listpack {
+    items: Vec<u8>,
+    count: usize,
+}
+
+impl Listpack {
+    pub fn bytes(&self) -> usize {
+        self.items.len()
+    }
+
+    pub fn integer(&mut self, value: i64) {
+        let start = self.items.len();
+        match value {
+            0..0x80 => self.items.push(value as u8),
+            -0x1000..0x1000 => self.items.put_u16(0xc000 | (value as u16 & 0x1fff)),
+            _ => {
+                let (mark, width) = match value {
+                    -0x8000..0x8000 => (0xf1, 2),
+                    -0x80_0000..0x80_0000 => (0xf2, 3),
+                    -0x8000_0000..0x8000_0000 => (0xf3, 4),
+                    _ => (0xf4, 8),
+                };
+                self.items.push(mark);
+                self.items.put_int_le(value, width);
+            }
+        }
+        self.end_item(start);
+    }
+
+    pub fn string(&mut self, text: &[u8]) {
+        let start = self.items.len();
+        match text.len() {
+            length @ 0..0x40 => self.items.push(0x80 | length as u8),
+            length @ 0x40..0x1000 => self.items.put_u16(0xe000 | length as u16),
+            length => {
+                self.items.push(0xf0);
+                self.items.put_u32_le(length as u32);
+            }
+        }
+        self.items.put_slice(text);
+        self.end_item(start);
+    }
+
+    /// Appends the item's length for readers that walk backwards.
+    fn end_item(&mut self, start: usize) {
+        let length = self.items.len() - start;
+        // Readers derive the width from the length, and Redis widens one short of each power of 128 but the first.
+        let width = 1 + [128, 16_383, 2_097_151, 268_435_455].into_iter().filter(|bound| length >= *bound).count();
+        for digit in (0..width).rev() {
+            let more = if digit + 1 == width { 0 } else { 0x80 };
+            self.items.push((length >> (7 * digit)) as u8 & 0x7f | more);
+        }
+        self.count += 1;
+    }
+
+    /// Appends one listpack, as an RDB string, with the items of `self` and then those of `rest`.
+    pub fn put_with(&self, rest: &Listpack, out: &mut Vec<u8>) {
+        let length = FRAME_BYTES + self.bytes() + rest.bytes();
+        super::put_length(out, length as u64);
+        out.put_u32_le(length as u32);
+        // The highest number stands for "unknown".
+        out.put_u16_le(u16::try_from(self.count + rest.count).unwrap_or(u16::MAX));
+        out.put_slice(&self.items);
+        out.put_slice(&rest.items);
+        out.push(0xff);
+    }
+}

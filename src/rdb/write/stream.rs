@@ -1,0 +1,197 @@
+//! Writing streams: entries in nodes, then counters and consumer groups. An id is one number, with the milliseconds in
+//! its upper half.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes};
+
+use super::listpack::Listpack;
+use super::{Value, Version, put_length, put_string};
+
+const STREAM: u8 = 15;
+const STREAM_WITH_COUNTERS: u8 = 19;
+const STREAM_WITH_ACTIVITY: u8 = 21;
+
+/// The size of a node: Redis' defaults.
+const NODE_ENTRIES: i64 = 100;
+const NODE_BYTES: usize = 4096;
+/// The flag of an entry that has the field names of its node.
+const SAME_FIELDS: i64 = 2;
+
+/// What a stream has beside its entries.
+#[derive(Debug, Default)]
+pub struct StreamState {
+    /// The last id that was given.
+    pub last: u128,
+    /// The highest id that was deleted.
+    pub deleted: u128,
+    /// How many entries were ever added.
+    pub added: u64,
+    /// Consumer groups by name.
+    pub groups: BTreeMap<Bytes, GroupState>,
+}
+
+/// A consumer group.
+#[derive(Debug, Default)]
+pub struct GroupState {
+    /// The last id that was delivered.
+    pub last: u128,
+    /// How many entries it has read, if that is known.
+    pub read: Option<u64>,
+    /// Consumers by name.
+    pub consumers: BTreeMap<Bytes, ConsumerState>,
+}
+
+/// A consumer.
+#[derive(Debug, Default)]
+pub struct ConsumerState {
+    /// When it last asked for entries.
+    pub seen_ms: u64,
+    /// When it last got some.
+    pub active_ms: Option<u64>,
+    /// What it has not acknowledged.
+    pub pending: Vec<Delivery>,
+}
+
+/// An entry that was delivered and not acknowledged.
+#[derive(Debug)]
+pub struct Delivery {
+    /// The entry.
+    pub id: u128,
+    /// When it was last delivered.
+    pub at_ms: u64,
+    /// How often it was.
+    pub count: u64,
+}
+
+/// Encodes a stream, entry by entry.
+#[derive(Debug, Default)]
+pub struct StreamWriter {
+    body: Vec<u8>,
+    nodes: u64,
+    open: Option<Node>,
+    length: u64,
+    first: Option<u128>,
+    last: u128,
+}
+
+/// Entries that are stored relative to the id and the field names of the first.
+#[derive(Debug)]
+struct Node {
+    id: u128,
+    names: Vec<Bytes>,
+    count: i64,
+    entries: Listpack,
+}
+
+impl StreamWriter {
+    /// Adds an entry with a higher id than all before it. Names and values alternate in `fields`.
+    pub fn entry(&mut self, id: u128, fields: &[Bytes]) {
+        let size: usize = fields.iter().map(Bytes::len).sum();
+        let is_full = |node: &Node| node.count >= NODE_ENTRIES || node.entries.bytes() + size >= NODE_BYTES;
+        if self.open.as_ref().is_some_and(is_full) {
+            self.close_node();
+        }
+        let names = || fields.iter().step_by(2).cloned().collect();
+        let node = self.open.get_or_insert_with(|| Node { id, names: names(), count: 0, entries: Listpack::default() });
+        node.add(id, fields);
+        self.first.get_or_insert(id);
+        self.last = id;
+        self.length += 1;
+    }
+
+    fn close_node(&mut self) {
+        let Some(node) = self.open.take() else { return };
+        let mut header = Listpack::default();
+        let deleted = 0;
+        [node.count, deleted, node.names.len() as i64].into_iter().for_each(|number| header.integer(number));
+        node.names.iter().for_each(|name| header.string(name));
+        header.integer(0);
+        put_string(&mut self.body, &node.id.to_be_bytes());
+        header.put_with(&node.entries, &mut self.body);
+        self.nodes += 1;
+    }
+
+    /// The value, without what `newest` has no encoding for.
+    pub fn finish(mut self, state: &StreamState, newest: Version) -> Value {
+        self.close_node();
+        let mut consumers = state.groups.values().flat_map(|group| group.consumers.values());
+        // A server that finds no time of activity takes the time at which the consumer was seen.
+        let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
+        let (encoding, version) = match newest {
+            Version::Redis5 => (STREAM, Version::Redis5),
+            _ if has_activity && newest >= Version::Redis72 => (STREAM_WITH_ACTIVITY, Version::Redis72),
+            _ => (STREAM_WITH_COUNTERS, Version::Redis7),
+        };
+        let added = state.added.max(self.length);
+        let out = &mut self.body;
+        put_length(out, self.length);
+        put_id(out, state.last.max(self.last));
+        if version >= Version::Redis7 {
+            put_id(out, self.first.unwrap_or(0));
+            put_id(out, state.deleted);
+            put_length(out, added);
+        }
+        put_length(out, state.groups.len() as u64);
+        for (name, group) in &state.groups {
+            put_string(out, name);
+            put_id(out, group.last);
+            if version >= Version::Redis7 {
+                put_length(out, group.read.map_or(u64::MAX, |read| read.min(added)));
+            }
+            put_deliveries(out, group, version);
+        }
+        Value::new(encoding, version, self.nodes, self.body.into())
+    }
+}
+
+impl Node {
+    fn add(&mut self, id: u128, fields: &[Bytes]) {
+        let same = self.names.iter().eq(fields.iter().step_by(2));
+        let pairs = fields.len() as i64 / 2;
+        self.entries.integer(if same { SAME_FIELDS } else { 0 });
+        for (own, first) in halves(id).into_iter().zip(halves(self.id)) {
+            self.entries.integer(own.wrapping_sub(first).cast_signed());
+        }
+        // An entry ends with the number of its items.
+        if same {
+            fields.iter().skip(1).step_by(2).for_each(|value| self.entries.string(value));
+            self.entries.integer(3 + pairs);
+        } else {
+            self.entries.integer(pairs);
+            fields.iter().for_each(|item| self.entries.string(item));
+            self.entries.integer(4 + 2 * pairs);
+        }
+        self.count += 1;
+    }
+}
+
+/// The group's pending entries, then its consumers with the ids of theirs.
+fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: Version) {
+    let mut pending: Vec<&Delivery> = group.consumers.values().flat_map(|consumer| &consumer.pending).collect();
+    pending.sort_by_key(|delivery| delivery.id);
+    put_length(out, pending.len() as u64);
+    for delivery in pending {
+        out.put_u128(delivery.id);
+        out.put_u64_le(delivery.at_ms);
+        put_length(out, delivery.count);
+    }
+    put_length(out, group.consumers.len() as u64);
+    for (name, consumer) in &group.consumers {
+        put_string(out, name);
+        out.put_u64_le(consumer.seen_ms);
+        if version >= Version::Redis72 {
+            out.put_i64_le(consumer.active_ms.map_or(-1, u64::cast_signed));
+        }
+        put_length(out, consumer.pending.len() as u64);
+        consumer.pending.iter().for_each(|delivery| out.put_u128(delivery.id));
+    }
+}
+
+fn halves(id: u128) -> [u64; 2] {
+    [(id >> 64) as u64, id as u64]
+}
+
+fn put_id(out: &mut Vec<u8>, id: u128) {
+    halves(id).into_iter().for_each(|half| put_length(out, half));
+}
