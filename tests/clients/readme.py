@@ -1,4 +1,4 @@
-"""Does what README.md says, and compares what is shown.
+"""Types the dialogues of README.md and docs/, each page in an empty directory, and compares what is shown.
 
 Blocks are marked in the line that opens them: `console` is typed into one shell, command by command; `console server` is
 started in place of the servers before, `console server beside` beside them. Three dots stand for any text. `readme.py PROGRAM`.
@@ -24,12 +24,19 @@ PAUSE = 1
 
 
 def main():
-    text = translated((ROOT / "README.md").read_text(), nodes.free_base(4))
+    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]:
+        # A page that starts no server has nothing to type its commands into.
+        if "```console server" in page.read_text():
+            follow_page(page)
+
+
+def follow_page(page):
+    text = translated(page.read_text(), nodes.free_base(4))
     with tempfile.TemporaryDirectory(prefix="redynamo-readme-") as directory:
         reader = Reader(directory)
         try:
             for number, (kind, lines) in enumerate(blocks(text), 1):
-                check(f"block {number}, {lines[0]}", reader.follow, kind, lines)
+                check(f"{page.name}, block {number}, {lines[0]}", reader.follow, kind, lines)
         finally:
             reader.stop()
 
