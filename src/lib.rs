@@ -24,7 +24,7 @@
 //! tasks, peers) only through [`env`](mod@env). There are two worlds: [`runtime`], of sockets, threads and signals, and
 //! [`sim`], of a seed, in which whole clusters run on one thread and break in every way that the seed says.
 //!
-//! [`tls`] encrypts the connections of the real world.
+//! [`tls`] encrypts the connections of the real world. [`rdb`] reads and writes Redis' snapshots.
 //!
 //! [`config`] declares every setting once, [`metrics`] every metric; [`cli`] reads the command line and runs a local
 //! cluster; [`log`] writes lines as Redis does. [`base`] has what everyone uses.
@@ -46,6 +46,7 @@ pub mod metrics;
 pub mod model;
 pub mod node;
 pub mod peer;
+pub mod rdb;
 pub mod replica;
 pub mod replication;
 pub mod resp;

@@ -18,6 +18,7 @@ const ROOMS: &[&str] = &[
     "causality",
     "ring",
     "resp",
+    "rdb",
     "lua",
     "model",
     "commands",

@@ -19,7 +19,12 @@ const fn table() -> [u64; 256] {
 
 /// The checksum of `text`.
 pub fn crc64(text: &[u8]) -> u64 {
-    text.iter().fold(0, |sum, byte| sum >> 8 ^ TABLE[usize::from(sum as u8 ^ byte)])
+    extend(0, text)
+}
+
+/// The checksum of the bytes that gave `sum`, followed by `text`.
+pub fn extend(sum: u64, text: &[u8]) -> u64 {
+    text.iter().fold(sum, |sum, byte| sum >> 8 ^ TABLE[usize::from(sum as u8 ^ byte)])
 }
 
 #[cfg(test)]

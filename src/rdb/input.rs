@@ -1,0 +1,137 @@
+//! The format's primitives: lengths, strings and times.
+
+use std::io::{self, Read};
+
+use bytes::Bytes;
+
+use super::{Error, lzf};
+use crate::base::crc64;
+
+/// Most bytes allocated on the word of a length alone.
+const TRUSTED: u64 = 1 << 20;
+
+/// Bytes that are counted and summed as they are read.
+pub(super) struct Input<R> {
+    inner: R,
+    pub(super) position: u64,
+    pub(super) checksum: u64,
+    /// Longest string that is read into memory.
+    longest: u64,
+}
+
+/// A string of which only the header has been read.
+pub(super) struct Text {
+    pub(super) left: u64,
+    form: Form,
+}
+
+enum Form {
+    Plain,
+    Number(Bytes),
+    Compressed(lzf::Decoder),
+}
+
+/// A number as the string that it stands for.
+pub(super) fn decimal(number: i64) -> Bytes {
+    Bytes::copy_from_slice(itoa::Buffer::new().format(number).as_bytes())
+}
+
+impl<R: Read> Read for Input<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.position += count as u64;
+        self.checksum = crc64::extend(self.checksum, &buffer[..count]);
+        Ok(count)
+    }
+}
+
+impl<R: Read> Input<R> {
+    pub(super) fn new(inner: R, longest: u64) -> Input<R> {
+        Input { inner, position: 0, checksum: 0, longest }
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
+        let mut bytes = [0; N];
+        self.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    pub(super) fn byte(&mut self) -> Result<u8, Error> {
+        Ok(self.array::<1>()?[0])
+    }
+
+    pub(super) fn bytes(&mut self, count: u64) -> Result<Vec<u8>, Error> {
+        let mut bytes = vec![0; count.min(TRUSTED) as usize];
+        self.read_exact(&mut bytes)?;
+        if count > TRUSTED {
+            self.take(count - TRUSTED).read_to_end(&mut bytes)?;
+        }
+        if bytes.len() as u64 == count { Ok(bytes) } else { Err(Error::Truncated) }
+    }
+
+    /// Unix milliseconds; a negative time stands for none.
+    pub(super) fn time(&mut self) -> Result<Option<u64>, Error> {
+        Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
+    }
+
+    pub(super) fn length(&mut self) -> Result<u64, Error> {
+        let first = self.byte()?;
+        self.length_from(first)
+    }
+
+    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<(), Error> {
+        (0..count).try_for_each(|_| self.length().map(drop))
+    }
+
+    fn length_from(&mut self, first: u8) -> Result<u64, Error> {
+        match first {
+            0..0x40 => Ok(first.into()),
+            0x40..0x80 => Ok(u64::from(first & 63) << 8 | u64::from(self.byte()?)),
+            0x80 => Ok(u32::from_be_bytes(self.array()?).into()),
+            0x81 => Ok(u64::from_be_bytes(self.array()?)),
+            _ => Err(Error::Damaged("length")),
+        }
+    }
+
+    pub(super) fn begin_string(&mut self) -> Result<Text, Error> {
+        let number = match self.byte()? {
+            0xC0 => decimal(i8::from_le_bytes(self.array()?).into()),
+            0xC1 => decimal(i16::from_le_bytes(self.array()?).into()),
+            0xC2 => decimal(i32::from_le_bytes(self.array()?).into()),
+            0xC3 => {
+                let form = Form::Compressed(lzf::Decoder::new(self.length()?));
+                return Ok(Text { left: self.length()?, form });
+            }
+            first => return Ok(Text { left: self.length_from(first)?, form: Form::Plain }),
+        };
+        Ok(Text { left: number.len() as u64, form: Form::Number(number) })
+    }
+
+    /// The next part of `text`, of about `most` bytes or what is left.
+    pub(super) fn part(&mut self, text: &mut Text, most: u64) -> Result<Bytes, Error> {
+        let wanted = text.left.min(most);
+        if wanted > self.longest {
+            return Err(Error::Damaged("length"));
+        }
+        let part = match &mut text.form {
+            Form::Plain => self.bytes(wanted)?.into(),
+            Form::Number(digits) => std::mem::take(digits),
+            Form::Compressed(decoder) => decoder.part(self, wanted, text.left)?.into(),
+        };
+        text.left -= part.len() as u64;
+        Ok(part)
+    }
+
+    pub(super) fn string(&mut self) -> Result<Bytes, Error> {
+        let mut text = self.begin_string()?;
+        self.part(&mut text, u64::MAX)
+    }
+
+    pub(super) fn skip_string(&mut self) -> Result<(), Error> {
+        let mut text = self.begin_string()?;
+        while text.left > 0 {
+            self.part(&mut text, TRUSTED)?;
+        }
+        Ok(())
+    }
+}

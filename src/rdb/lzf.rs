@@ -1,0 +1,71 @@
+//! LZF decompression that can pause, so that a long string never has to be in memory as a whole.
+
+use std::io::Read;
+
+use super::Error;
+
+/// How far back a reference can point.
+const WINDOW: usize = 8192;
+
+const DAMAGED: Error = Error::Damaged("compressed string");
+
+/// A compressed string that is being read.
+pub(super) struct Decoder {
+    /// Compressed bytes that are still to be read.
+    packed: u64,
+    /// The end of the output so far.
+    window: Vec<u8>,
+}
+
+impl Decoder {
+    pub(super) fn new(packed: u64) -> Decoder {
+        Decoder { packed, window: Vec::new() }
+    }
+
+    /// The next `wanted` bytes, and up to 263 more, of the `left` that the string still has.
+    pub(super) fn part(&mut self, input: &mut impl Read, wanted: u64, left: u64) -> Result<Vec<u8>, Error> {
+        let mut out = std::mem::take(&mut self.window);
+        let start = out.len();
+        while ((out.len() - start) as u64) < wanted {
+            self.step(input, &mut out)?;
+        }
+        let made = (out.len() - start) as u64;
+        if made > left || (made == left && self.packed > 0) {
+            return Err(DAMAGED);
+        }
+        if made < left {
+            self.window = out[out.len().saturating_sub(WINDOW)..].to_vec();
+        }
+        out.drain(..start);
+        Ok(out)
+    }
+
+    /// Appends one run of literals or one back reference.
+    fn step(&mut self, input: &mut impl Read, out: &mut Vec<u8>) -> Result<(), Error> {
+        let (control, end) = (self.byte(input)?, out.len());
+        if control < 32 {
+            out.resize(end + control + 1, 0);
+            return self.fill(input, &mut out[end..]);
+        }
+        let more = if control >> 5 == 7 { self.byte(input)? } else { 0 };
+        let back = (control & 31) << 8 | self.byte(input)?;
+        let from = end.checked_sub(back + 1).ok_or(DAMAGED)?;
+        let goal = end + (control >> 5) + more + 2;
+        // A reference may overlap its own output, which repeats a pattern.
+        while out.len() < goal {
+            out.extend_from_within(from..out.len().min(from + goal - out.len()));
+        }
+        Ok(())
+    }
+
+    fn byte(&mut self, input: &mut impl Read) -> Result<usize, Error> {
+        let mut byte = [0];
+        self.fill(input, &mut byte)?;
+        Ok(byte[0].into())
+    }
+
+    fn fill(&mut self, input: &mut impl Read, bytes: &mut [u8]) -> Result<(), Error> {
+        self.packed = self.packed.checked_sub(bytes.len() as u64).ok_or(DAMAGED)?;
+        Ok(input.read_exact(bytes)?)
+    }
+}

@@ -1,0 +1,172 @@
+//! The compact encodings that hold many elements in one string: listpack, ziplist, intset and zipmap.
+
+use bytes::{Buf, Bytes};
+
+use super::Error;
+use super::input::decimal;
+use crate::base::num::parse_i64;
+
+const END: u8 = 0xFF;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Encoding {
+    Listpack,
+    Ziplist,
+    Intset,
+    Zipmap,
+}
+
+impl Encoding {
+    fn damaged(self) -> Error {
+        Error::Damaged(match self {
+            Encoding::Listpack => "listpack",
+            Encoding::Ziplist => "ziplist",
+            Encoding::Intset => "intset",
+            Encoding::Zipmap => "zipmap",
+        })
+    }
+}
+
+/// The elements of one such string, decoded one at a time.
+pub(super) struct Packed {
+    encoding: Encoding,
+    /// Without header and terminator.
+    rest: Bytes,
+    /// How many elements the header announces; it has no room for large numbers.
+    announced: Option<usize>,
+    taken: usize,
+    /// Bytes of each number of an intset.
+    width: usize,
+}
+
+impl Packed {
+    pub(super) fn open(encoding: Encoding, bytes: Bytes) -> Result<Packed, Error> {
+        let mut packed = Packed { encoding, rest: bytes, announced: None, taken: 0, width: 0 };
+        packed.header().ok_or(encoding.damaged())?;
+        Ok(packed)
+    }
+
+    /// Whether another element follows.
+    pub(super) fn has_more(&self) -> Result<bool, Error> {
+        if self.rest.is_empty() && self.announced.is_some_and(|count| count != self.taken) {
+            return Err(self.encoding.damaged());
+        }
+        Ok(!self.rest.is_empty())
+    }
+
+    pub(super) fn element(&mut self) -> Result<Bytes, Error> {
+        let element = match self.encoding {
+            Encoding::Listpack => self.listpack_element(),
+            Encoding::Ziplist => self.ziplist_element(),
+            Encoding::Intset => self.signed(self.width),
+            Encoding::Zipmap => self.zipmap_element(),
+        };
+        self.taken += 1;
+        element.ok_or(self.encoding.damaged())
+    }
+
+    pub(super) fn integer(&mut self) -> Result<i64, Error> {
+        parse_i64(&self.element()?).ok_or(self.encoding.damaged())
+    }
+
+    pub(super) fn natural(&mut self) -> Result<u64, Error> {
+        u64::try_from(self.integer()?).map_err(|_| self.encoding.damaged())
+    }
+
+    fn header(&mut self) -> Option<()> {
+        let size = self.rest.len();
+        match self.encoding {
+            Encoding::Intset => {
+                self.width = self.unsigned(4).filter(|width| [2, 4, 8].contains(width))?;
+                self.announced = Some(self.unsigned(4)?);
+                return Some(());
+            }
+            Encoding::Zipmap => {
+                self.announced = Some(self.unsigned(1)?).filter(|pairs| *pairs < 254).map(|pairs| pairs * 2);
+            }
+            Encoding::Listpack | Encoding::Ziplist => {
+                self.unsigned(4).filter(|stated| *stated == size)?;
+                if self.encoding == Encoding::Ziplist {
+                    self.unsigned(4).filter(|tail| *tail < size)?;
+                }
+                self.announced = Some(self.unsigned(2)?).filter(|count| *count < 0xFFFF);
+            }
+        }
+        self.rest.last().filter(|last| **last == END)?;
+        self.rest.truncate(self.rest.len() - 1);
+        Some(())
+    }
+
+    fn listpack_element(&mut self) -> Option<Bytes> {
+        let before = self.rest.len();
+        let element = match self.unsigned(1)? {
+            small @ 0..0x80 => Some(decimal(small as i64)),
+            first @ 0x80..0xC0 => self.take(first & 0x3F),
+            first @ 0xC0..0xE0 => {
+                let bits = ((first & 0x1F) << 8 | self.unsigned(1)?) as i64;
+                Some(decimal(if bits < 1 << 12 { bits } else { bits - (1 << 13) }))
+            }
+            first @ 0xE0..0xF0 => self.unsigned(1).and_then(|low| self.take((first & 0x0F) << 8 | low)),
+            0xF0 => self.unsigned(4).and_then(|length| self.take(length)),
+            0xF1 => self.signed(2),
+            0xF2 => self.signed(3),
+            0xF3 => self.signed(4),
+            0xF4 => self.signed(8),
+            _ => None,
+        }?;
+        // The element's size follows in groups of seven bits. Some servers spend a leading zero on sizes like 16,383.
+        let size = before - self.rest.len();
+        let mut stated = 0;
+        while stated < size {
+            stated = stated << 7 | self.unsigned(1)? & 0x7F;
+        }
+        (stated == size).then_some(element)
+    }
+
+    fn ziplist_element(&mut self) -> Option<Bytes> {
+        let _size_of_previous = self.short_or_long()?;
+        match self.unsigned(1)? {
+            length @ 0..0x40 => self.take(length),
+            first @ 0x40..0x80 => self.unsigned(1).and_then(|low| self.take((first & 0x3F) << 8 | low)),
+            0x80 => self.rest.try_get_u32().ok().and_then(|length| self.take(length as usize)),
+            0xC0 => self.signed(2),
+            0xD0 => self.signed(4),
+            0xE0 => self.signed(8),
+            0xF0 => self.signed(3),
+            0xFE => self.signed(1),
+            small @ 0xF1..=0xFD => Some(decimal(small as i64 - 0xF1)),
+            _ => None,
+        }
+    }
+
+    fn zipmap_element(&mut self) -> Option<Bytes> {
+        let length = self.short_or_long()?;
+        let is_value = self.taken % 2 == 1;
+        let padding = if is_value { self.unsigned(1)? } else { 0 };
+        let element = self.take(length)?;
+        self.take(padding)?;
+        Some(element)
+    }
+
+    /// A length of one byte, or of five.
+    fn short_or_long(&mut self) -> Option<usize> {
+        match self.unsigned(1)? {
+            255 => None,
+            254 => self.unsigned(4),
+            length => Some(length),
+        }
+    }
+
+    fn take(&mut self, count: usize) -> Option<Bytes> {
+        (count <= self.rest.len()).then(|| self.rest.split_to(count))
+    }
+
+    fn unsigned(&mut self, width: usize) -> Option<usize> {
+        usize::try_from(self.rest.try_get_uint_le(width).ok()?).ok()
+    }
+
+    fn signed(&mut self, width: usize) -> Option<Bytes> {
+        let unused = 64 - 8 * width;
+        Some(decimal((self.rest.try_get_uint_le(width).ok()? << unused) as i64 >> unused))
+    }
+}

@@ -1,0 +1,137 @@
+//! A snapshot, record by record.
+
+use std::io::Read;
+
+use bytes::Bytes;
+
+use super::input::Input;
+use super::value::Value;
+use super::{Dialect, Error, Item, Type, foreign};
+
+pub(super) const KEY_METADATA: u8 = 243;
+/// Valkey's use of the same number.
+const SLOT_IMPORT: u8 = 243;
+const SLOT_INFO: u8 = 244;
+const FUNCTION: u8 = 245;
+const MODULE_AUX: u8 = 247;
+const IDLE: u8 = 248;
+const FREQUENCY: u8 = 249;
+const AUX: u8 = 250;
+const RESIZE: u8 = 251;
+const EXPIRY_MS: u8 = 252;
+const EXPIRY_SECONDS: u8 = 253;
+const SELECT: u8 = 254;
+const END: u8 = 255;
+
+/// Bytes in each part of a long string.
+const PART: u64 = 1 << 20;
+
+/// Whether a file that begins with these bytes is a snapshot.
+pub fn is_snapshot(start: &[u8]) -> bool {
+    start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
+}
+
+/// A key of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Key {
+    /// Its database.
+    pub db: u64,
+    /// Its name.
+    pub name: Bytes,
+    /// The type of its value.
+    pub kind: Type,
+    /// When it expires, in Unix milliseconds.
+    pub expires: Option<u64>,
+}
+
+/// What a snapshot holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Record {
+    /// A key, whose value [`Reader::next_item`] yields.
+    Key(Key),
+    /// The code of a function library.
+    Library(Bytes),
+    /// The name and value of a fact about the snapshot, such as `redis-ver`.
+    Aux(Bytes, Bytes),
+    /// Names something that redynamo has no place for.
+    Omitted(String),
+}
+
+/// A snapshot that is being read. It takes no byte after the snapshot's end from its input, which should be buffered.
+pub struct Reader<R> {
+    input: Input<R>,
+    version: u16,
+    dialect: Dialect,
+    db: u64,
+    /// Of the next key.
+    expires: Option<u64>,
+    value: Value,
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads the header.
+    pub fn open(input: R) -> Result<Reader<R>, Error> {
+        let mut input = Input::new(input, u32::MAX.into());
+        let header = input.array::<9>()?;
+        let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        let version = version.ok_or(Error::Damaged("header"))?;
+        Ok(Reader { input, version, dialect: Dialect::of(version)?, db: 0, expires: None, value: Value::Done })
+    }
+
+    /// How many bytes have been read.
+    pub fn position(&self) -> u64 {
+        self.input.position
+    }
+
+    /// The next item of the last key.
+    pub fn next_item(&mut self) -> Result<Option<Item>, Error> {
+        self.value.next(&mut self.input, PART)
+    }
+
+    /// The next record, skipping what is left of the last key. `None` at the end, if the checksum is right.
+    pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
+        while self.next_item()?.is_some() {}
+        let input = &mut self.input;
+        let record = loop {
+            match input.byte()? {
+                SLOT_IMPORT if self.dialect == Dialect::Valkey => {
+                    input.skip_string()?;
+                    for _ in 0..input.length()? {
+                        input.skip_lengths(2)?;
+                    }
+                    break Record::Omitted("an unfinished slot migration".to_owned());
+                }
+                KEY_METADATA => {
+                    foreign::skip_key_metadata(input)?;
+                    break Record::Omitted("a module's metadata of a key".to_owned());
+                }
+                SLOT_INFO => input.skip_lengths(3)?,
+                FUNCTION => break Record::Library(input.string()?),
+                MODULE_AUX => break Record::Omitted(format!("data of the module {}", foreign::skip_module(input)?)),
+                IDLE => input.skip_lengths(1)?,
+                FREQUENCY => drop(input.byte()?),
+                AUX => break Record::Aux(input.string()?, input.string()?),
+                RESIZE => input.skip_lengths(2)?,
+                EXPIRY_MS => self.expires = Some(input.time()?.unwrap_or(0)),
+                EXPIRY_SECONDS => self.expires = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
+                SELECT => self.db = input.length()?,
+                END => return self.check_sum().map(|()| None),
+                code => {
+                    let name = input.string()?;
+                    let (kind, value) = Value::begin(input, code, self.dialect)?;
+                    self.value = value;
+                    break Record::Key(Key { db: self.db, name, kind, expires: self.expires.take() });
+                }
+            }
+        };
+        Ok(Some(record))
+    }
+
+    /// There is no checksum before version 5, and `rdbchecksum no` writes 0.
+    fn check_sum(&mut self) -> Result<(), Error> {
+        let computed = self.input.checksum;
+        let stated = if self.version >= 5 { u64::from_le_bytes(self.input.array()?) } else { 0 };
+        if stated == 0 || stated == computed { Ok(()) } else { Err(Error::Checksum) }
+    }
+}

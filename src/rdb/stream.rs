@@ -1,0 +1,223 @@
+//! A stream: its entries in listpacks, its counters, and its consumer groups.
+//!
+//! The encoding has five revisions. The second added counters, the third the time a consumer was last active, the fourth
+//! idempotent producers, the fifth entries released by `XNACK`.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use bytes::Bytes;
+
+use super::input::Input;
+use super::packed::{Encoding, Packed};
+use super::{Error, Item, StreamId};
+
+const DAMAGED: Error = Error::Damaged("stream");
+
+/// Flags of an entry.
+const DELETED: u64 = 1;
+const SAME_FIELDS: u64 = 2;
+
+/// What the input holds next, once the current consumer's entries are read.
+#[derive(Clone, Copy)]
+enum Stage {
+    Entries { nodes: u64 },
+    Group,
+    Consumers { left: u64 },
+    Done,
+}
+
+/// What is left of a stream.
+pub(super) struct Stream {
+    revision: u8,
+    stage: Stage,
+    node: Option<Node>,
+    entries: u64,
+    highest: StreamId,
+    groups: u64,
+    /// Time and count of delivery of the group's pending entries, until a consumer names them as its own.
+    unclaimed: BTreeMap<StreamId, (u64, u64)>,
+    /// Pending entries of the current consumer that are still to be read.
+    owned: u64,
+}
+
+/// A listpack of entries, whose ids and field names are relative to its head.
+struct Node {
+    packed: Packed,
+    base: StreamId,
+    names: Vec<Bytes>,
+}
+
+impl Stream {
+    pub(super) fn new(revision: u8, nodes: u64) -> Stream {
+        Stream {
+            revision,
+            stage: Stage::Entries { nodes },
+            node: None,
+            entries: 0,
+            highest: StreamId::default(),
+            groups: 0,
+            unclaimed: BTreeMap::new(),
+            owned: 0,
+        }
+    }
+
+    pub(super) fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+        loop {
+            let item = match self.stage {
+                _ if self.owned > 0 => Some(self.pending(input)?),
+                Stage::Entries { nodes } => self.entry(input, nodes)?,
+                Stage::Group if !self.unclaimed.is_empty() => return Err(DAMAGED),
+                Stage::Group if self.groups == 0 => self.producers(input)?,
+                Stage::Group => Some(self.group(input)?),
+                Stage::Consumers { left: 0 } => self.released(input)?,
+                Stage::Consumers { left } => Some(self.consumer(input, left)?),
+                Stage::Done => return Ok(None),
+            };
+            if item.is_some() {
+                return Ok(item);
+            }
+        }
+    }
+
+    fn entry(&mut self, input: &mut Input<impl Read>, nodes: u64) -> Result<Option<Item>, Error> {
+        if let Some(node) = &mut self.node
+            && let Some((id, fields)) = node.next()?
+        {
+            if id <= self.highest {
+                return Err(DAMAGED);
+            }
+            self.highest = id;
+            self.entries += 1;
+            return Ok(Some(Item::Entry { id, fields }));
+        }
+        if nodes == 0 {
+            return self.state(input).map(Some);
+        }
+        self.stage = Stage::Entries { nodes: nodes - 1 };
+        self.node = Some(Node::read(input)?);
+        Ok(None)
+    }
+
+    fn state(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
+        let (length, last_id) = (input.length()?, read_id(input)?);
+        if length != self.entries || last_id < self.highest {
+            return Err(DAMAGED);
+        }
+        let (max_deleted, entries_added) = if self.revision >= 2 {
+            let _first_id = read_id(input)?;
+            (read_id(input)?, input.length()?)
+        } else {
+            (StreamId::default(), length)
+        };
+        self.groups = input.length()?;
+        self.stage = Stage::Group;
+        Ok(Item::StreamState { last_id, max_deleted, entries_added })
+    }
+
+    fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
+        self.groups -= 1;
+        let (name, last_id) = (input.string()?, read_id(input)?);
+        let entries_read = if self.revision >= 2 { Some(input.length()?) } else { None };
+        for _ in 0..input.length()? {
+            let id = raw_id(input.array()?);
+            if self.unclaimed.insert(id, (input.time()?.unwrap_or(0), input.length()?)).is_some() {
+                return Err(DAMAGED);
+            }
+        }
+        self.stage = Stage::Consumers { left: input.length()? };
+        // An unknown count is written as -1.
+        Ok(Item::Group { name, last_id, entries_read: entries_read.filter(|count| i64::try_from(*count).is_ok()) })
+    }
+
+    fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item, Error> {
+        self.stage = Stage::Consumers { left: left - 1 };
+        let (name, seen) = (input.string()?, input.time()?.unwrap_or(0));
+        let active = if self.revision >= 3 { input.time()? } else { Some(seen) };
+        self.owned = input.length()?;
+        Ok(Item::Consumer { name, seen, active })
+    }
+
+    fn released(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+        self.stage = Stage::Group;
+        if self.revision >= 5 {
+            self.owned = input.length()?;
+        }
+        Ok((self.owned > 0).then_some(Item::Consumer { name: Bytes::new(), seen: 0, active: None }))
+    }
+
+    fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
+        self.owned -= 1;
+        let id = raw_id(input.array()?);
+        let (delivered, deliveries) = self.unclaimed.remove(&id).ok_or(DAMAGED)?;
+        Ok(Item::Pending { id, delivered, deliveries })
+    }
+
+    /// Skips two settings, the ids that each idempotent producer has used, and two statistics.
+    fn producers(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+        self.stage = Stage::Done;
+        if self.revision < 4 {
+            return Ok(None);
+        }
+        input.skip_lengths(2)?;
+        let producers = input.length()?;
+        for _ in 0..producers {
+            input.skip_string()?;
+            for _ in 0..input.length()? {
+                input.skip_string()?;
+                read_id(input)?;
+            }
+        }
+        input.skip_lengths(2)?;
+        Ok((producers > 0).then_some(Item::Omitted("the ids of a stream's idempotent producers")))
+    }
+}
+
+impl Node {
+    fn read(input: &mut Input<impl Read>) -> Result<Node, Error> {
+        let base = raw_id(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
+        let mut packed = Packed::open(Encoding::Listpack, input.string()?)?;
+        let (_live, _deleted) = (packed.natural()?, packed.natural()?);
+        let names = (0..packed.natural()?).map(|_| packed.element()).collect::<Result<_, _>>()?;
+        if packed.integer()? != 0 {
+            return Err(DAMAGED);
+        }
+        Ok(Node { packed, base, names })
+    }
+
+    fn next(&mut self) -> Result<Option<(StreamId, Vec<Bytes>)>, Error> {
+        let packed = &mut self.packed;
+        while packed.has_more()? {
+            let flags = packed.natural()?;
+            let ms = self.base.ms.wrapping_add_signed(packed.integer()?);
+            let seq = self.base.seq.wrapping_add_signed(packed.integer()?);
+            let mut fields = Vec::new();
+            if flags & SAME_FIELDS == 0 {
+                for _ in 0..packed.natural()? {
+                    fields.extend([packed.element()?, packed.element()?]);
+                }
+            } else {
+                for name in &self.names {
+                    fields.extend([name.clone(), packed.element()?]);
+                }
+            }
+            let _elements_of_entry = packed.natural()?;
+            if fields.is_empty() {
+                return Err(DAMAGED);
+            }
+            if flags & DELETED == 0 {
+                return Ok(Some((StreamId { ms, seq }, fields)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn read_id(input: &mut Input<impl Read>) -> Result<StreamId, Error> {
+    Ok(StreamId { ms: input.length()?, seq: input.length()? })
+}
+
+fn raw_id(bytes: [u8; 16]) -> StreamId {
+    let both = u128::from_be_bytes(bytes);
+    StreamId { ms: (both >> 64) as u64, seq: both as u64 }
+}

@@ -1,0 +1,189 @@
+//! One value, item by item, in each of the encodings that its type byte can name.
+
+use std::io::Read;
+
+use super::input::{Input, Text};
+use super::packed::{Encoding, Packed};
+use super::stream::Stream;
+use super::{Dialect, Error, Item, Type, foreign};
+use crate::base::kind::Kind;
+use crate::base::num::parse_loose_f64;
+
+/// What each item of a collection consists of.
+#[derive(Clone, Copy)]
+pub(super) enum Shape {
+    Element,
+    /// A member, and its score as text.
+    TextScore,
+    /// A member, and its score as a double.
+    BinaryScore,
+    Field,
+    /// An expiry counted from 1 at `base`, 0 for none; then name and value.
+    ExpiryThenField {
+        base: u64,
+    },
+    FieldThenExpiry,
+}
+
+/// What is left of a value.
+pub(super) enum Value {
+    Done,
+    Text(Text),
+    /// Items that follow each other in the input.
+    Plain {
+        shape: Shape,
+        left: u64,
+    },
+    Nodes(Nodes),
+    Stream(Box<Stream>),
+}
+
+/// Items within one or more packed strings.
+pub(super) struct Nodes {
+    shape: Shape,
+    encoding: Encoding,
+    /// Whether each node first says if it is packed or one large element.
+    tagged: bool,
+    left: u64,
+    current: Option<Packed>,
+}
+
+impl Value {
+    /// Reads the header of a value whose type byte is `code`.
+    pub(super) fn begin<R: Read>(input: &mut Input<R>, code: u8, dialect: Dialect) -> Result<(Type, Value), Error> {
+        use Encoding::{Intset, Listpack, Ziplist, Zipmap};
+        let plain = |shape, left| Value::Plain { shape, left };
+        let nodes =
+            |shape, encoding, left, tagged| Value::Nodes(Nodes { shape, encoding, tagged, left, current: None });
+        let packed = |shape, encoding| nodes(shape, encoding, 1, false);
+        let stream = |revision, nodes| (Kind::Stream, Value::Stream(Box::new(Stream::new(revision, nodes))));
+        let (kind, value) = match (code, dialect) {
+            (0, _) => (Kind::Text, Value::Text(input.begin_string()?)),
+            (1, _) => (Kind::List, plain(Shape::Element, input.length()?)),
+            (2, _) => (Kind::Set, plain(Shape::Element, input.length()?)),
+            (3, _) => (Kind::Zset, plain(Shape::TextScore, input.length()?)),
+            (4, _) => (Kind::Hash, plain(Shape::Field, input.length()?)),
+            (5, _) => (Kind::Zset, plain(Shape::BinaryScore, input.length()?)),
+            (7, _) => return Ok((Type::Foreign(foreign::skip_module(input)?), Value::Done)),
+            (9, _) => (Kind::Hash, packed(Shape::Field, Zipmap)),
+            (10, _) => (Kind::List, packed(Shape::Element, Ziplist)),
+            (11, _) => (Kind::Set, packed(Shape::Element, Intset)),
+            (12, _) => (Kind::Zset, packed(Shape::TextScore, Ziplist)),
+            (13, _) => (Kind::Hash, packed(Shape::Field, Ziplist)),
+            (14, _) => (Kind::List, nodes(Shape::Element, Ziplist, input.length()?, false)),
+            (15, _) => stream(1, input.length()?),
+            (16, _) => (Kind::Hash, packed(Shape::Field, Listpack)),
+            (17, _) => (Kind::Zset, packed(Shape::TextScore, Listpack)),
+            (18, _) => (Kind::List, nodes(Shape::Element, Listpack, input.length()?, true)),
+            (19, _) => stream(2, input.length()?),
+            (20, _) => (Kind::Set, packed(Shape::Element, Listpack)),
+            (21, _) => stream(3, input.length()?),
+            (22, Dialect::Valkey) => (Kind::Hash, plain(Shape::FieldThenExpiry, input.length()?)),
+            (22, Dialect::Redis) => (Kind::Hash, plain(Shape::ExpiryThenField { base: 1 }, input.length()?)),
+            (23, Dialect::Redis) => (Kind::Hash, packed(Shape::FieldThenExpiry, Listpack)),
+            (24, Dialect::Redis) => {
+                let base = input.time()?.ok_or(Error::Damaged("field expiry"))?;
+                (Kind::Hash, plain(Shape::ExpiryThenField { base }, input.length()?))
+            }
+            (25, Dialect::Redis) => {
+                let _earliest_expiry = input.time()?;
+                (Kind::Hash, packed(Shape::FieldThenExpiry, Listpack))
+            }
+            (26, Dialect::Redis) => stream(4, input.length()?),
+            (27, Dialect::Redis) => stream(5, input.length()?),
+            (28, Dialect::Redis) => {
+                foreign::skip_array(input)?;
+                return Ok((Type::Foreign("array".to_owned()), Value::Done));
+            }
+            _ => return Err(Error::UnknownType(code)),
+        };
+        Ok((Type::Known(kind), value))
+    }
+
+    /// The next item. A string comes in parts of about `part` bytes.
+    pub(super) fn next(&mut self, input: &mut Input<impl Read>, part: u64) -> Result<Option<Item>, Error> {
+        match self {
+            Value::Done | Value::Plain { left: 0, .. } => Ok(None),
+            Value::Text(text) => {
+                let bytes = input.part(text, part)?;
+                if text.left == 0 {
+                    *self = Value::Done;
+                }
+                Ok(Some(Item::Text(bytes)))
+            }
+            Value::Plain { shape, left } => {
+                *left -= 1;
+                plain_item(input, *shape).map(Some)
+            }
+            Value::Nodes(nodes) => nodes.next(input),
+            Value::Stream(stream) => stream.next(input),
+        }
+    }
+}
+
+impl Nodes {
+    fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+        const SINGLE: u64 = 1;
+        const PACKED: u64 = 2;
+        loop {
+            if let Some(packed) = &mut self.current
+                && packed.has_more()?
+            {
+                return packed_item(packed, self.shape).map(Some);
+            }
+            if self.left == 0 {
+                return Ok(None);
+            }
+            self.left -= 1;
+            let container = if self.tagged { input.length()? } else { PACKED };
+            match container {
+                SINGLE => return Ok(Some(Item::Element(input.string()?))),
+                PACKED => self.current = Some(Packed::open(self.encoding, input.string()?)?),
+                _ => return Err(Error::Damaged("quicklist")),
+            }
+        }
+    }
+}
+
+fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, Error> {
+    Ok(match shape {
+        Shape::Element => Item::Element(input.string()?),
+        Shape::TextScore => {
+            let member = input.string()?;
+            let score = match input.byte()? {
+                253 => None,
+                254 => Some(f64::INFINITY),
+                255 => Some(f64::NEG_INFINITY),
+                length => parse_loose_f64(&input.bytes(length.into())?),
+            };
+            Item::Scored { member, score: valid_score(score)? }
+        }
+        Shape::BinaryScore => {
+            Item::Scored { member: input.string()?, score: valid_score(Some(f64::from_le_bytes(input.array()?)))? }
+        }
+        Shape::Field => Item::Field { name: input.string()?, value: input.string()?, expires: None },
+        Shape::ExpiryThenField { base } => {
+            let expires = input.length()?.checked_sub(1).map(|after| base.saturating_add(after));
+            Item::Field { name: input.string()?, value: input.string()?, expires }
+        }
+        Shape::FieldThenExpiry => Item::Field { name: input.string()?, value: input.string()?, expires: input.time()? },
+    })
+}
+
+fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, Error> {
+    let first = packed.element()?;
+    Ok(match shape {
+        Shape::Element => Item::Element(first),
+        Shape::TextScore | Shape::BinaryScore => {
+            Item::Scored { member: first, score: valid_score(parse_loose_f64(&packed.element()?))? }
+        }
+        Shape::Field => Item::Field { name: first, value: packed.element()?, expires: None },
+        Shape::ExpiryThenField { .. } | Shape::FieldThenExpiry => {
+            Item::Field { name: first, value: packed.element()?, expires: Some(packed.natural()?).filter(|at| *at > 0) }
+        }
+    })
+}
+
+fn valid_score(score: Option<f64>) -> Result<f64, Error> {
+    score.filter(|score| !score.is_nan()).ok_or(Error::Damaged("score"))
+}
