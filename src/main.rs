@@ -31,6 +31,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Serve(settings)) => serve(settings, said.get().map_or("", String::as_str)),
         Ok(Invocation::Check(settings)) => check(&settings),
         Ok(Invocation::Local(plan)) => ended(cli::local::run_until_signal(&plan)),
+        Ok(Invocation::Export(export, entrance)) => ended(export.run(&entrance)),
         Ok(Invocation::Ping(entrance)) => ping(&entrance),
         Ok(Invocation::Wait(entrance, patience)) => ended(cli::ping::wait(&entrance, patience)),
         Ok(Invocation::Show(view, entrance)) => cli::show(view, &entrance),

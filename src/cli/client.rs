@@ -83,6 +83,19 @@ impl Client {
             answer => answer,
         }
     }
+
+    /// Sends `SYNC`. Returns the reply, and the connection, on which the snapshot follows.
+    pub fn sync(mut self) -> io::Result<(Reply, impl BufRead)> {
+        self.stream.get_mut().write_all(b"SYNC\r\n")?;
+        // The node sends line feeds while it prepares the snapshot.
+        while self.stream.fill_buf()?.starts_with(b"\n") {
+            self.stream.consume(1);
+        }
+        match read(&mut self.stream, MAX_DEPTH)? {
+            Reply::Error(text) => Err(Error::other(String::from_utf8_lossy(&text).into_owned())),
+            reply => Ok((reply, self.stream)),
+        }
+    }
 }
 
 /// What a greeting was refused with, and what to type, if it was for want of a password.

@@ -7,6 +7,7 @@
 pub mod background;
 mod backup;
 mod client;
+pub mod export;
 mod help;
 pub mod local;
 pub mod orders;
@@ -61,6 +62,8 @@ pub enum Invocation {
     Wait(survey::Entrance, Duration),
     /// Show a cluster, beginning at one of its nodes.
     Show(View, survey::Entrance),
+    /// Write a cluster's data as an RDB file.
+    Export(export::Export, survey::Entrance),
     /// Print a text.
     Explain(String),
     /// Have a cluster changed, or one thing of it shown.
@@ -186,6 +189,7 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             let patience = if name == "wait" { take_seconds(&mut flags)? } else { Duration::ZERO };
             let password = around.environment.iter().find(|(name, _)| name == PASSWORD_VARIABLE);
             let password = password.map(|(_, password)| password.clone());
+            let export = (name == "export").then(|| export::Export::take(&mut flags)).transpose()?;
             let order = orders::is_one(name).then(|| orders::Order::take(name, &mut flags));
             let count = flags.len();
             flags.retain(|word| name != "status" || word != "--json");
@@ -198,6 +202,9 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             let settings = Sources { environment: around.environment, flags, ..Sources::default() }.load()?;
             let entrance = survey::Entrance::of(&settings.config(), tls)?;
             let entrance = survey::Entrance { user, password: entrance.password.or(password), ..entrance };
+            if let Some(export) = export {
+                return Ok(Invocation::Export(export, entrance));
+            }
             Ok(match (order, name) {
                 (Some(order), _) => Invocation::Order(order, entrance),
                 (None, "ping") => Invocation::Ping(entrance),
@@ -384,6 +391,7 @@ fn command() -> Command {
         )
         .subcommand(Command::new("version").about("Show the version"))
         .subcommands(orders::subcommands())
+        .subcommand(export::subcommand())
         .subcommand(shows("status", "Show the cluster of a node on one screen; exit code 1 if something is bad"))
         .subcommand(shows("top", "Show it live: load, latency, hints, repairs, hot keys"))
         .subcommand(shows(

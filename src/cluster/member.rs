@@ -22,7 +22,7 @@ const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
 pub const FEATURES: u64 =
-    0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS | NAMED_ENDS | USERS;
+    0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS | NAMED_ENDS | USERS | EXPORTS;
 
 /// It knows that databases may have an N of their own.
 pub const OWN_REPLICAS: u64 = 0b10;
@@ -55,6 +55,9 @@ pub const OUTLOOKS: u64 = NAMED_ENDS;
 
 /// It keeps the ACL users of its cluster, and holds scripts to their rights.
 pub const USERS: u64 = 1 << 8;
+
+/// It feeds exports ([`crate::replication::export`]).
+pub const EXPORTS: u64 = 1 << 9;
 
 /// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
 /// the member's incarnation.

@@ -5,15 +5,9 @@ use std::fmt::Write;
 
 /// Why a command is absent for good. A container stands for its subcommands.
 const REASONS: &[(&str, &str)] = &[
-    ("dump", NO_RDB),
-    ("migrate", "keys are where the layout says, and move by themselves"),
     ("pfselftest", "a test of Redis' own code"),
-    ("restore", NO_RDB),
-    ("restore-asking", "a part of `MIGRATE` between nodes of Redis Cluster"),
     ("sentinel", "there are no masters to watch over: any node that answers will do"),
 ];
-
-const NO_RDB: &str = "values have no RDB form yet; `SCAN` and the commands of each type read them";
 
 /// Commands that are known and always answer an error, by full name, with the reason or what to use in their place.
 const REFUSED: &[(&str, &str)] = &[
@@ -42,19 +36,17 @@ const REFUSED: &[(&str, &str)] = &[
     ("module|load", NO_MODULES),
     ("module|loadex", NO_MODULES),
     ("module|unload", NO_MODULES),
-    ("psync", NO_REPLICATION),
-    ("replconf", NO_REPLICATION),
     ("replicaof", NO_REPLICATION),
     ("script|debug", "there is no debugger for scripts; a redis-server has one"),
     ("slaveof", NO_REPLICATION),
     ("swapdb", "two databases cannot change places on all replicas at once; MOVE, COPY with DB and SELECT are there"),
-    ("sync", NO_REPLICATION),
 ];
 
 const DRAIN: &str = "DYNAMO DRAIN has a node hand over its data and stay";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
 const NO_MODULES: &str = "there are no modules";
-const NO_REPLICATION: &str = "nodes are equal, none replicates another; start one with --join to make a cluster";
+const NO_REPLICATION: &str =
+    "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
 const NO_TRACKING: &str = "values must not be cached on the strength of it yet; CLIENT TRACKING OFF is accepted";
 
 const SHARES: &str =

@@ -19,6 +19,8 @@ pub(super) enum Kind {
     Normal,
     /// One that has subscribed.
     PubSub,
+    /// One that has sent `SYNC` or `PSYNC`.
+    Follower,
     /// A link to or from another node: never among the connections listed here.
     Other,
 }
@@ -28,13 +30,20 @@ impl Kind {
         match &name.to_ascii_lowercase()[..] {
             b"normal" => Ok(Kind::Normal),
             b"pubsub" => Ok(Kind::PubSub),
-            b"master" | b"replica" | b"slave" => Ok(Kind::Other),
+            b"replica" | b"slave" => Ok(Kind::Follower),
+            b"master" => Ok(Kind::Other),
             _ => Err(format!("ERR Unknown client type '{}'", String::from_utf8_lossy(name)).into()),
         }
     }
 
     pub(super) fn of(facts: &ClientFacts) -> Kind {
-        if facts.session.subscribed.any() { Kind::PubSub } else { Kind::Normal }
+        if facts.session.follower.command.is_some() {
+            Kind::Follower
+        } else if facts.session.subscribed.any() {
+            Kind::PubSub
+        } else {
+            Kind::Normal
+        }
     }
 }
 
@@ -146,6 +155,7 @@ fn flags(facts: &ClientFacts) -> String {
     let session = &facts.session;
     let set = [
         (session.monitors, 'O'),
+        (session.follower.command.is_some(), 'S'),
         (session.subscribed.any(), 'P'),
         (session.multi.is_some(), 'x'),
         (facts.blocked, 'b'),

@@ -111,7 +111,8 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
         pairs.push(("key_spec_index", Reply::Int(key_spec)));
     }
     if let Some(token) = argument.token {
-        pairs.push(("token", Reply::bulk_static(token)));
+        // An empty word is written in quotes.
+        pairs.push(("token", Reply::bulk_static(token.trim_matches('"'))));
     }
     let flags =
         [(argument.optional, "optional"), (argument.multiple, "multiple"), (argument.multiple_token, "multiple_token")];
@@ -128,12 +129,12 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
     Reply::map(pairs)
 }
 
-/// First, last and step of keys that stand at fixed places; zeros for others. One that comes first whatever follows does so
+/// First, last and step of keys that stand at fixed places; zeros for others. One that keeps its place whatever follows does so
 /// also where there may be more.
 fn range(spec: &Spec) -> (i64, i64, i64) {
     let shortest = vec![Bytes::new(); spec.arity.unsigned_abs().into()];
     match spec.keys {
-        Keys::Found(find) if find(&shortest) == [1] => (1, 1, 1),
+        Keys::Found(find) if let [only] = find(&shortest)[..] => (int(only), int(only), 1),
         Keys::Range { first, last, step } => (int(first), last as i64, int(step)),
         Keys::Counted { beside: true, .. } => (1, 1, 1),
         Keys::None | Keys::Counted { .. } | Keys::Found(_) => (0, 0, 0),

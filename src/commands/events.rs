@@ -184,7 +184,7 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
                 }
                 ".FILL" => {}
                 _ if is_between_nodes(spec) => return events,
-                _ if class_of(spec) == Classes::STRING || spec.group == Group::Generic => {}
+                _ if class_of(spec) == Classes::STRING || matches!(spec.group, Group::Generic | Group::Server) => {}
                 _ => own_events(call, became, now).into_iter().for_each(|name| add(class_of(spec), name)),
             }
             add(Classes::GENERIC, word(b"del"));
@@ -267,6 +267,7 @@ fn own_event(spec: &Spec) -> Bytes {
         "BITOP" => "set",
         "PFMERGE" => "pfadd",
         "SORT" => "sortstore",
+        "RESTORE-ASKING" => "restore",
         "ZINCRBY" => "zincr",
         "BZPOPMIN" => "zpopmin",
         "BZPOPMAX" => "zpopmax",

@@ -2,6 +2,8 @@
 //!
 //! Whoever runs the node fills them in; how they are shown is [`super::info`]'s and [`super::client_list`]'s business.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::session::{Protocol, Session};
@@ -20,6 +22,8 @@ pub struct Facts {
     pub persistence: PersistenceFacts,
     /// What was done.
     pub stats: StatsFacts,
+    /// Other servers that get data from this node.
+    pub replication: ReplicationFacts,
     /// Processor time.
     pub cpu: CpuFacts,
     /// Commands that were called, in the order of their names.
@@ -30,6 +34,44 @@ pub struct Facts {
     pub keyspace: Vec<KeyspaceFacts>,
     /// This store's own section: names in snake case, texts without line ends.
     pub own: Vec<(&'static str, String)>,
+}
+
+/// Other servers that get data from this node.
+#[derive(Debug, Clone, Default)]
+pub struct ReplicationFacts {
+    /// Replicas, and tools that act as one.
+    pub followers: Vec<FollowerFacts>,
+    /// Unused connections that `MIGRATE` keeps.
+    pub migrate_sockets: usize,
+}
+
+impl ReplicationFacts {
+    /// The one offset that Redis' tools expect. Each follower has a stream of its own, so it is that of the longest.
+    pub fn offset(&self) -> u64 {
+        self.followers.iter().map(|follower| follower.sent).max().unwrap_or(0)
+    }
+
+    /// That offset, less the bytes that a follower has not acknowledged.
+    pub fn offset_of(&self, follower: &FollowerFacts) -> u64 {
+        self.offset().saturating_sub(follower.sent.saturating_sub(follower.acknowledged))
+    }
+}
+
+/// A connection that has sent `SYNC` or `PSYNC`.
+#[derive(Debug, Clone)]
+pub struct FollowerFacts {
+    /// Its address.
+    pub ip: String,
+    /// The port on which it serves clients; 0 if it has named none.
+    pub port: u16,
+    /// `wait_bgsave`, `send_bulk` or `online`.
+    pub state: &'static str,
+    /// Bytes of changes that it was sent.
+    pub sent: u64,
+    /// Bytes of them that it has applied.
+    pub acknowledged: u64,
+    /// It has all writes that are older than this.
+    pub lag: Duration,
 }
 
 /// The process and the machine.

@@ -1,13 +1,13 @@
 //! `INFO`: facts as sections of `name:value`, under the names that libraries, exporters and dashboards read.
 //!
-//! What Redis has and this store has not (forks, replicas of Redis' kind, scripts) is shown as in a Redis that does not
+//! What Redis has and this store has not (forks, a backlog, scripts) is shown as in a Redis that does not
 //! use it, so that whoever divides or compares finds a number. `maxmemory` is never 0, since dashboards divide by it.
 
 use std::fmt::{Display, Write};
 
 use super::call::Call;
 use super::errors::Answer;
-use super::facts::{CommandFacts, Facts};
+use super::facts::{CommandFacts, Facts, FollowerFacts};
 use super::host::Host;
 use super::session::{Face, Session};
 use crate::resp::Reply;
@@ -253,12 +253,8 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.add("pubsub_patterns", stats.patterns);
     lines.add("pubsubshard_channels", stats.shards);
     lines.zeros(&["latest_fork_usec", "total_forks"]);
-    lines.zeros(&[
-        "migrate_cached_sockets",
-        "slave_expires_tracked_keys",
-        "active_defrag_hits",
-        "active_defrag_misses",
-    ]);
+    lines.add("migrate_cached_sockets", facts.replication.migrate_sockets);
+    lines.zeros(&["slave_expires_tracked_keys", "active_defrag_hits", "active_defrag_misses"]);
     lines.zeros(&["active_defrag_key_hits", "active_defrag_key_misses", "total_active_defrag_time"]);
     lines.zeros(&["current_active_defrag_time", "tracking_total_keys", "tracking_total_items"]);
     lines.zeros(&["tracking_total_prefixes", "unexpected_error_replies"]);
@@ -277,11 +273,17 @@ fn stats(facts: &Facts, lines: &mut Lines) {
 /// Replication of Redis' kind: none. Replicas of this store are in its own section.
 fn replication(facts: &Facts, lines: &mut Lines) {
     lines.add("role", "master");
-    lines.add("connected_slaves", 0);
+    lines.add("connected_slaves", facts.replication.followers.len());
+    for (at, follower) in facts.replication.followers.iter().enumerate() {
+        let FollowerFacts { ip, port, state, lag, .. } = follower;
+        let offset = facts.replication.offset_of(follower);
+        let lag = lag.as_secs();
+        lines.add(format!("slave{at}"), format_args!("ip={ip},port={port},state={state},offset={offset},lag={lag}"));
+    }
     lines.add("master_failover_state", "no-failover");
     lines.add("master_replid", &facts.server.run_id);
     lines.add("master_replid2", "0".repeat(40));
-    lines.add("master_repl_offset", 0);
+    lines.add("master_repl_offset", facts.replication.offset());
     lines.add("second_repl_offset", -1);
     lines.zeros(&[
         "repl_backlog_active",

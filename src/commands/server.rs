@@ -1,6 +1,6 @@
 //! The server family: what this node is, how it does, and what an administrator asks of it.
 //!
-//! Commands of Redis' replication are refused: nodes are equal, and join by being started with `--join`.
+//! A Redis can follow a node. A node follows nobody: nodes are equal, and join by being started with `--join`.
 
 use bytes::Bytes;
 
@@ -9,8 +9,8 @@ use super::errors::{Answer, SYNTAX};
 use super::host::Host;
 use super::info::{self, OWN_VERSION, REDIS_VERSION};
 use super::session::{ReplyMode, Session};
-use super::spec::{Flags, Group, Run, Spec};
-use super::{acl, command, config, debug, latency, memory, slowlog};
+use super::spec::{Flags, Group, Reach, Run, Spec};
+use super::{acl, command, config, debug, follow, latency, memory, slowlog};
 use crate::resp::Reply;
 
 /// The table.
@@ -59,13 +59,14 @@ pub static TABLE: &[Spec] = &[
     Spec::new("MONITOR", "", Group::Server, Run::Session(monitor))
         .doc("Shows every command that this node is asked, as it comes.", "1.0.0", "")
         .flags(ADMINS.and(ANYTIME)),
-    node("PSYNC", "replicationid offset", replicate)
+    Spec::new("PSYNC", "replicationid offset", Group::Server, Run::Session(follow::sync))
+        .reach(Reach::AllDatabases)
         .arity(-3)
-        .doc("Begins Redis' replication; refused.", "2.8.0", "")
+        .doc("Sends a replica a snapshot of the cluster, then its changes.", "2.8.0", "")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
-    node("REPLCONF", "", replicate)
+    Spec::new("REPLCONF", "", Group::Server, Run::Session(follow::replconf))
         .arity(-1)
-        .doc("Prepares Redis' replication; refused.", "3.0.0", "O(1)")
+        .doc("Sets what SYNC or PSYNC will send.", "3.0.0", "O(1)")
         .flags(ADMINS.and(ANYTIME).and(Flags::ALLOW_BUSY))
         .internal(),
     node("REPLICAOF", "<host port | NO ONE>", replica_of)
@@ -73,7 +74,11 @@ pub static TABLE: &[Spec] = &[
         .doc("Makes a replica of the node; refused, but for NO ONE.", "5.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE)),
     node("ROLE", "", role)
-        .doc("Returns the node's role in Redis' replication: a master without replicas.", "2.8.12", "O(1)")
+        .doc(
+            "Returns the node's role in Redis' replication: a master, with the servers that follow it.",
+            "2.8.12",
+            "O(1)",
+        )
         .flags(ANYTIME.and(Flags::NOSCRIPT).and(Flags::FAST))
         .categories(&["admin", "dangerous"]),
     node("SAVE", "", save)
@@ -93,8 +98,9 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE))
         .deprecated("5.0.0", "`REPLICAOF`"),
     container("SLOWLOG", "A container for commands about commands that took long.", "2.2.12", slowlog::TABLE),
-    node("SYNC", "", replicate)
-        .doc("Begins Redis' old replication; refused.", "1.0.0", "")
+    Spec::new("SYNC", "", Group::Server, Run::Session(follow::sync))
+        .reach(Reach::AllDatabases)
+        .doc("Sends a snapshot of the cluster, then its changes, without offsets.", "1.0.0", "")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
     node("TIME", "", time)
         .doc("Returns the node's wall time: seconds and microseconds.", "2.6.0", "O(1)")
@@ -137,7 +143,7 @@ const fn module_refused(name: &'static str, syntax: &'static str, arity: i16, si
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING))
 }
 
-const NOT_A_REPLICA: &str = "ERR this node takes no part in Redis' replication: nodes are equal, \
+const NOT_A_REPLICA: &str = "ERR this node takes no part in Redis' replication as a replica: nodes are equal, \
                              and a further one joins by being started with --join";
 
 fn time(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -151,8 +157,13 @@ fn monitor(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-fn role(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::array([Reply::bulk_static("master"), Reply::Int(0), Reply::Array(Vec::new())]))
+fn role(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let facts = host.facts().replication;
+    let followers = facts.followers.iter().map(|follower| {
+        let words = [follower.ip.clone(), follower.port.to_string(), facts.offset_of(follower).to_string()];
+        Reply::array(words.map(Reply::bulk))
+    });
+    Ok(Reply::array([Reply::bulk_static("master"), Reply::Int(facts.offset().cast_signed()), Reply::array(followers)]))
 }
 
 fn last_save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -210,10 +221,6 @@ fn replica_of(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     if already { Ok(Reply::ok()) } else { Err(NOT_A_REPLICA.into()) }
 }
 
-fn replicate(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Err(NOT_A_REPLICA.into())
-}
-
 fn failover(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     match call.args {
         [_, option] if option.eq_ignore_ascii_case(b"abort") => Err("ERR No failover in progress.".into()),
@@ -269,10 +276,10 @@ mod tests {
     }
 
     #[test]
-    fn redis_replication_is_refused() {
+    fn a_node_becomes_no_replica() {
         let mut bench = Bench::new();
         bench.check("REPLICAOF no one", "+OK\r\n");
-        for command in ["REPLICAOF 10.0.0.1 6379", "SLAVEOF a 1", "PSYNC ? -1", "SYNC", "REPLCONF capa eof"] {
+        for command in ["REPLICAOF 10.0.0.1 6379", "SLAVEOF a 1"] {
             assert!(bench.run(command).starts_with("-ERR this node takes no part in Redis' replication"), "{command}");
         }
         bench.check("FAILOVER", "-ERR FAILOVER requires connected replicas.\r\n");

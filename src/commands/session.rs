@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::acl::{Credential, Login};
 use super::errors::{CommandError, NO_AUTH};
+use super::follow::Follower;
 use super::spec::{Flags, Group, Spec};
 use super::transactions::{Multi, Watched};
 use crate::base::id::Db;
@@ -216,6 +217,8 @@ pub struct Session {
     pub subscribed: Subscribed,
     /// Whether it sees every command that this node is asked (`MONITOR`).
     pub monitors: bool,
+    /// What it has asked for as a replica.
+    pub follower: Follower,
     /// The connection is to end once the reply is written (`QUIT`).
     pub closing: bool,
 }

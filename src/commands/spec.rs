@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::call::Call;
+use super::dump::migrate::Migration;
 use super::errors::{Answer, CommandError};
 use super::host::Host;
 use super::pubsub::Listening;
@@ -208,6 +209,8 @@ pub enum ClusterCall {
         /// Where it goes; never the database it is in.
         db: Db,
     },
+    /// Keys to another server.
+    Migrate(Box<Migration>),
     /// What keys are now, to be compared by EXEC.
     Watch(Vec<Bytes>),
     /// How many keys a slot has.
@@ -386,6 +389,8 @@ flags! {
     NO_ASYNC_LOADING = 16 "no_async_loading",
     /// Its keys may be none.
     NO_MANDATORY_KEYS = 17 "no_mandatory_keys",
+    /// Implies ASKING.
+    ASKING = 18 "asking",
 }
 
 impl Flags {

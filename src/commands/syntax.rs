@@ -236,7 +236,9 @@ impl Builder<'_> {
 }
 
 /// Names of values that are integers.
-const INTEGERS: [&str; 40] = [
+const INTEGERS: [&str; 42] = [
+    "ttl",
+    "frequency",
     "entries-added",
     "entries-read",
     "ms",

@@ -21,7 +21,7 @@ use super::delta::Delta;
 use super::image::Image;
 use super::look::Look;
 use super::row::RowKey;
-use super::view::{Fault, Heads, UNBORN};
+use super::view::{Fault, Heads, UNBORN, Usage};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::kind::Kind;
@@ -207,6 +207,12 @@ impl<'a> Draft<'a> {
     /// How many entries of a stream go at a time where somebody allows that.
     pub fn stream_block(&self) -> u64 {
         self.heads.stream_block()
+    }
+
+    /// Has `OBJECT IDLETIME` or `OBJECT FREQ` go on from what another server knew of a key.
+    pub fn restore_usage(&self, key: &[u8], idle_seconds: Option<u64>, frequency: Option<u8>) {
+        let last_ms = idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
+        self.heads.restore_usage(self.db(), key, self.now(), Usage { last_ms, frequency, backdated: true });
     }
 
     /// The dot of the next version that is written: what is named by it shares its name with nothing else.

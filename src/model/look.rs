@@ -410,7 +410,7 @@ pub trait Look {
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
 /// What is to be seen of an element's cell; none if nothing is.
-fn seen(mut cell: Arc<Cell>, held: Held, now: u64) -> Option<Arc<Cell>> {
+pub fn seen(mut cell: Arc<Cell>, held: Held, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell.versions().iter().any(|version| version.stamp.ms() <= until)
     {

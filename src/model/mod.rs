@@ -5,6 +5,7 @@
 
 pub mod conflict;
 pub mod delta;
+pub mod dirty;
 pub mod draft;
 pub mod image;
 pub mod look;

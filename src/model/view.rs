@@ -125,6 +125,9 @@ pub trait Heads {
     fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> Usage {
         Usage::default()
     }
+
+    /// Sets when a key was last used or how often, whichever is tracked.
+    fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: Usage) {}
 }
 
 /// How a key was used lately.
@@ -134,6 +137,8 @@ pub struct Usage {
     pub last_ms: Option<u64>,
     /// Redis' logarithmic counter, if frequencies are counted.
     pub frequency: Option<u8>,
+    /// Whether `RESTORE` gave the time, which then counts although the key was written later.
+    pub backdated: bool,
 }
 
 /// Rows of one database at one moment.

@@ -21,7 +21,7 @@ use crate::commands::session::Quorum;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::{Delta, Fault};
-use crate::peer::{Errand, Request, Response};
+use crate::peer::{Errand, FeedStep, Request, Response};
 use crate::replica::{Applied, Described, LeafHashes, rows_said};
 use crate::replication::admission::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
@@ -77,6 +77,7 @@ impl Node {
                 now(Response::Reply { reply: self.coordinator.heed_will(from, about), wrote: None })
             }
             Request::Users { records, digest } => self.exchange_users(&records, digest),
+            Request::Feed { number, step } => self.feed(number, step),
             Request::Errand(number) => now(self.coordinator.errand(number)),
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. } if self.is_too_late(until_ms) => {
                 now(Response::Refused("it came when nobody waited for it any more".into()))
@@ -477,6 +478,17 @@ impl Node {
                 }
                 Some(Err(fault)) => refused(fault),
                 None => Response::Refused("stopping".into()),
+            }
+        }
+        .boxed()
+    }
+
+    fn feed(&self, number: u64, step: FeedStep) -> Answer {
+        let coordinator = self.coordinator.clone();
+        async move {
+            match coordinator.feed(number, step).await {
+                Ok(reply) => Response::Reply { reply, wrote: None },
+                Err(error) => Response::Refused(error.to_string()),
             }
         }
         .boxed()

@@ -4,6 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::awaited::Awaited;
 use super::errand::{put_errand, read_errand};
+use super::export::FeedStep;
 use super::message::{Request, Response};
 use super::news::{put_listening, put_news, read_listening, read_news};
 use super::parts::{
@@ -172,6 +173,11 @@ impl Request {
                 out.put_u8(38);
                 put_notice(notice, out);
             }
+            Request::Feed { number, step } => {
+                out.put_u8(49);
+                out.put_u64(*number);
+                step.put(out);
+            }
             Request::Users { records, digest } => {
                 out.put_u8(48);
                 put_all(out, records, |out, record| out.put_slice(&record.encode()));
@@ -274,6 +280,7 @@ impl Request {
             48 => {
                 Request::Users { records: read_all(reader, Record::read)?, digest: read_option(reader, Reader::u128)? }
             }
+            49 => Request::Feed { number: reader.u64()?, step: FeedStep::read(reader)? },
             39 => Request::Describe,
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),

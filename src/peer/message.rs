@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::awaited::Awaited;
 use super::errand::Errand;
+use super::export::FeedStep;
 use super::scripts::AboutWill;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
@@ -203,6 +204,13 @@ pub enum Request {
     Part(u64),
     /// No more of it.
     Enough(u64),
+    /// Do a step of an export of mine.
+    Feed {
+        /// Which export.
+        number: u64,
+        /// Which step.
+        step: FeedStep,
+    },
     /// Take in these users.
     Users {
         /// Some of mine, or all.

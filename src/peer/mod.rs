@@ -6,6 +6,7 @@
 mod awaited;
 mod encoding;
 mod errand;
+mod export;
 pub mod frame;
 pub mod handshake;
 pub mod message;
@@ -16,5 +17,6 @@ mod stretches;
 
 pub use awaited::Awaited;
 pub use errand::Errand;
+pub use export::{FeedPlan, FeedStep};
 pub use message::{Request, Response};
 pub use scripts::{AboutWill, Will};

@@ -8,7 +8,7 @@ mod stream;
 
 use bytes::{BufMut, Bytes};
 
-pub use self::stream::{ConsumerState, Delivery, GroupState, StreamState, StreamWriter};
+pub use self::stream::{ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter};
 use crate::base::crc64::crc64;
 use crate::base::kind::Kind;
 
@@ -90,6 +90,11 @@ impl Value {
     /// A string.
     pub fn string(text: Bytes) -> Value {
         Value::new(STRING, Version::Redis5, text.len() as u64, text)
+    }
+
+    /// The string, if it is one.
+    pub fn as_string(&self) -> Option<&Bytes> {
+        (self.encoding == STRING).then_some(&self.body)
     }
 
     /// The value as `DUMP` returns it.

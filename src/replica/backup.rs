@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 
-use super::region::span;
+use super::region::{RegionState, span};
 use super::shown::Hiding;
-use super::{LeafRows, Replica, Snapshot};
+use super::{LeafRows, Replica, Snapshot, Tap};
 use crate::base::id::Region;
 use crate::causality::{Cell, Known};
 use crate::model::{Fault, RowKey};
@@ -22,8 +23,11 @@ pub struct Copied {
     /// What was known; its hash tree is left out.
     pub known: Snapshot,
     /// Its rows, ascending, read when they are asked for.
-    pub rows: Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>,
+    pub rows: CopiedRows,
 }
+
+/// The rows of a copy.
+pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>;
 
 /// Rows that are merged with nothing at once, at most.
 const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
@@ -64,6 +68,24 @@ impl Replica {
     /// Copies a region; none if nothing is known of it. Commits what of it is on its way: blocks. Until the copy is
     /// dropped the store keeps what it shows.
     pub fn copy_region(&self, region: Region) -> Result<Option<Copied>, Fault> {
+        let Some(state) = self.lock_stored(region)? else { return Ok(None) };
+        let (clock, clear) = (state.clock.clone(), state.clear.clone());
+        let known = Snapshot { incarnation: state.incarnation, clock, clear, branches: Vec::new() };
+        Ok(Some(Copied { known, rows: self.copy_rows(region, &state) }))
+    }
+
+    /// Two equal copies of a region's rows. From then on `tap` has the changes that they lack, and no others.
+    pub fn copy_region_twice(&self, region: Region, tap: Option<&Tap>) -> Result<Option<[CopiedRows; 2]>, Fault> {
+        let Some(state) = self.lock_stored(region)? else { return Ok(None) };
+        if let Some(tap) = tap {
+            // A tap that has failed says so again when it is read.
+            let _ = tap.take(region);
+        }
+        Ok(Some([self.copy_rows(region, &state), self.copy_rows(region, &state)]))
+    }
+
+    /// Locks a region, with all of it in the store; none if nothing is known of it.
+    fn lock_stored(&self, region: Region) -> Result<Option<MutexGuard<'_, RegionState>>, Fault> {
         // Nearly all that is on its way is stored before the region's lock is taken, the rest under it.
         self.committer.commit_pending();
         self.check_sound()?;
@@ -75,12 +97,14 @@ impl Replica {
             self.committer.commit_pending();
             self.check_sound()?;
         }
+        Ok(Some(state))
+    }
+
+    fn copy_rows(&self, region: Region, state: &RegionState) -> CopiedRows {
         let (first, width) = span(self.partitions, region.partition);
         let (from, to) = (RowKey::bound(region.db, first), RowKey::bound(region.db, first + width));
         let stored = self.store.scroll(Space::Data, &from, &to);
-        let (clock, clear) = (state.clock.clone(), state.clear.clone());
-        let known = Snapshot { incarnation: state.incarnation, clock, clear: clear.clone(), branches: Vec::new() };
-        drop(state);
+        let clear = state.clear.clone();
         let mut hiding = Hiding::default();
         let rows = stored.filter_map(move |read| {
             let shown = read.map_err(|error| Fault::Store(error.to_string())).and_then(|(row, raw)| {
@@ -89,6 +113,6 @@ impl Replica {
             });
             shown.transpose()
         });
-        Ok(Some(Copied { known, rows: Box::new(rows) }))
+        Box::new(rows)
     }
 }

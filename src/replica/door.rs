@@ -31,12 +31,12 @@ use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// A row on its way through the door.
 pub(super) struct Passing {
-    row: Bytes,
+    pub row: Bytes,
     token: Token,
     /// What of its key it is.
-    tag: Tag,
-    before: Arc<Cell>,
-    after: Arc<Cell>,
+    pub tag: Tag,
+    pub before: Arc<Cell>,
+    pub after: Arc<Cell>,
 }
 
 impl Passing {
@@ -207,6 +207,7 @@ impl Replica {
     }
 
     fn hide(&self, state: &mut RegionState, region: Region, clear: &Clock) -> Result<Ticket, Fault> {
+        self.tap_clear(region);
         let mut all = state.clear.take().unwrap_or_default();
         all.join(clear);
         state.pulls.note_gone(clear);
@@ -258,6 +259,9 @@ impl Replica {
         gained: Gained,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
+        if self.taps.any() {
+            self.tap_rows(state, region, &passing);
+        }
         if !state.pulls.is_empty() {
             state.pulls.note_gone(&gone_with(&passing, &gained));
         }

@@ -356,6 +356,10 @@ impl Heads for RegionHeads<'_> {
         self.cache.uses.of(db, key, now)
     }
 
+    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: Usage) {
+        self.cache.uses.restore(db, key, now, usage);
+    }
+
     fn stream_block(&self) -> u64 {
         self.cache.stream_block.load(Ordering::Relaxed)
     }

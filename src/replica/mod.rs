@@ -39,6 +39,7 @@ mod seen;
 mod shown;
 mod stretches;
 mod sweep;
+mod tap;
 mod terms;
 mod uses;
 
@@ -58,7 +59,7 @@ use crate::model::{Changed, Delta, Draft, DraftContext, Fault, Heads, RowKey, Vi
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, SyncPolicy, Ticket};
 
-pub use self::backup::Copied;
+pub use self::backup::{Copied, CopiedRows};
 pub use self::compare::{LeafRows, Snapshot};
 pub use self::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
 use self::doubt::delta_names_unborn;
@@ -78,6 +79,7 @@ pub use self::region::Tally;
 pub use self::shown::Hiding;
 pub use self::stretches::{Comparison, Described, Found, Next, Reached, Said, Stretch, rows_said};
 pub use self::sweep::{Expired, ScannedKey};
+pub use self::tap::{Tap, TapError};
 use self::terms::Terms;
 use self::uses::Uses;
 
@@ -93,6 +95,7 @@ pub struct Replica {
     terms: Terms,
     hints: Hints,
     pins: forget::Pins,
+    taps: tap::Taps,
     /// A policy of syncing that waits for the mark.
     wanted_policy: Mutex<Option<SyncPolicy>>,
     sealer: Sealer,

@@ -102,6 +102,7 @@ impl Replica {
             intake: ArcSwapOption::empty(),
             terms: Terms::open(&*store, options.partitions)?,
             hints: Hints::open(&*store, options.partitions)?,
+            taps: super::tap::Taps::default(),
             pins: Default::default(),
             store,
         };

@@ -15,6 +15,8 @@ use crate::model::view::Usage;
 const PLACES: usize = 1 << 15;
 /// The counter of a key that was just met.
 const INITIAL: u8 = 5;
+/// While frequencies are not counted, the counter of a key whose time `RESTORE` gave.
+const BACKDATED: u8 = 0;
 /// How much harder each step of the counter is than the one before.
 const STEEPNESS: u64 = 10;
 
@@ -76,6 +78,19 @@ impl Uses {
         }
     }
 
+    /// Takes over the frequency of a key if frequencies are counted, else the time of its last use.
+    pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: Usage) {
+        let (Some(place), tag) = self.place(db, key) else { return };
+        let restored = if self.counted.load(Relaxed) {
+            usage.frequency.map(|counter| Place { tag, counter, at: seconds(now_ms) })
+        } else {
+            usage.last_ms.map(|ms| Place { tag, counter: BACKDATED, at: seconds(ms).max(1) })
+        };
+        if let Some(restored) = restored {
+            place.store(restored.packed(), Relaxed);
+        }
+    }
+
     /// What is known of a key.
     pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> Usage {
         let (place, tag) = self.place(db, key);
@@ -84,6 +99,7 @@ impl Uses {
         Usage {
             last_ms: known.map(|known| u64::from(known.at).saturating_mul(1000)),
             frequency: self.counted.load(Relaxed).then(frequency),
+            backdated: known.is_some_and(|known| known.counter == BACKDATED),
         }
     }
 
@@ -117,7 +133,7 @@ mod tests {
     #[test]
     fn the_last_use_of_a_key_is_known() {
         let uses = Uses::default();
-        assert_eq!(uses.of(Db(0), b"k", 9_000), Usage { last_ms: None, frequency: None });
+        assert_eq!(uses.of(Db(0), b"k", 9_000), Usage::default());
         uses.note(Db(0), b"k", 7_500);
         assert_eq!(uses.of(Db(0), b"k", 9_000).last_ms, Some(7_000));
         assert_eq!(uses.of(Db(1), b"k", 9_000).last_ms, None);

@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::script::{Found, OWN_QUORUM};
 use super::{Coordinator, arguments, transaction};
-use crate::base::crc64::crc64;
 use crate::base::glob;
 use crate::base::id::Db;
+use crate::commands::dump::BAD_FOOTER;
 use crate::commands::scripting::functions::{AboutFunctions, Policy};
 use crate::lua::functions::{Function, read_library};
 use crate::lua::{self, Overseer, Program};
+use crate::rdb::Payload;
+use crate::rdb::write::functions_payload;
 use crate::resp::{Arguments, Reply};
 
 /// The key whose fields are the libraries. No script is called so: those are named by 40 digits.
@@ -26,9 +28,8 @@ const FRESH: Duration = Duration::from_secs(1);
 /// How long a library may take to register its functions.
 const LOADING: Duration = Duration::from_millis(500);
 
-/// What begins a library in a dump, and the version that a dump says it has: those of Redis 7.2.
+/// What begins a library in a dump.
 const OPCODE: u8 = 245;
-const VERSION: u16 = 11;
 
 /// A library.
 pub struct Library {
@@ -149,6 +150,12 @@ impl Coordinator {
     /// The function of this name, if there is one.
     pub async fn find_function(self: &Arc<Self>, name: &Bytes) -> Result<Found, Reply> {
         find(&*self.read_libraries().await?, name).ok_or_else(|| Reply::error("ERR Function not found"))
+    }
+
+    /// The code of all libraries, by name; or why they cannot be read.
+    pub async fn library_codes(self: &Arc<Self>) -> Result<Vec<Bytes>, String> {
+        let known = self.read_libraries().await.map_err(|_| "too few nodes answer for the functions")?;
+        Ok(known.values().map(|library| library.program.text.clone()).collect())
     }
 
     /// Reads them anew in the background if they are old.
@@ -288,36 +295,14 @@ fn list(known: &Known, pattern: Option<&Bytes>, with_code: bool) -> Reply {
     }))
 }
 
-/// All libraries as Redis dumps them: each behind a mark and its length, then version and checksum.
 fn dump(known: &Known) -> Bytes {
-    let mut out = Vec::new();
-    for library in known.values() {
-        let text = &library.program.text;
-        out.put_u8(OPCODE);
-        match text.len() {
-            length @ 0..64 => out.put_u8(length as u8),
-            length @ 64..16_384 => out.put_u16(length as u16 | 0x4000),
-            length => {
-                out.put_u8(0x80);
-                out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-            }
-        }
-        out.put_slice(text);
-    }
-    out.put_u16_le(VERSION);
-    out.put_u64_le(crc64(&out));
-    out.into()
+    functions_payload(known.values().map(|library| &library.program.text))
 }
 
 /// The texts in a dump.
 fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, String> {
-    const WRONG: &str = "ERR DUMP payload version or checksum are wrong";
     const CUT: &str = "ERR failed loading the given functions payload";
-    let (said, sum) = payload.split_last_chunk::<8>().ok_or(WRONG)?;
-    let (body, version) = said.split_last_chunk::<2>().ok_or(WRONG)?;
-    if u16::from_le_bytes(*version) > VERSION || u64::from_le_bytes(*sum) != crc64(said) {
-        return Err(WRONG.into());
-    }
+    let (body, _) = Payload::verify(payload).map_err(|_| BAD_FOOTER)?;
     let (mut at, mut codes) = (0, Vec::new());
     while at < body.len() {
         if body.get(at) != Some(&OPCODE) {

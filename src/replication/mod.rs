@@ -18,12 +18,14 @@ pub mod admission;
 mod clears;
 pub mod errands;
 pub mod events;
+pub mod export;
 pub mod functions;
 pub mod gather;
 mod leaves;
 mod lists;
 pub mod load;
 pub mod long;
+pub mod migrate;
 pub mod pace;
 pub mod parcels;
 pub mod publish;
@@ -179,6 +181,8 @@ pub struct Coordinator {
     /// Long replies that clients of other nodes are reading.
     kept: long::Kept,
     errands: Errands,
+    /// What exports read from this node.
+    feeds: export::Feeds,
     /// Scripts that another node finishes if theirs ends.
     wills: Wills,
     terms: Terms,
@@ -227,6 +231,7 @@ impl Coordinator {
             queues: Arc::default(),
             kept: long::Kept::default(),
             errands: Errands::new(),
+            feeds: export::Feeds::default(),
             wills: Wills::default(),
         }
     }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{script, transaction};
+use super::{migrate, script, transaction};
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::kind::Tag;
 use crate::base::num::parse_i64;
@@ -15,7 +15,9 @@ use crate::model::look::Parcel;
 use crate::model::{Draft, Image, Look, View};
 use crate::resp::Reply;
 
-static INTERNAL: [Spec; 6] = [
+static INTERNAL: [Spec; 8] = [
+    Spec::new(".DUMP", "key", Group::Dynamo, Run::Read(migrate::dump)).arity(2).keys(Keys::FIRST),
+    Spec::new(".DELIF", "key fingerprint", Group::Dynamo, Run::Write(migrate::delete_if)).arity(3).keys(Keys::FIRST),
     Spec::new(".IMAGE", "key", Group::Dynamo, Run::Read(image)).arity(2).keys(Keys::FIRST),
     Spec::new(".PARCELS", "key from", Group::Dynamo, Run::Read(parcels)).arity(3).keys(Keys::FIRST),
     Spec::new(".PUT", "key nx [value deadline ...]", Group::Dynamo, Run::Write(put)).arity(-3).keys(Keys::FIRST),

@@ -112,6 +112,13 @@ impl Coordinator {
         }
         match task.spec.run {
             Run::Read(read) => self.start_read(&view, region, task, read),
+            Run::Write(_) if self.feeds.gate.is_closed() => {
+                let this = self.clone();
+                Started::Later(Box::pin(async move {
+                    this.feeds.gate.pass().await;
+                    this.run(task).await
+                }))
+            }
             Run::Write(write) => self.serving(task, |task| self.start_write(&view, region, task, write)),
             _ => Started::Done(Finished::not_done("this command concerns no key")),
         }

@@ -46,7 +46,7 @@ pub enum Scope {
 pub type Page = (Vec<(u64, Bytes)>, Option<u64>);
 
 /// Whether a sweep goes over a partition: no partition has slots of two nodes.
-fn is_asked(scope: Scope, view: &ClusterView, partition: Partition) -> bool {
+pub(super) fn is_asked(scope: Scope, view: &ClusterView, partition: Partition) -> bool {
     let first = view.ring.partitions().slots(partition).start;
     scope == Scope::Everywhere || view.slots.node_of(first) == Some(view.me)
 }
@@ -89,6 +89,7 @@ impl Coordinator {
             ClusterCall::Flush(which) => self.flush(scope, which).await,
             // Whoever serves the connection looks and keeps what is seen, or waits.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } => Ok(Reply::ok()),
+            ClusterCall::Migrate(_) => Err("only the server connects to other servers".into()),
             ClusterCall::Status => Err("only whoever serves a connection knows how all nodes are".into()),
             ClusterCall::Listening(asked) if scope == Scope::OwnSlots => {
                 Ok(asked.combine(vec![self.listening_here(&asked)]))

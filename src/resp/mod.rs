@@ -13,6 +13,6 @@ pub mod parts;
 pub mod reply;
 
 pub use decode::{Arguments, Decoder, Limits, ProtocolError};
-pub use encode::{Protocol, encode};
+pub use encode::{Protocol, encode, encode_command};
 pub use long::{Broken, Long, Read, Shape};
 pub use reply::Reply;

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use super::follow::Progress;
 use crate::commands::{Session, Spec};
 use crate::config::OutputLimit;
 
@@ -48,6 +49,8 @@ pub struct ClientState {
     pub output_peak: usize,
     /// Ends its waiting while it waits in a command: with an error, or as if its time were over.
     pub unblock: Option<oneshot::Sender<bool>>,
+    /// How far it is, if it follows this node as a replica.
+    pub progress: Option<Box<Progress>>,
 }
 
 /// How long a client has left more unread than the soft limit of its class.
@@ -79,8 +82,16 @@ impl Clients {
     /// Registers a connection by its session's id.
     pub fn add(&self, session: Session) -> Arc<Client> {
         let (id, now) = (session.id, Instant::now());
-        let state =
-            ClientState { session, active: now, last: None, query_buffer: 0, output: 0, output_peak: 0, unblock: None };
+        let state = ClientState {
+            session,
+            active: now,
+            last: None,
+            query_buffer: 0,
+            output: 0,
+            output_peak: 0,
+            unblock: None,
+            progress: None,
+        };
         let client = Arc::new(Client {
             kill: Notify::new(),
             moving: Notify::new(),

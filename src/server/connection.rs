@@ -212,6 +212,10 @@ impl Connection {
             match ended.and(if self.session.closing { Err(End::AfterReply) } else { Ok(()) }) {
                 Ok(()) => {}
                 Err(End::Gone) => return,
+                Err(End::AfterReply) if self.session.follower.command.is_some() => {
+                    let _ = Box::pin(self.become_follower(&node, &mut stream)).await;
+                    return;
+                }
                 Err(End::AfterReply) => {
                     let _ = self.say_farewell(&node, &mut stream).await;
                     if self.ends_node() {
@@ -222,6 +226,16 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Sends the replies that are left, and gives the connection over to a snapshot and the changes after it.
+    async fn become_follower(&mut self, node: &Node, stream: &mut Stream) -> Result<(), End> {
+        self.finish_batch(node, stream).await?;
+        self.send_all(stream).await?;
+        self.session.closing = false;
+        self.client.state.lock().session = self.session.clone();
+        self.server.serve_follower(&self.client, &self.session, stream).await;
+        Ok(())
     }
 
     /// Brings the session up to date with its user.

@@ -91,6 +91,9 @@ impl Server {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
                 Ok(ClusterCall::Status) => self.start_status(node),
+                Ok(ClusterCall::Migrate(migration)) => {
+                    self.start_migrate(&node.coordinator, Task::new(spec, args, session.db, quorum), *migration)
+                }
                 Ok(asked) => {
                     let coordinator = node.coordinator.clone();
                     let task = Task::new(spec, args, session.db, quorum);

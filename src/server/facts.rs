@@ -9,7 +9,7 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::view::Standing;
 use crate::commands::facts::{
     ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, Facts, Histogram, KeyspaceFacts, MemoryFacts,
-    PersistenceFacts, ServerFacts, StatsFacts,
+    PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
 };
 use crate::commands::host::Host;
 use crate::commands::info::OWN_VERSION;
@@ -30,12 +30,21 @@ pub fn of(server: &Server) -> Facts {
         memory: memory(server, &process),
         persistence: persistence(server, &usage),
         stats: stats(server),
+        replication: followers(server),
         cpu: process.cpu(),
         commands: commands(server),
         errors: errors(&server.stats),
         own: own(server, &usage, &process, &keyspace),
         keyspace,
     }
+}
+
+fn followers(server: &Server) -> ReplicationFacts {
+    let followers = server.clients.all().into_iter().filter_map(|client| {
+        let state = client.state.lock();
+        state.progress.as_ref().map(|progress| progress.facts(&state.session))
+    });
+    ReplicationFacts { followers: followers.collect(), migrate_sockets: server.migrate_links.count() }
 }
 
 /// The cluster as its other face shows it.

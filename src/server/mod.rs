@@ -5,6 +5,7 @@
 //! and [`spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`starting`] what they are told before it is there, [`slots`] how they hear of nodes that have gone, [`hot`] which keys are used most, [`spans`] what a collector of traces is sent, [`survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
 //!
 //! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
+//! [`follow`] and `migrate` send data to Redis servers.
 //!
 //! Deliberately absent: anything about data. What a command does to keys is the coordinator's business.
 
@@ -15,6 +16,7 @@ pub mod connection;
 pub mod dispatch;
 pub mod facts;
 pub mod files;
+pub mod follow;
 pub mod handover;
 pub mod host;
 pub mod hot;
@@ -23,6 +25,7 @@ mod layouts;
 pub mod listener;
 mod logins;
 mod measure;
+mod migrate;
 mod monitor;
 mod operate;
 pub mod pubsub;
@@ -101,6 +104,8 @@ pub struct Server {
     /// What users were refused.
     denials: DenialLog,
     logins: Logins,
+    /// Connections that `MIGRATE` keeps.
+    migrate_links: migrate::Links,
     /// Who listens to what.
     pub pubsub: Arc<PubSub>,
     /// What scripts of several slots share.
@@ -156,6 +161,7 @@ impl Server {
             spreading: tokio::sync::Mutex::new(()),
             denials: DenialLog::default(),
             logins: Logins::new(),
+            migrate_links: migrate::Links::default(),
             spikes,
             pubsub,
             current,

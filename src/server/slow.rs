@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::commands::dump::migrate;
 use crate::commands::facts::{SlowEntry, TracedStep};
 use crate::commands::spec::Flags;
 use crate::commands::{Call, Session, Spec};
@@ -167,6 +168,10 @@ pub(super) fn secrets<'a>(spec: &'static Spec, args: &'a [Bytes]) -> Box<dyn Fn(
         (_, "AUTH") => Box::new(|at| at > 0),
         ("ACL", _) => Box::new(|at| at > 1),
         ("CONFIG", "SET") => Box::new(move |at| at > 2 && at % 2 == 1 && named(at - 1)),
+        (_, "MIGRATE") => {
+            let secrets = migrate::secrets(args);
+            Box::new(move |at| secrets.binary_search(&at).is_ok())
+        }
         (_, "HELLO") => {
             let is_auth = |at: usize| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"));
             Box::new(move |at| (at.saturating_sub(2)..at).any(is_auth))
@@ -239,6 +244,10 @@ mod tests {
             ("acl setuser me >hush", "acl setuser (redacted) (redacted)"),
             ("dynamo.with r 1 auth hush", "dynamo.with r 1 auth (redacted)"),
             ("config set cluster-secret-alternate hush", "config set cluster-secret-alternate (redacted)"),
+            (
+                "migrate h 1 k 0 1 auth keys auth2 me hush",
+                "migrate h 1 k 0 1 auth (redacted) auth2 (redacted) (redacted)",
+            ),
             ("set auth hush", "set auth hush"),
         ];
         for (command, shown) in cases {

@@ -38,6 +38,10 @@ const LEFT_OUT: &[&str] = &[
     "XREAD",
     "XREADGROUP",
     "MONITOR",
+    "SYNC",
+    "PSYNC",
+    // It would connect to hosts that are made up.
+    "MIGRATE",
     "DYNAMO|LEAVE",
     "DYNAMO|DRAIN",
     "DYNAMO|REPLICAS",

@@ -24,6 +24,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("MOVE", "goes where nobody looks"),
     ("WAIT", "is about replicas"),
     ("WAITAOF", "is about replicas"),
+    ("DUMP", "is about Redis' own representation"),
     ("PFDEBUG", "is about Redis' own representation"),
     ("PFSELFTEST", "is about Redis' own representation"),
     ("XINFO|CONSUMERS", "is mostly about time"),

@@ -64,6 +64,8 @@ const OTHERWISE: &[(&str, &str, &str)] = &[
     ("latency|reset", "tips", LATER),
     ("lcs", "arguments", NAMES),
     ("lmpop", "keys", FOUND),
+    ("migrate", "arguments", FOUND),
+    ("migrate", "keys", FOUND),
     ("module|loadex", "arguments", BLOCKS),
     ("msetnx", "tips", "7.2 has none"),
     ("pfcount", "keys", "nothing is written when it counts"),

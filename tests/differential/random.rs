@@ -22,7 +22,7 @@ const COMMANDS: usize = 300;
 ///
 /// Commands with gaps: `K` a key, `V` a value, `N` a small number, `B` any number, `F` a float, `T` a time far ahead in
 /// milliseconds, `E` seconds ahead, `C` a condition of EXPIRE, `D` a database, `P` a score, `I` an entry's id,
-/// `U` a consumer.
+/// `U` a consumer, `R` the payload of a string or a list.
 const TEMPLATES: &[&str] = &[
     "GET K",
     "SET K V",
@@ -36,6 +36,9 @@ const TEMPLATES: &[&str] = &[
     "SET K V NX GET EX E",
     "SET K V XX KEEPTTL GET",
     "SETNX K V",
+    "RESTORE K 0 R",
+    "RESTORE K T R REPLACE ABSTTL",
+    "RESTORE-ASKING K N R ABSTTL REPLACE",
     "SETEX K E V",
     "GETSET K V",
     "GETDEL K",
@@ -421,6 +424,13 @@ fn fill(rng: &mut Rng, word: &str) -> String {
         "S" => pick(rng, &["s", "t"]),
         "I" => pick(rng, &["0", "1-1", "2", "2-7", "3-0", "4", "5-5", "8", "13", "21"]),
         "I-*" => pick(rng, &["1-*", "2-*", "5-*", "9-*", "15-*", "25-*"]),
+        "R" => pick(
+            rng,
+            &[
+                r#""\x00\x01\x37\x09\x00\x4a\x98\x5e\x96\x26\x52\xfb\x76""#,
+                r#""\x01\x02\x01\x61\x01\x62\x09\x00\xe2\x5a\xc1\xb2\x81\x85\x79\xf4""#,
+            ],
+        ),
         "U" => pick(rng, &["alice", "bob"]),
         "V" => pick(rng, &["5", "-12", "word", "''", "0.5", "007", "9223372036854775807", "some longer value"]),
         "N" => pick(rng, &["0", "1", "-1", "3", "-4", "17"]),

@@ -15,6 +15,7 @@ use super::wire::{Connection, Frame};
 const DECLARED_OTHERWISE: &[(&str, &str)] = &[
     ("georadius", "its keys are found by a function"),
     ("georadiusbymember", "its keys are found by a function"),
+    ("migrate", "its keys are found by a function"),
     ("sort", "Redis does not say where the key stands that it writes to"),
     ("wait", "Redis 7.2 allows it in scripts"),
     ("blmove", "Redis 7.2 lets scripts call it"),

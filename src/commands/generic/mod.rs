@@ -1,6 +1,4 @@
 //! The generic family: what can be done with a key whatever it holds, and what concerns all keys at once.
-//!
-//! Deliberately absent: DUMP, RESTORE and MIGRATE.
 
 mod expire;
 pub(super) mod object;
@@ -8,6 +6,7 @@ pub mod sort;
 mod sweep;
 
 use super::call::Call;
+use super::dump;
 use super::errors::{Answer, NO_SUCH_KEY};
 use super::help::help;
 use super::spec::{Combine, Flags, Group, Keys, Reach, Run, Spec};
@@ -129,6 +128,10 @@ pub const TABLE: &[Spec] = &[
         .arity(3)
         .flags(Flags::WRITE.and(FAST))
         .keys(Keys::FIRST),
+    dump::DUMP,
+    dump::RESTORE,
+    dump::RESTORE_ASKING,
+    dump::MIGRATE,
     server("SWAPDB", "index1 index2", sweep::swapdb)
         .reach(Reach::DatabasesFrom(1))
         .doc("Refused: each database has a clock of its own on every replica.", "4.0.0", "O(1)")

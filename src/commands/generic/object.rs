@@ -77,7 +77,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
     }
     let elements = cell.local().into_iter().flat_map(|local| &local.parts).map(|part| part.latest);
     let written = cell.versions().iter().map(|version| version.stamp.ms()).chain(elements).max().unwrap_or(now);
-    let used = written.max(usage.last_ms.unwrap_or(0));
+    let used = usage.last_ms.map_or(written, |last| if usage.backdated { last } else { last.max(written) });
     Ok(Reply::Int(i64::try_from(now.saturating_sub(used) / 1000).unwrap_or(i64::MAX)))
 }
 

@@ -9,8 +9,9 @@ use smallvec::SmallVec;
 
 use super::id::{ID_BYTES, Id};
 use super::log::Log;
-use crate::base::codec::{Decoded, Reader, put_varint};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
+use crate::model::Fault;
 use crate::model::settle::{PENDING_ROW, put_name};
 
 const LOG_ROW: u8 = 0;
@@ -19,6 +20,33 @@ const CONSUMER_ROW: u8 = 2;
 
 /// The name of the log's row.
 pub const LOG: &[u8] = &[LOG_ROW];
+
+/// What a row beside the entries is about.
+pub enum SideRow {
+    Log,
+    Group(Bytes),
+    Consumer { group: Bytes, name: Bytes },
+    Pending { group: Bytes, id: Id },
+}
+
+impl SideRow {
+    /// Takes a row's name apart.
+    pub fn parse(name: &Bytes) -> Result<SideRow, Fault> {
+        SideRow::read(&mut Reader::new(name.clone()))
+            .map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<SideRow> {
+        let group = |reader: &mut Reader| reader.u16().and_then(|length| reader.take(length.into()));
+        Ok(match reader.u8()? {
+            LOG_ROW => SideRow::Log,
+            GROUP_ROW => SideRow::Group(reader.rest()),
+            CONSUMER_ROW => SideRow::Consumer { group: group(reader)?, name: reader.rest() },
+            PENDING_ROW => SideRow::Pending { group: group(reader)?, id: Id::of_name(&reader.rest()) },
+            _ => return Err(DecodeError::Invalid("name")),
+        })
+    }
+}
 
 /// The name of a group's row. Groups are in the order of their names.
 pub fn group_row(group: &[u8]) -> Vec<u8> {

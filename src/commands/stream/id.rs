@@ -18,6 +18,12 @@ pub struct Id(u128);
 
 const INVALID: &str = "ERR Invalid stream ID specified as stream command argument";
 
+impl From<Id> for u128 {
+    fn from(id: Id) -> u128 {
+        id.0
+    }
+}
+
 impl Id {
     /// `0-0`, which no entry has.
     pub const MIN: Id = Id(0);

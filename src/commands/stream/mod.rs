@@ -4,6 +4,8 @@
 //! So adding, delivering and acknowledging an entry touch as many rows in a stream of millions as in a short one.
 
 mod add;
+mod changes;
+mod dump;
 mod group;
 mod groups;
 mod id;
@@ -27,6 +29,8 @@ use crate::base::kind::{Kind, Tag};
 use crate::model::{Became, Draft, Fault, View};
 use crate::resp::{Long, Reply, Shape};
 
+pub(super) use changes::stream_changes;
+pub use dump::{StreamEncoder, restore_stream};
 pub use id::Id;
 pub use opened::fields;
 use opened::{Opened, Way, shown};

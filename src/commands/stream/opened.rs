@@ -421,7 +421,11 @@ impl<'a> PendingPages<'a> {
 }
 
 /// What the versions of a row say, in the order of their dots.
-fn sides_of<T>(row: &Element, now: u64, read: impl Fn(&mut Reader) -> Decoded<T>) -> Result<Sides<T>, Fault> {
+pub(super) fn sides_of<T>(
+    row: &Element,
+    now: u64,
+    read: impl Fn(&mut Reader) -> Decoded<T>,
+) -> Result<Sides<T>, Fault> {
     let Some(visible) = Visible::of(row.cell.versions(), now) else { return Ok(Sides::new()) };
     let sides = visible.values().map(|(version, value)| {
         let said = read(&mut Reader::new(value.data.clone()));
@@ -431,7 +435,7 @@ fn sides_of<T>(row: &Element, now: u64, read: impl Fn(&mut Reader) -> Decoded<T>
 }
 
 /// Of several who were given an entry, one has it: the last.
-fn pending_of(row: &Element, now: u64) -> Result<Pending, Fault> {
+pub(super) fn pending_of(row: &Element, now: u64) -> Result<Pending, Fault> {
     Pending::read(&mut Reader::new(row.text(now))).map_err(|error| Fault::Store(format!("a pending entry: {error}")))
 }
 
@@ -464,6 +468,11 @@ pub fn shown_by(id: Id, entry: &Element, now: u64, by: impl Fn(ActorId) -> bool)
 
 /// Fields and values of an entry, in turn.
 pub fn fields(data: &Bytes) -> Vec<Reply> {
+    field_texts(data).map(Reply::Bulk).collect()
+}
+
+/// [`fields`] as bytes.
+pub(super) fn field_texts(data: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
     let mut reader = Reader::new(data.clone());
-    std::iter::from_fn(|| (reader.remaining() > 0).then(|| reader.bytes().ok()).flatten()).map(Reply::Bulk).collect()
+    std::iter::from_fn(move || (reader.remaining() > 0).then(|| reader.bytes().ok()).flatten())
 }

@@ -8,7 +8,8 @@ use bytes::{BufMut, Bytes};
 use super::listpack::Listpack;
 use super::{Value, Version, put_length, put_string};
 
-const STREAM: u8 = 15;
+/// The encoding of streams before Redis 7.
+pub const STREAM_WITHOUT_COUNTERS: u8 = 15;
 const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVITY: u8 = 21;
 
@@ -119,7 +120,7 @@ impl StreamWriter {
         // A server that finds no time of activity takes the time at which the consumer was seen.
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
         let (encoding, version) = match newest {
-            Version::Redis5 => (STREAM, Version::Redis5),
+            Version::Redis5 => (STREAM_WITHOUT_COUNTERS, Version::Redis5),
             _ if has_activity && newest >= Version::Redis72 => (STREAM_WITH_ACTIVITY, Version::Redis72),
             _ => (STREAM_WITH_COUNTERS, Version::Redis7),
         };

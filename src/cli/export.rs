@@ -1,0 +1,175 @@
+//! `redynamo export FILE`: asks a node for a snapshot of the whole cluster, and writes it as an RDB file.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Command;
+use indicatif::{ProgressBar, ProgressStyle};
+
+use super::client::Client;
+use super::survey::Entrance;
+use super::{Refusal, help, raw_words, take_value};
+use crate::base::crc64;
+use crate::commands::follow::ANY_VERSION;
+use crate::rdb::write::Version;
+use crate::replication::export::Summary;
+use crate::server::survey::status::bytes;
+
+/// How long the node may be silent: it may have to read a very large collection.
+const PATIENCE: Duration = Duration::from_secs(300);
+const STDOUT: &str = "-";
+
+const DETAILS: &str = "\
+FILE is - for the standard output. The file gets the oldest version of RDB that holds the data, or the one that you name:
+  9 (Redis 5 to 6.2), 10 (Redis 7.0), 11 (Redis 7.2, Valkey 7 and 8), 12 (Redis 7.4 and 8), 80 (Valkey 9)";
+
+/// What was asked for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Export {
+    path: PathBuf,
+    version: Option<Version>,
+}
+
+/// Why there is no file.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    /// The node at this address is not there, or refuses.
+    #[error("Cannot export from {0}: {1}")]
+    Node(String, io::Error),
+    /// The snapshot did not come to its end.
+    #[error("The export broke off ({0}); the node's log has the reason")]
+    Broken(io::ErrorKind),
+    /// The snapshot is not what the node sent.
+    #[error("The export arrived damaged: its checksum is wrong")]
+    Damaged,
+    /// The file cannot be written.
+    #[error("Cannot write {0}: {1}")]
+    File(PathBuf, io::Error),
+}
+
+pub(super) fn subcommand() -> Command {
+    Command::new("export")
+        .about("Write all data of a cluster into one RDB file, which Redis and Valkey load")
+        .override_usage("redynamo export FILE [--rdb-version N] [--port 6379] [--bind ADDRESS]")
+        .after_help(format!("{DETAILS}\n\n{}", help::LOGIN))
+        .arg(raw_words())
+}
+
+impl Export {
+    /// Takes its own words out; what is left are settings.
+    pub(super) fn take(words: &mut Vec<String>) -> Result<Export, Refusal> {
+        let parse = |word: String| {
+            let unknown = || Refusal::Other(format!("redynamo export: --rdb-version is {}", Version::NUMBERS));
+            word.parse().ok().and_then(Version::from_number).ok_or_else(unknown)
+        };
+        let version = take_value(words, "--rdb-version").map(parse).transpose()?;
+        if words.first().is_none_or(|word| word.starts_with("--")) {
+            return Err(Refusal::Other("redynamo export: the file comes first, or - for the standard output".into()));
+        }
+        Ok(Export { path: words.remove(0).into(), version })
+    }
+
+    /// Writes the file, and a summary to the standard error.
+    pub fn run(&self, entrance: &Entrance) -> Result<(), ExportError> {
+        let began = Instant::now();
+        let mut output = Output::open(&self.path).map_err(|error| self.unwritable(error))?;
+        let (summary, snapshot) =
+            self.ask(entrance).map_err(|error| ExportError::Node(entrance.address.clone(), error))?;
+        let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+        let bar = ProgressBar::new(summary.bytes).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+        self.copy(bar.wrap_read(snapshot), summary.bytes, &mut output.file)?;
+        bar.finish_and_clear();
+        output.finish().map_err(|error| self.unwritable(error))?;
+        report(&summary, began.elapsed());
+        Ok(())
+    }
+
+    fn ask(&self, entrance: &Entrance) -> io::Result<(Summary, impl BufRead)> {
+        let mut client = Client::connect(entrance, PATIENCE)?;
+        let version = self.version.map_or(ANY_VERSION.to_owned(), |version| (version as u8).to_string());
+        client.ask(&["REPLCONF", "export", &version])?;
+        let (reply, snapshot) = client.sync()?;
+        Ok((Summary::from_reply(&reply).ok_or_else(|| io::Error::other("this is no answer of a node"))?, snapshot))
+    }
+
+    fn copy(&self, mut snapshot: impl Read, length: u64, file: &mut File) -> Result<(), ExportError> {
+        const PART_BYTES: u64 = 64 << 10;
+        let mut part = Vec::new();
+        let mut checksum = 0;
+        let mut left = length;
+        while left > 0 {
+            part.resize(left.min(PART_BYTES) as usize, 0);
+            snapshot.read_exact(&mut part).map_err(|error| ExportError::Broken(error.kind()))?;
+            checksum = crc64::extend(checksum, &part);
+            file.write_all(&part).map_err(|error| self.unwritable(error))?;
+            left -= part.len() as u64;
+        }
+        // Bytes that end with their own CRC have a CRC of zero.
+        if checksum == 0 { Ok(()) } else { Err(ExportError::Damaged) }
+    }
+
+    fn unwritable(&self, error: io::Error) -> ExportError {
+        ExportError::File(self.path.clone(), error)
+    }
+}
+
+fn report(summary: &Summary, took: Duration) {
+    let Summary { version, keys, with_siblings, dropped_expiries, dropped_libraries, .. } = *summary;
+    eprintln!("Exported {keys} keys, {}, in {:.1} s", bytes(summary.bytes as f64), took.as_secs_f64());
+    eprintln!("RDB version {}, for {} and later", version as u8, version.servers());
+    eprintln!("Keys with siblings, written as plain reads answer them: {with_siblings}");
+    if dropped_expiries > 0 {
+        eprintln!("Hash fields written without their expiry, which this version cannot hold: {dropped_expiries}");
+    }
+    if dropped_libraries > 0 {
+        eprintln!("Libraries of functions left out, which this version cannot hold: {dropped_libraries}");
+    }
+}
+
+/// Where the snapshot goes. A regular file gets its name only when it is whole, so a failure spares an earlier export.
+struct Output {
+    file: File,
+    /// The name that the file has, and the one that it gets.
+    rename: Option<(PathBuf, PathBuf)>,
+}
+
+impl Output {
+    fn open(path: &Path) -> io::Result<Output> {
+        if path == Path::new(STDOUT) {
+            if io::stdout().is_terminal() {
+                return Err(io::Error::other("the standard output is a terminal"));
+            }
+            return Ok(Output { file: rustix::io::dup(io::stdout())?.into(), rename: None });
+        }
+        let existing = fs::metadata(path).ok();
+        if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
+            return Ok(Output { file: File::options().write(true).open(path)?, rename: None });
+        }
+        // A symbolic link stays, and its target is replaced.
+        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let mut partial = path.clone().into_os_string();
+        partial.push(format!(".{}.partial", std::process::id()));
+        let mode = existing.map_or(0o666, |existing| existing.mode());
+        let file = File::options().write(true).create_new(true).mode(mode).open(&partial)?;
+        Ok(Output { file, rename: Some((partial.into(), path)) })
+    }
+
+    fn finish(self) -> io::Result<()> {
+        let Some((partial, path)) = &self.rename else { return Ok(()) };
+        self.file.sync_all()?;
+        fs::rename(partial, path)?;
+        fs::canonicalize(path)?.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if let Some((partial, _)) = &self.rename {
+            // It is gone already if it was renamed.
+            let _ = fs::remove_file(partial);
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The commands that take a Redis replica from what a key was to what it is.
+//!
+//! They follow from rows, not from the commands of clients: rows also change by merges and repairs, and a merge has a
+//! result that no replay of commands would give.
+
+use bytes::{Bytes, BytesMut};
+
+use super::encode::{encode_key, expiry_of};
+use super::list_changes::list_changes;
+use crate::base::id::Db;
+use crate::base::kind::Kind;
+use crate::base::num::format_f64;
+use crate::commands::stream::stream_changes;
+use crate::model::dirty::{Dirty, FormerRows};
+use crate::model::name::member_of;
+use crate::model::{Fault, Held, Look, RowKey, View, Visible};
+use crate::rdb::write::Version;
+use crate::resp::encode_command;
+
+/// The commands for one region. The replica applies them at once, so it never shows half of a transaction.
+#[derive(Default)]
+pub struct Changes {
+    commands: BytesMut,
+    /// These follow the transaction, which a server that does not know them would discard.
+    field_expiries: BytesMut,
+}
+
+/// Whether the difference between two states of a collection could be put into commands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands) enum Patch {
+    Written,
+    Impossible,
+}
+
+impl Changes {
+    /// Adds the commands for a key.
+    pub fn add(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<(), Fault> {
+        let start = self.commands.len();
+        if self.patch(view, key, dirty)? == Patch::Impossible {
+            self.commands.truncate(start);
+            self.replace(view, key)?;
+        }
+        Ok(())
+    }
+
+    /// Appends all of them.
+    pub fn finish(self, db: Db, out: &mut BytesMut) {
+        if self.commands.is_empty() {
+            return;
+        }
+        encode_command(&[b"SELECT", db.0.to_string().as_bytes()], out);
+        encode_command(&[b"MULTI"], out);
+        out.extend_from_slice(&self.commands);
+        encode_command(&[b"EXEC"], out);
+        out.extend_from_slice(&self.field_expiries);
+    }
+
+    pub(in crate::commands) fn command(&mut self, words: &[&[u8]]) {
+        encode_command(words, &mut self.commands);
+    }
+
+    fn patch(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<Patch, Fault> {
+        let Dirty::Rows { kind, deadline, former } = dirty else { return Ok(Patch::Impossible) };
+        let holds = view.holds(key)?;
+        // A deadline hides elements without changing their rows.
+        let has_expired = (*deadline).min(holds.ends).ms().is_some_and(|ms| ms < view.now());
+        let held = holds.parts.last().copied().filter(|held| held.kind == *kind && !has_expired);
+        let Some(held) = held else { return Ok(Patch::Impossible) };
+        let patch = match kind {
+            Kind::List => list_changes(view, key, held, former, self)?,
+            Kind::Stream => stream_changes(view, key, former, self)?,
+            _ => self.patch_members(view, key, held, former)?,
+        };
+        match holds.ends.ms() {
+            Some(ms) => self.command(&[b"PEXPIREAT", key, ms.to_string().as_bytes()]),
+            None if holds.ends != *deadline => self.command(&[b"PERSIST", key]),
+            None => {}
+        }
+        Ok(patch)
+    }
+
+    fn patch_members(&mut self, view: &mut View, key: &[u8], held: Held, former: &FormerRows) -> Result<Patch, Fault> {
+        let now = view.now();
+        for row in former.keys() {
+            let member = member_of(&RowKey::element_of(row));
+            let cell = view.row(row)?;
+            match (held.kind, Visible::of(cell.versions(), now)) {
+                (Kind::Hash, Some(field)) => {
+                    self.command(&[b"HSET", key, &member, &field.text()]);
+                    self.expire_field(key, &member, expiry_of(&field, now));
+                }
+                (Kind::Hash, None) => self.command(&[b"HDEL", key, &member]),
+                (Kind::Zset, Some(scored)) => {
+                    self.command(&[b"ZADD", key, format_f64(scored.score()).as_bytes(), &member]);
+                }
+                (Kind::Zset, None) => self.command(&[b"ZREM", key, &member]),
+                (_, Some(_)) => self.command(&[b"SADD", key, &member]),
+                (_, None) => self.command(&[b"SREM", key, &member]),
+            }
+        }
+        Ok(Patch::Written)
+    }
+
+    fn replace(&mut self, view: &mut View, key: &[u8]) -> Result<(), Fault> {
+        let Some(encoded) = encode_key(view, key, Some(Version::Redis7))? else {
+            self.command(&[b"DEL", key]);
+            return Ok(());
+        };
+        let expiry = encoded.expires_ms.unwrap_or(0).to_string();
+        match (encoded.value.as_string(), encoded.expires_ms) {
+            (Some(text), None) => self.command(&[b"SET", key, text]),
+            (Some(text), Some(_)) => self.command(&[b"SET", key, text, b"PXAT", expiry.as_bytes()]),
+            (None, _) => {
+                self.command(&[b"RESTORE", key, expiry.as_bytes(), &encoded.value.payload(), b"REPLACE", b"ABSTTL"]);
+            }
+        }
+        // Redis and Valkey share the command for these, and no payload.
+        if encoded.dropped_expiries > 0
+            && let Some(held) = view.open(key, Kind::Hash)?
+        {
+            let now = view.now();
+            view.each(key, held, |field| {
+                let expiry = Visible::of(field.cell.versions(), now).and_then(|field| expiry_of(&field, now));
+                self.expire_field(key, &member_of(&field.name), expiry);
+                Ok::<(), Fault>(())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn expire_field(&mut self, key: &[u8], field: &Bytes, expires_ms: Option<u64>) {
+        if let Some(ms) = expires_ms {
+            let ms = ms.to_string();
+            encode_command(&[b"HPEXPIREAT", key, ms.as_bytes(), b"FIELDS", b"1", field], &mut self.field_expiries);
+        }
+    }
+}

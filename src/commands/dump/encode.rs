@@ -1,0 +1,154 @@
+//! From the rows of a key to an RDB value, with siblings resolved as plain reads resolve them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::kind::{Kind, Role, Tag};
+use crate::causality::Cell;
+use crate::causality::expiry::of_whole;
+use crate::commands::piece;
+use crate::commands::stream::StreamEncoder;
+use crate::model::look::{PAGE, seen};
+use crate::model::name::member_of;
+use crate::model::{Element, Fault, Held, Look, RowKey, View, Visible};
+use crate::rdb::write::{CollectionWriter, Value, Version};
+
+/// A key as Redis is to have it.
+#[derive(Debug)]
+pub struct Encoded {
+    /// Its value.
+    pub value: Value,
+    /// When it expires.
+    pub expires_ms: Option<u64>,
+    /// Whether concurrent values, of the key or of an element, were left out.
+    pub had_siblings: bool,
+    /// Hash fields whose expiry the version cannot hold.
+    pub dropped_expiries: u64,
+}
+
+/// Takes the rows of one key in their stored order. It keeps their encoded form only.
+pub struct KeyEncoder {
+    now: u64,
+    head: Arc<Cell>,
+    collection: Option<Collection>,
+    had_siblings: bool,
+}
+
+struct Collection {
+    kind: Kind,
+    /// Elements that are not written yet. A small collection stays here whole, to be put in the order that clients see.
+    waiting: Vec<Element>,
+    writer: CollectionWriter,
+    stream: StreamEncoder,
+}
+
+impl KeyEncoder {
+    /// An encoder for the key as it is visible at `now`.
+    pub fn new(now: u64) -> KeyEncoder {
+        KeyEncoder { now, head: Arc::default(), collection: None, had_siblings: false }
+    }
+
+    /// Takes the next row, without what clears hide of it.
+    pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
+        let tag = RowKey::split(row).map(|(tag, _)| tag).filter(|tag| tag.role() != Role::Index);
+        let Some((tag, kind)) = tag.zip(tag.and_then(Tag::kind)) else { return Ok(()) };
+        if tag == Tag::HEAD {
+            self.had_siblings = has_siblings(&cell, self.now);
+            self.head = cell;
+            return Ok(());
+        }
+        let hidden_until = of_whole(self.head.versions()).ms().filter(|ms| *ms < self.now);
+        let Some(cell) = seen(cell, Held { kind, count: 0, hidden_until }, self.now) else { return Ok(()) };
+        self.had_siblings |= tag.role() == Role::Element && has_siblings(&cell, self.now);
+        // Of several kinds the greatest answers, and its rows come last.
+        self.had_siblings |= self.collection.take_if(|collection| collection.kind != kind).is_some();
+        let collection = self.collection.get_or_insert_with(|| Collection::new(kind));
+        collection.add(tag, Element { name: RowKey::element_of(row), cell }, self.now)
+    }
+
+    /// The key, unless it is absent. Without a `version` it has all but the times at which consumers were last active,
+    /// which are not worth shutting out Redis 7.0 for.
+    pub fn finish(self, version: Option<Version>) -> Option<Encoded> {
+        let text = Visible::of(self.head.versions(), self.now);
+        let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
+        let ((value, dropped_expiries), deadline) = match self.collection {
+            Some(collection) => (collection.finish(self.now, version), of_whole(self.head.versions())),
+            None => text.map(|text| ((Value::string(text.text()), 0), text.deadline()))?,
+        };
+        // What is visible in spite of a past deadline was written after it, and stays.
+        let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
+        Some(Encoded { value, expires_ms, had_siblings, dropped_expiries })
+    }
+}
+
+impl Collection {
+    fn new(kind: Kind) -> Collection {
+        Collection { kind, waiting: Vec::new(), writer: CollectionWriter::default(), stream: StreamEncoder::default() }
+    }
+
+    fn add(&mut self, tag: Tag, element: Element, now: u64) -> Result<(), Fault> {
+        if self.kind == Kind::Stream {
+            return self.stream.add(tag, &element, now);
+        }
+        self.waiting.push(element);
+        if self.waiting.len() as u64 > piece::MOST {
+            self.write_waiting(now);
+        }
+        Ok(())
+    }
+
+    fn write_waiting(&mut self, now: u64) {
+        for element in self.waiting.drain(..) {
+            let Some(visible) = Visible::of(element.cell.versions(), now) else { continue };
+            match self.kind {
+                Kind::List => self.writer.element(&visible.text()),
+                Kind::Zset => self.writer.scored(&member_of(&element.name), visible.score()),
+                Kind::Hash => self.writer.field(&member_of(&element.name), &visible.text(), expiry_of(&visible, now)),
+                _ => self.writer.element(&member_of(&element.name)),
+            }
+        }
+    }
+
+    /// The value, and how many fields lost their expiry.
+    fn finish(mut self, now: u64, version: Option<Version>) -> (Value, u64) {
+        match self.kind {
+            Kind::Stream => return (self.stream.finish(version.unwrap_or(Version::Redis7)), 0),
+            Kind::Hash | Kind::Set => piece::arrange(self.kind, &mut self.waiting, now),
+            _ => {}
+        }
+        self.write_waiting(now);
+        let version = version.unwrap_or(Version::Redis74);
+        let dropped = if version < Version::Redis74 { self.writer.expiring_fields() } else { 0 };
+        (self.writer.finish(self.kind, version), dropped)
+    }
+}
+
+/// When a hash field expires.
+pub(super) fn expiry_of(field: &Visible, now: u64) -> Option<u64> {
+    field.deadline().ms().filter(|ms| *ms >= now)
+}
+
+fn has_siblings(cell: &Cell, now: u64) -> bool {
+    let differ = |visible: Visible| {
+        let mut values = visible.values().map(|(_, value)| &value.data);
+        values.next().is_some_and(|first| values.any(|other| other != first))
+    };
+    cell.versions().len() > 1 && Visible::of(cell.versions(), now).is_some_and(differ)
+}
+
+/// Encodes a key of a view; see [`KeyEncoder::finish`].
+pub fn encode_key(view: &mut View, key: &[u8], version: Option<Version>) -> Result<Option<Encoded>, Fault> {
+    let Some(kind) = view.kind(key)? else { return Ok(None) };
+    let head = view.head_row(key);
+    let mut encoder = KeyEncoder::new(view.now());
+    encoder.add(&head, view.cell(key)?)?;
+    let end = RowKey::after_tag(&head, Tag::STREAM_SIDE);
+    let mut from = (kind != Kind::Text).then(|| RowKey::element(&head, kind.tag(), b""));
+    while let Some(first) = from {
+        let (rows, next) = view.rows(&first, &end, PAGE)?;
+        rows.into_iter().try_for_each(|(row, cell)| encoder.add(&row, cell))?;
+        from = next;
+    }
+    Ok(encoder.finish(version))
+}

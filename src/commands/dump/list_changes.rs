@@ -1,0 +1,82 @@
+//! The commands for a list that has changed. Rows are named by positions, and Redis knows only indexes.
+
+use bytes::Bytes;
+
+use super::changes::{Changes, Patch};
+use crate::base::kind::Kind;
+use crate::model::dirty::FormerRows;
+use crate::model::look::PAGE;
+use crate::model::{Fault, Held, Look, RowKey, Span, View, Visible};
+
+/// A position, and the element that is there now.
+type Placed = (Bytes, Bytes);
+
+pub(super) fn list_changes(
+    view: &mut View,
+    key: &[u8],
+    held: Held,
+    former: &FormerRows,
+    out: &mut Changes,
+) -> Result<Patch, Fault> {
+    let (mut added, mut rewritten, mut removed) = (Vec::new(), Vec::new(), Vec::new());
+    for (row, before) in former {
+        let position = RowKey::element_of(row);
+        let element = view.element(key, held, &position)?.map(|element| element.text(view.now()));
+        match (Visible::of(before.versions(), 0), element) {
+            (None, Some(element)) => added.push((position, element)),
+            (Some(_), Some(element)) => rewritten.push((position, element)),
+            (Some(_), None) => removed.push(position),
+            (None, None) => {}
+        }
+    }
+    let Some((first, last)) = kept_ends(view, key, held, &added)? else { return Ok(Patch::Impossible) };
+    let (left, right) = added.split_at(added.partition_point(|(position, _)| *position < first));
+    if right.first().is_some_and(|(position, _)| *position < last) {
+        return Ok(Patch::Impossible);
+    }
+
+    let popped_left = removed.extract_if(.., |position| *position < first).count();
+    let popped_right = removed.extract_if(.., |position| *position > last).count();
+    if popped_left + popped_right > 0 {
+        let end = format!("-{}", popped_right + 1);
+        out.command(&[b"LTRIM", key, popped_left.to_string().as_bytes(), end.as_bytes()]);
+    }
+    left.iter().rev().for_each(|(_, element)| out.command(&[b"LPUSH", key, element]));
+    right.iter().for_each(|(_, element)| out.command(&[b"RPUSH", key, element]));
+    if !removed.is_empty() {
+        // Redis removes by value only, so these elements first get one that no other has.
+        let mark = format!("removed:{:016x}{:016x}", view.chance(), view.chance());
+        for (marked, position) in (0..).zip(&removed) {
+            let index = view.rank(key, held, Kind::List.tag(), position)? + marked;
+            out.command(&[b"LSET", key, index.to_string().as_bytes(), mark.as_bytes()]);
+        }
+        out.command(&[b"LREM", key, removed.len().to_string().as_bytes(), mark.as_bytes()]);
+    }
+    for (position, element) in rewritten {
+        let index = view.rank(key, held, Kind::List.tag(), &position)?;
+        out.command(&[b"LSET", key, index.to_string().as_bytes(), &element]);
+    }
+    Ok(Patch::Written)
+}
+
+/// The positions of the first and the last element that the replica has already.
+fn kept_ends(view: &mut View, key: &[u8], held: Held, added: &[Placed]) -> Result<Option<(Bytes, Bytes)>, Fault> {
+    let is_kept = |position: &Bytes| added.binary_search_by(|(other, _)| other.cmp(position)).is_err();
+    let limit = (added.len() + 1).min(PAGE);
+    let mut outermost = |backwards: bool| {
+        let mut resume: Option<Bytes> = None;
+        loop {
+            let (page, next) = if backwards {
+                view.page_back(key, held, Span { from: b"", to: resume.as_deref() }, limit)?
+            } else {
+                view.page(key, held, Span { from: resume.as_deref().unwrap_or_default(), to: None }, limit)?
+            };
+            let found = page.into_iter().map(|element| element.name).find(is_kept);
+            if found.is_some() || next.is_none() {
+                return Ok::<_, Fault>(found);
+            }
+            resume = next;
+        }
+    };
+    Ok(outermost(false)?.zip(outermost(true)?))
+}

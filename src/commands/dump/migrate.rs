@@ -1,0 +1,113 @@
+//! The arguments of `MIGRATE`. The server talks to the target.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::commands::errors::SYNTAX;
+use crate::commands::session::Face;
+use crate::commands::spec::ClusterCall;
+use crate::commands::{Call, CommandError, Session};
+
+/// Positions among the arguments.
+const KEY: usize = 3;
+const OPTIONS: usize = 6;
+
+const DEFAULT_TIMEOUT_MS: u64 = 1000;
+
+/// What `MIGRATE` was asked to do.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Migration {
+    /// Where the keys go.
+    pub target: Target,
+    /// The database there.
+    pub db: i64,
+    /// How long the target may be silent.
+    pub timeout: Duration,
+    /// Which keys.
+    pub keys: Vec<Bytes>,
+    /// Whether they stay here as well.
+    pub copy: bool,
+    /// Whether they replace keys of the target.
+    pub replace: bool,
+    /// Whether the target may be a node of a Redis Cluster that is importing their slot.
+    pub asking: bool,
+}
+
+/// A server, and the login for it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Target {
+    /// A name or an address.
+    pub host: Bytes,
+    /// The port, as the client wrote it.
+    pub port: Bytes,
+    /// The arguments of `AUTH`; empty for no login.
+    pub login: Vec<Bytes>,
+}
+
+impl fmt::Debug for Target {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Target").field("host", &self.host).field("port", &self.port).finish_non_exhaustive()
+    }
+}
+
+/// Each option in upper case, with the positions of its values. The parser, the rights to keys and the logs all go by
+/// this, so that none takes a password for a key.
+fn options(args: &[Bytes]) -> impl Iterator<Item = (Vec<u8>, Range<usize>)> {
+    let mut next = OPTIONS;
+    std::iter::from_fn(move || {
+        let name = args.get(next)?.to_ascii_uppercase();
+        let start = next + 1;
+        next = match &name[..] {
+            b"AUTH" => start + 1,
+            b"AUTH2" => start + 2,
+            b"KEYS" => args.len(),
+            _ => start,
+        };
+        Some((name, start..next))
+    })
+}
+
+pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
+    match options(args).find(|(name, _)| name == b"KEYS") {
+        Some((_, keys)) if args.get(KEY).is_some_and(Bytes::is_empty) => keys.collect(),
+        None if args.len() > KEY => vec![KEY],
+        _ => Vec::new(),
+    }
+}
+
+/// The positions of user names and passwords, ascending.
+pub fn secrets(args: &[Bytes]) -> Vec<usize> {
+    options(args).filter(|(name, _)| name.starts_with(b"AUTH")).flat_map(|(_, values)| values).collect()
+}
+
+pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
+    let mut target = Target { host: call.arg(1).clone(), port: call.arg(2).clone(), login: Vec::new() };
+    let (mut copy, mut replace) = (false, false);
+    for (name, values) in options(call.args) {
+        match &name[..] {
+            b"COPY" => copy = true,
+            b"REPLACE" => replace = true,
+            b"AUTH" | b"AUTH2" => target.login = call.args.get(values).ok_or(SYNTAX)?.to_vec(),
+            b"KEYS" if call.arg(KEY).is_empty() => {}
+            b"KEYS" => {
+                return Err(
+                    "ERR When using MIGRATE KEYS option, the key argument must be set to the empty string".into()
+                );
+            }
+            _ => return Err(SYNTAX.into()),
+        }
+    }
+    let timeout_ms = u64::try_from(call.int(5)?).ok().filter(|ms| *ms > 0).unwrap_or(DEFAULT_TIMEOUT_MS);
+    Ok(ClusterCall::Migrate(Box::new(Migration {
+        target,
+        db: call.int(4)?,
+        timeout: Duration::from_millis(timeout_ms),
+        keys: call.keys().cloned().collect(),
+        copy,
+        replace,
+        asking: session.face == Face::Cluster,
+    })))
+}

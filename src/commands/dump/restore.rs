@@ -1,0 +1,162 @@
+//! `RESTORE`. The value is written while the payload is read; an error drops the draft, so the key stays as it was.
+
+use bytes::Bytes;
+
+use crate::base::kind::Kind;
+use crate::base::limits::MAX_STRING_BYTES;
+use crate::causality::expiry::Deadline;
+use crate::commands::call::Call;
+use crate::commands::errors::{Answer, CommandError, SYNTAX, invalid_expire};
+use crate::commands::list::{End, push};
+use crate::commands::stream::restore_stream;
+use crate::model::name::name_of;
+use crate::model::score::to_value;
+use crate::model::{Draft, Ttl};
+use crate::rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
+use crate::rdb::{self, Item, Payload, Type};
+use crate::resp::Reply;
+
+/// The error for a payload whose last ten bytes do not fit.
+pub const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
+/// The error for a payload whose value cannot be read.
+pub const BAD_FORMAT: &str = "ERR Bad data format";
+const TOO_LARGE: &str = "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
+
+/// What a row takes in a message between nodes, beside its key and data.
+const ROW_BYTES: usize = 64;
+
+#[derive(Default)]
+struct Options {
+    replace: bool,
+    absolute: bool,
+    idle_seconds: Option<u64>,
+    frequency: Option<u8>,
+}
+
+impl Options {
+    fn parse(call: &Call) -> Result<Options, CommandError> {
+        let mut options = Options::default();
+        let mut rest = call.cursor(4);
+        while !rest.rest().is_empty() {
+            if rest.take("REPLACE") {
+                options.replace = true;
+            } else if rest.take("ABSTTL") {
+                options.absolute = true;
+            } else if options.frequency.is_none() && rest.take("IDLETIME") {
+                let seconds = u64::try_from(rest.expect_int()?);
+                options.idle_seconds = Some(seconds.map_err(|_| "ERR Invalid IDLETIME value, must be >= 0")?);
+            } else if options.idle_seconds.is_none() && rest.take("FREQ") {
+                let frequency = u8::try_from(rest.expect_int()?);
+                options.frequency = Some(frequency.map_err(|_| "ERR Invalid FREQ value, must be >= 0 and <= 255")?);
+            } else {
+                return Err(SYNTAX.into());
+            }
+        }
+        Ok(options)
+    }
+}
+
+impl From<rdb::Error> for CommandError {
+    fn from(error: rdb::Error) -> CommandError {
+        match error {
+            rdb::Error::Version(_) | rdb::Error::Checksum => BAD_FOOTER.into(),
+            _ => BAD_FORMAT.into(),
+        }
+    }
+}
+
+pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    let options = Options::parse(call)?;
+    if !options.replace && draft.exists(key)? {
+        return Err("BUSYKEY Target key name already exists.".into());
+    }
+    let ttl = u64::try_from(call.int(2)?).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
+    let payload = Payload::open(call.arg(3))?;
+    let Type::Known(kind) = payload.kind else { return Err(BAD_FORMAT.into()) };
+    let mut items = bounded_items(payload, key);
+    let expires_ms = (ttl > 0).then(|| if options.absolute { ttl } else { ttl.saturating_add(draft.now()) });
+    if expires_ms.is_some_and(|ms| i64::try_from(ms).is_err()) {
+        return Err(invalid_expire("restore"));
+    }
+    if expires_ms.is_some_and(|ms| ms <= draft.now()) {
+        items.try_for_each(|item| item.map(drop))?;
+        draft.remove(key)?;
+        return Ok(Reply::ok());
+    }
+    if kind == Kind::Text {
+        let Some(Item::Text(text)) = items.next().transpose()? else { return Err(BAD_FORMAT.into()) };
+        draft.set(key, text, Ttl::Set(expires_ms.into()))?;
+    } else {
+        draft.remove(key)?;
+        if kind == Kind::Stream {
+            restore_stream(draft, key, items, call.arg(3).starts_with(&[STREAM_WITHOUT_COUNTERS]))?;
+        } else {
+            restore_collection(draft, key, kind, items)?;
+        }
+        if expires_ms.is_some() {
+            draft.expire(key, expires_ms.into())?;
+        }
+    }
+    draft.restore_usage(key, options.idle_seconds, options.frequency);
+    Ok(Reply::ok())
+}
+
+/// The items of a payload, as long as their rows fit into one message: a short payload can unfold into very many.
+fn bounded_items(mut payload: Payload, key: &[u8]) -> impl Iterator<Item = Result<Item, CommandError>> {
+    let mut room = MAX_STRING_BYTES;
+    let (mut group, mut consumer) = (0, 0);
+    std::iter::from_fn(move || payload.next_item().transpose()).map(move |item| {
+        let item = item?;
+        let size = match &item {
+            Item::Element(name) | Item::Scored { member: name, .. } => name.len(),
+            Item::Field { name, value, .. } => name.len() + value.len(),
+            Item::Entry { fields, .. } => fields.iter().map(|field| field.len() + 1).sum(),
+            Item::Group { name, .. } => {
+                group = name.len();
+                group
+            }
+            Item::Consumer { name, .. } => {
+                consumer = name.len();
+                group + consumer
+            }
+            Item::Pending { .. } => group + consumer,
+            _ => 0,
+        };
+        room = room.checked_sub(ROW_BYTES + key.len() + size).ok_or(TOO_LARGE)?;
+        Ok(item)
+    })
+}
+
+fn restore_collection(
+    draft: &mut Draft,
+    key: &[u8],
+    kind: Kind,
+    items: impl Iterator<Item = Result<Item, CommandError>>,
+) -> Result<(), CommandError> {
+    let mut items = items.peekable();
+    items.peek().ok_or(BAD_FORMAT)?;
+    draft.begin(key, kind)?;
+    let mut list = Vec::new();
+    for item in items {
+        let (name, value, deadline) = match item? {
+            Item::Element(element) if kind == Kind::List => {
+                list.push(element);
+                continue;
+            }
+            Item::Element(member) => (member, Bytes::new(), Deadline::Never),
+            Item::Scored { member, score } => (member, to_value(score), Deadline::Never),
+            Item::Field { expires: Some(ms), .. } if ms <= draft.now() => continue,
+            // The value is copied, since a slice would keep its whole listpack in the cache.
+            Item::Field { name, value, expires } => {
+                (name, Bytes::copy_from_slice(&value), expires.map(|ms| ms.min(LATEST_FIELD_EXPIRY)).into())
+            }
+            _ => return Err(BAD_FORMAT.into()),
+        };
+        let is_new = draft.put_element(key, kind, &name_of(&name), value, Ttl::Set(deadline))?;
+        if !is_new {
+            return Err(BAD_FORMAT.into());
+        }
+    }
+    Ok(push(draft, key, End::Right, &list)?)
+}

@@ -1,0 +1,127 @@
+//! The commands that tell a Redis replica how a stream has changed.
+
+use bytes::Bytes;
+
+use super::dump::log_of;
+use super::group::{LOG, SideRow};
+use super::id::Id;
+use super::opened::{Opened, field_texts};
+use crate::base::kind::Tag;
+use crate::commands::dump::changes::{Changes, Patch};
+use crate::model::dirty::FormerRows;
+use crate::model::{Element, Fault, Look, RowKey, View, Visible};
+
+struct Patcher<'a, 'v> {
+    view: &'a mut View<'v>,
+    key: &'a [u8],
+    stream: Opened<'a>,
+    out: &'a mut Changes,
+}
+
+pub(in crate::commands) fn stream_changes(
+    view: &mut View,
+    key: &[u8],
+    former: &FormerRows,
+    out: &mut Changes,
+) -> Result<Patch, Fault> {
+    let Some(stream) = Opened::read(view, key)? else { return Ok(Patch::Impossible) };
+    let log_row = RowKey::element(&view.head_row(key), Tag::STREAM_SIDE, LOG);
+    let cell = view.row(&log_row)?;
+    let former_cell = former.get(&log_row).unwrap_or(&cell).clone();
+    let (before, had_parted) = log_of(&Element { name: Bytes::new(), cell: former_cell }, view.now())?;
+    let (after, has_parted) = log_of(&Element { name: Bytes::new(), cell }, view.now())?;
+    // Redis refuses counters that go back or contradict the entries. Repairs bring rows one by one, so they may.
+    let goes_on = before.last <= after.last && before.deleted <= after.deleted && after.deleted <= after.last;
+    if !goes_on || after.added < stream.len || had_parted.or(has_parted).is_some() {
+        return Ok(Patch::Impossible);
+    }
+    let mut patcher = Patcher { view, key, stream, out };
+    for (row, cell) in former {
+        let was_there = Visible::of(cell.versions(), 0).is_some();
+        let name = RowKey::element_of(row);
+        let patch = if *row < log_row {
+            patcher.entry(Id::of_name(&name), was_there, before.last)?
+        } else {
+            patcher.side_row(SideRow::parse(&name)?, was_there)?
+        };
+        if patch == Patch::Impossible {
+            return Ok(patch);
+        }
+    }
+    Ok(Patch::Written)
+}
+
+impl Patcher<'_, '_> {
+    fn entry(&mut self, id: Id, was_there: bool, former_last: Id) -> Result<Patch, Fault> {
+        let text = id.to_string();
+        match self.stream.entry(self.view, id)? {
+            Some(_) if was_there || id <= former_last || id > self.stream.log.last => return Ok(Patch::Impossible),
+            Some(entry) => {
+                let fields: Vec<Bytes> = field_texts(&entry.text(self.view.now())).collect();
+                let mut words = vec![&b"XADD"[..], self.key, text.as_bytes()];
+                words.extend(fields.iter().map(|field| &field[..]));
+                self.out.command(&words);
+            }
+            None if !was_there => {}
+            None if id <= self.stream.log.deleted => self.out.command(&[b"XDEL", self.key, text.as_bytes()]),
+            // It was trimmed, which unlike XDEL leaves the highest deleted id alone.
+            None => match id.next().filter(|_| self.stream.len == 0 || id < self.stream.log.first) {
+                Some(next) => self.out.command(&[b"XTRIM", self.key, b"MINID", next.to_string().as_bytes()]),
+                None => return Ok(Patch::Impossible),
+            },
+        }
+        Ok(Patch::Written)
+    }
+
+    fn side_row(&mut self, row: SideRow, was_there: bool) -> Result<Patch, Fault> {
+        match row {
+            SideRow::Log => {
+                let log = &self.stream.log;
+                let [last, added, deleted] =
+                    [log.last.to_string(), log.added.to_string(), log.deleted.to_string()].map(String::into_bytes);
+                self.out.command(&[b"XSETID", self.key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]);
+            }
+            SideRow::Group(name) => self.group(&name, was_there)?,
+            SideRow::Consumer { group, name } => self.consumer(&group, &name, was_there)?,
+            SideRow::Pending { group, id } => return self.pending(&group, id, was_there),
+        }
+        Ok(Patch::Written)
+    }
+
+    fn group(&mut self, name: &[u8], was_there: bool) -> Result<(), Fault> {
+        let Some(group) = self.stream.group(self.view, name)? else {
+            self.out.command(&[b"XGROUP", b"DESTROY", self.key, name]);
+            return Ok(());
+        };
+        let verb = if was_there { "SETID" } else { "CREATE" };
+        let [last, read] = [group.last.to_string(), group.read.unwrap_or(-1).to_string()].map(String::into_bytes);
+        self.out.command(&[b"XGROUP", verb.as_bytes(), self.key, name, &last, b"ENTRIESREAD", &read]);
+        Ok(())
+    }
+
+    fn consumer(&mut self, group: &[u8], name: &[u8], was_there: bool) -> Result<(), Fault> {
+        let Some(group) = self.stream.group(self.view, group)? else { return Ok(()) };
+        if self.stream.consumer(self.view, &group, name)?.is_some() != was_there {
+            let verb = if was_there { "DELCONSUMER" } else { "CREATECONSUMER" };
+            self.out.command(&[b"XGROUP", verb.as_bytes(), self.key, &group.name, name]);
+        }
+        Ok(())
+    }
+
+    fn pending(&mut self, group: &[u8], id: Id, was_there: bool) -> Result<Patch, Fault> {
+        let Some(group) = self.stream.group(self.view, group)? else { return Ok(Patch::Written) };
+        let text = id.to_string();
+        match self.stream.pending(self.view, &group, id)? {
+            // No command makes an entry pending that the stream no longer has.
+            Some(_) if self.stream.entry(self.view, id)?.is_none() => return Ok(Patch::Impossible),
+            Some(pending) => {
+                let [time, count] = [pending.delivered, pending.times].map(|number| number.to_string().into_bytes());
+                let claim: [&[u8]; 6] = [b"XCLAIM", self.key, &group.name, &pending.consumer, b"0", text.as_bytes()];
+                self.out.command(&[claim, [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"]].concat());
+            }
+            None if was_there => self.out.command(&[b"XACK", self.key, &group.name, text.as_bytes()]),
+            None => {}
+        }
+        Ok(Patch::Written)
+    }
+}

@@ -1,0 +1,181 @@
+//! Taps: which keys of some partitions have changed since a follower was last told. A key or row is noted once, however
+//! often it changes. While there is no tap, a change pays for one load of a flag.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::Replica;
+use super::door::Passing;
+use super::region::RegionState;
+use crate::base::id::{Db, Partition, Region};
+use crate::base::kind::Tag;
+use crate::model::dirty::Dirty;
+use crate::model::settle::fresh_clears;
+use crate::model::{Fault, Heads, RowKey};
+
+/// What a noted key or row takes in memory, beside its name and data.
+const ENTRY_BYTES: usize = 200;
+
+/// The taps of a replica.
+#[derive(Default)]
+pub(super) struct Taps {
+    any: AtomicBool,
+    all: Mutex<Vec<Weak<Tap>>>,
+}
+
+/// Notes changes until it is dropped.
+pub struct Tap {
+    partitions: BTreeSet<Partition>,
+    limit: usize,
+    noted: Mutex<Result<Noted, TapError>>,
+}
+
+/// Why a tap no longer knows what has changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TapError {
+    /// It took more memory than it may.
+    #[error("the follower is too far behind")]
+    Overflow,
+    /// Rows could not be read.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+#[derive(Default)]
+struct Noted {
+    regions: BTreeMap<Region, DirtyRegion>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct DirtyRegion {
+    /// By head row.
+    keys: BTreeMap<Bytes, Dirty>,
+    bytes: usize,
+}
+
+impl Taps {
+    #[inline]
+    pub fn any(&self) -> bool {
+        self.any.load(Ordering::SeqCst)
+    }
+
+    /// A failure ends the tap, never the write.
+    fn note(&self, region: Region, mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>) {
+        let mut all = self.all.lock();
+        all.retain(|tap| tap.strong_count() > 0);
+        if all.is_empty() {
+            self.any.store(false, Ordering::SeqCst);
+        }
+        let covers = |tap: &Arc<Tap>| region.db != Db::OWN && tap.partitions.contains(&region.partition);
+        let taps: Vec<Arc<Tap>> = all.iter().filter_map(Weak::upgrade).filter(covers).collect();
+        drop(all);
+        for tap in taps {
+            // Taken out, so that other regions do not wait while this one reads the store.
+            let Ok(mut dirty) = tap.lend(region) else { continue };
+            let noted = note(&mut dirty).map(|()| dirty);
+            tap.put_back(region, noted);
+        }
+    }
+}
+
+impl Tap {
+    /// The regions in which something has changed.
+    pub fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
+        self.with(|noted| noted.regions.keys().copied().collect())
+    }
+
+    /// Takes the changed keys of a region, by head row. The caller holds the region's lock.
+    pub fn take(&self, region: Region) -> Result<BTreeMap<Bytes, Dirty>, TapError> {
+        self.with(|noted| {
+            let dirty = noted.regions.remove(&region).unwrap_or_default();
+            noted.bytes -= dirty.bytes;
+            dirty.keys
+        })
+    }
+
+    /// The region stays among the dirty ones meanwhile.
+    fn lend(&self, region: Region) -> Result<DirtyRegion, TapError> {
+        self.with(|noted| {
+            let dirty = std::mem::take(noted.regions.entry(region).or_default());
+            noted.bytes -= dirty.bytes;
+            dirty
+        })
+    }
+
+    fn put_back(&self, region: Region, dirty: Result<DirtyRegion, Fault>) {
+        let mut state = self.noted.lock();
+        let Ok(noted) = &mut *state else { return };
+        match dirty {
+            Ok(dirty) if noted.bytes + dirty.bytes <= self.limit => {
+                noted.bytes += dirty.bytes;
+                noted.regions.insert(region, dirty);
+            }
+            Ok(_) => *state = Err(TapError::Overflow),
+            Err(fault) => *state = Err(fault.into()),
+        }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Noted) -> T) -> Result<T, TapError> {
+        self.noted.lock().as_mut().map(work).map_err(|error| error.clone())
+    }
+}
+
+impl DirtyRegion {
+    fn note_row(&mut self, heads: &mut impl Heads, passing: &Passing) -> Result<(), Fault> {
+        let Passing { row, tag, before, after, .. } = passing;
+        let Some(head) = RowKey::head_of(row) else { return Ok(()) };
+        let dirty = match self.keys.entry(head) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                self.bytes += ENTRY_BYTES + new.key().len();
+                let head = heads.head(new.key())?;
+                new.insert(Dirty::new(&head))
+            }
+        };
+        let Dirty::Rows { kind, former, .. } = dirty else { return Ok(()) };
+        if *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
+            *dirty = Dirty::Whole;
+        } else if tag.kind() == Some(*kind) && !former.contains_key(row) {
+            let data: usize = before.versions().iter().map(|version| version.payload.data_len()).sum();
+            self.bytes += ENTRY_BYTES + row.len() + data;
+            former.insert(Bytes::copy_from_slice(row), before.clone());
+        }
+        Ok(())
+    }
+}
+
+impl Replica {
+    /// Begins to note the changes of some partitions, in up to `limit` bytes.
+    pub fn tap(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
+        let partitions = partitions.iter().copied().collect();
+        let tap = Arc::new(Tap { partitions, limit, noted: Mutex::new(Ok(Noted::default())) });
+        let mut all = self.taps.all.lock();
+        all.push(Arc::downgrade(&tap));
+        self.taps.any.store(true, Ordering::SeqCst);
+        tap
+    }
+
+    /// Notes rows that are about to change.
+    #[cold]
+    pub(super) fn tap_rows(&self, state: &RegionState, region: Region, rows: &[Passing]) {
+        let mut heads = self.heads.of_region(&*self.store, state);
+        self.taps.note(region, |dirty| rows.iter().try_for_each(|row| dirty.note_row(&mut heads, row)));
+    }
+
+    /// Notes all keys of a region that is about to be cleared: Redis has no command that empties part of a database.
+    pub(super) fn tap_clear(&self, region: Region) {
+        self.taps.note(region, |dirty| {
+            for head in self.stored_rows(region)?.into_iter().filter(|row| RowKey::is_head(row)) {
+                dirty.bytes += ENTRY_BYTES + head.len();
+                dirty.keys.insert(head, Dirty::Whole);
+            }
+            Ok(())
+        });
+    }
+}

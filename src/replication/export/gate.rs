@@ -1,0 +1,48 @@
+//! Holding back new writes while all nodes take their snapshots.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::sync::Notify;
+
+/// Closed while any [`Closed`] of it lives.
+#[derive(Default)]
+pub struct Gate {
+    closers: AtomicUsize,
+    opened: Notify,
+}
+
+/// Keeps a gate closed.
+pub struct Closed(Arc<Gate>);
+
+impl Gate {
+    /// Closes it.
+    pub fn close(self: &Arc<Self>) -> Closed {
+        self.closers.fetch_add(1, Ordering::SeqCst);
+        Closed(self.clone())
+    }
+
+    /// Whether writes have to wait.
+    #[inline]
+    pub fn is_closed(&self) -> bool {
+        self.closers.load(Ordering::SeqCst) > 0
+    }
+
+    /// Waits until it is open.
+    pub async fn pass(&self) {
+        loop {
+            let opened = self.opened.notified();
+            if !self.is_closed() {
+                return;
+            }
+            opened.await;
+        }
+    }
+}
+
+impl Drop for Closed {
+    fn drop(&mut self) {
+        self.0.closers.fetch_sub(1, Ordering::SeqCst);
+        self.0.opened.notify_waiters();
+    }
+}

@@ -1,0 +1,219 @@
+//! Exports: the whole cluster as one RDB snapshot, and its changes after that as Redis commands.
+//!
+//! The exporting node opens a feed at the coordinator of each partition. All of them hold back new writes, then all take
+//! snapshots of their stores, then all go on. So a write in the export began before any snapshot was taken, and every
+//! write that was acknowledged before it began is in the export too.
+
+mod feed;
+mod gate;
+mod records;
+mod summary;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{sleep, timeout};
+
+pub(super) use self::feed::Feeds;
+pub use self::summary::Summary;
+use super::Coordinator;
+use super::sweep::{Scope, is_asked};
+use crate::base::id::{NodeId, Partition};
+use crate::cluster::EXPORTS;
+use crate::commands::follow::Follower;
+use crate::model::Fault;
+use crate::peer::{FeedPlan, FeedStep, Request, Response};
+use crate::replica::TapError;
+use crate::resp::Reply;
+use crate::resp::parts::items;
+
+/// About how much is read at a time. Writes share the link with it.
+const CHUNK_BYTES: usize = 256 << 10;
+/// How often feeds are told that they are still wanted.
+const KEEP_EVERY: Duration = Duration::from_secs(1);
+/// How long a step may take: it may have to read a very large collection. A node that dies is noticed by its link.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often the snapshot is tried, and the pause in between: a node may have died a moment ago.
+const TRIES: usize = 4;
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// Why an export cannot begin or go on.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    /// Keys of this partition might be missing.
+    #[error("too few owners of partition {0} are up, or it has moved; see 'redynamo status'")]
+    Owners(u16),
+    /// The named node cannot take part.
+    #[error("{0} runs an older version, which cannot export")]
+    Older(String),
+    /// The named node has gone.
+    #[error("{0} does not answer")]
+    Silent(String),
+    /// A feed is no longer there.
+    #[error("a node has restarted, or has given up the export")]
+    Lost,
+    /// Writes went on before all nodes had their snapshots.
+    #[error("the nodes took more than half of peer-timeout-ms for their snapshots")]
+    Slow,
+    /// There are too many feeds.
+    #[error("{} exports and replicas are being served already", feed::MAX_FEEDS)]
+    TooMany,
+    /// The reason that a node gave.
+    #[error("{0}")]
+    Refused(String),
+    /// Changes were lost.
+    #[error(transparent)]
+    Tap(#[from] TapError),
+    /// Rows could not be read.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+/// The feeds of one export. They are closed when it is dropped.
+pub struct Export {
+    coordinator: Arc<Coordinator>,
+    number: u64,
+    sources: Vec<NodeId>,
+}
+
+/// One walk over all feeds: the first yields the records of the snapshot, each later one the changes until it began.
+pub struct Round<'a> {
+    export: &'a Export,
+    sources: &'a [NodeId],
+}
+
+impl Export {
+    /// Takes the snapshot that a follower has asked for.
+    pub async fn begin(coordinator: &Arc<Coordinator>, scope: Scope, wants: &Follower) -> Result<Export, ExportError> {
+        for _ in 1..TRIES {
+            match Export::try_begin(coordinator, scope, wants).await {
+                Ok(export) => return Ok(export),
+                Err(error) => tracing::debug!(%error, "a snapshot is tried again"),
+            }
+            sleep(RETRY_AFTER).await;
+        }
+        Export::try_begin(coordinator, scope, wants).await
+    }
+
+    async fn try_begin(coordinator: &Arc<Coordinator>, scope: Scope, wants: &Follower) -> Result<Export, ExportError> {
+        let shares = coordinator.shares(scope)?;
+        let export = Export {
+            coordinator: coordinator.clone(),
+            number: coordinator.env.random(),
+            sources: shares.keys().copied().collect(),
+        };
+        let opened = shares.iter().map(|(node, partitions)| {
+            let plan = FeedPlan {
+                partitions: partitions.clone(),
+                version: wants.version,
+                snapshot: !wants.without_keys,
+                changes: !wants.snapshot_only,
+            };
+            export.ask(*node, FeedStep::Open(plan))
+        });
+        // All answers are awaited, so that no feed is opened after it was closed.
+        join_all(opened).await.into_iter().try_for_each(|opened| opened.map(drop))?;
+        for step in [FeedStep::Hold, FeedStep::Cut, FeedStep::Release] {
+            export.ask_all(step).await?;
+        }
+        if coordinator.shares(scope)? != shares {
+            return Err(ExportError::Refused("partitions are changing hands".into()));
+        }
+        Ok(export)
+    }
+
+    /// Has all nodes read their snapshots once, side by side.
+    pub async fn measure(&self) -> Result<Summary, ExportError> {
+        let parts = self.sources.iter().map(|node| async {
+            loop {
+                match self.ask(*node, FeedStep::Measure).await? {
+                    Reply::Nil => {}
+                    reply => return Summary::from_reply(&reply).ok_or(ExportError::Lost),
+                }
+            }
+        });
+        let mut sum = Summary::default();
+        try_join_all(parts).await?.iter().for_each(|part| sum.add(part));
+        Ok(sum)
+    }
+
+    /// Begins the next round; the one before must have been read to its end.
+    pub fn round(&self) -> Round<'_> {
+        Round { export: self, sources: &self.sources }
+    }
+
+    /// Keeps the feeds open, until one of them can no longer be relied on.
+    pub async fn keep(&self) -> ExportError {
+        loop {
+            sleep(KEEP_EVERY).await;
+            if let Err(error) = self.ask_all(FeedStep::Keep).await {
+                return error;
+            }
+        }
+    }
+
+    async fn ask_all(&self, step: FeedStep) -> Result<(), ExportError> {
+        try_join_all(self.sources.iter().map(|node| self.ask(*node, step.clone()))).await.map(drop)
+    }
+
+    async fn ask(&self, node: NodeId, step: FeedStep) -> Result<Reply, ExportError> {
+        self.coordinator.ask_feed(node, self.number, step).await
+    }
+}
+
+impl Drop for Export {
+    fn drop(&mut self) {
+        for node in self.sources.drain(..) {
+            let (coordinator, number) = (self.coordinator.clone(), self.number);
+            let close = async move { drop(coordinator.ask_feed(node, number, FeedStep::Close).await) };
+            self.coordinator.env.spawn(Box::pin(close));
+        }
+    }
+}
+
+impl Round<'_> {
+    /// The next bytes, which may be none; nothing at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
+        let Some((node, others)) = self.sources.split_first() else { return Ok(None) };
+        let reply = self.export.ask(*node, FeedStep::Read).await?;
+        let [Reply::Bulk(bytes), Reply::Bool(ended)] = items(&reply) else { return Err(ExportError::Lost) };
+        if *ended {
+            self.sources = others;
+        }
+        Ok(Some(bytes.clone()))
+    }
+}
+
+impl Coordinator {
+    /// The partitions of a scope, by coordinator.
+    fn shares(&self, scope: Scope) -> Result<BTreeMap<NodeId, Vec<Partition>>, ExportError> {
+        let view = self.view.load();
+        let mut shares: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
+        for partition in view.ring.partitions().iter().filter(|partition| is_asked(scope, &view, *partition)) {
+            let node = view.coordinator(partition).ok_or(ExportError::Owners(partition.0))?;
+            if !view.can(node, EXPORTS) {
+                return Err(ExportError::Older(self.member_name(node)));
+            }
+            shares.entry(node).or_default().push(partition);
+        }
+        Ok(shares)
+    }
+
+    async fn ask_feed(self: &Arc<Self>, node: NodeId, number: u64, step: FeedStep) -> Result<Reply, ExportError> {
+        if node == self.view.load().me {
+            return self.feed(number, step).await;
+        }
+        match timeout(STEP_TIMEOUT, self.env.call(node, &Request::Feed { number, step })).await {
+            Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
+            Ok(Ok(Response::Refused(why))) => Err(ExportError::Refused(format!("{}: {why}", self.member_name(node)))),
+            _ => Err(ExportError::Silent(self.member_name(node))),
+        }
+    }
+
+    fn member_name(&self, node: NodeId) -> String {
+        self.view.load().nodes.get(&node).map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
+    }
+}

@@ -1,0 +1,76 @@
+//! One pass over copies of regions, which turns their keys into the records of an RDB file.
+
+use std::iter::Peekable;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{CHUNK_BYTES, Summary};
+use crate::base::id::Db;
+use crate::commands::dump::KeyEncoder;
+use crate::model::{Fault, RowKey};
+use crate::rdb::write::{Version, put_database};
+use crate::replica::CopiedRows;
+
+/// Yields the same bytes for the same copies, time and version.
+pub(super) struct Records {
+    rows: Peekable<CopiedRows>,
+    now: u64,
+    version: Option<Version>,
+    db: Option<Db>,
+    /// What is left of the last value.
+    rest: Bytes,
+    /// Of what was read so far.
+    pub summary: Summary,
+}
+
+impl Records {
+    pub fn new(copies: Vec<CopiedRows>, now: u64, version: Option<Version>) -> Records {
+        let rows: CopiedRows = Box::new(copies.into_iter().flatten());
+        Records { rows: rows.peekable(), now, version, db: None, rest: Bytes::new(), summary: Summary::default() }
+    }
+
+    /// The next bytes, and whether they are the last.
+    pub fn read(&mut self) -> Result<(Bytes, bool), Fault> {
+        let mut out = Vec::new();
+        let mut more = true;
+        while more && out.len() < CHUNK_BYTES {
+            if self.rest.is_empty() {
+                more = self.begin_key(&mut out)?;
+            }
+            out.extend_from_slice(&self.rest.split_to(self.rest.len().min(CHUNK_BYTES)));
+        }
+        self.summary.bytes += out.len() as u64;
+        Ok((out.into(), !more))
+    }
+
+    /// Reads the rows of the next key; false if there is none.
+    fn begin_key(&mut self, out: &mut Vec<u8>) -> Result<bool, Fault> {
+        let Some((first, cell)) = self.rows.next().transpose()? else { return Ok(false) };
+        let RowKey { db, token, key } = decode_row(&first)?;
+        let head = RowKey::head_at(db, token, &key);
+        let mut encoder = KeyEncoder::new(self.now);
+        encoder.add(&first, Arc::new(cell))?;
+        while let Some(read) = self.rows.next_if(|read| !matches!(read, Ok((row, _)) if !RowKey::is_of(row, &head))) {
+            let (row, cell) = read?;
+            encoder.add(&row, Arc::new(cell))?;
+        }
+        let Some(encoded) = encoder.finish(self.version) else { return Ok(true) };
+        self.summary.add(&Summary {
+            version: encoded.value.version,
+            keys: 1,
+            with_siblings: encoded.had_siblings.into(),
+            dropped_expiries: encoded.dropped_expiries,
+            ..Summary::default()
+        });
+        if self.db.replace(db) != Some(db) {
+            put_database(out, db.0);
+        }
+        self.rest = encoded.value.put_record(out, &key, encoded.expires_ms);
+        Ok(true)
+    }
+}
+
+pub(super) fn decode_row(row: &Bytes) -> Result<RowKey, Fault> {
+    RowKey::decode(row.clone()).map_err(|error| Fault::Store(format!("the name of a row: {error}")))
+}

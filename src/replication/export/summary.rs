@@ -1,0 +1,59 @@
+//! What a snapshot holds, and what it leaves out.
+
+use crate::rdb::write::Version;
+use crate::resp::Reply;
+use crate::resp::parts::{field, int};
+
+/// The figures of a snapshot, or of one node's part of it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Its version of RDB.
+    pub version: Version,
+    /// Its length.
+    pub bytes: u64,
+    /// Keys.
+    pub keys: u64,
+    /// Keys with concurrent values, of which it has the one that plain reads answer.
+    pub with_siblings: u64,
+    /// Hash fields whose expiry the version cannot hold.
+    pub dropped_expiries: u64,
+    /// Libraries of functions that the version cannot hold.
+    pub dropped_libraries: u64,
+}
+
+impl Summary {
+    pub(super) fn add(&mut self, other: &Summary) {
+        self.version = self.version.max(other.version);
+        self.bytes += other.bytes;
+        self.keys += other.keys;
+        self.with_siblings += other.with_siblings;
+        self.dropped_expiries += other.dropped_expiries;
+        self.dropped_libraries += other.dropped_libraries;
+    }
+
+    /// As it is sent to other nodes and to `redynamo export`.
+    pub fn to_reply(&self) -> Reply {
+        let figures = [
+            ("version", self.version as u64),
+            ("bytes", self.bytes),
+            ("keys", self.keys),
+            ("with-siblings", self.with_siblings),
+            ("dropped-expiries", self.dropped_expiries),
+            ("dropped-libraries", self.dropped_libraries),
+        ];
+        Reply::map(figures.map(|(name, figure)| (name, Reply::Int(figure.cast_signed()))))
+    }
+
+    /// Reads what [`Summary::to_reply`] made.
+    pub fn from_reply(reply: &Reply) -> Option<Summary> {
+        let figure = |name| u64::try_from(int(field(reply, name))?).ok();
+        Some(Summary {
+            version: Version::from_number(figure("version")?)?,
+            bytes: figure("bytes")?,
+            keys: figure("keys")?,
+            with_siblings: figure("with-siblings")?,
+            dropped_expiries: figure("dropped-expiries")?,
+            dropped_libraries: figure("dropped-libraries")?,
+        })
+    }
+}

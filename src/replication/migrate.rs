@@ -1,0 +1,69 @@
+//! This side of `MIGRATE`: a key is dumped at its coordinator, and later deleted there unless it has changed since.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::transaction::fingerprint;
+use super::{Coordinator, Finished, Task};
+use crate::commands::dump::{PAYLOAD_VERSION, encode_key};
+use crate::commands::events::Classes;
+use crate::commands::{Answer, Call};
+use crate::model::{Draft, View};
+use crate::resp::Reply;
+use crate::resp::parts::items;
+
+/// A key as it was read.
+pub struct Dumped {
+    /// Its name.
+    pub key: Bytes,
+    /// Its value, as `DUMP` returns it.
+    pub payload: Bytes,
+    /// Its time to live; 0 if it does not expire.
+    pub ttl_ms: i64,
+    fingerprint: Bytes,
+}
+
+impl Coordinator {
+    /// Reads a key, if it is there.
+    pub async fn dump(self: &Arc<Self>, task: &Task, key: Bytes) -> Result<Option<Dumped>, Finished> {
+        let done = self.step(task, task.db, ".DUMP", vec![key.clone()]).await?;
+        match items(&done.reply) {
+            [Reply::Bulk(payload), Reply::Int(ttl_ms), Reply::Bulk(fingerprint)] => {
+                Ok(Some(Dumped { key, payload: payload.clone(), ttl_ms: *ttl_ms, fingerprint: fingerprint.clone() }))
+            }
+            _ if done.reply == Reply::Nil => Ok(None),
+            _ => Err(Finished::not_done("a dump was expected")),
+        }
+    }
+
+    /// Deletes a key; none if it is no longer what was dumped.
+    pub async fn delete_dumped(self: &Arc<Self>, task: &Task, dumped: &Dumped) -> Result<Option<Finished>, Finished> {
+        let done = self.step(task, task.db, ".DELIF", vec![dumped.key.clone(), dumped.fingerprint.clone()]).await;
+        let done = done.map_err(|_| Finished::unknown("a key is at the target and may still be here"))?;
+        if done.reply != Reply::Int(1) {
+            return Ok(None);
+        }
+        self.notify_one(task.db, Classes::GENERIC, "del", &dumped.key);
+        Ok(Some(done))
+    }
+}
+
+/// `.DUMP key`: payload, time to live and fingerprint.
+pub(super) fn dump(call: &Call, view: &mut View) -> Answer {
+    let (key, now) = (call.arg(1), view.now());
+    let Some(encoded) = encode_key(view, key, PAYLOAD_VERSION)? else { return Ok(Reply::Nil) };
+    let ttl_ms = encoded.expires_ms.map_or(0, |ms| ms.saturating_sub(now).max(1));
+    Ok(Reply::array([
+        Reply::Bulk(encoded.value.payload()),
+        Reply::Int(ttl_ms.try_into().unwrap_or(i64::MAX)),
+        Reply::Bulk(fingerprint(&*view.cell(key)?, now, 0)),
+    ]))
+}
+
+/// `.DELIF key fingerprint`: whether the key was deleted.
+pub(super) fn delete_if(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    let is_unchanged = fingerprint(&*draft.cell(key)?, draft.now(), 0) == call.arg(2);
+    Ok(Reply::Int((is_unchanged && draft.remove(key)?).into()))
+}

@@ -1,0 +1,265 @@
+//! Serving a follower: a Redis replica, or a tool that has sent `SYNC` or `PSYNC`. It gets a snapshot of the cluster, then
+//! the changes. After any break it starts over, as a replica does when a backlog has run out.
+
+mod progress;
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::time::{Instant, sleep, timeout};
+
+pub use self::progress::Progress;
+use super::clients::Client;
+use super::{Server, run_id};
+use crate::base::crc64;
+use crate::base::num::parse_u64;
+use crate::commands::follow::Follower;
+use crate::commands::info::{OWN_VERSION, REDIS_VERSION};
+use crate::commands::session::Face;
+use crate::commands::{Call, Session, find};
+use crate::rdb::write::{END, Version, functions_payload, put_aux, put_header, put_library};
+use crate::replication::Coordinator;
+use crate::replication::export::{Export, ExportError, Summary};
+use crate::replication::sweep::Scope;
+use crate::resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
+use crate::tls::Stream;
+
+/// The time between two rounds of changes. Writes to one row within it are sent as one.
+const ROUND_EVERY: Duration = Duration::from_millis(20);
+/// How often a waiting follower hears from this node, and how often the functions are compared.
+const TICK: Duration = Duration::from_secs(1);
+/// How long a follower may neither read nor speak: Redis' default `repl-timeout`.
+const SILENCE: Duration = Duration::from_secs(60);
+
+/// Why a follower is served no longer.
+#[derive(Debug, thiserror::Error)]
+enum FollowError {
+    #[error("it has closed the connection")]
+    Closed,
+    #[error("it has read nothing for {} seconds", SILENCE.as_secs())]
+    Stalled,
+    #[error("its user has lost the right to follow")]
+    Denied,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Export(#[from] ExportError),
+}
+
+/// The sending half of a follower's connection.
+struct Sender<'a> {
+    coordinator: Arc<Coordinator>,
+    client: &'a Client,
+    wants: Follower,
+    writer: WriteHalf<&'a mut Stream>,
+    /// Set when the follower speaks. A replica that loads its snapshot reads nothing, and sends line feeds.
+    heard: &'a AtomicBool,
+    /// Whether the snapshot has begun, so that an error can no longer be told.
+    has_begun: bool,
+    /// The functions that the follower has.
+    libraries: Vec<Bytes>,
+}
+
+impl Server {
+    /// Serves a connection that has asked for a snapshot, to its end.
+    pub(super) async fn serve_follower(&self, client: &Client, session: &Session, stream: &mut Stream) {
+        tracing::info!("Follower {} asks for a snapshot", session.addr);
+        client.state.lock().progress = Some(Box::new(Progress::new()));
+        let wants = session.follower;
+        // Tools for a Redis Cluster ask each of its nodes.
+        let scope = if session.face == Face::Cluster && !wants.exports { Scope::OwnSlots } else { Scope::Everywhere };
+        let (reader, writer) = tokio::io::split(stream);
+        let heard = AtomicBool::new(false);
+        let coordinator = self.node().coordinator.clone();
+        let mut sender =
+            Sender { coordinator, client, wants, writer, heard: &heard, has_begun: false, libraries: Vec::new() };
+        let ended = tokio::select! {
+            ended = sender.run(scope) => ended,
+            ended = listen(reader, client, &heard) => ended,
+            () = self.lose_right(session.clone()) => Err(FollowError::Denied),
+        };
+        match ended {
+            Ok(()) | Err(FollowError::Closed) => tracing::info!("Follower {} has left", session.addr),
+            Err(error) => {
+                tracing::warn!("Follower {} is disconnected: {error}", session.addr);
+                if !sender.has_begun {
+                    let _ = sender.send_reply(&Reply::error(format!("ERR no snapshot: {error}"))).await;
+                }
+            }
+        }
+        let _ = timeout(TICK, sender.writer.shutdown()).await;
+    }
+
+    /// Resolves when the session's user may no longer send the command by which it began to follow.
+    async fn lose_right(&self, mut session: Session) {
+        let mut changes = self.users_changed.subscribe();
+        let Some(spec) = session.follower.command.and_then(|name| find(name.as_bytes())) else { return };
+        loop {
+            self.refresh(&mut session);
+            if session.may(&Call { spec, args: &[] }, session.db).is_err() || changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Reads acknowledgements. Anything else that a follower sends is ignored.
+async fn listen(mut reader: ReadHalf<&mut Stream>, client: &Client, heard: &AtomicBool) -> Result<(), FollowError> {
+    let mut decoder = Decoder::new(Limits { authenticated: false, ..Limits::default() });
+    let mut input = BytesMut::new();
+    while reader.read_buf(&mut input).await? > 0 {
+        heard.store(true, Ordering::Relaxed);
+        while let Some(args) = decoder.decode(&mut input).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))? {
+            if let [_replconf, option, offset, ..] = &args[..]
+                && let Some(offset) = parse_u64(offset).filter(|_| option.eq_ignore_ascii_case(b"ACK"))
+            {
+                note(client, |progress| progress.note_acknowledged(offset));
+            }
+        }
+    }
+    Err(FollowError::Closed)
+}
+
+fn note(client: &Client, change: impl FnOnce(&mut Progress)) {
+    let mut state = client.state.lock();
+    state.active = Instant::now();
+    if let Some(progress) = &mut state.progress {
+        change(progress);
+    }
+}
+
+impl Sender<'_> {
+    async fn run(&mut self, scope: Scope) -> Result<(), FollowError> {
+        let (coordinator, wants) = (self.coordinator.clone(), self.wants);
+        let export = self.while_waiting(Export::begin(&coordinator, scope, &wants)).await?;
+        let sending = async {
+            self.send_snapshot(&export).await?;
+            if wants.snapshot_only { Ok(()) } else { self.send_changes(&export).await }
+        };
+        tokio::select! {
+            sent = sending => sent,
+            error = export.keep() => Err(error.into()),
+        }
+    }
+
+    /// Sends line feeds until `work` is done, which keeps a follower from giving up.
+    async fn while_waiting<T>(&mut self, work: impl Future<Output = Result<T, ExportError>>) -> Result<T, FollowError> {
+        let mut work = pin!(work);
+        loop {
+            match timeout(TICK, &mut work).await {
+                Ok(done) => return Ok(done?),
+                Err(_) => self.send(b"\n").await?,
+            }
+        }
+    }
+
+    async fn send_snapshot(&mut self, export: &Export) -> Result<(), FollowError> {
+        self.libraries = self.coordinator.library_codes().await.map_err(ExportError::Refused)?;
+        let mut summary = self.while_waiting(export.measure()).await?;
+        let preamble = self.preamble(&mut summary);
+        summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
+        self.has_begun = true;
+        note(self.client, |progress| progress.state = "send_bulk");
+        if self.wants.command == Some("PSYNC") {
+            // Each follower gets other bytes, so no two may think that they share a history.
+            self.send(format!("+FULLRESYNC {} 0\r\n", run_id()).as_bytes()).await?;
+        }
+        if self.wants.exports {
+            self.send_reply(&summary.to_reply()).await?;
+        } else {
+            self.send(format!("${}\r\n", summary.bytes).as_bytes()).await?;
+        }
+        self.send(&preamble).await?;
+        let mut checksum = crc64::crc64(&preamble);
+        let mut records = export.round();
+        while let Some(bytes) = records.next().await? {
+            checksum = crc64::extend(checksum, &bytes);
+            self.send(&bytes).await?;
+        }
+        let Summary { keys, with_siblings, bytes, .. } = summary;
+        tracing::info!("Sent a snapshot of {keys} keys, {with_siblings} of them with siblings, in {bytes} bytes");
+        self.send(&[&[END][..], &crc64::extend(checksum, &[END]).to_le_bytes()].concat()).await
+    }
+
+    /// What stands before the keys. Settles the version.
+    fn preamble(&self, summary: &mut Summary) -> Vec<u8> {
+        let libraries = if self.wants.without_functions { &[] } else { &self.libraries[..] };
+        let least = if libraries.is_empty() { summary.version } else { summary.version.max(Version::Redis7) };
+        summary.version = self.wants.version.unwrap_or(least);
+        let mut out = Vec::new();
+        put_header(&mut out, summary.version);
+        put_aux(&mut out, "redis-ver", REDIS_VERSION);
+        put_aux(&mut out, "redynamo-ver", OWN_VERSION);
+        put_aux(&mut out, "ctime", &(self.coordinator.env.now_ms() / 1000).to_string());
+        if summary.version < Version::Redis7 {
+            summary.dropped_libraries = libraries.len() as u64;
+        } else {
+            libraries.iter().for_each(|code| put_library(&mut out, code));
+        }
+        out
+    }
+
+    async fn send_changes(&mut self, export: &Export) -> Result<(), FollowError> {
+        // After PSYNC the first acknowledgement says so.
+        if self.wants.command == Some("SYNC") {
+            note(self.client, |progress| progress.state = "online");
+        }
+        let mut last_tick = Instant::now();
+        loop {
+            let began = Instant::now();
+            let mut sent = 0;
+            let mut changes = export.round();
+            while let Some(bytes) = changes.next().await? {
+                self.send(&bytes).await?;
+                sent += bytes.len();
+            }
+            if last_tick.elapsed() >= TICK {
+                last_tick = began;
+                sent += self.send_tick().await?;
+            }
+            note(self.client, |progress| progress.note_round(began, sent as u64));
+            sleep(ROUND_EVERY).await;
+        }
+    }
+
+    /// Sends the functions if they have changed, and a sign of life. Returns how many bytes that were.
+    async fn send_tick(&mut self) -> Result<usize, FollowError> {
+        let mut commands = BytesMut::new();
+        // If they cannot be read now, the next tick tries again.
+        if let Ok(libraries) = self.coordinator.library_codes().await
+            && libraries != self.libraries
+        {
+            encode_command(&[b"FUNCTION", b"RESTORE", &functions_payload(&libraries), b"FLUSH"], &mut commands);
+            self.libraries = libraries;
+        }
+        encode_command(&[b"PING"], &mut commands);
+        self.send(&commands).await?;
+        Ok(commands.len())
+    }
+
+    async fn send_reply(&mut self, reply: &Reply) -> Result<(), FollowError> {
+        let mut out = BytesMut::new();
+        encode(reply, Protocol::Resp3, &mut out);
+        self.send(&out).await
+    }
+
+    async fn send(&mut self, bytes: &[u8]) -> Result<(), FollowError> {
+        let mut writing = pin!(async {
+            self.writer.write_all(bytes).await?;
+            self.writer.flush().await
+        });
+        loop {
+            self.heard.store(false, Ordering::Relaxed);
+            match timeout(SILENCE, &mut writing).await {
+                Ok(written) => return Ok(written?),
+                Err(_) if self.heard.load(Ordering::Relaxed) => {}
+                Err(_) => return Err(FollowError::Stalled),
+            }
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! How far a follower is behind, for `INFO replication` and `ROLE`.
+
+use std::collections::VecDeque;
+
+use tokio::time::Instant;
+
+use crate::commands::Session;
+use crate::commands::facts::FollowerFacts;
+
+/// Rounds that are remembered for a follower that does not acknowledge them.
+const MAX_ROUNDS: usize = 4096;
+
+/// What a follower was sent, and what it has acknowledged. Offsets count the bytes after the snapshot.
+#[derive(Debug)]
+pub struct Progress {
+    /// Redis' word for the stage.
+    pub(super) state: &'static str,
+    sent: u64,
+    acknowledged: Option<u64>,
+    /// The offsets at which unacknowledged rounds ended, and when they began.
+    rounds: VecDeque<(u64, Instant)>,
+    /// It has all writes from before this time.
+    complete_until: Instant,
+}
+
+impl Progress {
+    pub(super) fn new() -> Progress {
+        Progress {
+            state: "wait_bgsave",
+            sent: 0,
+            acknowledged: None,
+            rounds: VecDeque::new(),
+            complete_until: Instant::now(),
+        }
+    }
+
+    pub(super) fn note_round(&mut self, began: Instant, bytes: u64) {
+        self.sent += bytes;
+        if self.rounds.len() == MAX_ROUNDS {
+            self.rounds.pop_back();
+        }
+        self.rounds.push_back((self.sent, began));
+        self.advance();
+    }
+
+    pub(super) fn note_acknowledged(&mut self, offset: u64) {
+        self.state = "online";
+        self.acknowledged = Some(offset);
+        self.advance();
+    }
+
+    fn advance(&mut self) {
+        while let Some(&(_, began)) = self.rounds.front().filter(|(offset, _)| Some(*offset) <= self.acknowledged) {
+            self.complete_until = began;
+            self.rounds.pop_front();
+        }
+    }
+
+    /// The facts of the follower with this session.
+    pub fn facts(&self, session: &Session) -> FollowerFacts {
+        let host = session.addr.rsplit_once(':').map_or("", |(host, _)| host);
+        FollowerFacts {
+            ip: host.trim_matches(['[', ']']).to_owned(),
+            port: session.follower.port,
+            state: self.state,
+            sent: self.sent,
+            acknowledged: self.acknowledged.unwrap_or(0),
+            lag: self.complete_until.elapsed(),
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Connections to the targets of `MIGRATE`. They are kept for a while, since tools move keys one call at a time.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::MigrateError;
+use crate::commands::dump::migrate::{Migration, Target};
+use crate::resp::encode_command;
+use crate::tls::{Stream, Tls};
+
+/// How many unused connections are kept, and how long: as in Redis.
+const MAX_IDLE: usize = 64;
+const IDLE_FOR: Duration = Duration::from_secs(10);
+/// The timeout applies to each so many bytes that are written.
+const WRITE_BYTES: usize = 64 << 10;
+const MAX_REPLY_BYTES: u64 = 4096;
+
+/// The unused connections of a node.
+#[derive(Default)]
+pub struct Links(Arc<Mutex<Idle>>);
+
+#[derive(Default)]
+struct Idle {
+    links: Vec<(Link, Instant)>,
+    has_reaper: bool,
+}
+
+/// A connection that has logged in and chosen its database.
+pub(super) struct Link {
+    target: Target,
+    stream: BufReader<Stream>,
+    timeout: Duration,
+}
+
+impl Links {
+    /// How many there are.
+    pub fn count(&self) -> usize {
+        self.0.lock().links.len()
+    }
+
+    /// A kept connection serves only calls with the same login, so that no client acts with another's rights.
+    pub(super) async fn open(&self, migration: &Migration, tls: Option<&Tls>) -> Result<Link, MigrateError> {
+        let fits = |link: &Link| link.target == migration.target && link.stream.get_ref().is_tls() == tls.is_some();
+        let kept = self.0.lock().links.extract_if(.., |(link, _)| fits(link)).next();
+        if let Some((link, _)) = kept {
+            let began = Instant::now();
+            match link.greet(migration).await {
+                // The target has closed it meanwhile.
+                Err(MigrateError::Read | MigrateError::Write) if began.elapsed() < migration.timeout => {}
+                greeted => return greeted,
+            }
+        }
+        let stream = timeout(migration.timeout, connect(&migration.target, tls)).await;
+        let stream = BufReader::new(stream.ok().flatten().ok_or(MigrateError::Connect)?);
+        Link { target: migration.target.clone(), stream, timeout: migration.timeout }.greet(migration).await
+    }
+
+    pub(super) fn keep(&self, link: Link) {
+        let mut idle = self.0.lock();
+        if idle.links.len() < MAX_IDLE {
+            idle.links.push((link, Instant::now()));
+        }
+        if !std::mem::replace(&mut idle.has_reaper, true) {
+            tokio::spawn(close_old(self.0.clone()));
+        }
+    }
+}
+
+async fn close_old(idle: Arc<Mutex<Idle>>) {
+    loop {
+        sleep(IDLE_FOR / 10).await;
+        let mut idle = idle.lock();
+        idle.links.retain(|(_, since)| since.elapsed() < IDLE_FOR);
+        if idle.links.is_empty() {
+            idle.has_reaper = false;
+            return;
+        }
+    }
+}
+
+async fn connect(target: &Target, tls: Option<&Tls>) -> Option<Stream> {
+    let port: u16 = str::from_utf8(&target.port).ok()?.parse().ok()?;
+    let socket = TcpStream::connect((str::from_utf8(&target.host).ok()?, port)).await.ok()?;
+    socket.set_nodelay(true).ok()?;
+    match tls {
+        Some(tls) => tls.connect(socket).await.ok(),
+        None => Some(Stream::Plain(socket)),
+    }
+}
+
+impl Link {
+    /// Both replies are awaited before any key is sent, which would otherwise land in the wrong database.
+    async fn greet(mut self, migration: &Migration) -> Result<Link, MigrateError> {
+        self.timeout = migration.timeout;
+        let mut commands = BytesMut::new();
+        let login = &migration.target.login;
+        if !login.is_empty() {
+            let words: Vec<&[u8]> = [&b"AUTH"[..]].into_iter().chain(login.iter().map(|word| &word[..])).collect();
+            encode_command(&words, &mut commands);
+        }
+        encode_command(&[b"SELECT", migration.db.to_string().as_bytes()], &mut commands);
+        self.send(&commands).await?;
+        if !login.is_empty() {
+            self.reply().await?;
+        }
+        self.reply().await?;
+        Ok(self)
+    }
+
+    pub async fn send(&mut self, commands: &[u8]) -> Result<(), MigrateError> {
+        for part in commands.chunks(WRITE_BYTES) {
+            within(self.timeout, self.stream.write_all(part)).await.ok_or(MigrateError::Write)?;
+        }
+        within(self.timeout, self.stream.flush()).await.ok_or(MigrateError::Write)
+    }
+
+    /// Only `OK` counts as success: a key is deleted on the strength of it.
+    pub async fn reply(&mut self) -> Result<(), MigrateError> {
+        let mut line = Vec::new();
+        let mut bounded = (&mut self.stream).take(MAX_REPLY_BYTES);
+        within(self.timeout, bounded.read_until(b'\n', &mut line)).await.ok_or(MigrateError::Read)?;
+        match line.strip_suffix(b"\r\n") {
+            Some(b"+OK") => Ok(()),
+            Some([b'-', error @ ..]) => Err(MigrateError::Target(String::from_utf8_lossy(error).into_owned())),
+            _ => Err(MigrateError::Read),
+        }
+    }
+}
+
+async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -> Option<T> {
+    timeout(limit, step).await.ok()?.ok()
+}

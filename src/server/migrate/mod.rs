@@ -1,0 +1,156 @@
+//! `MIGRATE`. Redis blocks all clients while it runs. Here they go on, so a key is deleted only if it still is what the
+//! target got, and is sent again otherwise.
+
+mod link;
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::try_join_all;
+
+use self::link::Link;
+pub use self::link::Links;
+use super::Server;
+use super::dispatch::Wrote;
+use crate::commands::dump::migrate::Migration;
+use crate::config::Requirement;
+use crate::replication::migrate::Dumped;
+use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::resp::parts::text;
+use crate::resp::{Reply, encode_command};
+
+/// Keys that are in memory at once.
+const BATCH: usize = 32;
+/// How often a key that keeps changing is sent.
+const TRIES: usize = 5;
+
+/// What the client is told.
+#[derive(Debug, thiserror::Error)]
+enum MigrateError {
+    #[error("IOERR error or timeout connecting to the client")]
+    Connect,
+    #[error("IOERR error or timeout writing to target instance")]
+    Write,
+    #[error("IOERR error or timeout reading to target instance")]
+    Read,
+    #[error("ERR Target instance replied with error: {0}")]
+    Target(String),
+    #[error("ERR a key kept changing while it was migrated: it is still here, and the target has an older copy")]
+    Changing,
+    #[error("{0}")]
+    Here(String),
+}
+
+impl From<Finished> for MigrateError {
+    fn from(failed: Finished) -> MigrateError {
+        MigrateError::Here(match &failed.reply {
+            Reply::Error(why) => String::from_utf8_lossy(why).into_owned(),
+            other => text(other),
+        })
+    }
+}
+
+/// One call of `MIGRATE`.
+struct Transfer {
+    server: Arc<Server>,
+    coordinator: Arc<Coordinator>,
+    task: Task,
+    migration: Migration,
+    /// Opened for the first key that exists.
+    link: Option<Link>,
+    /// The first error about a single key. The others are moved all the same.
+    refused: Option<MigrateError>,
+    wrote: Wrote,
+}
+
+impl Server {
+    pub(super) fn start_migrate(
+        self: &Arc<Self>,
+        coordinator: &Arc<Coordinator>,
+        task: Task,
+        migration: Migration,
+    ) -> Started {
+        let mut transfer = Transfer {
+            server: self.clone(),
+            coordinator: coordinator.clone(),
+            task,
+            migration,
+            link: None,
+            refused: None,
+            wrote: None,
+        };
+        Started::Later(coordinator.detached(async move {
+            let reply = transfer.run().await.unwrap_or_else(|error| Reply::error(error.to_string()));
+            Finished { reply, wrote: transfer.wrote }
+        }))
+    }
+}
+
+impl Transfer {
+    async fn run(&mut self) -> Result<Reply, MigrateError> {
+        for batch in std::mem::take(&mut self.migration.keys).chunks(BATCH) {
+            let mut changed = self.move_keys(batch.to_vec(), self.migration.replace).await?;
+            for _ in 1..TRIES {
+                changed = self.move_keys(changed, true).await?;
+            }
+            if !changed.is_empty() {
+                self.refused.get_or_insert(MigrateError::Changing);
+            }
+        }
+        let Some(link) = self.link.take() else { return Ok(Reply::status("NOKEY")) };
+        self.server.migrate_links.keep(link);
+        self.refused.take().map_or(Ok(Reply::ok()), Err)
+    }
+
+    /// Returns the keys that changed on the way.
+    async fn move_keys(&mut self, keys: Vec<Bytes>, replace: bool) -> Result<Vec<Bytes>, MigrateError> {
+        let dumps = try_join_all(keys.into_iter().map(|key| self.coordinator.dump(&self.task, key))).await?;
+        let dumps: Vec<Dumped> = dumps.into_iter().flatten().collect();
+        if dumps.is_empty() {
+            return Ok(Vec::new());
+        }
+        let restored = self.restore(dumps, replace).await?;
+        if self.migration.copy {
+            return Ok(Vec::new());
+        }
+        let deletions = restored.iter().map(|dumped| self.coordinator.delete_dumped(&self.task, dumped));
+        let mut changed = Vec::new();
+        for (deleted, dumped) in try_join_all(deletions).await?.into_iter().zip(restored) {
+            match deleted {
+                Some(done) => self.wrote = done.wrote,
+                None => changed.push(dumped.key),
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Returns the keys that the target has taken.
+    async fn restore(&mut self, dumps: Vec<Dumped>, replace: bool) -> Result<Vec<Dumped>, MigrateError> {
+        let link = match &mut self.link {
+            Some(link) => link,
+            unopened => {
+                let encrypts = self.server.settings.config().tls.cluster == Requirement::Yes;
+                let tls = encrypts.then_some(&*self.server.tls);
+                unopened.insert(self.server.migrate_links.open(&self.migration, tls).await?)
+            }
+        };
+        let name = if self.migration.asking { "RESTORE-ASKING" } else { "RESTORE" };
+        let mut commands = BytesMut::new();
+        for dumped in &dumps {
+            let ttl = dumped.ttl_ms.to_string();
+            let mut words = vec![name.as_bytes(), &dumped.key, ttl.as_bytes(), &dumped.payload];
+            words.extend(replace.then_some(&b"REPLACE"[..]));
+            encode_command(&words, &mut commands);
+        }
+        link.send(&commands).await?;
+        let mut restored = Vec::new();
+        for dumped in dumps {
+            match link.reply().await {
+                Ok(()) => restored.push(dumped),
+                Err(error @ MigrateError::Target(_)) => _ = self.refused.get_or_insert(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(restored)
+    }
+}
