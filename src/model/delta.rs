@@ -52,6 +52,13 @@ impl Delta {
         self.clear.is_none() && !self.rows.is_empty() && self.rows.iter().all(|(_, change)| adds_runs(change))
     }
 
+    /// The counters that it increments, if its command saw a version that `clock` lacks. The number that the client
+    /// is told includes that version, so a replica without it would give the same number again.
+    pub fn counters_ahead_of(&self, clock: &Clock) -> impl Iterator<Item = &Bytes> + use<'_> {
+        let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) { &[][..] } else { &self.rows[..] };
+        rows.iter().filter(|(_, change)| adds_runs(change)).map(|(row, _)| row)
+    }
+
     /// Whether a dot is one that its command gave and replaced.
     pub fn passed(&self, dot: Dot) -> bool {
         self.first.is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)

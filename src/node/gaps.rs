@@ -4,6 +4,8 @@
 //! there, and hide the new one if its clock ran ahead. So the row is fetched from whoever sent the delta, and the delta is
 //! acknowledged after that only. Where it cannot be fetched the delta is kept and does not count, nor does any later one of
 //! the row, until it was.
+//!
+//! An increment has a gap as well where its coordinator counted a version that is unknown here.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -114,6 +114,10 @@ impl Replica {
                 passing.push(self.passing(delta.region, row.clone(), before, Arc::new(after))?);
             }
         }
+        // A stand-in lacks most of what a coordinator has seen, and gives no exact numbers.
+        if hint.is_none() {
+            gaps.extend(delta.counters_ahead_of(&state.clock).cloned());
+        }
         if !passing.is_empty() || !gained.is_empty() || hint.is_some() {
             self.pass(state, delta.region, passing, gained, hint)?;
         }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redynamo::base::id::{Db, Partition};
+use redynamo::base::id::{ActorId, Db, Partition, Region};
+use redynamo::causality::RowChange;
 use redynamo::config::StrictDatabases;
+use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
 use redynamo::sim::client::ask;
@@ -13,6 +15,7 @@ use redynamo::sim::net::Cut;
 use redynamo::sim::{Plant, World, check};
 use tokio::time::{Instant, sleep};
 
+use super::ranked::{self, Cluster};
 use super::scenarios::{config, started_with};
 use super::simulate;
 
@@ -192,4 +195,28 @@ fn done_late(plant: Option<Plant>) -> usize {
         });
     }
     late
+}
+
+/// Otherwise the next coordinator, which has not heard of that increment, gives the number again.
+#[test]
+fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_includes_it() {
+    simulate(async {
+        let mut config = config(3, 3, 1);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        let cluster = Cluster::of(config, 1).await;
+        assert_eq!(cluster.ask(0, ranked::STRICT, "INCR n").await, Reply::Int(1));
+        sleep(Duration::from_secs(10)).await;
+        // As a former coordinator leaves it that died after it had told this node alone.
+        let (region, row) = (Region { db: Db(0), partition: Partition(0) }, RowKey::head(Db(0), b"n"));
+        let first = cluster.node(0);
+        let mut stray = first.replica().cell(region, &row).unwrap().versions()[0].clone();
+        stray.dot.actor = ActorId(7);
+        let change = RowChange { new: [stray].into_iter().collect(), ..RowChange::default() };
+        first.replica().apply(&Delta::of_row(region, row, change), first.coordinator.env.now_ms(), false).unwrap();
+        assert_eq!(cluster.ask(0, ranked::STRICT, "INCR n").await, Reply::Int(3));
+        cluster.kill(0);
+        cluster.follows(1, 1).await;
+        assert_eq!(cluster.insist(1, ranked::STRICT, "INCR n").await, Reply::Int(4));
+        cluster.world.end();
+    });
 }
