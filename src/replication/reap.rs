@@ -119,7 +119,8 @@ impl Coordinator {
     /// among them: so fewer than W may be unheard.
     fn knows_all(&self, view: &ClusterView, region: Region, heard: &[NodeId], strays: &Strays) -> bool {
         let write = usize::from(self.quorums.write_of(region.db)).max(1);
-        let is_heard = |node: &NodeId| *node == view.me || heard.contains(node);
+        let is_heard =
+            |node: &NodeId| if *node == view.me { !self.replica.is_amnesiac() } else { heard.contains(node) };
         if self.quorums.is_strict(region.db) {
             let mut sides = [view.ring.owners_of(region), view.also(region)].into_iter();
             let is_met = |owners: &[NodeId]| owners.iter().filter(|node| is_heard(node)).count();
@@ -128,7 +129,9 @@ impl Coordinator {
         let holders = view.holders(region);
         let has_nothing =
             |node: &NodeId| !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region));
-        let unheard = view.nodes.keys().filter(|node| !is_heard(node) && !has_nothing(node)).count();
+        // A removed member has acknowledged writes too, and counts as unheard until its partitions have new owners.
+        let removed = view.ring.preference(region.partition).iter().filter(|node| !view.nodes.contains_key(node));
+        let unheard = view.nodes.keys().chain(removed).filter(|node| !is_heard(node) && !has_nothing(node)).count();
         unheard < write.min(view.ring.owner_count(region).max(1))
     }
 
@@ -142,7 +145,7 @@ impl Coordinator {
                 (!foreign.is_empty()).then_some(async move {
                     let request = Request::Roots(foreign.into_iter().collect());
                     match timeout(self.patience, self.env.call(node, &request)).await {
-                        Ok(Ok(Response::Roots { regions, .. })) => {
+                        Ok(Ok(Response::Roots { regions, counted: true })) => {
                             Some((node, regions.into_iter().map(|(region, ..)| region).collect()))
                         }
                         _ => None,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use redynamo::base::id::Db;
 use redynamo::config::StrictDatabases;
+use redynamo::node::Wish;
 use redynamo::resp::Reply;
 use redynamo::sim::client::ask;
 use redynamo::sim::net::Cut;
@@ -11,6 +12,7 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{Config, World, check};
 use tokio::time::sleep;
 
+use super::ranked::{Cluster, SLOPPY};
 use super::scenarios::{config, started};
 use super::simulate;
 
@@ -119,5 +121,24 @@ fn while_too_many_are_away_what_has_expired_is_hidden_and_kept_and_goes_when_the
         sleep(Duration::from_secs(5)).await;
         assert_eq!([held(0), held(1), held(2)], [0; 3]);
         world.end();
+    });
+}
+
+#[test]
+fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_removed_since() {
+    simulate(async {
+        let cluster = Cluster::start(3, 1).await;
+        assert_eq!(cluster.ask(0, SLOPPY, "SET k v PX 15000").await, Reply::ok());
+        (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
+        sleep(Duration::from_secs(8)).await;
+        assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));
+        let removed = cluster.node(2).me;
+        cluster.kill(2);
+        cluster.node(0).wish(&Wish::Remove(removed), true).unwrap();
+        sleep(Duration::from_secs(20)).await;
+        cluster.part(0, 1, None);
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(cluster.insist(0, SLOPPY, "GET k").await, Reply::bulk("v"));
+        cluster.world.end();
     });
 }
