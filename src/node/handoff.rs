@@ -32,8 +32,10 @@ const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::fr
 /// All rows of a region are forgotten in one batch, for which every other write has to wait. After each, this node forgets
 /// nothing for so many times as long as that took, so that it is no matter of one command in a hundred; at most for so long.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
-/// How many times an answer's patience an owner may take to pull a region.
+/// How many times an answer's patience an owner may take to pull a region at the first attempt.
 const PULL_PATIENCE: u32 = 30;
+/// How often that is doubled at most: to hours.
+const DOUBLINGS: u32 = 10;
 
 /// When to try again, by what was tried.
 #[derive(Debug)]
@@ -61,6 +63,8 @@ impl<K: Ord + Copy> BackOff<K> {
 struct Given {
     digest: (u128, u64),
     to: BTreeMap<NodeId, u64>,
+    /// Attempts that ran out of time. Each doubles the timeout: a pull that always takes longer would never count.
+    timeouts: u32,
 }
 
 impl Node {
@@ -217,7 +221,7 @@ impl Node {
         let committer = self.replica().committer();
         let digest = self.replica().digest(region);
         if given.digest != digest {
-            *given = Given { digest, to: BTreeMap::new() };
+            *given = Given { digest, to: BTreeMap::new(), timeouts: given.timeouts };
         }
         // What owners pull is read from the store.
         if committer.wait(committer.last()).await.is_err() {
@@ -254,13 +258,15 @@ impl Node {
     }
 
     async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
-        let patience = self.coordinator.patience * PULL_PATIENCE;
+        let patience = self.coordinator.patience * (PULL_PATIENCE << given.timeouts.min(DOUBLINGS));
+        let began = Instant::now();
         let left = owners.iter().filter(|(owner, life)| given.to.get(owner) != Some(life));
         let pulls = left.map(|(owner, life)| async move {
             let answer = timeout(patience, self.env.call(*owner, &Request::Pull(region))).await;
             matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *life))
         });
         let pulled = join_all(pulls.collect::<Vec<_>>()).await;
+        given.timeouts += u32::from(began.elapsed() >= patience);
         given.to.extend(pulled.into_iter().flatten());
     }
 
@@ -270,7 +276,8 @@ impl Node {
         let owners = view.ring.owners_of(region).iter().filter(|owner| **owner != self.me);
         let live = owners.filter_map(|owner| view.nodes.get(owner)).filter(|standing| standing.live);
         let live: BTreeMap<NodeId, u64> = live.map(|owner| (owner.member.id, owner.member.incarnation)).collect();
-        let mut given = Given::default();
+        // The caller keeps no count of its attempts.
+        let mut given = Given { timeouts: DOUBLINGS, ..Given::default() };
         self.have_pulled(region, &live, &mut given).await;
         given.to.len() == live.len()
     }

@@ -187,3 +187,9 @@ fn large_values_of_one_slot_that_somebody_missed_are_pulled_and_none_is_taken_fo
         world.end();
     });
 }
+
+/// The stand-in holds a part of a large set, and comparing it in small pages takes longer than the first timeout.
+#[test]
+fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
+    assert_eq!(super::run_seed(1_225_010_008, None).violations, [""; 0]);
+}
