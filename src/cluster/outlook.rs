@@ -47,11 +47,13 @@ impl Outlook {
 pub struct Uptimes(Mutex<BTreeMap<NodeId, Sight>>);
 
 /// By how much a peer's clock is ahead, at least: of the answers of this minute, and of the last.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct Sight {
     began_ms: u64,
     ahead: i64,
     before: Option<i64>,
+    /// It dates from an earlier link, and the next answer replaces it.
+    stale: bool,
 }
 
 impl Uptimes {
@@ -59,16 +61,20 @@ impl Uptimes {
     pub fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
         let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
         let mut sights = self.0.lock();
-        let sight = sights.entry(node).or_insert(Sight { began_ms: own_ms, ahead, before: None });
-        if own_ms.saturating_sub(sight.began_ms) >= KEPT_MS {
-            *sight = Sight { began_ms: own_ms, ahead, before: Some(sight.ahead) };
+        let fresh = Sight { began_ms: own_ms, ahead, before: None, stale: false };
+        let sight = sights.entry(node).or_insert(fresh);
+        if sight.stale {
+            *sight = fresh;
+        } else if own_ms.saturating_sub(sight.began_ms) >= KEPT_MS {
+            *sight = Sight { before: Some(sight.ahead), ..fresh };
         }
         sight.ahead = sight.ahead.max(ahead);
     }
 
-    /// A peer may have begun anew, and its clock with it.
-    pub fn forget(&self, node: NodeId) {
-        self.0.lock().remove(&node);
+    /// A peer may have begun anew, and its clock with it. What is known serves until its next answer: without it,
+    /// commands sent over a new link would have no deadline.
+    pub fn doubt(&self, node: NodeId) {
+        self.0.lock().entry(node).and_modify(|sight| sight.stale = true);
     }
 
     /// What a peer's clock shows when this node's shows `own_ms`, or a little more; none of a peer that never said.
@@ -98,8 +104,10 @@ mod tests {
         uptimes.note(peer, 75_000, 70_002);
         uptimes.note(peer, 145_000, 140_002);
         assert_eq!(uptimes.of(peer, 150_000), Some(154_998));
-        uptimes.forget(peer);
-        assert_eq!(uptimes.of(peer, 150_000), None);
+        uptimes.doubt(peer);
+        assert_eq!(uptimes.of(peer, 150_000), Some(154_998), "over a new link");
+        uptimes.note(peer, 20, 150_000);
+        assert_eq!(uptimes.of(peer, 150_000), Some(20), "its machine has started again");
     }
 
     #[test]

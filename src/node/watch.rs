@@ -307,7 +307,7 @@ impl Node {
 
     /// A link to `peer` was made: it is there. How it is, it says when it answers.
     pub fn met(&self, peer: NodeId) {
-        self.coordinator.uptimes.forget(peer);
+        self.coordinator.uptimes.doubt(peer);
         self.watch.detector.lock().heard(peer, self.watch.now());
         self.refresh(false);
     }
