@@ -119,6 +119,20 @@ pub fn agree(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Where no clock is set wrong, no node finds another's farther off than it has drifted, however long messages waited.
+pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
+    // Each by up to a thousandth.
+    let drifted = 2 * world.net.now_ms().div_ceil(1_000);
+    for (node, _) in (0..world.len()).filter_map(|at| world.node(at)).filter(|_| world.config.faults.skew_ms == 0) {
+        for (peer, opinion) in node.opinions() {
+            if let Some(ahead_ms) = opinion.ahead_ms.filter(|ms| ms.unsigned_abs() > drifted) {
+                return Err(format!("{} takes the clock of {peer} to be off by {ahead_ms} ms", node.me));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Whether what each node says of its rows (clock, tree, counts) is what its rows say.
 pub fn sound(world: &World) -> Result<(), String> {
     for (region, owners) in regions(world)? {

@@ -114,6 +114,9 @@ impl Client {
         let words = || args.iter().map(|arg| String::from_utf8_lossy(arg)).collect::<Vec<_>>();
         let (number, now) = (self.number, self.world.net.now_ms());
         tracing::trace!("{now} ms: client {number} at node {at}, {db:?}: {:?}: {told:?}", words());
+        if let ([b"SET", _, value, ..], Outcome::Unknown, Reply::Error(_)) = (args, told.outcome, &told.reply) {
+            self.world.oracle.lock().sees_given_up(now, value);
+        }
         let mut event = format!("{} {:?} ", self.number, told.outcome).into_bytes();
         args.iter().for_each(|arg| event.extend_from_slice(arg));
         event.extend_from_slice(format!("{:?}", told.reply).as_bytes());

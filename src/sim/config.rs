@@ -51,6 +51,8 @@ pub struct Config {
     pub flushes: bool,
     /// Whether half of the commands are about collections.
     pub collections: bool,
+    /// Whether clients do nothing but compete for numbers, locks and the ends of strings.
+    pub contended: bool,
     /// How many members each collection has that is there when it begins.
     pub old: Vec<u64>,
     /// Most bytes of rows in one message of a comparison.
@@ -165,6 +167,7 @@ impl Config {
             faults,
             flushes: rng.chance(0.5),
             collections: false,
+            contended: Rng::new(rng.clone().next_u64() ^ 0xc047).chance(0.1),
             old: Vec::new(),
             page: Rules::default().page,
             operators: Operators::default(),

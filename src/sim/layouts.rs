@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::config::Config;
 use super::nemesis::Source;
+use super::plant::Plant;
 use super::world::{Crash, Part, World};
 use crate::base::id::{Db, NodeId};
 use crate::base::rng::Rng;
@@ -113,6 +114,20 @@ impl World {
             }
             sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    /// Checks that a join which names no weight would give every drained member a share again.
+    pub fn drained_nodes_can_join(&self) -> Result<(), String> {
+        for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
+            let is_drained =
+                |members: &Membership| members.wished_place(node.me).is_some_and(|place| place.weight == 0);
+            let weight = (self.plant() == Some(Plant::JoinKeepsWeight)).then_some(0);
+            let join = Wish::Join { node: node.me, weight, zone: None };
+            if is_drained(&node.membership()) && is_drained(&node.suppose(&join)?.0) {
+                return Err(format!("{} joins and stays drained", node.me));
+            }
+        }
+        Ok(())
     }
 
     /// What a node knows, or does not, that must not be so when layouts rest.

@@ -26,6 +26,8 @@ pub struct Oracle {
     replaced: BTreeMap<(Region, Dot), Telling>,
     /// Where each value was seen: values are unique, but a command that was evaluated again has written its value twice.
     values: BTreeMap<Bytes, Vec<(Region, Dot)>>,
+    /// Values of SETs that were answered with UNKNOWN, and when.
+    given_up: Vec<(Bytes, u64)>,
     /// What must never happen, and did.
     violations: Vec<String>,
     trace: u64,
@@ -49,6 +51,7 @@ impl Oracle {
             versions: BTreeMap::new(),
             replaced: BTreeMap::new(),
             values: BTreeMap::new(),
+            given_up: Vec::new(),
             violations: Vec::new(),
             trace: 0,
             events: 0,
@@ -102,6 +105,22 @@ impl Oracle {
         }
     }
 
+    /// A client is told that the outcome of setting `value` is unknown.
+    pub fn sees_given_up(&mut self, at_ms: u64, value: &[u8]) {
+        self.given_up.push((Bytes::copy_from_slice(value), at_ms));
+    }
+
+    /// Checks that no such value was first written more than `grace_ms` after that.
+    pub fn nothing_is_late(&self, grace_ms: u64) -> Result<(), String> {
+        for (value, answered_ms) in &self.given_up {
+            let first = self.places_of(value).first().and_then(|place| self.replaced.get(place));
+            if let Some(Telling { at_ms, .. }) = first.filter(|first| first.at_ms > answered_ms + grace_ms) {
+                return Err(format!("{value:?} was given up at {answered_ms} ms and written at {at_ms} ms"));
+            }
+        }
+        Ok(())
+    }
+
     /// A batch reaches a disk.
     pub fn sees_batch(&mut self, batch: &Batch) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
@@ -143,15 +162,14 @@ impl Oracle {
         let mut said = row.to_vec();
         put_versions(&mut said, std::slice::from_ref(version));
         let hash = xxh3_64(&said);
-        let known = *self.versions.entry((region, version.dot)).or_insert(hash);
-        if known != hash {
-            self.violate(format!("dot {} of {region} names two things", version.dot));
-        }
-        if let Payload::Value(value) = &version.payload {
-            let places = self.values.entry(value.data.clone()).or_default();
-            if !places.contains(&(region, version.dot)) {
-                places.push((region, version.dot));
+        match (self.versions.insert((region, version.dot), hash), &version.payload) {
+            (Some(known), _) if known != hash => {
+                self.violate(format!("dot {} of {region} names two things", version.dot));
             }
+            (None, Payload::Value(value)) => {
+                self.values.entry(value.data.clone()).or_default().push((region, version.dot));
+            }
+            _ => {}
         }
     }
 }

@@ -145,6 +145,12 @@ plants! {
     OwnEyesOnly,
     /// Owners of a partition who only change places are taken to hold all that is to be theirs.
     OrderAloneUnpulled,
+    /// Both ends of a broken link coordinate, and neither learns what the other has built on.
+    TwoCoordinators,
+    /// A drained node joins with the weight that it has.
+    JoinKeepsWeight,
+    /// The time that an answer has waited counts as an error of its sender's clock.
+    DelayTakenForSkew,
 }
 
 impl Plant {
@@ -186,7 +192,10 @@ impl Plant {
             (Plant::CommandsWithoutEnd, Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }) => {
                 *until_ms = None;
             }
-            (Plant::OwnEyesOnly, Request::Ping { outlook: Some(outlook), .. }) => miss_everybody(outlook),
+            (Plant::TwoCoordinators, Request::Apply { exact, .. }) => *exact = false,
+            (Plant::OwnEyesOnly | Plant::TwoCoordinators, Request::Ping { outlook: Some(outlook), .. }) => {
+                miss_everybody(outlook)
+            }
             (Plant::StretchesSkipped, Request::Compare { stretches, .. }) => drop(stretches.pop()),
             (Plant::ClearReachesTooFar, Request::Apply { delta: Delta { clear: Some(clear), .. }, .. }) => {
                 let actors: Vec<_> = clear.iter().map(|(actor, _)| actor).collect();
@@ -297,7 +306,12 @@ impl Plant {
                     std::mem::swap(one, other);
                 }
             }
-            (Plant::OwnEyesOnly, _, Response::Pong { outlook: Some(outlook), .. }) => miss_everybody(outlook),
+            (Plant::DelayTakenForSkew, _, Response::Pong { now_ms, .. }) => {
+                *now_ms -= asker.coordinator.env.now_ms().saturating_sub(*now_ms);
+            }
+            (Plant::OwnEyesOnly | Plant::TwoCoordinators, _, Response::Pong { outlook: Some(outlook), .. }) => {
+                miss_everybody(outlook)
+            }
             (Plant::ScansCutShort, _, Response::Keys { keys, .. }) => drop(keys.pop()),
             _ => {}
         }
@@ -341,6 +355,8 @@ impl Plant {
             }
             Plant::PagesTakenForAll | Plant::RowsMisplaced => !config.old.is_empty() && config.earlier == 0,
             Plant::ReapedUnasked => !config.old.is_empty() && cuts + ambushes > 0,
+            Plant::JoinKeepsWeight => config.operators.count > 0 && ambushes > 0,
+            Plant::CommandsWithoutEnd => config.earlier == 0 && cuts + config.faults.pauses > 0,
             Plant::RemovedHeard => config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0,
             _ if !config.shows_much() => false,
             Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold | Plant::FormerOwnersForget => {
@@ -367,6 +383,7 @@ impl Plant {
             | Plant::RowsUnasked
             | Plant::RowsWithoutDeletions
             | Plant::ClockAfterTrees => strict && ambushes > 0,
+            Plant::TwoCoordinators => strict && config.contended && config.earlier == 0 && cuts + ambushes > 0,
             Plant::RepairByTime => strict,
             _ => true,
         }

@@ -101,6 +101,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     world.leave_out(&choice.left_out);
     let history = Arc::new(Mutex::new(History::default()));
     world.start_all();
+    let watching = tokio::spawn(watch_clocks(world.clone()));
     let mut violations = Vec::new();
     violations.extend(chaos(&world, &history).await.err());
     let rests = violations.is_empty()
@@ -116,17 +117,33 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         // What that wrote is on its way.
         sleep(world.config.options.sync_interval).await;
         violations.extend(checks(&world, &history.lock()));
+        violations.extend(world.drained_nodes_can_join().err());
         violations.extend(check::survives_a_restart(&world).err());
     }
+    watching.abort();
     world.end();
     let oracle = world.oracle.lock();
     violations.extend(oracle.violations().iter().cloned());
+    if world.config.earlier == 0 {
+        // A broken link gives UNKNOWN at once, and a forwarded command may begin for two timeouts.
+        violations.extend(oracle.nothing_is_late(2 * world.config.options.peer_timeout.as_millis() as u64).err());
+    }
     let (trace, events) = oracle.traced();
     let ops = history.lock().counts();
     let refusals = history.lock().refusals().clone();
     let simulated = began.elapsed();
     let (config, faults, named_faults) = (world.config.clone(), world.faults(), world.happened());
     Report { seed, config, violations, trace, events, ops, refusals, simulated, faults, named_faults }
+}
+
+/// The next ping corrects a wrong judgement, so a look at the end would find none.
+async fn watch_clocks(world: Arc<World>) {
+    loop {
+        sleep(Duration::from_millis(250)).await;
+        if let Err(why) = check::clocks_are_judged_right(&world) {
+            return world.oracle.lock().violate(why);
+        }
+    }
 }
 
 async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {

@@ -28,6 +28,8 @@ use crate::resp::Reply;
 
 /// How often each family is drawn.
 const FAMILIES: &[u8] = b"rrssqqqllanccdeffm*";
+/// How often in a contended run: two coordinators show only where both write one key at the same moment.
+const CONTENDED: &[u8] = b"nnnnal";
 
 /// Keys with this tag lie in one slot, so in one leaf of a hash tree, and half of their values are so long that a few of
 /// them are more than one message of a sync brings.
@@ -51,7 +53,8 @@ impl Client {
             self.draw_quorum(Db(0));
             return self.on_collections().await;
         }
-        let family = FAMILIES[self.rng.below(FAMILIES.len() as u64) as usize];
+        let families = if self.world.config.contended { CONTENDED } else { FAMILIES };
+        let family = families[self.rng.below(families.len() as u64) as usize];
         let key: Key = format!("{}{}", char::from(family), self.rng.below(self.world.config.keys)).into();
         self.draw_quorum(Db(u8::from(family == b'f')));
         match family {

@@ -40,10 +40,8 @@ const ELUSIVE: &[Plant] = &[
     // Shown by `layouts::a_database_that_gets_more_owners_goes_to_those_who_owned_other_databases_once_they_hold_it`: old owners
     // soon give back what new ones lack, and others still have it until then.
     Plant::OrderAloneUnpulled,
-    // Shown by the tests in `links`: clients here cannot tell a number that was given twice, nor when something of unknown outcome
-    // was done.
+    // Shown in `links`: by itself it only costs time.
     Plant::OwnEyesOnly,
-    Plant::CommandsWithoutEnd,
     // Shown in `links` too. Two coordinators last only until a third node has been heard, and seeds seldom write just then.
     Plant::DeposedUnheard,
 ];

@@ -55,6 +55,7 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> Config {
         faults: Faults::default(),
         flushes: false,
         collections: false,
+        contended: false,
         old: Vec::new(),
         page: 128 << 10,
         operators: Operators::default(),
