@@ -4,9 +4,9 @@ use std::process::Command;
 
 use super::wire::Value;
 
-/// The program, with an environment without settings.
+/// The program, with an environment without settings. `REDYNAMO=path` tests another build.
 pub fn program() -> Command {
-    without_settings(Command::new(env!("CARGO_BIN_EXE_redynamo")))
+    without_settings(Command::new(std::env::var("REDYNAMO").as_deref().unwrap_or(env!("CARGO_BIN_EXE_redynamo"))))
 }
 
 /// Takes settings out of what a command inherits.

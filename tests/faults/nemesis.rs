@@ -256,8 +256,25 @@ impl Nemesis {
                 cluster.nodes[node].fill_disk();
                 Some((vec![Undo::Free(node)], cluster.nodes[node].name.clone()))
             }
-            Fault::Leave | Fault::Weight | Fault::Owners => self.change_layout(cluster, fault, order, amount),
+            Fault::Leave | Fault::Weight => self.change_layout_under_a_cut(cluster, fault, order, amount),
+            Fault::Owners => self.change_layout(cluster, fault, order, amount),
         }
+    }
+
+    /// Cuts the network, and orders the change on one side of the cut.
+    fn change_layout_under_a_cut(
+        &mut self,
+        cluster: &mut Cluster,
+        fault: Fault,
+        order: &[usize],
+        amount: u64,
+    ) -> Option<(Vec<Undo>, String)> {
+        let (undo, cut) = partition(cluster, order, amount);
+        let Some((_, change)) = self.change_layout(cluster, fault, order, amount) else {
+            self.active.extend(undo.into_iter().map(|undo| Active { until: Instant::now(), undo }));
+            return None;
+        };
+        Some((undo, format!("{change}, under {cut}")))
     }
 
     /// Has one node tell all of another layout. It takes as long as it takes: nothing is to be undone.

@@ -57,7 +57,7 @@ impl Node {
         let mut log = File::options().create(true).append(true).open(&self.log).unwrap();
         let _ = writeln!(log, "---- started");
         let mut command = without_settings(Command::new("nsenter"));
-        command.arg(format!("--net={}", self.namespace.display())).arg(env!("CARGO_BIN_EXE_redynamo"));
+        command.arg(format!("--net={}", self.namespace.display())).arg(super::place::program().get_program());
         command.args(["--bind", &ip(self.number).to_string(), "--node-name", &self.name]);
         command.args(["--port", &PORT.to_string(), "--peer-port", &PEER_PORT.to_string()]);
         command.args(["--admin-port", &ADMIN_PORT.to_string()]);

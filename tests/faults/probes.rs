@@ -126,7 +126,9 @@ fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute
         }
         cluster.net.mend(cut);
         let whole = cluster.wait_until_whole().unwrap();
-        println!("whole after {whole:?}");
+        let equal = cluster.wait_until_equal(vec!["key".into()]).unwrap();
+        println!("whole after {whole:?}, equal after {equal:?} more");
+        cluster.nodes.iter().for_each(|node| assert!(!node.log().contains("is off by"), "{}", node.log()));
         // It takes 3 s at most where nothing else runs.
         assert!(whole < Duration::from_secs(20), "{whole:?}");
     });
