@@ -1,7 +1,7 @@
 //! redynamo: Amazon's Dynamo (SOSP 2007), rebuilt as a drop-in Redis.
 //!
-//! This page is the tour: the rooms in the order in which a request passes through them. `ARCHITECTURE.md` says what was
-//! decided and why; `tests/tidy.rs` holds the order in which rooms may know of each other.
+//! This page is the tour: the rooms in the order in which a request passes through them. `docs/architecture.md` is the
+//! map, `docs/causality.md` the specification; `tests/tidy.rs` holds the order in which rooms may know of each other.
 //!
 //! # A request
 //!
@@ -16,7 +16,7 @@
 //!
 //! [`causality`] knows what happened before what: every change has a dot, every replica of a region a clock of dots, and
 //! from those two any two replicas can be made equal, in any order, without losing a concurrent change and without
-//! tombstones. Everything heals by one mechanism, a sync of two replicas, in [`replication::sync`].
+//! a tombstone for each row. Everything heals by one mechanism, a sync of two replicas, in [`replication::sync`].
 //!
 //! # What makes it run
 //!

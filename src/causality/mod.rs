@@ -7,7 +7,9 @@
 //! clock has not been seen. Everything here keeps it.
 //!
 //! Pure: no I/O, no wall clock (time is an argument), no chance. Joins are total functions: they cannot fail and refuse
-//! nothing; limits belong to the client's edge. Deliberately absent: tombstones, last-write-wins, operation logs.
+//! nothing; limits belong to the client's edge. Deliberately absent: row tombstones, last-write-wins, operation logs.
+//!
+//! The rules that comments cite by number and name are in `docs/causality.md`.
 
 pub mod cell;
 pub mod clock;

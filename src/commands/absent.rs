@@ -1,5 +1,5 @@
-//! Commands of Redis that this store does not know, or always refuses, with the reason: tables of the README are made from
-//! this.
+//! Commands of Redis that this store does not know, or always refuses, with the reason: the tables of
+//! `docs/differences.md` are made from this.
 
 use std::fmt::Write;
 

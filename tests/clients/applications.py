@@ -2,7 +2,7 @@
 
 Each connects to one node as if it were a Redis of its own, and different parts of an application to different nodes. The
 third node is killed while they work, and comes back. What must be exact under that (locks, counters that are read and
-written back) is in a database that is set to be strict, as the README says.
+written back) is in a database that is set to be strict, as docs/consistency.md says.
 """
 
 import os

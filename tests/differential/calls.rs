@@ -20,7 +20,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("RANDOMKEY", "is random"),
     ("FLUSHDB", "leaves nothing to compare"),
     ("FLUSHALL", "leaves nothing to compare"),
-    ("SWAPDB", "is refused, as README says"),
+    ("SWAPDB", "is refused, as docs/differences.md says"),
     ("MOVE", "goes where nobody looks"),
     ("WAIT", "is about replicas"),
     ("WAITAOF", "is about replicas"),

@@ -7,7 +7,7 @@ REDIS is a checkout of Redis 7.2 (`git clone --branch 7.2 https://github.com/red
 is the one to compare with. Needs tclsh, and for `unit/tls` tcl-tls, openssl and a server with TLS. A unit is a file of its suite without the ending, such as `unit/type/string`.
 
 Printed are the tests that the redis-server passes and the node does not, with what the suite says of each, and the share
-of those that pass. `docs/redis-suite.md` has the reasons; a test that fails and is not named there is an error, as is one
+of those that pass. `tests/redis/failures.md` has the reasons; a test that fails and is not named there is an error, as is one
 that is named there and passes, unless its reason begins with `at times`.
 """
 
@@ -28,7 +28,7 @@ ROOT = HERE.parent.parent
 sys.path.insert(0, str(HERE.parent / "clients"))
 import nodes  # noqa: E402
 
-REASONS = ROOT / "docs" / "redis-suite.md"
+REASONS = ROOT / "tests" / "redis" / "failures.md"
 RESULTS = ROOT / "target" / "redis-suite"
 # Those of which something can be said of a foreign server; client-side caching and DUMP are not there yet.
 UNITS = """
