@@ -34,6 +34,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Export(export, entrance)) => ended(export.run(&entrance)),
         Ok(Invocation::Ping(entrance)) => ping(&entrance),
         Ok(Invocation::Wait(entrance, patience)) => ended(cli::ping::wait(&entrance, patience)),
+        Ok(Invocation::Import(import, entrance)) => ended(import.run(entrance)),
         Ok(Invocation::Show(view, entrance)) => cli::show(view, &entrance),
         Ok(Invocation::Explain(text)) => {
             // Whoever reads no further has seen enough.

@@ -22,15 +22,21 @@ pub trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
 
-/// Connects to a node; nothing may take longer than `patience`.
-pub fn open(entrance: &Entrance, patience: Duration) -> io::Result<Box<dyn Duplex>> {
+/// A socket on which nothing may take longer than `patience`.
+pub fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
     let mut connected = Err(Error::new(ErrorKind::NotFound, "no such address"));
-    for candidate in entrance.address.to_socket_addrs()? {
+    for candidate in address.to_socket_addrs()? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, patience));
     }
     let socket = connected?;
     socket.set_read_timeout(Some(patience))?;
     socket.set_write_timeout(Some(patience))?;
+    Ok(socket)
+}
+
+/// Connects to a node; nothing may take longer than `patience`.
+pub fn open(entrance: &Entrance, patience: Duration) -> io::Result<Box<dyn Duplex>> {
+    let socket = dial(&entrance.address, patience)?;
     let Some(tls) = &entrance.tls else { return Ok(Box::new(socket)) };
     let session = ClientConnection::new(tls.clone(), socket.peer_addr()?.ip().into()).map_err(Error::other)?;
     Ok(Box::new(StreamOwned::new(session, socket)))
@@ -108,7 +114,16 @@ fn admitted(error: Error) -> Error {
     Error::new(ErrorKind::PermissionDenied, why)
 }
 
+/// A reply that may hold whole values.
+pub fn read_any_size(input: &mut impl BufRead) -> io::Result<Reply> {
+    read_within(input, MAX_DEPTH, usize::MAX)
+}
+
 fn read(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
+    read_within(input, depth, MAX_BYTES)
+}
+
+fn read_within(input: &mut impl BufRead, depth: usize, longest: usize) -> io::Result<Reply> {
     let mut line = Vec::new();
     input.take(MAX_BYTES as u64).read_until(b'\n', &mut line)?;
     let line = line.strip_suffix(b"\r\n").ok_or(ErrorKind::UnexpectedEof)?;
@@ -121,32 +136,34 @@ fn read(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
         b'_' => Reply::Nil,
         b'#' => Reply::Bool(rest == b"t"),
         b',' => Reply::Double(str::from_utf8(rest).ok().and_then(|text| text.parse().ok()).ok_or_else(odd)?),
-        b'$' => bulk(input, number()?)?.map_or(Reply::Nil, Reply::Bulk),
+        b'$' => bulk(input, number()?, longest)?.map_or(Reply::Nil, Reply::Bulk),
         // Three letters say of which kind a text is.
-        b'=' => bulk(input, number()?)?.map_or(Reply::Nil, |text| Reply::Bulk(text.slice(text.len().min(4)..))),
-        b'*' | b'~' => Reply::Array(many(input, number()?, depth)?),
+        b'=' => {
+            bulk(input, number()?, longest)?.map_or(Reply::Nil, |text| Reply::Bulk(text.slice(text.len().min(4)..)))
+        }
+        b'*' | b'~' => Reply::Array(many(input, number()?, depth, longest)?),
         b'%' => {
-            let mut parts = many(input, number()?.saturating_mul(2), depth)?.into_iter();
+            let mut parts = many(input, number()?.saturating_mul(2), depth, longest)?.into_iter();
             Reply::Map(std::iter::from_fn(|| Some((parts.next()?, parts.next()?))).collect())
         }
         _ => return Err(odd()),
     })
 }
 
-fn bulk(input: &mut impl Read, length: i64) -> io::Result<Option<Bytes>> {
+fn bulk(input: &mut impl Read, length: i64, longest: usize) -> io::Result<Option<Bytes>> {
     let Ok(length) = usize::try_from(length) else { return Ok(None) };
-    if length > MAX_BYTES {
+    if length > longest {
         return Err(odd());
     }
-    let mut bytes = vec![0; length + 2];
-    input.read_exact(&mut bytes)?;
-    bytes.truncate(length);
+    let mut bytes = Vec::with_capacity(length.min(MAX_BYTES));
+    input.take(length as u64).read_to_end(&mut bytes)?;
+    input.read_exact(&mut [0; 2])?;
     Ok(Some(bytes.into()))
 }
 
-fn many(input: &mut impl BufRead, count: i64, depth: usize) -> io::Result<Vec<Reply>> {
+fn many(input: &mut impl BufRead, count: i64, depth: usize, longest: usize) -> io::Result<Vec<Reply>> {
     let depth = depth.checked_sub(1).ok_or_else(odd)?;
-    (0..count).map(|_| read(input, depth)).collect()
+    (0..count).map(|_| read_within(input, depth, longest)).collect()
 }
 
 fn odd() -> Error {

@@ -9,6 +9,7 @@ use crate::config::{example, nearest_of, table};
 pub(super) const USAGE: &str = "\
 redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
        redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
+       redynamo import redis://HOST:PORT | FILE [--port 6379]
        redynamo export FILE.rdb [--port 6379]
        redynamo ping | wait | status | top | doctor | transfers [--port 6379]
        redynamo layout | join | leave | drain | remove | replace | weight | zone | replicas | where | sync ... [--port 6379]";

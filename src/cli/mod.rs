@@ -9,6 +9,7 @@ mod backup;
 mod client;
 pub mod export;
 mod help;
+pub mod import;
 pub mod local;
 pub mod orders;
 pub mod ping;
@@ -62,6 +63,8 @@ pub enum Invocation {
     Wait(survey::Entrance, Duration),
     /// Show a cluster, beginning at one of its nodes.
     Show(View, survey::Entrance),
+    /// Copy a Redis or a file into a cluster.
+    Import(import::Import, survey::Entrance),
     /// Write a cluster's data as an RDB file.
     Export(export::Export, survey::Entrance),
     /// Print a text.
@@ -186,6 +189,7 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             for (short, long) in REDIS_CLI_FLAGS {
                 flags.iter_mut().filter(|word| *word == short).for_each(|word| long.clone_into(word));
             }
+            let import = (name == "import").then(|| import::Import::take(&mut flags)).transpose()?;
             let patience = if name == "wait" { take_seconds(&mut flags)? } else { Duration::ZERO };
             let password = around.environment.iter().find(|(name, _)| name == PASSWORD_VARIABLE);
             let password = password.map(|(_, password)| password.clone());
@@ -202,6 +206,9 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             let settings = Sources { environment: around.environment, flags, ..Sources::default() }.load()?;
             let entrance = survey::Entrance::of(&settings.config(), tls)?;
             let entrance = survey::Entrance { user, password: entrance.password.or(password), ..entrance };
+            if let Some(import) = import {
+                return Ok(Invocation::Import(import, entrance));
+            }
             if let Some(export) = export {
                 return Ok(Invocation::Export(export, entrance));
             }
@@ -389,6 +396,7 @@ fn command() -> Command {
                 .override_usage("redynamo help [SUBCOMMAND | settings | ALERT]")
                 .arg(raw_words()),
         )
+        .subcommand(import::subcommand())
         .subcommand(Command::new("version").about("Show the version"))
         .subcommands(orders::subcommands())
         .subcommand(export::subcommand())

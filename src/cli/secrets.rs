@@ -24,7 +24,8 @@ pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
         }
         let with_its_flag = word.starts_with("--") && word != flag && is_secret(flag);
         let in_user = flag.eq_ignore_ascii_case("--user") && word.contains(['>', '<', '#', '!']);
-        if (is_secret(before) || with_its_flag || in_user) && !word.is_empty() && number_of(word).is_none() {
+        let in_url = word.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
+        if (is_secret(before) || with_its_flag || in_user || in_url) && !word.is_empty() && number_of(word).is_none() {
             shown[at] = format!("(hidden-{at})");
             variables.push((format!("{HIDDEN_PREFIX}{at}"), word.clone()));
         }
@@ -65,11 +66,10 @@ mod tests {
 
     #[test]
     fn secrets_are_hidden_however_they_are_given_and_come_back() {
-        let typed =
-            "x,--requirepass,--hush,--cluster-secret=hush,--tls-key-file-pass hush,-a,hush,--user,app,>hush,--port,1";
+        let typed = "redis://:hush@x,--requirepass,--hush,--cluster-secret=hush,--tls-key-file-pass hush,-a,hush,--user,app,>hush,--port,1";
         let typed: Vec<String> = typed.split(',').map(str::to_owned).collect();
         let (shown, variables) = conceal(&typed);
-        assert!(!shown.concat().contains("hush") && variables.len() == 5, "{shown:?}");
+        assert!(!shown.concat().contains("hush") && variables.len() == 6, "{shown:?}");
         assert!(conceal(&shown).1.is_empty(), "the program starts again once only");
         for (shown, typed) in shown.iter().zip(&typed) {
             assert_eq!(reveal(shown.into(), &variables), Ok(typed.into()));

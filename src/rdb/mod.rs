@@ -170,3 +170,6 @@ pub enum Item {
     /// Names a part of the value that redynamo has no place for.
     Omitted(&'static str),
 }
+
+#[cfg(test)]
+mod tests;

@@ -25,6 +25,7 @@ pub mod committer;
 pub mod disk;
 pub mod format;
 mod journal;
+pub mod map;
 pub mod memory;
 mod notes;
 mod overlay;

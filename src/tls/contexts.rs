@@ -1,5 +1,6 @@
 //! What rustls is told for each kind of connection, made from the settings and their files.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
@@ -7,7 +8,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::UnixTime;
 use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache, StoresServerSessions};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
+use rustls::{ALL_VERSIONS, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use webpki::KeyUsage;
 
 use super::trust::Trust;
@@ -73,6 +74,24 @@ pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsErro
     }
     let own = config.client.as_ref().or(config.server.as_ref()).map(files::identity).transpose()?;
     dialling(config, own, Trust::new(trusted))
+}
+
+/// How `redynamo import` meets its source. A named authority is trusted whatever the host's name, as in Redis. The
+/// system's authorities sign for anybody, so with them the name must match.
+pub fn for_source(authority: Option<&Path>, own: Option<&KeyFiles>) -> Result<Arc<ClientConfig>, TlsError> {
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(suites::provider())).with_protocol_versions(ALL_VERSIONS)?;
+    let builder = if let Some(file) = authority {
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(Trust::new(files::certificates(file)?)))
+    } else {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        builder.with_root_certificates(roots)
+    };
+    Ok(Arc::new(match own.map(files::identity).transpose()? {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => builder.with_no_client_auth(),
+    }))
 }
 
 /// Other nodes will judge this node's certificate as it judges theirs: better to hear now what they would say.

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::contexts::Contexts;
-pub use self::contexts::for_command_line;
+pub use self::contexts::{for_command_line, for_source};
 pub use self::stream::Stream;
 use crate::config::{Requirement, TlsConfig};
 use crate::metrics;

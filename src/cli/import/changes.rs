@@ -1,0 +1,291 @@
+//! Applies the commands of a replication stream or an AOF.
+//!
+//! A command is never sent twice. When it cannot be replayed exactly, the keys that it writes become stale and are copied
+//! again from the source; from a file they are reported instead.
+
+use std::collections::HashSet;
+use std::io::BufRead;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::batch::Op;
+use super::copier::{BATCH_BYTES, BATCH_OPS, Copier};
+use super::error::{RESHARDED, Result};
+use super::expiry::Effect;
+use super::footprint::Footprint;
+use super::job::now;
+use super::ownership::Claim;
+use super::source::Primary;
+use super::state::{NEVER, Name, Note, Phase, Table};
+use super::values::LONG_VALUE;
+use super::wire::{Args, Commands, args, one_line};
+use crate::base::num::parse_u64;
+use crate::rdb;
+
+/// The next batch of the commands that begin before `end`, each with the offset at which it ends.
+pub fn read_batch(commands: &mut Commands<impl BufRead>, end: u64) -> Result<Vec<(Args, u64)>, rdb::Error> {
+    let (mut batch, end) = (Vec::new(), end.min(commands.offset + BATCH_BYTES as u64));
+    while commands.offset < end && batch.len() < BATCH_OPS {
+        batch.push((commands.read()?, commands.offset));
+    }
+    Ok(batch)
+}
+
+impl Copier<'_> {
+    /// Applies a batch and moves the checkpoint past it. `primary` is none for a file.
+    pub fn apply(&mut self, batch: Vec<(Args, u64)>, primary: Option<&mut Primary>) -> Result<()> {
+        let Some(&(_, end)) = batch.last() else { return Ok(()) };
+        let sent_before = self.at.sent;
+        self.at.sent = sent_before.max(end);
+        self.save()?;
+        self.state.sync()?;
+        let mut replay = Replay { copier: self, primary, sent_before, offset: 0, deleted: HashSet::new() };
+        for (command, offset) in batch {
+            replay.offset = offset;
+            replay.command(command)?;
+        }
+        let deleted: Vec<Name> = replay.deleted.into_iter().collect();
+        self.tick_off(Table::Notes, &deleted)?;
+        self.at.applied = end;
+        self.save()
+    }
+}
+
+/// One batch that is being applied.
+struct Replay<'a, 'job, 'source> {
+    copier: &'a mut Copier<'job>,
+    primary: Option<&'source mut Primary>,
+    /// An earlier run may have sent the commands up to this offset.
+    sent_before: u64,
+    /// Where the current command ends.
+    offset: u64,
+    /// Keys whose notes go once the target has confirmed their deletion.
+    deleted: HashSet<Name>,
+}
+
+impl Replay<'_, '_, '_> {
+    fn command(&mut self, command: Args) -> Result<()> {
+        let copier = &mut *self.copier;
+        match (&command[0][..], &command[1..]) {
+            // PFCOUNT is logged for the estimate that Redis caches.
+            (b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT", _) => return Ok(()),
+            (b"SELECT", [db]) => {
+                copier.at.db = parse_u64(db).unwrap_or(u64::MAX);
+                return Ok(());
+            }
+            (b"FLUSHALL", _) => copier.delete_imported(None, self.offset)?,
+            (b"FLUSHDB", _) => {
+                if let Some(db) = copier.place_db(copier.at.db) {
+                    copier.delete_imported(Some(db), self.offset)?;
+                }
+            }
+            (b"SWAPDB", _) if self.primary.is_some() => copier.at.phase = Phase::Outdated,
+            (b"FUNCTION", [subcommand, rest @ ..]) => copier.change_libraries(subcommand, rest)?,
+            (b"SCRIPT", [subcommand, ..]) => {
+                if subcommand.eq_ignore_ascii_case(b"LOAD") {
+                    copier.run_keyless(command)?;
+                }
+            }
+            (b"DEL" | b"UNLINK", keys) => keys.iter().try_for_each(|key| self.delete(key))?,
+            (b"MSET" | b"MSETNX", pairs) => self.set_each(pairs, &[])?,
+            (b"MSETEX", [count, rest @ ..]) => {
+                let words = parse_u64(count).map_or(0, |count| count.saturating_mul(2).min(rest.len() as u64));
+                let (pairs, options) = rest.split_at(words as usize);
+                self.set_each(pairs, options)?;
+            }
+            (b"RESTORE-ASKING", _) if self.primary.as_ref().is_some_and(|primary| primary.is_clustered()) => {
+                return Err(RESHARDED);
+            }
+            (b"RESTORE" | b"RESTORE-ASKING", [key, ttl, dump, options @ ..]) => {
+                self.restore(key, ttl, dump, options)?
+            }
+            _ => self.change(command)?,
+        }
+        self.copier.at.changes += 1;
+        Ok(())
+    }
+
+    fn set_each(&mut self, pairs: &[Bytes], options: &[Bytes]) -> Result<()> {
+        pairs.chunks(2).try_for_each(|pair| self.change([&args!["SET"], pair, options].concat()))
+    }
+
+    fn note(&self, name: &Name) -> Result<Note> {
+        Ok(self.copier.state.note(name)?.unwrap_or_default())
+    }
+
+    /// Whether the target's copy of a key is as the source's was just before the current command.
+    fn is_in_step(&self, name: &Name, note: Note) -> Result<bool> {
+        let is_due = self.offset > self.sent_before && self.offset > note.copied_at;
+        Ok(self.primary.is_none() || (is_due && !self.copier.state.has(Table::Stale, name)?))
+    }
+
+    /// Gives up replaying the current command for one of the keys that it writes.
+    fn give_up(&mut self, name: &Name, reason: &str) -> Result<()> {
+        if self.primary.is_none() {
+            return self.copier.omit(reason, name);
+        }
+        if self.note(name)?.copied_at < self.offset {
+            self.copier.state.add(Table::Stale, name)?;
+        }
+        if self.offset <= self.sent_before {
+            self.copier.state.add(Table::Suspect, name)?;
+        }
+        Ok(())
+    }
+
+    /// The key, if the current command can simply overwrite it.
+    fn overwritable(&mut self, key: &Bytes) -> Result<Option<Name>> {
+        let Some(name) = self.copier.place(self.copier.at.db, key)? else { return Ok(None) };
+        if self.is_in_step(&name, self.note(&name)?)? {
+            return Ok(Some(name));
+        }
+        self.give_up(&name, "out of step").map(|()| None)
+    }
+
+    fn delete(&mut self, key: &Bytes) -> Result<()> {
+        if let Some(name) = self.overwritable(key)? {
+            self.copier.write_absent(&name, Note::default())?;
+            self.deleted.insert(name);
+        }
+        Ok(())
+    }
+
+    fn restore(&mut self, key: &Bytes, ttl: &[u8], dump: &[u8], options: &[Bytes]) -> Result<()> {
+        let Some(name) = self.overwritable(key)? else { return Ok(()) };
+        let mut expires = parse_u64(ttl).filter(|ttl| *ttl > 0);
+        if expires.is_some() && !options.iter().any(|option| option.eq_ignore_ascii_case(b"ABSTTL")) {
+            expires = expires.map(|ttl| ttl.saturating_add(now()));
+            if self.primary.is_some() {
+                return self.give_up(&name, "relative expiry");
+            }
+        }
+        self.deleted.remove(&name);
+        self.copier.write_dump(&name, dump, expires, self.offset)
+    }
+
+    /// A command that redynamo does not have, or that names no key.
+    fn unsupported(&mut self, command: &Args) -> Result<()> {
+        let keys = match &mut self.primary {
+            Some(primary) => self.copier.job.retry(|| primary.keys_of(command))?,
+            None if command[0] == "SWAPDB" || Footprint::of(0, command).is_some() => Vec::new(),
+            // Nearly every command begins with its key.
+            None => command.get(1).cloned().into_iter().collect(),
+        };
+        let verb = one_line(&command[0]);
+        if keys.is_empty() {
+            self.copier.state.omit("unsupported command", &verb)?;
+        }
+        for key in keys {
+            if let Some(name) = self.copier.place(self.copier.at.db, &key)? {
+                self.give_up(&name, &format!("a change by the unsupported command {verb}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, mut command: Args) -> Result<()> {
+        let (effect, estimated) = self.copier.normalize_expiry(&mut command).unwrap_or((Effect::None, false));
+        let Some(footprint) = Footprint::of(self.copier.at.db, &command).filter(|found| found.written > 0) else {
+            return self.unsupported(&command);
+        };
+        if footprint.kind.is_some_and(|kind| !self.copier.job.options.filter.takes_kind(kind)) {
+            // It may have overwritten a key of a type that is imported.
+            let overwrites = command[0] == "SET" || footprint.written < footprint.keys.len();
+            return if overwrites { self.delete(&footprint.keys[0].1) } else { Ok(()) };
+        }
+        let Some(keys) = self.admit(&command, &footprint)? else { return Ok(()) };
+        let Some(db) = self.copier.place_db(self.copier.at.db) else { return Ok(()) };
+        if let Some(at) = footprint.db_argument {
+            command[at] = keys[0].0.db.to_string().into();
+        }
+        let live = self.primary.is_some();
+        // Redis 7.0 does not tell its replicas how many entries a group has read.
+        let inexact = live && (estimated || command[0] == "XCLAIM");
+        let before = self.track(&keys, footprint.written, effect, inexact)?;
+        let ignores_fields = before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
+        let is_timeless = !live || ignores_fields || matches!(effect, Effect::Overwrites(_));
+        let op = Op {
+            db,
+            keys: keys.iter().map(|(name, _)| name.clone()).collect(),
+            written: footprint.written,
+            valid_until: if is_timeless { NEVER } else { before.deadline.min(before.field_deadline) },
+            recopy_on_error: live,
+            ..Op::new(&keys[0].0, command)
+        };
+        if !footprint.strays {
+            return self.copier.push(op);
+        }
+        self.copier.flush()?;
+        self.copier.push(op)?;
+        self.copier.flush().map(drop)
+    }
+
+    /// The keys of a command with their notes, if it can be replayed.
+    fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<SmallVec<[(Name, Note); 1]>>> {
+        let (live, several) = (self.primary.is_some(), footprint.keys.len() > 1);
+        let by_type = !self.copier.job.options.filter.kinds.is_empty();
+        let too_long = command.iter().any(|word| word.len() as u64 > self.copier.job.facts.longest_value);
+        let mut replayable = !(too_long || live && (footprint.strays || several && by_type));
+        let (mut keys, mut written) = (SmallVec::<[_; 1]>::new(), 0);
+        for (nth, (db, key)) in footprint.keys.iter().enumerate() {
+            let writes = nth < footprint.written;
+            let Some(name) = self.copier.place(*db, key)? else {
+                replayable = false;
+                continue;
+            };
+            if self.copier.is_existing(&name)? {
+                // Commands like EXPIRE create nothing, so they concern a key that was not imported.
+                let creates = writes && (several || footprint.kind.is_some() || live && !by_type);
+                if !creates || too_long && !live || self.copier.claim(&name)? == Claim::Denied {
+                    replayable = false;
+                    continue;
+                }
+                if live {
+                    replayable = false;
+                } else {
+                    self.copier.delete(&name)?;
+                }
+            }
+            let note = self.note(&name)?;
+            replayable &= self.is_in_step(&name, note)?;
+            if live && several {
+                // What may be wrong with one key must not spread to another.
+                replayable &= note.inexact_until < self.offset && !self.copier.state.has(Table::Suspect, &name)?;
+            }
+            written += usize::from(writes);
+            keys.push((name, note));
+        }
+        if replayable {
+            return Ok(Some(keys));
+        }
+        let reason = if too_long { LONG_VALUE } else { "a change that involves a key which is not imported" };
+        keys[..written].iter().try_for_each(|(name, _)| self.give_up(name, reason))?;
+        Ok(None)
+    }
+
+    /// Updates the notes of the written keys. Returns the earliest deadlines that any of the keys had before.
+    fn track(&mut self, keys: &[(Name, Note)], written: usize, effect: Effect, inexact: bool) -> Result<Note> {
+        // Deadlines travel with RENAME and COPY; one that is noted too early only costs a copy.
+        let before = keys.iter().fold(keys[0].1, |earliest, (_, note)| Note {
+            deadline: earliest.deadline.min(note.deadline),
+            field_deadline: earliest.field_deadline.min(note.field_deadline),
+            ..earliest
+        });
+        let mut after = match effect {
+            Effect::None => before,
+            Effect::Overwrites(deadline) => Note { deadline, field_deadline: NEVER, ..before },
+            Effect::Key(deadline) => Note { deadline, ..before },
+            Effect::Fields(at) => Note { field_deadline: before.field_deadline.min(at), ..before },
+        };
+        for (name, _) in &keys[..written] {
+            if inexact {
+                after.inexact_until = NEVER;
+                self.copier.state.add(Table::Inexact, name)?;
+            }
+            self.deleted.remove(name);
+            self.copier.state.set_note(name, after)?;
+        }
+        Ok(before)
+    }
+}

@@ -1,0 +1,166 @@
+//! The import of one primary or file: batches its writes, and records the keys whose writes did not succeed.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::batch::Op;
+use super::error::{Error, Result};
+use super::job::{Job, PAUSE, now};
+use super::options::Policy;
+use super::progress::Progress;
+use super::state::{Checkpoint, Name, State, Table};
+use super::target::{Failure, Sent, Target};
+use super::wire::args;
+
+pub const BATCH_OPS: usize = 4096;
+pub const BATCH_BYTES: usize = 1 << 20;
+
+/// How far the target's clocks may be ahead of this machine's, in milliseconds.
+const CLOCK_SKEW: u64 = 1000;
+
+pub struct Copier<'a> {
+    pub job: &'a Job,
+    pub progress: &'a Mutex<Progress>,
+    pub state: State,
+    pub at: Checkpoint,
+    pub policy: Policy,
+    /// Whether [`Table::Existing`] may have rows; an empty target saves a lookup for each key.
+    pub has_existing: bool,
+    /// Every primary of a cluster has the same libraries, so only one copies them.
+    pub copies_libraries: bool,
+    /// Whether deadlines are postponed while an AOF is replayed.
+    pub postpones: bool,
+    target: Target<'a>,
+    batch: Vec<Op>,
+    batch_bytes: usize,
+    /// The target works on this batch while the next one is made.
+    sent: Option<Sent>,
+    /// Keys that have become stale since the last flush.
+    failed: HashSet<Name>,
+    /// Since when every batch has met trouble, and the last trouble.
+    failing_since: Option<Instant>,
+    trouble: String,
+}
+
+impl<'a> Copier<'a> {
+    pub fn open(job: &'a Job, dir: &Path, progress: &'a Mutex<Progress>) -> Result<Copier<'a>> {
+        let state = State::open(dir)?;
+        Ok(Copier {
+            job,
+            progress,
+            at: state.checkpoint()?,
+            policy: job.options.policy,
+            has_existing: !state.is_empty(Table::Existing)?,
+            copies_libraries: true,
+            postpones: false,
+            state,
+            target: Target::new(job),
+            batch: Vec::new(),
+            batch_bytes: 0,
+            sent: None,
+            failed: HashSet::new(),
+            failing_since: None,
+            trouble: String::new(),
+        })
+    }
+
+    pub fn push(&mut self, op: Op) -> Result<()> {
+        self.batch_bytes += op.args.iter().map(|word| word.len() + size_of_val(word)).sum::<usize>();
+        let is_long = op.value_file.is_some();
+        self.batch.push(op);
+        if is_long || self.batch.len() >= BATCH_OPS || self.batch_bytes >= BATCH_BYTES {
+            self.dispatch()?;
+        }
+        Ok(())
+    }
+
+    pub fn delete(&mut self, name: &Name) -> Result<()> {
+        self.push(Op::new(name, args!["DEL", name.key.clone()]))
+    }
+
+    /// The target, once it has answered everything that was pushed.
+    pub fn target(&mut self) -> Result<&mut Target<'a>> {
+        self.dispatch()?;
+        self.collect()?;
+        Ok(&mut self.target)
+    }
+
+    /// Waits for all replies, and returns the keys that have become stale since the last call.
+    pub fn flush(&mut self) -> Result<HashSet<Name>> {
+        self.target()?;
+        Ok(std::mem::take(&mut self.failed))
+    }
+
+    /// Waits for all replies, and takes those of `names` out of `table` that were written. Says whether all were.
+    pub fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
+        let failed = self.flush()?;
+        names.iter().filter(|name| !failed.contains(name)).try_for_each(|name| self.state.remove(table, name))?;
+        Ok(failed.is_empty())
+    }
+
+    /// Waits for all replies and saves the checkpoint.
+    pub fn save(&mut self) -> Result<()> {
+        self.flush()?;
+        self.progress.lock().at = self.at.clone();
+        Ok(self.state.save(&self.at)?)
+    }
+
+    /// The error for writes that keep failing.
+    pub fn unavailable(&self) -> Error {
+        Error::TargetUnavailable(self.trouble.clone())
+    }
+
+    fn dispatch(&mut self) -> Result<()> {
+        self.collect()?;
+        self.batch_bytes = 0;
+        let ops = std::mem::take(&mut self.batch);
+        // A key is on record as the import's own before the target has it.
+        self.state.flush()?;
+        if !ops.is_empty() && !self.job.options.dry_run {
+            self.sent = Some(self.target.send(ops)?);
+        }
+        Ok(())
+    }
+
+    fn collect(&mut self) -> Result<()> {
+        let Some(sent) = self.sent.take() else { return Ok(()) };
+        let failures = self.target.collect(&sent);
+        let (answered, mut fatal, mut troubled) = (now() + CLOCK_SKEW, None, false);
+        for (op, failure) in sent.ops.iter().zip(failures) {
+            let written = &op.keys[..op.written];
+            let mut stale = op.valid_until <= answered || op.keys.iter().any(|name| self.failed.contains(name));
+            match failure {
+                None => {}
+                Some(Failure::Rejected(_)) if stale || op.recopy_on_error => stale = true,
+                Some(Failure::Rejected(why)) => {
+                    let reason = format!("{} was refused ({why})", op.args[0].escape_ascii());
+                    written.iter().try_for_each(|name| self.omit(&reason, name))?;
+                }
+                Some(Failure::Uncertain(why)) => {
+                    written.iter().try_for_each(|name| self.state.add(Table::Suspect, name))?;
+                    (stale, troubled, self.trouble) = (true, true, why);
+                }
+                Some(Failure::Fatal(why)) => (stale, fatal) = (true, Some(why)),
+            }
+            if stale {
+                written.iter().try_for_each(|name| self.state.add(Table::Stale, name))?;
+                self.failed.extend(written.iter().cloned());
+            }
+        }
+        if let Some(why) = fatal {
+            return Err(Error::TargetRefuses(why));
+        }
+        if !troubled {
+            self.failing_since = None;
+        } else if self.failing_since.get_or_insert_with(Instant::now).elapsed() < self.job.options.retry {
+            sleep(PAUSE);
+        } else {
+            return Err(self.unavailable());
+        }
+        Ok(())
+    }
+}

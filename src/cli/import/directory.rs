@@ -1,0 +1,89 @@
+//! The state directory of an import. It may be one that the user also keeps other files in.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+
+use super::error::{Error, Result};
+
+/// Says which import the state belongs to, and is locked while that runs.
+const IDENTITY: &str = "redynamo-import.lock";
+
+pub struct Directory {
+    pub path: PathBuf,
+    lock: File,
+    /// Whether this run made the directory, or gave it its name.
+    is_own: bool,
+}
+
+/// What must not change between two runs of one import.
+#[derive(Default, PartialEq, Eq)]
+pub struct Identity {
+    pub cluster_id: String,
+    /// The source with its slots or file sizes, and the filter.
+    pub source: String,
+    /// Whether `--skip` was used: changes to the skipped keys are gone, so they cannot be replaced later.
+    pub skips: bool,
+}
+
+/// The state holds the source's data, so only its owner may read it.
+fn create_private(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+impl Directory {
+    pub fn open(path: PathBuf, named_by_user: bool) -> Result<Directory> {
+        let is_own = !named_by_user || !path.exists();
+        create_private(&path)?;
+        let lock = File::options().read(true).write(true).create(true).truncate(false).open(path.join(IDENTITY))?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Directory { path, lock, is_own }),
+            Err(TryLockError::WouldBlock) => Err(Error::Locked),
+            Err(TryLockError::Error(error)) => Err(error.into()),
+        }
+    }
+
+    /// Of the last run, if there was one.
+    pub fn identity(&self) -> io::Result<Option<Identity>> {
+        let mut text = String::new();
+        (&self.lock).read_to_string(&mut text)?;
+        let [cluster_id, skips, source] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else { return Ok(None) };
+        Ok(Some(Identity { cluster_id: cluster_id.to_owned(), source: source.to_owned(), skips: skips == "true" }))
+    }
+
+    pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
+        let text = format!("{}\n{}\n{}", identity.cluster_id, identity.skips, identity.source);
+        self.lock.write_all_at(text.as_bytes(), 0)?;
+        self.lock.set_len(text.len() as u64)?;
+        self.lock.sync_data()
+    }
+
+    fn path_of(&self, number: usize) -> PathBuf {
+        self.path.join(format!("redynamo-source-{number}"))
+    }
+
+    /// The place for the state of one primary or file.
+    pub fn part(&self, number: usize) -> io::Result<PathBuf> {
+        let path = self.path_of(number);
+        create_private(&path).map(|()| path)
+    }
+
+    pub fn parts(&self) -> Vec<PathBuf> {
+        (0..).map(|number| self.path_of(number)).take_while(|path| path.exists()).collect()
+    }
+
+    pub fn clear(&self) -> io::Result<()> {
+        self.parts().iter().rev().try_for_each(fs::remove_dir_all)
+    }
+
+    pub fn remove(self) -> io::Result<()> {
+        self.clear()?;
+        fs::remove_file(self.path.join(IDENTITY))?;
+        if self.is_own {
+            // It stays if something else has been put there.
+            let _ = fs::remove_dir(&self.path);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,34 @@
+//! Why an import ends before it is complete, each in one line.
+
+use std::io;
+
+use crate::rdb;
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("Cannot read {what}: {why}")]
+    Unreadable { what: String, why: rdb::Error },
+    #[error("The source {address} refuses: {why}")]
+    SourceRefuses { address: String, why: String },
+    #[error("The source {address} is unavailable: {why}")]
+    SourceUnavailable { address: String, why: String },
+    #[error("The target refuses: {0}")]
+    TargetRefuses(String),
+    #[error("The target is unavailable: {0}")]
+    TargetUnavailable(String),
+    #[error("The target already has {0}; say --replace to overwrite what is there, or --skip to keep it")]
+    Conflict(String),
+    #[error("Cannot continue: {0}. What was copied stays; --restart deletes it and imports again")]
+    CannotResume(&'static str),
+    #[error("Another import is using the same state directory")]
+    Locked,
+    #[error("Interrupted before the import was complete; run the same command to continue")]
+    Interrupted,
+    /// Errors of sockets and of the source's files are converted where they occur; all others end up here.
+    #[error("Cannot use the state directory (--state DIR): {0}")]
+    State(#[from] io::Error),
+}
+
+pub const RESHARDED: Error = Error::CannotResume("slots have moved between the source's primaries");

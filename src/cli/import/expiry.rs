@@ -1,0 +1,140 @@
+//! Expiry in replayed commands.
+//!
+//! A Redis replica lets nothing expire until its primary says so. The target expires keys by its own clock, so a command
+//! that is applied late may find a key gone that the source still had. From a server such a key is copied again. An AOF
+//! cannot be asked: its deadlines are postponed by a constant during the replay, and put back at the end.
+
+use bytes::Bytes;
+
+use super::copier::{BATCH_OPS, Copier};
+use super::error::Result;
+use super::job::now;
+use super::state::{NEVER, Name, Table};
+use super::wire::{Args, args};
+use crate::base::kind::Kind;
+use crate::base::num::parse_i64;
+use crate::cli::client::{int, items, text};
+use crate::resp::Reply;
+
+/// About 1,100 years, in milliseconds; a field's deadline may not exceed 2^46.
+const POSTPONED_BY: u64 = 1 << 45;
+/// Deadlines after this time, in the year 2109, need no postponing.
+const FAR: u64 = 1 << 42;
+
+/// What a command does to the deadlines of its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    None,
+    /// It replaces value and deadline, whatever they were.
+    Overwrites(u64),
+    Key(u64),
+    Fields(u64),
+}
+
+/// The Unix milliseconds that a command or option and its amount name, and whether they count from now.
+fn absolute(unit: &[u8], amount: &[u8]) -> Option<(u64, bool)> {
+    let (factor, relative) = match &unit.to_ascii_uppercase()[..] {
+        b"EX" | b"SETEX" | b"EXPIRE" | b"HEXPIRE" => (1000, true),
+        b"PX" | b"PSETEX" | b"PEXPIRE" | b"HPEXPIRE" => (1, true),
+        b"EXAT" | b"EXPIREAT" | b"HEXPIREAT" => (1000, false),
+        b"PXAT" | b"PEXPIREAT" | b"HPEXPIREAT" => (1, false),
+        _ => return None,
+    };
+    let base = if relative { now() } else { 0 };
+    Some((base.saturating_add_signed(parse_i64(amount)?.saturating_mul(factor)), relative))
+}
+
+/// The true deadline of a postponed one.
+fn put_back(reply: &Reply) -> Option<String> {
+    let at = u64::try_from(int(reply)?).ok()?.checked_sub(POSTPONED_BY)?;
+    (at < FAR).then(|| at.to_string())
+}
+
+impl Copier<'_> {
+    /// A deadline as the target is told it.
+    pub fn deadline(&self, at: u64) -> Bytes {
+        let at = if self.postpones && at < FAR { at + POSTPONED_BY } else { at.max(1) };
+        at.to_string().into()
+    }
+
+    /// Rewrites a command to absolute milliseconds. Conditions on the key are dropped, since a logged command has met
+    /// them. Returns its effect, and whether the deadline is only an estimate.
+    pub fn normalize_expiry(&self, command: &mut Args) -> Option<(Effect, bool)> {
+        let (rewritten, effect, relative) = match (&command[0][..], &command[1..]) {
+            (b"PERSIST", _) => return Some((Effect::Key(NEVER), false)),
+            (b"SET", [key, value, options @ ..]) => {
+                let set = args!["SET", key.clone(), value.clone()];
+                if let Some((at, relative)) = options.windows(2).find_map(|pair| absolute(&pair[0], &pair[1])) {
+                    ([set, args!["PXAT", self.deadline(at)]].concat(), Effect::Overwrites(at), relative)
+                } else if options.iter().any(|option| option.eq_ignore_ascii_case(b"KEEPTTL")) {
+                    ([set, args!["KEEPTTL"]].concat(), Effect::None, false)
+                } else {
+                    (set, Effect::Overwrites(NEVER), false)
+                }
+            }
+            (unit @ (b"SETEX" | b"PSETEX"), [key, amount, value]) => {
+                let (at, relative) = absolute(unit, amount)?;
+                (args!["SET", key.clone(), value.clone(), "PXAT", self.deadline(at)], Effect::Overwrites(at), relative)
+            }
+            (unit @ (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT"), [key, amount, ..]) => {
+                let (at, relative) = absolute(unit, amount)?;
+                (args!["PEXPIREAT", key.clone(), self.deadline(at)], Effect::Key(at), relative)
+            }
+            (unit @ (b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT"), [key, amount, rest @ ..]) => {
+                let (at, _) = absolute(unit, amount)?;
+                ([&args!["HPEXPIREAT", key.clone(), self.deadline(at)], rest].concat(), Effect::Fields(at), false)
+            }
+            (b"HSETEX", [_, rest @ ..]) => {
+                let options = rest.windows(2).take_while(|pair| !pair[0].eq_ignore_ascii_case(b"FIELDS"));
+                let (nth, (at, _)) =
+                    options.enumerate().find_map(|(nth, pair)| Some((nth, absolute(&pair[0], &pair[1])?)))?;
+                let option = args!["PXAT", self.deadline(at)];
+                ([&command[..nth + 2], &option, &command[nth + 4..]].concat(), Effect::Fields(at), false)
+            }
+            _ => return None,
+        };
+        *command = rewritten;
+        Some((effect, relative))
+    }
+
+    /// Gives keys and fields their true deadlines after a replay. It can be repeated.
+    pub fn put_deadlines_back(&mut self) -> Result<()> {
+        for page in self.state.pages(Table::Notes, BATCH_OPS) {
+            let mut expiring = Vec::new();
+            for name in page? {
+                let note = self.state.note(&name)?.unwrap_or_default();
+                if note.field_deadline != NEVER {
+                    self.put_field_deadlines_back(&name)?;
+                }
+                if note.deadline != NEVER {
+                    expiring.push(name);
+                }
+            }
+            for names in expiring.chunk_by(|one, next| one.db == next.db) {
+                let (target, db) = (self.target()?, names[0].db);
+                let asked: Vec<_> = names.iter().map(|name| args!["PEXPIRETIME", name.key.clone()]).collect();
+                let pairs = names.iter().zip(target.ask_all(db, &asked)?);
+                let set = pairs.filter_map(|(name, at)| Some(args!["PEXPIREAT", name.key.clone(), put_back(&at)?]));
+                target.ask_all(db, &set.collect::<Vec<_>>())?;
+            }
+            self.job.check_abort()?;
+        }
+        Ok(())
+    }
+
+    fn put_field_deadlines_back(&mut self, name: &Name) -> Result<()> {
+        let (target, key) = (self.target()?, || name.key.clone());
+        if text(&target.ask(name.db, args!["TYPE", key()])?) != Kind::Hash.name() {
+            return Ok(());
+        }
+        target.scan(name.db, &args!["HSCAN", key()], |target, page| {
+            let fields = page.iter().step_by(2).cloned();
+            let asked: Vec<_> =
+                fields.clone().map(|field| args!["HPEXPIRETIME", key(), "FIELDS", "1", field]).collect();
+            let set = fields.zip(target.ask_all(name.db, &asked)?).filter_map(|(field, at)| {
+                Some(args!["HPEXPIREAT", key(), put_back(items(&at).first()?)?, "FIELDS", "1", field])
+            });
+            target.ask_all(name.db, &set.collect::<Vec<_>>()).map(drop)
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! Imports an RDB file or an AOF.
+
+use super::changes::read_batch;
+use super::copier::Copier;
+use super::error::Result;
+use super::input::Input;
+use super::options::Policy;
+use super::progress::Stage;
+use super::snapshot::Checked;
+use super::state::{Phase, Table};
+use super::wire::Commands;
+
+/// How often an AOF is replayed before the target counts as unavailable.
+const REPLAYS: usize = 3;
+
+impl Copier<'_> {
+    pub fn load_file(&mut self, input: &Input) -> Result<()> {
+        let has_snapshot = input.has_snapshot()?;
+        self.take_stock(|_| true)?;
+        let head = if has_snapshot { self.check_snapshot(input)? } else { Checked::default() };
+        let head_end = head.end;
+        let Checked { end, flaw } = if head.flaw.is_some() { head } else { self.check_commands(input, head_end)? };
+        // Without its end, nothing vouches for the file.
+        if flaw.is_some() && self.policy == Policy::Replace {
+            self.policy = Policy::Skip;
+        }
+        if self.at.phase != Phase::New {
+            self.job.say("Continuing the import where it stopped.");
+        }
+        self.postpones = end > head_end;
+        if self.postpones {
+            self.load_log(input, head_end, end)?;
+        } else {
+            self.load_head(input, head_end)?;
+        }
+        self.progress.lock().has_suspects = !self.state.is_empty(Table::Suspect)?;
+        flaw.map_or(Ok(()), Err)
+    }
+
+    /// Finds the end of the last whole command or transaction.
+    fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
+        self.progress.lock().begin(Stage::Checking, input.size);
+        let mut commands = Commands::new(input.read_from(start)?, start);
+        let (mut end, mut in_transaction) = (start, false);
+        while end < input.size {
+            match commands.read() {
+                Ok(command) => in_transaction = command[0] == "MULTI" || (in_transaction && command[0] != "EXEC"),
+                Err(why) => return Ok(Checked { end, flaw: Some(input.unreadable_at(end, why)) }),
+            }
+            if !in_transaction {
+                end = commands.offset;
+            }
+            self.progress.lock().done = end;
+            self.job.check_abort()?;
+        }
+        Ok(Checked { end, flaw: None })
+    }
+
+    fn load_head(&mut self, input: &Input, end: u64) -> Result<()> {
+        (self.at.phase, self.at.applied, self.at.sent) = (Phase::Snapshot, end, end);
+        self.save()?;
+        self.state.sync()?;
+        self.load_snapshot(input, end)?;
+        self.job.retry(|| {
+            self.review_suspects()?;
+            self.reload_stale(input, end)
+        })?;
+        self.save()
+    }
+
+    /// A log has no later state of a key to copy. So after a write with an unknown outcome the replay starts over.
+    fn load_log(&mut self, input: &Input, start: u64, end: u64) -> Result<()> {
+        for _ in 0..REPLAYS {
+            if self.at.phase == Phase::Outdated || self.at.sent > self.at.applied {
+                self.job.say("Replaying the AOF from its start, since the outcome of some writes is unknown.");
+                self.review_suspects()?;
+                self.start_over()?;
+            }
+            if self.at.phase != Phase::Changes {
+                self.load_head(input, start)?;
+                self.at.phase = Phase::Changes;
+            }
+            self.replay(input, end)?;
+            self.review_suspects()?;
+            if self.state.is_empty(Table::Stale)? {
+                return if self.job.options.dry_run { Ok(()) } else { self.put_deadlines_back() };
+            }
+            self.at.phase = Phase::Outdated;
+        }
+        Err(self.unavailable())
+    }
+
+    /// Applies the commands up to `end`, or until a key becomes stale.
+    fn replay(&mut self, input: &Input, end: u64) -> Result<()> {
+        self.progress.lock().begin(Stage::Copying, end);
+        let mut commands = Commands::new(input.read_from(self.at.applied)?, self.at.applied);
+        while self.at.applied < end && self.state.is_empty(Table::Stale)? {
+            self.progress.lock().done = self.at.applied;
+            self.job.check_abort()?;
+            self.apply(read_batch(&mut commands, end).map_err(|why| input.unreadable(why))?, None)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,199 @@
+//! Imports one running primary: its snapshot, then its changes until the user ends the import.
+
+use std::fs;
+use std::io::BufReader;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use super::changes::read_batch;
+use super::copier::Copier;
+use super::error::{Error, Result};
+use super::input::Input;
+use super::link::Link;
+use super::progress::Stage;
+use super::source::Primary;
+use super::spool::Spool;
+use super::state::{Phase, Table};
+use super::wire::{BUFFER, Commands};
+use crate::rdb;
+
+/// Lets changes gather, since each batch costs a sync of the state.
+const GATHER: Duration = Duration::from_millis(10);
+/// How often stale keys are copied again, which bounds what a busy key costs the source.
+const ROUND_EVERY: Duration = Duration::from_millis(250);
+/// An import that is no further behind has caught up.
+const CAUGHT_UP: Duration = Duration::from_secs(1);
+
+/// Why applying has ended without an error.
+enum End {
+    Finished,
+    /// The receiver has ended, or a new snapshot is needed.
+    Cut,
+}
+
+impl Copier<'_> {
+    pub fn follow(&mut self, mut primary: Primary) -> Result<()> {
+        self.take_stock(|key| primary.serves(key))?;
+        let (job, mut offered) = (self.job, None);
+        loop {
+            let (link, spool) = self.attach(&mut primary, offered)?;
+            let (snapshot_at, spool) = (link.snapshot_at, Arc::new(spool));
+            self.progress.lock().spool = Some(spool.clone());
+            let (applied, received) = scope(|threads| {
+                let receiver = threads.spawn(|| {
+                    let received = link.receive(job, &spool);
+                    spool.close();
+                    received
+                });
+                let loaded = self.load_received(&primary, &spool, snapshot_at);
+                let applied = loaded.and_then(|()| self.apply_received(&mut primary, &spool));
+                spool.close();
+                (applied, receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            });
+            match applied? {
+                End::Finished => return Ok(()),
+                End::Cut => offered = received?,
+            }
+        }
+    }
+
+    fn snapshot_path(&self) -> PathBuf {
+        self.state.dir.join("snapshot.rdb")
+    }
+
+    /// A link whose next bytes are changes, after downloading a snapshot if need be.
+    fn attach(&mut self, primary: &mut Primary, offered: Option<Link>) -> Result<(Link, Spool)> {
+        self.progress.lock().begin(Stage::Waiting, 0);
+        let dir = self.state.dir.join("changes");
+        let mut spool = Spool::open(dir.clone(), self.at.applied)?;
+        let received = matches!(self.at.phase, Phase::Snapshot | Phase::Changes).then(|| spool.received());
+        let open = || self.job.retry(|| Link::open(self.job, primary, &self.at.history, received));
+        let mut link = offered.map_or_else(open, Ok)?;
+        let address = &primary.entrance.address;
+        if let Some(offset) = link.snapshot_at {
+            if self.at.phase != Phase::New {
+                let why =
+                    if received.is_some() { "its repl-backlog-size was too small" } else { "the copy is outdated" };
+                self.job.say(&format!("Copying {address} again from a new snapshot: {why}."));
+                self.at.phase = Phase::Outdated;
+                self.save()?;
+            }
+            spool = Spool::create(dir, offset)?;
+            link.download(self.job, &self.snapshot_path(), self.progress)?;
+        } else {
+            self.job.say(&format!("Continuing the import of {address} where it stopped."));
+        }
+        spool.set_history(&link.history);
+        Ok((link, spool))
+    }
+
+    /// Loads a snapshot that has just arrived, or the rest of an earlier one.
+    fn load_received(&mut self, primary: &Primary, spool: &Spool, snapshot_at: Option<u64>) -> Result<()> {
+        if self.at.phase == Phase::Changes {
+            return Ok(());
+        }
+        let input = Input::open(&self.snapshot_path(), format!("the snapshot of {}", primary.entrance.address))?;
+        let checked = self.check_snapshot(&input)?;
+        checked.flaw.map_or(Ok(()), Err)?;
+        if let Some(offset) = snapshot_at {
+            self.start_over()?;
+            (self.at.phase, self.at.applied, self.at.sent) = (Phase::Snapshot, offset, offset);
+            self.at.history = spool.history();
+            self.save()?;
+            self.state.sync()?;
+        }
+        self.load_snapshot(&input, checked.end)?;
+        self.at.phase = Phase::Changes;
+        self.save()?;
+        Ok(fs::remove_file(self.snapshot_path())?)
+    }
+
+    fn apply_received(&mut self, primary: &mut Primary, spool: &Spool) -> Result<End> {
+        if self.job.options.dry_run {
+            return Ok(End::Finished);
+        }
+        self.progress.lock().begin(Stage::Following, 0);
+        let mut commands = Commands::new(BufReader::with_capacity(BUFFER, spool.reader()), self.at.applied);
+        let (mut rounds, mut round_due) = (Rounds::default(), Instant::now());
+        while self.at.phase == Phase::Changes {
+            self.job.check_abort()?;
+            let (closed, received) = (spool.is_closed(), spool.received());
+            let batch = match read_batch(&mut commands, received) {
+                Ok(batch) => batch,
+                Err(rdb::Error::Truncated) if spool.is_closed() => break,
+                Err(why) => {
+                    return Err(Error::Unreadable {
+                        what: format!("the changes of {}", primary.entrance.address),
+                        why,
+                    });
+                }
+            };
+            self.at.history = spool.history();
+            self.apply(batch, Some(primary))?;
+            spool.release(self.at.applied)?;
+            if self.at.applied < received || self.at.phase != Phase::Changes {
+                continue;
+            }
+            if closed {
+                break;
+            }
+            if Instant::now() >= round_due {
+                if rounds.run(self, primary, spool)? {
+                    return Ok(End::Finished);
+                }
+                round_due = Instant::now() + ROUND_EVERY;
+            }
+            sleep(GATHER);
+        }
+        Ok(End::Cut)
+    }
+}
+
+/// The work between batches: copying keys again, and finding out whether the import has caught up or is finished.
+#[derive(Default)]
+struct Rounds {
+    /// The source's offset at the last round.
+    reported: Option<u64>,
+    /// Its offset when the user asked to finish.
+    goal: Option<u64>,
+    failing_since: Option<Instant>,
+}
+
+impl Rounds {
+    /// Says whether the import is finished. Changes go on being applied between failed rounds.
+    fn run(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
+        match self.attempt(copier, primary, spool) {
+            Err(Error::SourceUnavailable { .. } | Error::TargetUnavailable(_))
+                if self.failing_since.get_or_insert_with(Instant::now).elapsed() < copier.job.options.retry =>
+            {
+                Ok(false)
+            }
+            outcome => {
+                self.failing_since = None;
+                outcome
+            }
+        }
+    }
+
+    fn attempt(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
+        let finishing = copier.job.finishing.load(Ordering::Relaxed);
+        primary.locate()?;
+        let offset = primary.offset(&spool.history())?;
+        if finishing {
+            self.goal.get_or_insert(offset);
+        }
+        copier.review_suspects()?;
+        copier.recopy(primary, spool)?;
+        copier.save()?;
+        let has_reached = |offset: Option<u64>| offset.is_some_and(|offset| copier.at.applied >= offset);
+        let mut progress = copier.progress.lock();
+        progress.has_suspects = !copier.state.is_empty(Table::Suspect)?;
+        if has_reached(self.reported.replace(offset)) && spool.lag().1 <= CAUGHT_UP {
+            progress.stage = Stage::CaughtUp;
+        }
+        Ok(has_reached(self.goal))
+    }
+}

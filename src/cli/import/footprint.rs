@@ -1,0 +1,63 @@
+//! Which keys a logged command writes and reads.
+
+use bytes::Bytes;
+
+use crate::base::kind::Kind;
+use crate::base::num::parse_u64;
+use crate::commands::spec::{Group, Run};
+use crate::commands::{Call, resolve};
+
+pub struct Footprint {
+    /// Database and name of the keys that it writes, then of those that it only reads.
+    pub keys: Vec<(u64, Bytes)>,
+    /// How many of them it writes.
+    pub written: usize,
+    /// The type of what it writes; none for commands that take any type.
+    pub kind: Option<Kind>,
+    /// Where `MOVE` and `COPY` name the database of their destination, which is the first of the keys.
+    pub db_argument: Option<usize>,
+    /// Whether it may use keys that it does not name: a script, or `SORT` with patterns.
+    pub strays: bool,
+}
+
+impl Footprint {
+    /// None for a command that redynamo does not have.
+    pub fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
+        let spec = resolve(args).ok()?;
+        let named = spec.keys.positions(args).into_iter().filter_map(|at| args.get(at));
+        let mut keys: Vec<_> = named.map(|key| (db, key.clone())).collect();
+        let written = match spec.name {
+            "COPY" | "SORT" | "GEORADIUS" | "GEORADIUSBYMEMBER" => {
+                keys.reverse();
+                1
+            }
+            "MOVE" => {
+                keys.extend_from_within(..);
+                2
+            }
+            name if name.ends_with("STORE") || name == "BITOP" || name == "PFMERGE" => 1,
+            _ => keys.len(),
+        };
+        let db_argument = match spec.name {
+            "MOVE" => Some(2),
+            "COPY" => (4..args.len()).rfind(|at| args[at - 1].eq_ignore_ascii_case(b"DB")),
+            _ => None,
+        };
+        if let Some(at) = db_argument {
+            keys.first_mut()?.0 = parse_u64(args.get(at)?)?;
+        }
+        let kind = match spec.group {
+            Group::String | Group::Bitmap | Group::Hyperloglog => Some(Kind::Text),
+            Group::Hash => Some(Kind::Hash),
+            Group::List => Some(Kind::List),
+            Group::Set => Some(Kind::Set),
+            Group::SortedSet | Group::Geo => Some(Kind::Zset),
+            Group::Stream => Some(Kind::Stream),
+            Group::Generic | Group::Scripting if spec.name != "MIGRATE" => None,
+            _ => return None,
+        };
+        let strays =
+            matches!(spec.run, Run::Script(_)) || spec.strays.is_some_and(|strays| strays(&Call { spec, args }));
+        Some(Footprint { written: written.min(keys.len()), keys, kind, db_argument, strays })
+    }
+}

@@ -1,0 +1,114 @@
+//! The bytes of a snapshot or an AOF. The parts of a multi-part AOF read as one file with an RDB head.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::error::{Error, Result};
+use super::wire::BUFFER;
+use crate::rdb;
+use crate::resp::inline;
+
+pub type Contents = BufReader<Box<dyn Read>>;
+
+pub struct Input {
+    /// What messages call it.
+    name: String,
+    /// Each file, and its size when the import began.
+    parts: Vec<(PathBuf, u64)>,
+    pub size: u64,
+    /// Differs once a file has changed.
+    pub fingerprint: String,
+}
+
+impl Input {
+    /// Opens a file, a manifest, or a directory with one manifest.
+    pub fn open(path: &Path, name: String) -> Result<Input> {
+        let mut input = Input { name, parts: Vec::new(), size: 0, fingerprint: String::new() };
+        let added = parts_of(path).and_then(|parts| parts.into_iter().try_for_each(|part| input.add(part)));
+        added.map_err(|error| input.unreadable(error))?;
+        Ok(input)
+    }
+
+    fn add(&mut self, path: PathBuf) -> io::Result<()> {
+        let facts = fs::metadata(&path)?;
+        if !facts.is_file() {
+            return Err(io::Error::other("it is read twice, so it must be a regular file"));
+        }
+        self.size += facts.len();
+        self.fingerprint += &format!("{} {}.{} ", facts.len(), facts.mtime(), facts.mtime_nsec());
+        self.parts.push((path, facts.len()));
+        Ok(())
+    }
+
+    pub fn unreadable(&self, why: impl Into<rdb::Error>) -> Error {
+        Error::Unreadable { what: self.name.clone(), why: why.into() }
+    }
+
+    pub fn unreadable_at(&self, offset: u64, why: rdb::Error) -> Error {
+        Error::Unreadable { what: format!("{} beyond byte {offset}", self.name), why }
+    }
+
+    pub fn read_from(&self, mut offset: u64) -> Result<Contents> {
+        let mut all: Box<dyn Read> = Box::new(io::empty());
+        for (path, size) in &self.parts {
+            let skipped = offset.min(*size);
+            offset -= skipped;
+            let mut file = File::open(path).map_err(|error| self.unreadable(error))?;
+            file.seek(SeekFrom::Start(skipped)).map_err(|error| self.unreadable(error))?;
+            all = Box::new(all.chain(file.take(size - skipped)));
+        }
+        Ok(BufReader::with_capacity(BUFFER, all))
+    }
+
+    /// Whether it begins with a snapshot, rather than with commands.
+    pub fn has_snapshot(&self) -> Result<bool> {
+        match self.read_from(0)?.fill_buf().map_err(|error| self.unreadable(error))? {
+            start if rdb::is_snapshot(start) => Ok(true),
+            [b'*' | b'#', ..] => Ok(false),
+            [] => Err(self.unreadable(io::Error::other("it is empty"))),
+            _ => Err(self.unreadable(io::Error::other("it is neither an RDB file nor an AOF"))),
+        }
+    }
+
+    pub fn snapshot(&self) -> Result<rdb::Reader<Contents>> {
+        rdb::Reader::open(self.read_from(0)?).map_err(|why| self.unreadable(why))
+    }
+}
+
+fn is_manifest(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "manifest")
+}
+
+fn parts_of(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return if is_manifest(path) { listed_in(path) } else { Ok(vec![path.to_owned()]) };
+    }
+    let files = fs::read_dir(path)?.flatten().map(|entry| entry.path());
+    match &files.filter(|file| is_manifest(file)).collect::<Vec<_>>()[..] {
+        [manifest] => listed_in(manifest),
+        _ => Err(io::Error::other("a directory must hold exactly one AOF manifest")),
+    }
+}
+
+/// The base file, then the increments. A line reads `file NAME seq N type b`.
+fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut parts = Vec::new();
+    for line in fs::read_to_string(manifest)?.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let words = inline::split(line.as_bytes()).unwrap_or_default();
+        let value = |name: &str| {
+            words.chunks_exact(2).find(|pair| pair[0] == name).and_then(|pair| str::from_utf8(&pair[1]).ok())
+        };
+        match (value("file").filter(|file| !file.contains('/')), value("type")) {
+            (Some(_), Some("h")) => {}
+            (Some(file), _) if !manifest.with_file_name(file).exists() => {
+                return Err(io::Error::other(format!("its part {file:?} is missing")));
+            }
+            (Some(file), Some("b")) => parts.insert(0, manifest.with_file_name(file)),
+            (Some(file), Some("i")) => parts.push(manifest.with_file_name(file)),
+            _ => return Err(io::Error::other("its manifest is damaged")),
+        }
+    }
+    Ok(parts)
+}

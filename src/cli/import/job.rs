@@ -1,0 +1,70 @@
+//! What all threads of an import share: its options, the target's limits, and the request to stop.
+
+use std::io::{Write, stdout};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+
+use super::error::{Error, Result};
+use super::options::{Import, Origin};
+use super::target::Facts;
+use crate::cli::survey::Entrance;
+
+/// Between two attempts.
+pub const PAUSE: Duration = Duration::from_millis(200);
+
+pub struct Job {
+    pub options: Import,
+    /// The node of the target that the user named.
+    pub entrance: Entrance,
+    pub facts: Facts,
+    pub bar: ProgressBar,
+    /// Apply what the source has done until now, then end.
+    pub finishing: AtomicBool,
+    /// End at the next opportunity.
+    pub aborting: AtomicBool,
+}
+
+impl Job {
+    /// Whether the source is a server, from which a key can be read again.
+    pub fn is_live(&self) -> bool {
+        matches!(self.options.origin, Origin::Server(_))
+    }
+
+    /// A dry run does without.
+    pub fn has_target(&self) -> bool {
+        !self.facts.cluster_id.is_empty()
+    }
+
+    pub fn check_abort(&self) -> Result<()> {
+        if self.aborting.load(Ordering::Relaxed) { Err(Error::Interrupted) } else { Ok(()) }
+    }
+
+    /// Repeats an attempt while the source or target is unavailable, for as long as `--retry` says.
+    pub fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut since = None;
+        loop {
+            match attempt() {
+                Err(Error::SourceUnavailable { .. } | Error::TargetUnavailable(_))
+                    if since.get_or_insert_with(Instant::now).elapsed() < self.options.retry =>
+                {
+                    self.check_abort()?;
+                    sleep(PAUSE);
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Prints a line above the progress bar. A closed output must not end the import.
+    pub fn say(&self, line: &str) {
+        let _ = self.bar.suspend(|| writeln!(stdout(), "{line}"));
+    }
+}
+
+/// Unix milliseconds.
+pub fn now() -> u64 {
+    jiff::Timestamp::now().as_millisecond().max(0) as u64
+}

@@ -1,0 +1,90 @@
+//! Function libraries. They follow the same policy as keys.
+
+use bytes::Bytes;
+
+use super::copier::Copier;
+use super::error::Result;
+use super::ownership::Claim;
+use super::state::{Name, Table};
+use super::wire::{Args, args, one_line};
+use crate::base::id::Db;
+use crate::base::limits::MAX_KEY_BYTES;
+use crate::base::rdb::read_string;
+use crate::rdb::Payload;
+use crate::resp::Reply;
+
+/// The database under which the state files libraries; no client can select it.
+pub const LIBRARIES: u8 = Db::OWN.0;
+
+pub fn library(name: &[u8]) -> Name {
+    Name { db: LIBRARIES, key: Bytes::copy_from_slice(&name[..name.len().min(MAX_KEY_BYTES)]) }
+}
+
+/// The library whose code begins with `#!lua name=...`.
+pub fn library_of(code: &[u8]) -> Name {
+    let mut words = code.split(|byte| byte.is_ascii_whitespace() || b"=\"'".contains(byte));
+    words.find(|word| word.eq_ignore_ascii_case(b"name"));
+    library(words.find(|word| !word.is_empty()).unwrap_or_default())
+}
+
+impl Copier<'_> {
+    pub fn load_library(&mut self, code: Bytes) -> Result<()> {
+        let name = library_of(&code);
+        if !self.copies_libraries || self.claim(&name)? == Claim::Denied {
+            return Ok(());
+        }
+        self.state.add(Table::Libraries, &name)?;
+        match self.run_keyless(args!["FUNCTION", "LOAD", "REPLACE", code])? {
+            Some(Reply::Error(why)) => self.omit(&format!("FUNCTION LOAD was refused ({})", one_line(&why)), &name),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn delete_libraries(&mut self) -> Result<()> {
+        self.state.names(Table::Libraries).try_for_each(|name| self.delete_library(&name?))
+    }
+
+    fn delete_library(&mut self, name: &Name) -> Result<()> {
+        if self.state.has(Table::Libraries, name)? {
+            self.run_keyless(args!["FUNCTION", "DELETE", name.key.clone()])?;
+            self.state.remove(Table::Libraries, name)?;
+        }
+        Ok(())
+    }
+
+    /// Applies a `FUNCTION` command of the source.
+    pub fn change_libraries(&mut self, subcommand: &[u8], rest: &[Bytes]) -> Result<()> {
+        match (&subcommand.to_ascii_uppercase()[..], rest) {
+            (b"LOAD", [.., code]) => return self.load_library(code.clone()),
+            (b"DELETE", [name]) => return self.delete_library(&library(name)),
+            (b"FLUSH", _) => return self.delete_libraries(),
+            (b"RESTORE", [payload, mode @ ..]) => {
+                if let Some(codes) = dumped_libraries(payload) {
+                    if mode.iter().any(|word| word.eq_ignore_ascii_case(b"FLUSH")) {
+                        self.delete_libraries()?;
+                    }
+                    return codes.into_iter().try_for_each(|code| self.load_library(code));
+                }
+            }
+            _ => {}
+        }
+        Ok(self.state.omit("unsupported command", &format!("FUNCTION {}", one_line(subcommand)))?)
+    }
+
+    /// Runs a command that is safe to repeat after all before it; a dry run has no reply.
+    pub fn run_keyless(&mut self, command: Args) -> Result<Option<Reply>> {
+        if self.job.options.dry_run { Ok(None) } else { Ok(self.target()?.ask_all(0, &[command])?.pop()) }
+    }
+}
+
+/// The payload of `FUNCTION DUMP` has an opcode and a string for each library.
+fn dumped_libraries(payload: &[u8]) -> Option<Vec<Bytes>> {
+    let (body, _) = Payload::verify(payload).ok()?;
+    let (mut codes, mut at) = (Vec::new(), 0);
+    while at < body.len() {
+        let (code, end) = read_string(body, at + 1)?;
+        codes.push(code);
+        at = end;
+    }
+    Some(codes)
+}

@@ -1,0 +1,213 @@
+//! `redynamo import`: copies a running Redis or a file into a cluster, as an ordinary client of that cluster.
+//!
+//! ```text
+//! source ─ link ─┬─▶ snapshot file ─▶ snapshot ─▶ values ─┬─▶ copier ─▶ target
+//!    │           └─▶ spool ─────────▶ changes ────────────┤     │ keys whose writes failed
+//!    └──────────────────────────────▶ recopy ─▶ values ───┘     ▼
+//!                                       ▲──────────────────── state
+//! ```
+//!
+//! Each primary has a thread, a `Copier` and a state of its own. Changes count exactly once because none is ever sent
+//! twice: a key whose write has an unknown outcome is replaced by a fresh copy. A marker written with each batch would
+//! not do, since a node that dies may have stored a batch that no other has, and bring it back when it returns.
+
+mod batch;
+mod changes;
+mod copier;
+mod directory;
+mod error;
+mod expiry;
+mod file;
+mod follow;
+mod footprint;
+mod input;
+mod job;
+mod libraries;
+mod link;
+mod options;
+mod ownership;
+mod progress;
+mod recopy;
+mod snapshot;
+mod source;
+mod spool;
+mod state;
+mod summary;
+mod target;
+mod values;
+mod wire;
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::thread::scope;
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::copier::Copier;
+use self::directory::{Directory, Identity};
+use self::error::{Error, Result};
+use self::input::Input;
+use self::job::Job;
+pub use self::options::{Import, subcommand};
+use self::options::{Origin, Policy};
+use self::progress::{Display, NODE_AWAY, Progress, Stage};
+use self::source::Primary;
+use self::state::Phase;
+use self::target::{Facts, Target};
+use super::survey::Entrance;
+
+const REDRAW: Duration = Duration::from_millis(50);
+
+/// What one thread imports.
+enum Part {
+    Primary(Box<Primary>),
+    File(Input),
+}
+
+impl Import {
+    /// Imports into the cluster of the node at `entrance`.
+    pub fn run(self, entrance: Entrance) -> Result<(), impl std::error::Error> {
+        let parts = match &self.origin {
+            Origin::Server(source) => Primary::discover(source)?.into_iter().map(Box::new).map(Part::Primary).collect(),
+            Origin::File(path) => vec![Part::File(Input::open(path, path.display().to_string())?)],
+        };
+        let facts = match Facts::ask(&entrance) {
+            Err(Error::TargetUnavailable(_)) if self.dry_run => Facts::default(),
+            facts => facts?,
+        };
+        if let Some((_, db)) = self.filter.moved.iter().find(|(_, to)| *to >= facts.databases) {
+            return Err(Error::TargetRefuses(format!("it has no database {db}")));
+        }
+        let bar = ProgressBar::no_length();
+        let job = Job { options: self, entrance, facts, bar, finishing: false.into(), aborting: false.into() };
+        if !job.has_target() {
+            job.say(&format!("No node answers at {}; checking against the default limits.", job.entrance.address));
+        }
+        let directory = prepare_directory(&job, &parts)?;
+        run(&job, directory, parts)
+    }
+}
+
+/// Opens the state directory, and empties it unless this run continues the last one.
+fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
+    let options = &job.options;
+    let origin = match &options.origin {
+        Origin::Server(source) => source.address.clone(),
+        Origin::File(path) => std::path::absolute(path)?.display().to_string(),
+    };
+    let digest = xxh3_64(format!("{origin} {:?} {}", options.filter, job.facts.cluster_id).as_bytes());
+    let name = format!("redynamo-import-{:08x}", digest as u32);
+    let path = if options.dry_run {
+        options.state.clone().unwrap_or_default().join(format!("{name}-dry"))
+    } else {
+        options.state.clone().unwrap_or(PathBuf::from(name))
+    };
+    let directory = Directory::open(path, options.state.is_some())?;
+    let shapes = parts.iter().map(|part| match part {
+        Part::Primary(primary) => format!("{:?}", primary.slots),
+        Part::File(input) => input.fingerprint.clone(),
+    });
+    let identity = Identity {
+        cluster_id: job.facts.cluster_id.clone(),
+        source: format!("{:?} {}", options.filter, shapes.collect::<String>()),
+        skips: options.policy == Policy::Skip,
+    };
+    match directory.identity()?.filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run) {
+        None => directory.clear()?,
+        // A target that was flushed has nothing to continue from.
+        Some(_) if options.restart || Target::new(job).databases_in_use()?.is_empty() => {
+            for part in directory.parts() {
+                let progress = Mutex::default();
+                let mut copier = Copier::open(job, &part, &progress)?;
+                copier.review_suspects()?;
+                copier.start_over()?;
+            }
+            directory.clear()?;
+        }
+        Some(last) if last.source != identity.source => {
+            return Err(Error::CannotResume("the file, the source's slots or the filters have changed"));
+        }
+        Some(last) if last.skips && !identity.skips => return Err(Error::CannotResume("the last run had --skip")),
+        Some(_) => {}
+    }
+    directory.set_identity(&identity)?;
+    Ok(directory)
+}
+
+fn run(job: &Job, directory: Directory, parts: Vec<Part>) -> Result<()> {
+    let began = Instant::now();
+    let progress: Vec<Mutex<Progress>> = parts.iter().map(|_| Mutex::default()).collect();
+    let mut copiers = Vec::new();
+    for (number, progress) in progress.iter().enumerate() {
+        let mut copier = Copier::open(job, &directory.part(number)?, progress)?;
+        copier.copies_libraries = number == 0;
+        progress.lock().at = copier.at.clone();
+        copiers.push(copier);
+    }
+    let outcome = copy_all(job, &mut copiers, parts, &progress);
+    job.bar.finish_and_clear();
+    let has_begun = copiers.iter().any(|copier| copier.at.phase != Phase::New);
+    let has_omitted = if has_begun { summary::print(job, &copiers, began.elapsed()) } else { Ok(false) };
+    drop(copiers);
+    let has_suspects = progress.iter().any(|one| one.lock().has_suspects);
+    if !has_begun || job.options.dry_run || (outcome.is_ok() && !job.is_live() && !has_suspects) {
+        return outcome.and(has_omitted).and(directory.remove().map_err(Error::from));
+    }
+    job.say(&format!("Progress is kept in {}; delete it after the switch.", directory.path.display()));
+    let except = if outcome.and(has_omitted)? { ", except for what is listed above" } else { "" };
+    if has_suspects {
+        job.say(NODE_AWAY);
+    } else {
+        job.say(&format!("Safe to switch: the target has everything written before you ended the import{except}."));
+    }
+    Ok(())
+}
+
+/// Runs a thread for each part. The first error ends them all.
+fn copy_all(job: &Job, copiers: &mut [Copier], parts: Vec<Part>, progress: &[Mutex<Progress>]) -> Result<()> {
+    let first_error = Mutex::new(None);
+    let report = &|outcome: Result<()>| {
+        if let Err(error) = outcome {
+            first_error.lock().get_or_insert(error);
+            job.aborting.store(true, Ordering::Relaxed);
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    scope(|threads| {
+        let workers = copiers.iter_mut().zip(parts).map(|(copier, part)| {
+            threads.spawn(move || match part {
+                Part::Primary(primary) => report(copier.follow(*primary)),
+                Part::File(input) => report(copier.load_file(&input)),
+            })
+        });
+        let workers: Vec<_> = workers.collect();
+        report(runtime.block_on(watch(job, progress, || workers.iter().all(|worker| worker.is_finished()))));
+    });
+    first_error.into_inner().map_or(Ok(()), Err)
+}
+
+/// Shows progress and handles signals. The first finishes an import that has caught up and interrupts any other; the
+/// second ends the process, which the state is made to survive.
+async fn watch(job: &Job, progress: &[Mutex<Progress>], is_done: impl Fn() -> bool) -> Result<()> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (mut display, mut signalled) = (Display::new(job), false);
+    while !is_done() {
+        display.update(progress);
+        tokio::select! {
+            () = tokio::time::sleep(REDRAW) => continue,
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        if std::mem::replace(&mut signalled, true) {
+            job.say(&Error::Interrupted.to_string());
+            std::process::exit(1);
+        }
+        let request = if display.stage == Stage::CaughtUp { &job.finishing } else { &job.aborting };
+        request.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}

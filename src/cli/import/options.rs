@@ -1,0 +1,239 @@
+//! The command line of `redynamo import`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Command;
+use percent_encoding::percent_decode_str;
+
+use crate::base::glob;
+use crate::base::kind::Kind;
+use crate::cli::survey::Entrance;
+use crate::cli::{Refusal, help, raw_words, take_flag, take_value};
+use crate::config::KeyFiles;
+use crate::tls;
+
+const HELP: &str = "\
+SOURCE is one of:
+  redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]   a server or any node of a Redis Cluster, followed until Ctrl-C
+  rediss://...                                 the same over TLS
+  FILE                                         an RDB file, an AOF, or an appendonlydir
+
+Options:
+  --fail | --skip | --replace   for keys that the target already has: stop (the default), keep them, or overwrite them
+  --db FROM:TO                  put a database under another number; may be repeated
+  --match PATTERN               only keys that match; may be repeated
+  --type TYPE                   only string, hash, list, set, zset or stream; may be repeated
+  --dry-run                     read everything, write nothing, and say what would not fit
+  --list-omitted                name every key that is left out
+  --state DIR                   where progress is kept (default: redynamo-import-* in this directory)
+  --restart                     delete what this import has copied so far, and begin again
+  --retry SECONDS               how long to retry a source or target that has gone away (default: 30)
+  --source-cacert FILE          the authority of the source's certificate (default: the system's)
+  --source-cert FILE --source-key FILE   the client certificate for the source
+
+An interrupted import continues when the same command is run again. --port and --bind name any node of the target.";
+
+const RETRY: Duration = Duration::from_secs(30);
+
+/// The subcommand, for the help.
+pub fn subcommand() -> Command {
+    Command::new("import")
+        .about("Copy a running Redis, Valkey or Redis Cluster and follow its changes, or load an RDB or AOF file")
+        .override_usage("redynamo import SOURCE [OPTIONS] [--port 6379] [--bind ADDRESS]")
+        .after_help(format!("{HELP}\n\n{}", help::LOGIN))
+        .arg(raw_words())
+}
+
+/// What to import, and how.
+#[derive(Debug)]
+pub struct Import {
+    pub(super) origin: Origin,
+    pub(super) filter: Filter,
+    pub(super) policy: Policy,
+    pub(super) dry_run: bool,
+    pub(super) list_omitted: bool,
+    pub(super) restart: bool,
+    pub(super) state: Option<PathBuf>,
+    pub(super) retry: Duration,
+}
+
+#[derive(Debug)]
+pub(super) enum Origin {
+    Server(Entrance),
+    File(PathBuf),
+}
+
+/// What happens to a key that the target had before the import.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Policy {
+    Fail,
+    Skip,
+    Replace,
+}
+
+/// Which keys are imported, and into which database.
+#[derive(Debug, Default)]
+pub(super) struct Filter {
+    only_db: Option<u64>,
+    pub moved: Vec<(u64, u64)>,
+    patterns: Vec<String>,
+    pub kinds: Vec<Kind>,
+}
+
+impl Filter {
+    pub fn takes_db(&self, db: u64) -> bool {
+        self.only_db.is_none_or(|only| only == db)
+    }
+
+    pub fn takes_key(&self, key: &[u8]) -> bool {
+        self.patterns.is_empty() || self.patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), key))
+    }
+
+    pub fn takes_kind(&self, kind: Kind) -> bool {
+        self.kinds.is_empty() || self.kinds.contains(&kind)
+    }
+
+    /// None if another database has been mapped to its number: two are never merged.
+    pub fn target_db(&self, db: u64) -> Option<u64> {
+        let target = self.moved.iter().find(|(from, _)| *from == db).map_or(db, |(_, to)| *to);
+        (self.source_db(target) == db).then_some(target)
+    }
+
+    pub fn source_db(&self, db: u64) -> u64 {
+        self.moved.iter().find(|(_, to)| *to == db).map_or(db, |(from, _)| *from)
+    }
+
+    fn take(words: &mut Vec<String>) -> Result<Filter, Refusal> {
+        let mut filter = Filter::default();
+        while let Some(pattern) = take_value(words, "--match") {
+            filter.patterns.push(pattern);
+        }
+        while let Some(name) = take_value(words, "--type") {
+            let mut kinds = Kind::COLLECTIONS.into_iter().chain([Kind::Text]);
+            let kind = kinds.find(|kind| name.eq_ignore_ascii_case(kind.name()));
+            filter.kinds.push(kind.ok_or_else(|| wrong("--type takes string, hash, list, set, zset or stream"))?);
+        }
+        while let Some(pair) = take_value(words, "--db") {
+            let pair = pair.split_once(':').and_then(|(from, to)| from.parse().ok().zip(to.parse().ok()));
+            let (from, to) = pair.ok_or_else(|| wrong("--db takes two numbers, as in --db 0:3"))?;
+            if filter.moved.iter().any(|other| other.0 == from || other.1 == to) {
+                return Err(wrong("--db names a database twice"));
+            }
+            filter.moved.push((from, to));
+        }
+        Ok(filter)
+    }
+}
+
+impl Import {
+    /// Takes the import's own words out; those that name the target stay.
+    pub fn take(words: &mut Vec<String>) -> Result<Import, Refusal> {
+        let mut filter = Filter::take(words)?;
+        let policies = [("--fail", Policy::Fail), ("--skip", Policy::Skip), ("--replace", Policy::Replace)];
+        let policy = match policies.into_iter().filter(|(flag, _)| take_flag(words, flag)).collect::<Vec<_>>()[..] {
+            [] => Policy::Fail,
+            [(_, policy)] => policy,
+            _ => return Err(wrong("say only one of --fail, --skip and --replace")),
+        };
+        let [dry_run, list_omitted, restart] =
+            ["--dry-run", "--list-omitted", "--restart"].map(|flag| take_flag(words, flag));
+        let [state, authority, certificate, key] = ["--state", "--source-cacert", "--source-cert", "--source-key"]
+            .map(|flag| take_value(words, flag).map(PathBuf::from));
+        let retry = take_value(words, "--retry").map_or(Ok(RETRY), |seconds| seconds.parse().map(Duration::from_secs));
+        let retry = retry.map_err(|_| wrong("--retry takes a number of seconds"))?;
+        let source = take_source(words)?;
+        let origin = match source.split_once("://") {
+            None => Origin::File(source.into()),
+            Some((scheme, rest)) => {
+                let own = certificate.map(|certificate| KeyFiles {
+                    key: key.unwrap_or_else(|| certificate.clone()),
+                    certificate,
+                    password: None,
+                });
+                let tls = match scheme {
+                    "rediss" | "valkeys" => Some(tls::for_source(authority.as_deref(), own.as_ref())?),
+                    "redis" | "valkey" if authority.is_none() && own.is_none() => None,
+                    "redis" | "valkey" => return Err(wrong("certificates for the source need a rediss:// URL")),
+                    _ => return Err(wrong("a URL begins with redis:// or rediss://")),
+                };
+                // The URL is not quoted, since it may hold a password.
+                let malformed = || wrong("a URL has the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]");
+                let (entrance, db) = parse_url(rest).ok_or_else(malformed)?;
+                filter.only_db = db;
+                Origin::Server(Entrance { tls, ..entrance })
+            }
+        };
+        Ok(Import { origin, filter, policy, dry_run, list_omitted, restart, state, retry })
+    }
+}
+
+/// Takes the first word that is neither a flag nor a flag's value.
+fn take_source(words: &mut Vec<String>) -> Result<String, Refusal> {
+    let mut at = 0;
+    while let Some(word) = words.get(at) {
+        if !word.starts_with("--") {
+            return Ok(words.remove(at));
+        }
+        at += if word.contains('=') { 1 } else { 2 };
+    }
+    Err(wrong("name a source, such as redis://HOST:6379 or dump.rdb; 'redynamo help import' lists the options"))
+}
+
+/// What follows the scheme. As with redis-cli, a login without a colon is a password.
+fn parse_url(rest: &str) -> Option<(Entrance, Option<u64>)> {
+    let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+    let (user, password) = login.split_once(':').unwrap_or(("", login));
+    let decoded = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned());
+    let (place, db) = rest.split_once('/').unwrap_or((rest, ""));
+    let db = if db.is_empty() { None } else { Some(db.parse().ok()?) };
+    let (host, port) = match place.rsplit_once(':') {
+        Some((host, port)) if !place.ends_with(']') => (host, port.parse::<u16>().ok()?),
+        _ => (place, 6379),
+    };
+    let address = (!host.is_empty()).then(|| format!("{host}:{port}"))?;
+    Some((Entrance { address, user: decoded(user), password: decoded(password), tls: None }, db))
+}
+
+fn wrong(why: &str) -> Refusal {
+    Refusal::Other(format!("redynamo import: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_name_login_address_and_database() {
+        for (url, address, user, password, db) in [
+            ("cache", "cache:6379", None, None, None),
+            ("[::1]/", "[::1]:6379", None, None, None),
+            ("secret@[::1]:7/2", "[::1]:7", None, Some("secret"), Some(2)),
+            ("app:a%20b@/:@cache:7", "cache:7", Some("app"), Some("a b@/:"), None),
+        ] {
+            let (got, got_db) = parse_url(url).unwrap();
+            assert_eq!((&*got.address, got.user.as_deref(), got.password.as_deref()), (address, user, password));
+            assert_eq!(got_db, db);
+        }
+    }
+
+    #[test]
+    fn wrong_options_are_refused_without_quoting_a_password() {
+        for line in [
+            "--port 1",
+            "f --db 3",
+            "f --db 0:3 --db 1:3",
+            "f --type json",
+            "f --skip --replace",
+            "f --retry soon",
+            "http://:hush@cache",
+            "redis://:hush@",
+            "redis://app:hush",
+            "redis://:hush@cache/first",
+            "redis://:hush@cache --source-cacert ca.crt",
+        ] {
+            let why = Import::take(&mut line.split(' ').map(str::to_owned).collect()).unwrap_err().to_string();
+            assert!(!why.contains("hush"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Which keys an import may touch. It never changes a key that was there before unless `--replace` says so, and deletes
+//! only what it has written.
+
+use bytes::Bytes;
+
+use super::copier::{BATCH_OPS, Copier};
+use super::error::{Error, Result};
+use super::libraries::{LIBRARIES, library};
+use super::options::Policy;
+use super::state::{Checkpoint, NEVER, Name, Phase, Table};
+use super::target::Target;
+use super::wire::{args, bulk};
+use crate::base::limits::MAX_KEY_BYTES;
+use crate::cli::client::{field, items};
+use crate::resp::Reply;
+
+/// What writing a key means for the target's own data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Claim {
+    Free,
+    Replaces,
+    /// The target's own key stays.
+    Denied,
+}
+
+/// A key of the source, for people.
+pub fn show(db: u64, key: &[u8]) -> String {
+    match str::from_utf8(key) {
+        Ok(key) => format!("{key:?} (db {db})"),
+        Err(_) => format!("\"{}\" (db {db})", key.escape_ascii()),
+    }
+}
+
+impl Copier<'_> {
+    /// Records what the target has before the first write, as far as this source could have it too.
+    pub fn take_stock(&mut self, is_of_source: impl Fn(&[u8]) -> bool) -> Result<()> {
+        if self.at.phase != Phase::New || !self.job.has_target() {
+            return Ok(());
+        }
+        self.state.clear(Table::Existing)?;
+        let mut target = Target::new(self.job);
+        for db in target.databases_in_use()? {
+            target.scan(db, &args!["SCAN"], |_, keys| {
+                for key in keys.into_iter().filter(|key| is_of_source(key) && self.job.options.filter.takes_key(key)) {
+                    self.state.add(Table::Existing, &Name { db, key })?;
+                }
+                self.job.check_abort()
+            })?;
+        }
+        let libraries = target.ask(0, args!["FUNCTION", "LIST"])?;
+        for name in items(&libraries).iter().filter_map(|listed| bulk(field(listed, "library_name"))) {
+            self.state.add(Table::Existing, &library(&name))?;
+        }
+        self.has_existing = !self.state.is_empty(Table::Existing)?;
+        Ok(())
+    }
+
+    /// The target's database for one of the source, if it is imported and has a place.
+    pub fn place_db(&self, db: u64) -> Option<u8> {
+        let filter = &self.job.options.filter;
+        filter.target_db(db).filter(|to| filter.takes_db(db) && *to < self.job.facts.databases)?.try_into().ok()
+    }
+
+    /// Where a key of the source goes. None if it is filtered out, or has no place, which is recorded.
+    pub fn place(&self, db: u64, key: &Bytes) -> Result<Option<Name>> {
+        let filter = &self.job.options.filter;
+        if !filter.takes_db(db) || !filter.takes_key(key) {
+            return Ok(None);
+        }
+        let reason = match self.place_db(db) {
+            Some(db) if key.len() <= MAX_KEY_BYTES => return Ok(Some(Name { db, key: key.clone() })),
+            Some(_) => format!("key longer than {MAX_KEY_BYTES} bytes"),
+            None => format!("database {db} has no place in the target; give it one with --db {db}:N"),
+        };
+        self.state.omit(&reason, &show(db, key))?;
+        Ok(None)
+    }
+
+    /// Whether the key is the target's own.
+    pub fn is_existing(&self, name: &Name) -> Result<bool> {
+        Ok(self.has_existing && self.state.has(Table::Existing, name)?)
+    }
+
+    /// Applies the policy to a key that is about to be written.
+    pub fn claim(&mut self, name: &Name) -> Result<Claim> {
+        if !self.is_existing(name)? {
+            return Ok(Claim::Free);
+        }
+        let policy = self.policy;
+        let reason = match policy {
+            Policy::Skip => "already in the target, and kept",
+            Policy::Fail if self.job.options.dry_run => "already in the target; say --replace or --skip",
+            Policy::Fail if self.is_still_there(name)? => return Err(Error::Conflict(self.show(name))),
+            Policy::Fail | Policy::Replace => {
+                self.state.remove(Table::Existing, name)?;
+                return Ok(Claim::Replaces);
+            }
+        };
+        self.omit(reason, name)?;
+        Ok(Claim::Denied)
+    }
+
+    fn is_still_there(&mut self, name: &Name) -> Result<bool> {
+        Ok(name.db == LIBRARIES || self.target()?.ask(name.db, args!["EXISTS", name.key.clone()])? != Reply::Int(0))
+    }
+
+    fn show(&self, name: &Name) -> String {
+        if name.db == LIBRARIES {
+            format!("the library {}", name.key.escape_ascii())
+        } else {
+            show(self.job.options.filter.source_db(name.db.into()), &name.key)
+        }
+    }
+
+    pub fn omit(&self, reason: &str, name: &Name) -> Result<()> {
+        Ok(self.state.omit(reason, &self.show(name))?)
+    }
+
+    /// Deletes the imported keys of one database or of all, except those copied at `offset` or later.
+    pub fn delete_imported(&mut self, db: Option<u8>, offset: u64) -> Result<()> {
+        self.flush()?;
+        let tables = [Table::Notes, Table::Stale].map(|table| self.state.pages(table, BATCH_OPS));
+        for page in self.state.ledger().chain(tables.into_iter().flatten()) {
+            let mut doomed = Vec::new();
+            for name in page?.into_iter().filter(|name| db.is_none_or(|db| db == name.db)) {
+                if !self.is_existing(&name)? && self.state.note(&name)?.is_none_or(|note| note.copied_at < offset) {
+                    doomed.push(name);
+                }
+            }
+            self.job.retry(|| {
+                doomed.iter().try_for_each(|name| self.delete(name))?;
+                if self.tick_off(Table::Notes, &doomed)? { Ok(()) } else { Err(self.unavailable()) }
+            })?;
+            self.job.check_abort()?;
+        }
+        if db.is_none() {
+            self.state.clear(Table::Ledger)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes everything that the import has written, so that it can begin again.
+    pub fn start_over(&mut self) -> Result<()> {
+        if self.at.phase == Phase::New {
+            return Ok(());
+        }
+        self.at = Checkpoint { phase: Phase::Outdated, history: self.at.history.clone(), ..Checkpoint::default() };
+        self.save()?;
+        self.delete_imported(None, NEVER)?;
+        self.delete_libraries()?;
+        [Table::Stale, Table::Inexact, Table::Omitted].into_iter().try_for_each(|table| Ok(self.state.clear(table)?))
+    }
+}

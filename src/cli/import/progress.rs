@@ -1,0 +1,116 @@
+//! What the user sees while an import runs: a bar on a terminal, else a line every few seconds.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use indicatif::{HumanBytes, HumanCount, HumanDuration, ProgressStyle};
+use parking_lot::Mutex;
+
+use super::job::Job;
+use super::spool::Spool;
+use super::state::Checkpoint;
+
+const LINE_EVERY: Duration = Duration::from_secs(5);
+
+const CAUGHT_UP: &str = "Caught up. To switch: stop writing to the source, press Ctrl-C here, wait for \
+                         \"Safe to switch\", then point your clients at redynamo.";
+pub const NODE_AWAY: &str = "A target node is away and may hold writes that would count twice when it returns. Before you \
+                             switch, bring it back and let this import run (again), or remove it with 'redynamo remove'.";
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    #[default]
+    Waiting,
+    Receiving,
+    Checking,
+    Copying,
+    Following,
+    CaughtUp,
+}
+
+/// How far one primary or file has come.
+#[derive(Clone, Default)]
+pub struct Progress {
+    pub stage: Stage,
+    /// Bytes of the stage; the total is 0 if it is unknown.
+    pub done: u64,
+    total: u64,
+    /// As last saved.
+    pub at: Checkpoint,
+    pub spool: Option<Arc<Spool>>,
+    /// Whether keys wait for a node of the target to return.
+    pub has_suspects: bool,
+}
+
+impl Progress {
+    pub fn begin(&mut self, stage: Stage, total: u64) {
+        (self.stage, self.done, self.total) = (stage, 0, total);
+    }
+}
+
+pub struct Display<'a> {
+    job: &'a Job,
+    /// Of the slowest primary.
+    pub stage: Stage,
+    has_suspects: bool,
+    printed: (String, Instant),
+}
+
+impl<'a> Display<'a> {
+    pub fn new(job: &'a Job) -> Display<'a> {
+        if let Ok(style) = ProgressStyle::with_template("{bar:12} {msg}") {
+            job.bar.set_style(style);
+        }
+        Display { job, stage: Stage::Waiting, has_suspects: false, printed: (String::new(), Instant::now()) }
+    }
+
+    pub fn update(&mut self, all: &[Mutex<Progress>]) {
+        let all: Vec<Progress> = all.iter().map(|one| one.lock().clone()).collect();
+        let stage = all.iter().map(|one| one.stage).min().unwrap_or_default();
+        if std::mem::replace(&mut self.stage, stage) != stage {
+            self.job.bar.reset();
+            if stage == Stage::CaughtUp {
+                self.job.say(CAUGHT_UP);
+            }
+        }
+        let has_suspects = self.job.is_live() && all.iter().any(|one| one.has_suspects);
+        if std::mem::replace(&mut self.has_suspects, has_suspects) != has_suspects {
+            self.job.say(if has_suspects {
+                NODE_AWAY
+            } else {
+                "The target is whole again, and its keys are corrected."
+            });
+        }
+        let line = self.status(&all);
+        if self.job.bar.is_hidden() && self.printed.1.elapsed() >= LINE_EVERY && self.printed.0 != line {
+            self.job.say(&line);
+            self.printed = (line.clone(), Instant::now());
+        }
+        self.job.bar.set_message(line);
+    }
+
+    fn status(&self, all: &[Progress]) -> String {
+        let slowest = || all.iter().filter(|one| one.stage == self.stage);
+        let (done, total) = (slowest().map(|one| one.done).sum(), slowest().map(|one| one.total).sum());
+        let bar = &self.job.bar;
+        bar.set_length(if total == 0 && self.stage < Stage::Following { u64::MAX } else { total });
+        bar.set_position(done);
+        let bytes = match total {
+            0 => HumanBytes(done).to_string(),
+            _ => format!("{} of {}, {:#} left", HumanBytes(done), HumanBytes(total), HumanDuration(bar.eta())),
+        };
+        let keys = HumanCount(all.iter().map(|one| one.at.keys).sum());
+        let changes = HumanCount(all.iter().map(|one| one.at.changes).sum());
+        let lags = all.iter().filter_map(|one| one.spool.as_ref()).map(|spool| spool.lag());
+        let lag = lags.reduce(|one, other| (one.0 + other.0, one.1.max(other.1)));
+        let lag = lag.map(|(bytes, time)| format!("; lag {}, {:.1} s", HumanBytes(bytes), time.as_secs_f64()));
+        let lag = lag.unwrap_or_default();
+        match self.stage {
+            Stage::Waiting => "Waiting for the snapshot".to_owned(),
+            Stage::Receiving => format!("Receiving the snapshot: {bytes}"),
+            Stage::Checking => format!("Checking: {bytes}"),
+            Stage::Copying => format!("Copying: {keys} keys, {bytes}{lag}"),
+            Stage::Following | Stage::CaughtUp => format!("Following: {keys} keys, {changes} changes{lag}"),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Loads a snapshot in two passes. The first writes nothing: the checksum comes last, and neither a damaged file nor a
+//! conflict under `--fail` may change the target.
+
+use std::time::{Duration, Instant};
+
+use super::copier::{BATCH_OPS, Copier};
+use super::error::{Error, Result};
+use super::input::{Contents, Input};
+use super::job::now;
+use super::libraries::library_of;
+use super::options::Policy;
+use super::progress::Stage;
+use super::state::{Name, Table};
+use super::values::{Value, pending_ids};
+use super::wire::args;
+use crate::base::kind::Kind;
+use crate::base::num::parse_u64;
+use crate::rdb::{self, Key, Reader, Record, Type};
+
+const CHECKPOINT_EVERY: Duration = Duration::from_millis(500);
+
+/// What the first pass found.
+#[derive(Default)]
+pub struct Checked {
+    /// Where the snapshot ends, or its last whole record.
+    pub end: u64,
+    /// The error to end with, if it is truncated.
+    pub flaw: Option<Error>,
+}
+
+impl Copier<'_> {
+    pub fn check_snapshot(&mut self, input: &Input) -> Result<Checked> {
+        self.progress.lock().begin(Stage::Checking, input.size);
+        self.state.clear(Table::Pending)?;
+        let mut reader = input.snapshot()?;
+        loop {
+            let start = reader.position();
+            let read = reader.next_record().and_then(|record| Ok((record, pending_ids(|| reader.next_item())?)));
+            let (record, pending) = match read {
+                Ok((Some(record), pending)) => (record, pending),
+                Ok((None, _)) => return Ok(Checked { end: reader.position(), flaw: None }),
+                Err(why @ rdb::Error::Truncated) => {
+                    return Ok(Checked { end: start, flaw: Some(input.unreadable_at(start, why)) });
+                }
+                Err(why @ rdb::Error::Checksum) => return Err(input.unreadable(why)),
+                Err(why) => return Err(input.unreadable_at(start, why)),
+            };
+            if !pending.is_empty() {
+                self.state.set_pending(start, &pending)?;
+            }
+            if self.policy == Policy::Fail && self.has_existing {
+                self.check_conflict(&record)?;
+            }
+            self.progress.lock().done = start;
+            self.job.check_abort()?;
+        }
+    }
+
+    fn check_conflict(&mut self, record: &Record) -> Result<()> {
+        let name = match record {
+            Record::Key(key @ Key { kind: Type::Known(_), .. }) if !self.has_expired(key) => self.wanted(key)?,
+            Record::Library(code) if self.copies_libraries => Some(library_of(code)),
+            _ => None,
+        };
+        name.map_or(Ok(()), |name| self.claim(&name).map(drop))
+    }
+
+    /// Writes the records from the checkpoint up to `end`.
+    pub fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
+        self.progress.lock().begin(Stage::Copying, end);
+        let mut saved = Instant::now();
+        each_record(input, end, |start, record, reader| {
+            if start < self.at.position {
+                return self.job.check_abort();
+            }
+            if saved.elapsed() >= CHECKPOINT_EVERY || self.job.check_abort().is_err() {
+                self.at.position = start;
+                self.save()?;
+                self.job.check_abort()?;
+                saved = Instant::now();
+            }
+            match record {
+                Record::Key(key) => {
+                    if let Some(name) = self.wanted(&key)? {
+                        self.state.list(&name);
+                        self.at.expired += u64::from(self.has_expired(&key));
+                        self.at.keys += u64::from(self.write_key(input, start, &name, key, reader)?);
+                    }
+                }
+                Record::Library(code) => self.load_library(code)?,
+                // A replica passes its primary's stream on, which does not begin with a SELECT.
+                Record::Aux(name, db) if name == "repl-stream-db" => self.at.db = parse_u64(&db).unwrap_or(0),
+                Record::Aux(name, script) if name == "lua" => drop(self.run_keyless(args!["SCRIPT", "LOAD", script])?),
+                Record::Aux(..) => {}
+                Record::Omitted(what) => self.state.omit("not supported", &what)?,
+            }
+            Ok(())
+        })?;
+        self.at.position = end;
+        self.save()
+    }
+
+    /// Writes the stale keys again from the snapshot.
+    pub fn reload_stale(&mut self, input: &Input, end: u64) -> Result<()> {
+        if self.state.is_empty(Table::Stale)? {
+            return Ok(());
+        }
+        let (mut written, mut clean) = (Vec::new(), true);
+        each_record(input, end, |start, record, reader| {
+            if let Record::Key(key) = record
+                && let Some(name) = self.wanted(&key)?
+                && self.state.has(Table::Stale, &name)?
+            {
+                self.at.recopied += u64::from(self.write_key(input, start, &name, key, reader)?);
+                written.push(name);
+            }
+            if written.len() >= BATCH_OPS {
+                clean &= self.tick_off(Table::Stale, &std::mem::take(&mut written))?;
+            }
+            self.job.check_abort()
+        })?;
+        if self.tick_off(Table::Stale, &written)? && clean { Ok(()) } else { Err(self.unavailable()) }
+    }
+
+    fn wanted(&self, key: &Key) -> Result<Option<Name>> {
+        let filter = &self.job.options.filter;
+        let is_wanted = match key.kind {
+            Type::Known(kind) => filter.takes_kind(kind),
+            Type::Foreign(_) => filter.kinds.is_empty(),
+        };
+        if is_wanted { self.place(key.db, &key.name) } else { Ok(None) }
+    }
+
+    fn has_expired(&self, key: &Key) -> bool {
+        !self.postpones && key.expires.is_some_and(|at| at < now())
+    }
+
+    fn write_key(
+        &mut self,
+        input: &Input,
+        start: u64,
+        name: &Name,
+        key: Key,
+        reader: &mut Reader<Contents>,
+    ) -> Result<bool> {
+        if self.has_expired(&key) {
+            return self.leave_out(name, 0).map(|()| false);
+        }
+        let pending = if key.kind == Type::Known(Kind::Stream) { self.state.pending(start)? } else { Vec::new() };
+        let progress = self.progress;
+        let items = &mut || {
+            progress.lock().done = reader.position();
+            reader.next_item().map_err(|why| input.unreadable(why))
+        };
+        self.write_value(name, Value { kind: key.kind, expires: key.expires, pending, items }, 0)
+    }
+}
+
+/// Visits each record that begins before `end`, with the position at which it begins.
+fn each_record(
+    input: &Input,
+    end: u64,
+    mut visit: impl FnMut(u64, Record, &mut Reader<Contents>) -> Result<()>,
+) -> Result<()> {
+    if end == 0 {
+        return Ok(());
+    }
+    let mut reader = input.snapshot()?;
+    while reader.position() < end {
+        let start = reader.position();
+        let Some(record) = reader.next_record().map_err(|why| input.unreadable(why))? else { break };
+        visit(start, record, &mut reader)?;
+        while reader.next_item().map_err(|why| input.unreadable(why))?.is_some() {}
+    }
+    Ok(())
+}

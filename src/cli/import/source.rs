@@ -1,0 +1,174 @@
+//! The servers that are imported: finding a cluster's primaries, and asking one of them ordinary commands.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
+
+use super::error::{Error, RESHARDED, Result};
+use super::wire::{Args, Connection, args, bulk, code, describe, host, info_field, one_line};
+use crate::cli::client::{items, text};
+use crate::cli::survey::Entrance;
+use crate::resp::Reply;
+use crate::ring::Slot;
+
+type Slots = Vec<RangeInclusive<i64>>;
+
+/// A single server, or the primary that currently serves some slots of a cluster.
+pub struct Primary {
+    pub entrance: Entrance,
+    /// Empty for a single server.
+    pub slots: Slots,
+    /// Whether it is older than Redis 7: it has no `PEXPIRETIME`, and sends relative expiries to its replicas.
+    pub is_before_7: bool,
+    /// The addresses of all nodes of its cluster.
+    nodes: Vec<String>,
+    /// Kept between uses that went well.
+    idle: Option<Connection>,
+}
+
+impl Primary {
+    /// The server itself, or all primaries of its cluster in the order of their slots.
+    pub fn discover(entrance: &Entrance) -> Result<Vec<Primary>> {
+        let mut first = Primary {
+            entrance: entrance.clone(),
+            slots: Vec::new(),
+            is_before_7: false,
+            nodes: Vec::new(),
+            idle: None,
+        };
+        let info = text(&first.ask(&args!["INFO"])?);
+        let major = info_field(&info, "redis_version").and_then(|version| version.split('.').next()?.parse().ok());
+        first.is_before_7 = major.is_some_and(|major: u32| major < 7);
+        if info_field(&info, "cluster_enabled") == Some("1") { first.primaries() } else { Ok(vec![first]) }
+    }
+
+    /// A handle with a connection of its own, to this node or another.
+    pub fn at(&self, address: &str) -> Primary {
+        Primary {
+            entrance: Entrance { address: address.to_owned(), ..self.entrance.clone() },
+            slots: self.slots.clone(),
+            is_before_7: self.is_before_7,
+            nodes: self.nodes.clone(),
+            idle: None,
+        }
+    }
+
+    fn primaries(&mut self) -> Result<Vec<Primary>> {
+        let reply = self.ask(&args!["CLUSTER", "SLOTS"])?;
+        let (mut slots, mut nodes) = (BTreeMap::<String, Slots>::new(), Vec::new());
+        for range in items(&reply) {
+            if let [Reply::Int(first), Reply::Int(last), servers @ ..] = items(range)
+                && let Some(primary) = servers.first().and_then(|server| self.address_of(server))
+            {
+                slots.entry(primary).or_default().push(*first..=*last);
+                nodes.extend(servers.iter().filter_map(|server| self.address_of(server)));
+            }
+        }
+        nodes.sort();
+        nodes.dedup();
+        let primaries = slots.into_iter().map(|(address, mut slots)| {
+            slots.sort_by_key(|range| *range.start());
+            Primary { slots, nodes: nodes.clone(), ..self.at(&address) }
+        });
+        let mut primaries: Vec<_> = primaries.collect();
+        primaries.sort_by_key(|primary| primary.slots.first().map(|range| *range.start()));
+        if primaries.is_empty() { Err(self.unavailable("its cluster serves no slots")) } else { Ok(primaries) }
+    }
+
+    fn address_of(&self, server: &Reply) -> Option<String> {
+        let [named, Reply::Int(port), ..] = items(server) else { return None };
+        let named = text(named);
+        let host = if named.is_empty() || named == "?" { host(&self.entrance.address) } else { &named };
+        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    }
+
+    pub fn is_clustered(&self) -> bool {
+        !self.slots.is_empty()
+    }
+
+    pub fn serves(&self, key: &[u8]) -> bool {
+        let slot = Slot::of(key).number().into();
+        !self.is_clustered() || self.slots.iter().any(|range| range.contains(&slot))
+    }
+
+    /// Follows a failover. Fails if the slots no longer belong together.
+    pub fn locate(&mut self) -> Result<()> {
+        if !self.is_clustered() {
+            return Ok(());
+        }
+        let mut primaries = self.primaries();
+        for address in &self.nodes {
+            primaries = primaries.or_else(|first| self.at(address).primaries().map_err(|_| first));
+        }
+        let found = primaries?.into_iter().find(|primary| primary.slots == self.slots).ok_or(RESHARDED)?;
+        let idle = self.idle.take().filter(|_| found.entrance.address == self.entrance.address);
+        *self = Primary { idle, ..found };
+        Ok(())
+    }
+
+    pub fn unavailable(&self, why: impl Into<String>) -> Error {
+        Error::SourceUnavailable { address: self.entrance.address.clone(), why: why.into() }
+    }
+
+    pub fn refuses(&self, why: impl Into<String>) -> Error {
+        Error::SourceRefuses { address: self.entrance.address.clone(), why: why.into() }
+    }
+
+    pub fn broken(&self, error: io::Error) -> Error {
+        if error.kind() == ErrorKind::PermissionDenied {
+            self.refuses(error.to_string())
+        } else {
+            self.unavailable(describe(&error))
+        }
+    }
+
+    /// Turns an error reply into an error: one that waiting may mend, or one that it will not.
+    pub fn checked(&self, reply: io::Result<Reply>) -> Result<Reply> {
+        match reply.map_err(|error| self.broken(error))? {
+            Reply::Error(why) if matches!(code(&why), b"ERR" | b"NOPERM" | b"NOAUTH") => {
+                Err(self.refuses(one_line(&why)))
+            }
+            Reply::Error(why) => Err(self.unavailable(one_line(&why))),
+            reply => Ok(reply),
+        }
+    }
+
+    pub fn connect(&self) -> Result<Connection> {
+        Connection::open(&self.entrance).map_err(|error| self.broken(error))
+    }
+
+    /// Lends a connection. After an error it is closed, since replies may be outstanding.
+    pub fn talk<T>(&mut self, work: impl FnOnce(&Primary, &mut Connection) -> Result<T>) -> Result<T> {
+        let mut connection = self.idle.take().map_or_else(|| self.connect(), Ok)?;
+        let outcome = work(self, &mut connection)?;
+        self.idle = Some(connection);
+        Ok(outcome)
+    }
+
+    fn ask(&mut self, command: &Args) -> Result<Reply> {
+        self.talk(|primary, connection| primary.checked(connection.ask(command)))
+    }
+
+    /// How far its replication stream has come.
+    pub fn offset(&mut self, history: &str) -> Result<u64> {
+        let info = text(&self.ask(&args!["INFO", "replication"])?);
+        self.offset_in(&info, history)
+    }
+
+    pub fn offset_in(&self, info: &str, history: &str) -> Result<u64> {
+        // After a restart or a failover, the same offset may stand for other changes.
+        if info_field(info, "master_replid").is_some_and(|id| id != history) {
+            return Err(self.unavailable("its replication id has changed"));
+        }
+        let offset = info_field(info, "master_repl_offset").and_then(|offset| offset.parse().ok());
+        offset.ok_or_else(|| self.refuses("INFO does not state its replication offset"))
+    }
+
+    /// The keys of a command that only the source knows.
+    pub fn keys_of(&mut self, command: &Args) -> Result<Args> {
+        self.talk(|primary, connection| match connection.ask(&[&args!["COMMAND", "GETKEYS"], &command[..]].concat()) {
+            Ok(Reply::Error(why)) if code(&why) == b"ERR" => Ok(Vec::new()),
+            reply => Ok(items(&primary.checked(reply)?).iter().filter_map(bulk).collect()),
+        })
+    }
+}

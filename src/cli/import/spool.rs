@@ -1,0 +1,183 @@
+//! The changes that have been received and not yet applied, in files.
+//!
+//! The source drops a replica that lets its output buffer grow, so changes are taken as fast as they come, however slow
+//! the target is. The byte at offset `n` of the stream lies at `n % SEGMENT` in the file named `n / SEGMENT`.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+const SEGMENT: u64 = 16 << 20;
+/// The precision of the lag in seconds.
+const TICK: Duration = Duration::from_millis(100);
+
+pub struct Spool {
+    dir: PathBuf,
+    marks: Mutex<Marks>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Marks {
+    history: String,
+    received: u64,
+    applied: u64,
+    closed: bool,
+    /// The end of each tick's unapplied bytes, and when the first of them arrived.
+    arrivals: VecDeque<(u64, Instant)>,
+}
+
+impl Spool {
+    /// Opens it with whatever an earlier run received after `applied`.
+    pub fn open(dir: PathBuf, applied: u64) -> io::Result<Spool> {
+        fs::create_dir_all(&dir)?;
+        let mut received = applied;
+        while let Ok(file) = fs::metadata(dir.join((received / SEGMENT).to_string()))
+            && file.len() > received % SEGMENT
+        {
+            received += file.len() - received % SEGMENT;
+        }
+        let arrivals = (received > applied).then(|| (received, Instant::now())).into_iter().collect();
+        let marks = Mutex::new(Marks { received, applied, arrivals, ..Marks::default() });
+        Ok(Spool { dir, marks, changed: Condvar::new() })
+    }
+
+    /// Opens it empty.
+    pub fn create(dir: PathBuf, offset: u64) -> io::Result<Spool> {
+        if dir.exists() {
+            fs::remove_dir_all(&dir)?;
+        }
+        Spool::open(dir, offset)
+    }
+
+    pub fn history(&self) -> String {
+        self.marks.lock().history.clone()
+    }
+
+    pub fn set_history(&self, history: &str) {
+        history.clone_into(&mut self.marks.lock().history);
+    }
+
+    pub fn received(&self) -> u64 {
+        self.marks.lock().received
+    }
+
+    pub fn applied(&self) -> u64 {
+        self.marks.lock().applied
+    }
+
+    /// How many bytes wait, and for how long the oldest has.
+    pub fn lag(&self) -> (u64, Duration) {
+        let marks = self.marks.lock();
+        (marks.received - marks.applied, marks.arrivals.front().map_or(Duration::ZERO, |(_, at)| at.elapsed()))
+    }
+
+    /// Forgets what lies before `applied`.
+    pub fn release(&self, applied: u64) -> io::Result<()> {
+        let mut marks = self.marks.lock();
+        let passed = marks.arrivals.partition_point(|(end, _)| *end <= applied);
+        marks.arrivals.drain(..passed);
+        let before = std::mem::replace(&mut marks.applied, applied);
+        (before / SEGMENT..applied / SEGMENT).try_for_each(|number| fs::remove_file(self.dir.join(number.to_string())))
+    }
+
+    /// Tells the other thread that this one has ended.
+    pub fn close(&self) {
+        self.marks.lock().closed = true;
+        self.changed.notify_all();
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.marks.lock().closed
+    }
+
+    /// Waits until the stream has been received up to `offset`, and says whether it has.
+    pub fn wait_for(&self, offset: u64, patience: Duration) -> bool {
+        let mut marks = self.marks.lock();
+        self.changed.wait_while_for(&mut marks, |marks| marks.received < offset && !marks.closed, patience);
+        marks.received >= offset
+    }
+
+    pub fn writer(&self) -> Cursor<'_> {
+        Cursor { spool: self, offset: self.received(), file: None }
+    }
+
+    pub fn reader(&self) -> Cursor<'_> {
+        Cursor { spool: self, offset: self.applied(), file: None }
+    }
+}
+
+/// A place in the spool. Reading waits for more until the spool is closed.
+pub struct Cursor<'a> {
+    spool: &'a Spool,
+    offset: u64,
+    file: Option<File>,
+}
+
+impl Cursor<'_> {
+    /// Moves over up to `wanted` bytes within one file; `access` gets their position there and their number.
+    fn advance(&mut self, wanted: u64, access: impl FnOnce(&File, u64, usize) -> io::Result<()>) -> io::Result<usize> {
+        let position = self.offset % SEGMENT;
+        let file = match self.file.take() {
+            Some(file) if position > 0 => file,
+            _ => {
+                let path = self.spool.dir.join((self.offset / SEGMENT).to_string());
+                File::options().read(true).write(true).create(true).truncate(false).open(path)?
+            }
+        };
+        let count = wanted.min(SEGMENT - position);
+        access(self.file.insert(file), position, count as usize)?;
+        self.offset += count;
+        Ok(count as usize)
+    }
+
+    /// Appends some of `bytes`, and returns how many.
+    pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.advance(bytes.len() as u64, |file, at, count| file.write_all_at(&bytes[..count], at))?;
+        let mut marks = self.spool.marks.lock();
+        marks.received = self.offset;
+        match marks.arrivals.back_mut() {
+            Some((end, at)) if at.elapsed() < TICK => *end = self.offset,
+            _ => marks.arrivals.push_back((self.offset, Instant::now())),
+        }
+        self.spool.changed.notify_all();
+        Ok(count)
+    }
+}
+
+impl Read for Cursor<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if !self.spool.wait_for(self.offset + 1, Duration::MAX) {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        let wanted = (self.spool.received() - self.offset).min(buffer.len() as u64);
+        self.advance(wanted, |file, at, count| file.read_exact_at(&mut buffer[..count], at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_survive_reopening_across_files_and_applied_files_go() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Spool::open(dir.path().to_owned(), SEGMENT - 2).unwrap();
+        let first = open();
+        let mut writer = first.writer();
+        assert_eq!((writer.append(b"abcde").unwrap(), writer.append(b"cde").unwrap()), (2, 3));
+        let (spool, mut bytes) = (open(), [0; 5]);
+        assert_eq!(spool.lag().0, 5);
+        spool.reader().read_exact(&mut bytes).unwrap();
+        assert_eq!(&bytes, b"abcde");
+        spool.release(SEGMENT + 3).unwrap();
+        assert_eq!((spool.lag(), fs::read_dir(dir.path()).unwrap().count()), ((0, Duration::ZERO), 1));
+        spool.close();
+        assert!(spool.reader().read(&mut bytes).is_err());
+    }
+}

@@ -1,0 +1,250 @@
+//! What the import of one primary or file remembers. It is on disk, so that it survives and memory stays bounded.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::base::limits::MAX_KEY_BYTES;
+use crate::rdb::StreamId;
+use crate::storage::map::DiskMap;
+
+/// A deadline or offset that is never reached.
+pub const NEVER: u64 = u64::MAX;
+
+/// A key of the target.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Name {
+    pub db: u8,
+    pub key: Bytes,
+}
+
+/// The first byte of a row. The first six are keyed by a [`Name`].
+#[derive(Clone, Copy)]
+pub enum Table {
+    /// Keys and libraries that the target had before, and that the import has not replaced.
+    Existing = 1,
+    /// Keys that must be copied again. Their changes are ignored until then.
+    Stale = 2,
+    /// Keys with a write whose outcome is unknown. A node that is away may hold it and bring it back.
+    Suspect = 3,
+    /// Keys whose expiry or group counters must be read from the source, since its commands do not state them.
+    Inexact = 4,
+    /// Function libraries that the import has loaded.
+    Libraries = 5,
+    /// A [`Note`] for each key that expires or has changed since the snapshot.
+    Notes = 6,
+    /// The names of the snapshot's keys, many to a row.
+    Ledger = 7,
+    /// The pending ids of each stream, by its position in the snapshot.
+    Pending = 8,
+    /// What was left out, by reason.
+    Omitted = 9,
+    Checkpoint = 10,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Note {
+    /// The key does not expire in the target before this time.
+    pub deadline: u64,
+    /// None of its fields does before this time.
+    pub field_deadline: u64,
+    /// The target's copy already has all changes up to this offset.
+    pub copied_at: u64,
+    /// Up to this offset its expiry and group counters may differ from the source's.
+    pub inexact_until: u64,
+}
+
+impl Default for Note {
+    fn default() -> Note {
+        Note { deadline: NEVER, field_deadline: NEVER, copied_at: 0, inexact_until: 0 }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// Nothing has been written.
+    #[default]
+    New = 0,
+    Snapshot = 1,
+    Changes = 2,
+    /// What was written must be deleted and copied again.
+    Outdated = 3,
+}
+
+/// How far the import has come.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Checkpoint {
+    pub phase: Phase,
+    /// The snapshot's records that begin before this byte are in the target.
+    pub position: u64,
+    /// The commands up to this offset are in the target.
+    pub applied: u64,
+    /// Those from there up to this offset may be.
+    pub sent: u64,
+    /// The source's database that is selected at `applied`.
+    pub db: u64,
+    pub keys: u64,
+    pub expired: u64,
+    pub changes: u64,
+    pub recopied: u64,
+    /// The source's replication id.
+    pub history: String,
+}
+
+pub struct State {
+    pub dir: PathBuf,
+    map: DiskMap,
+    /// Names that are not in the ledger yet.
+    unlisted: Vec<u8>,
+}
+
+fn row(table: Table, name: &Name) -> Vec<u8> {
+    [&[table as u8, name.db], &name.key[..]].concat()
+}
+
+fn numbered_row(table: Table, number: u128) -> Vec<u8> {
+    [&[table as u8][..], &number.to_be_bytes()].concat()
+}
+
+fn pack(numbers: impl IntoIterator<Item = u64>) -> Vec<u8> {
+    numbers.into_iter().flat_map(u64::to_be_bytes).collect()
+}
+
+fn unpack<const N: usize>(bytes: &mut Bytes) -> io::Result<[u64; N]> {
+    if bytes.len() < N * 8 {
+        return Err(ErrorKind::InvalidData.into());
+    }
+    Ok(std::array::from_fn(|_| bytes.get_u64()))
+}
+
+impl State {
+    pub fn open(dir: &Path) -> io::Result<State> {
+        Ok(State { dir: dir.to_owned(), map: DiskMap::open(&dir.join("map"))?, unlisted: Vec::new() })
+    }
+
+    pub fn checkpoint(&self) -> io::Result<Checkpoint> {
+        let Some(mut bytes) = self.map.get(&[Table::Checkpoint as u8])? else { return Ok(Checkpoint::default()) };
+        let [phase, position, applied, sent, db, keys, expired, changes, recopied] = unpack(&mut bytes)?;
+        let phases = [Phase::New, Phase::Snapshot, Phase::Changes, Phase::Outdated];
+        let phase = phases.into_iter().find(|known| *known as u64 == phase).ok_or(ErrorKind::InvalidData)?;
+        let history = String::from_utf8_lossy(&bytes).into_owned();
+        Ok(Checkpoint { phase, position, applied, sent, db, keys, expired, changes, recopied, history })
+    }
+
+    pub fn save(&mut self, at: &Checkpoint) -> io::Result<()> {
+        let numbers =
+            [at.phase as u64, at.position, at.applied, at.sent, at.db, at.keys, at.expired, at.changes, at.recopied];
+        self.map.put(&[Table::Checkpoint as u8], &[&pack(numbers), at.history.as_bytes()].concat())?;
+        self.flush()
+    }
+
+    /// Makes everything survive the end of the process.
+    pub fn flush(&mut self) -> io::Result<()> {
+        if !self.unlisted.is_empty() {
+            let names = std::mem::take(&mut self.unlisted);
+            self.map.put(&numbered_row(Table::Ledger, xxhash_rust::xxh3::xxh3_128(&names)), &names)?;
+        }
+        self.map.flush()
+    }
+
+    /// Makes what was saved survive a crash of the machine.
+    pub fn sync(&self) -> io::Result<()> {
+        self.map.sync()
+    }
+
+    pub fn has(&self, table: Table, name: &Name) -> io::Result<bool> {
+        Ok(self.map.get(&row(table, name))?.is_some())
+    }
+
+    pub fn add(&self, table: Table, name: &Name) -> io::Result<()> {
+        self.map.put(&row(table, name), &[])
+    }
+
+    pub fn remove(&self, table: Table, name: &Name) -> io::Result<()> {
+        self.map.remove(&row(table, name))
+    }
+
+    fn rows(&self, table: Table) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> + use<> {
+        self.map.range(&[table as u8], &[table as u8 + 1])
+    }
+
+    /// The names that a table has now.
+    pub fn names(&self, table: Table) -> impl Iterator<Item = io::Result<Name>> + use<> {
+        self.rows(table).map(|row| {
+            let mut key = row?.0.slice(1..);
+            Ok(Name { db: key.try_get_u8()?, key })
+        })
+    }
+
+    /// The names that a table has now, `size` at a time.
+    pub fn pages(&self, table: Table, size: usize) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
+        let mut names = self.names(table).fuse().peekable();
+        std::iter::from_fn(move || names.peek().is_some().then(|| names.by_ref().take(size).collect()))
+    }
+
+    pub fn is_empty(&self, table: Table) -> io::Result<bool> {
+        Ok(self.rows(table).next().transpose()?.is_none())
+    }
+
+    pub fn clear(&self, table: Table) -> io::Result<()> {
+        self.rows(table).try_for_each(|row| self.map.remove(&row?.0))
+    }
+
+    pub fn note(&self, name: &Name) -> io::Result<Option<Note>> {
+        let Some(mut bytes) = self.map.get(&row(Table::Notes, name))? else { return Ok(None) };
+        let [deadline, field_deadline, copied_at, inexact_until] = unpack(&mut bytes)?;
+        Ok(Some(Note { deadline, field_deadline, copied_at, inexact_until }))
+    }
+
+    pub fn set_note(&self, name: &Name, note: Note) -> io::Result<()> {
+        let numbers = [note.deadline, note.field_deadline, note.copied_at, note.inexact_until];
+        self.map.put(&row(Table::Notes, name), &pack(numbers))
+    }
+
+    /// Adds a key to the ledger, which costs far less than a row of its own.
+    pub fn list(&mut self, name: &Name) {
+        self.unlisted.put_u8(name.db);
+        self.unlisted.put_u32(name.key.len() as u32);
+        self.unlisted.put_slice(&name.key);
+    }
+
+    pub fn ledger(&self) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
+        self.rows(Table::Ledger).map(|row| {
+            let (mut bytes, mut names) = (row?.1, Vec::new());
+            while let Ok(db) = bytes.try_get_u8() {
+                let length = bytes.try_get_u32()? as usize;
+                names.push(Name { db, key: bytes.split_to(length.min(bytes.len())) });
+            }
+            Ok(names)
+        })
+    }
+
+    pub fn set_pending(&self, position: u64, ids: &[StreamId]) -> io::Result<()> {
+        self.map.put(&numbered_row(Table::Pending, position.into()), &pack(ids.iter().flat_map(|id| [id.ms, id.seq])))
+    }
+
+    pub fn pending(&self, position: u64) -> io::Result<Vec<StreamId>> {
+        let mut bytes = self.map.get(&numbered_row(Table::Pending, position.into()))?.unwrap_or_default();
+        Ok(std::iter::from_fn(|| unpack(&mut bytes).ok()).map(|[ms, seq]| StreamId { ms, seq }).collect())
+    }
+
+    /// Records that `subject`, or a part of it, was left out.
+    pub fn omit(&self, reason: &str, subject: &str) -> io::Result<()> {
+        let mut row = [&[Table::Omitted as u8], reason.as_bytes(), b"\n", subject.as_bytes()].concat();
+        // Subjects that differ only after the cut still count as two.
+        row.truncate(MAX_KEY_BYTES);
+        row.put_u64(xxhash_rust::xxh3::xxh3_64(subject.as_bytes()));
+        self.map.put(&row, &[])
+    }
+
+    /// Reasons and subjects, sorted.
+    pub fn omitted(&self) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
+        self.rows(Table::Omitted).map(|row| {
+            let key = row?.0;
+            let text = String::from_utf8_lossy(key.get(1..key.len().saturating_sub(8)).unwrap_or_default());
+            let (reason, subject) = text.split_once('\n').ok_or(ErrorKind::InvalidData)?;
+            Ok((reason.to_owned(), subject.to_owned()))
+        })
+    }
+}

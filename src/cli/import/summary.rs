@@ -1,0 +1,56 @@
+//! What an import says at its end: what was copied, and what was left out.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use indicatif::{HumanBytes, HumanCount};
+
+use super::copier::Copier;
+use super::error::Result;
+use super::job::Job;
+use super::state::Checkpoint;
+
+/// How many keys are named for each reason without `--list-omitted`, and how many characters of each.
+const EXAMPLES: usize = 3;
+const EXAMPLE_LENGTH: usize = 80;
+
+/// Returns whether anything was left out.
+pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<bool> {
+    let sum = |of: fn(&Checkpoint) -> u64| copiers.iter().map(|copier| of(&copier.progress.lock().at)).sum::<u64>();
+    let mut line = format!(
+        "{} {} keys ({}) and {} changes in {:.1} s",
+        if job.options.dry_run { "Dry run, nothing written: read" } else { "Imported" },
+        HumanCount(sum(|at| at.keys)),
+        HumanBytes(sum(|at| at.position)),
+        HumanCount(sum(|at| at.changes)),
+        took.as_secs_f64(),
+    );
+    for (count, what) in [(sum(|at| at.expired), "already expired"), (sum(|at| at.recopied), "copied again")] {
+        if count > 0 {
+            line += &format!("; {} {what}", HumanCount(count));
+        }
+    }
+    job.say(&format!("{line}."));
+
+    let mut reasons = BTreeMap::<String, (u64, Vec<String>)>::new();
+    for omitted in copiers.iter().flat_map(|copier| copier.state.omitted()) {
+        let (reason, subject) = omitted?;
+        if job.options.list_omitted {
+            job.say(&format!("omitted\t{subject}\t{reason}"));
+        }
+        let (count, examples) = reasons.entry(reason).or_default();
+        *count += 1;
+        if examples.len() < EXAMPLES {
+            let cut = subject.char_indices().nth(EXAMPLE_LENGTH).map(|(at, _)| format!("{}...", &subject[..at]));
+            examples.push(cut.unwrap_or(subject));
+        }
+    }
+    if !reasons.is_empty() {
+        job.say("Left out (--list-omitted names every key):");
+    }
+    for (reason, (count, examples)) in &reasons {
+        let more = if *count > EXAMPLES as u64 { ", ..." } else { "" };
+        job.say(&format!("  {} x {reason}: {}{more}", HumanCount(*count), examples.join(", ")));
+    }
+    Ok(!reasons.is_empty())
+}

@@ -1,0 +1,279 @@
+//! The cluster that is imported into: its limits, and pipelines to the coordinator of each key.
+
+use std::io::{self, ErrorKind, Write};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::batch::{Op, schedule};
+use super::error::{Error, Result};
+use super::job::Job;
+use super::wire::{Args, Connection, args, bulk, code, describe, info_field, one_line, write_command};
+use crate::base::limits::MAX_STRING_BYTES;
+use crate::cli::client::{field, int, items, text};
+use crate::cli::survey::{Entrance, Node};
+use crate::resp::Reply;
+use crate::ring::Partitions;
+
+/// A node serves each connection on one thread.
+const LANES_PER_NODE: usize = 2;
+/// How long connections and routes are used before the members are asked for again.
+const ROUTES_LAST: Duration = Duration::from_secs(10);
+
+/// What the target says of itself before the import begins.
+pub struct Facts {
+    pub cluster_id: String,
+    pub databases: u64,
+    pub longest_value: u64,
+    partitions: Option<Partitions>,
+}
+
+impl Default for Facts {
+    fn default() -> Facts {
+        Facts { cluster_id: String::new(), databases: 16, longest_value: MAX_STRING_BYTES as u64, partitions: None }
+    }
+}
+
+impl Facts {
+    pub fn ask(entrance: &Entrance) -> Result<Facts> {
+        let mut node = open(entrance)?;
+        let info = text(&checked(node.ask(&["INFO", "everything"]))?);
+        let unfit = |what| Error::TargetRefuses(format!("{} is {what}; name a node's --port", entrance.address));
+        let cluster_id = info_field(&info, "cluster_id").ok_or_else(|| unfit("no redynamo node"))?.to_owned();
+        if info_field(&info, "cluster_enabled") == Some("1") {
+            return Err(unfit("a port for cluster clients"));
+        }
+        let settings = checked(node.ask(&["CONFIG", "GET", "databases", "proto-max-bulk-len"]))?;
+        let (setting, usual) = (|name| text(field(&settings, name)).parse(), Facts::default());
+        Ok(Facts {
+            cluster_id,
+            databases: setting("databases").unwrap_or(usual.databases),
+            longest_value: setting("proto-max-bulk-len").unwrap_or(usual.longest_value),
+            partitions: info_field(&info, "partitions").and_then(|count| Partitions::new(count.parse().ok()?)),
+        })
+    }
+}
+
+/// Why a command did not succeed.
+#[derive(Clone)]
+pub enum Failure {
+    /// It would fail again.
+    Rejected(String),
+    /// The cluster is in trouble. It may or may not have been done.
+    Uncertain(String),
+    /// Nothing will succeed until an operator steps in.
+    Fatal(String),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        match failure {
+            Failure::Rejected(why) | Failure::Fatal(why) => Error::TargetRefuses(why),
+            Failure::Uncertain(why) => Error::TargetUnavailable(why),
+        }
+    }
+}
+
+fn classify(error: &[u8]) -> Failure {
+    match code(error) {
+        b"ERR" | b"WRONGTYPE" | b"NOGROUP" | b"BUSYGROUP" | b"NOSCRIPT" | b"INVALIDOBJ" => {
+            Failure::Rejected(one_line(error))
+        }
+        b"MISCONF" | b"OOM" | b"NOPERM" | b"NOAUTH" | b"WRONGPASS" => Failure::Fatal(one_line(error)),
+        _ => Failure::Uncertain(one_line(error)),
+    }
+}
+
+fn checked(reply: io::Result<Reply>) -> Result<Reply, Failure> {
+    let reply = reply.map_err(|error| Failure::Uncertain(describe(&error)))?;
+    // The errors of a transaction are among its replies.
+    if let Some(Reply::Error(error)) = items(&reply).iter().chain([&reply]).find(|part| part.is_error()) {
+        return Err(classify(error));
+    }
+    Ok(reply)
+}
+
+fn open(entrance: &Entrance) -> Result<Connection, Failure> {
+    let mut node = Connection::open(entrance).map_err(|error| {
+        let why = format!("{}: {}", entrance.address, describe(&error));
+        if error.kind() == ErrorKind::PermissionDenied { Failure::Fatal(why) } else { Failure::Uncertain(why) }
+    })?;
+    checked(node.ask(&["HELLO", "3"]))?;
+    Ok(node)
+}
+
+pub struct Target<'a> {
+    job: &'a Job,
+    /// Every member that was last heard of.
+    members: Vec<Entrance>,
+    lanes: Vec<Connection>,
+    /// The lane of each partition.
+    routes: Vec<usize>,
+    /// When the lanes were opened; none after trouble.
+    connected: Option<Instant>,
+}
+
+/// A batch whose replies have not been read.
+pub struct Sent {
+    pub ops: Vec<Op>,
+    lanes: Vec<(Vec<usize>, io::Result<()>)>,
+}
+
+impl<'a> Target<'a> {
+    pub fn new(job: &'a Job) -> Target<'a> {
+        Target { job, members: Vec::new(), lanes: Vec::new(), routes: Vec::new(), connected: None }
+    }
+
+    fn connect(&mut self) -> Result<()> {
+        if self.connected.is_some_and(|since| since.elapsed() < ROUTES_LAST) {
+            return Ok(());
+        }
+        let mut connected = self.connect_through(&self.job.entrance);
+        for member in self.members.clone() {
+            connected = connected.or_else(|first| self.connect_through(&member).map_err(|_| first));
+        }
+        connected?;
+        self.connected = Some(Instant::now());
+        Ok(())
+    }
+
+    fn connect_through(&mut self, first: &Entrance) -> Result<(), Failure> {
+        let members = checked(open(first)?.ask(&["DYNAMO.NODES"]))?;
+        self.members = items(&members).iter().map(|member| first.at(&Node::of(member))).collect();
+        self.lanes.clear();
+        self.routes = (0..self.job.facts.partitions.map_or(1, Partitions::count).into()).collect();
+        for member in items(&members) {
+            let node = Node::of(member);
+            if *field(member, "myself") == Reply::Bool(true) {
+                self.add_lanes(first, &node.name)?;
+            } else if *field(member, "live") == Reply::Bool(true) {
+                // The others forward to a member that cannot be reached from here.
+                let _ = self.add_lanes(&first.at(&node), &node.name);
+            }
+        }
+        if self.lanes.is_empty() { Err(Failure::Uncertain("it has no members".to_owned())) } else { Ok(()) }
+    }
+
+    fn add_lanes(&mut self, entrance: &Entrance, name: &str) -> Result<(), Failure> {
+        let first = self.lanes.len();
+        for _ in 0..LANES_PER_NODE {
+            let mut node = open(entrance)?;
+            // Behind a tunnel, the address that a member announces may lead to another cluster.
+            let info = text(&checked(node.ask(&["INFO", "redynamo"]))?);
+            if info_field(&info, "cluster_id") != Some(&self.job.facts.cluster_id) {
+                return Err(Failure::Fatal(format!("{} belongs to another cluster now", entrance.address)));
+            }
+            // Otherwise a command could be evaluated by a node that lacks the one before it.
+            checked(node.ask(&["DYNAMO.QUORUM", "STRICT", "yes"]))?;
+            self.lanes.push(node);
+        }
+        let terms = checked(self.lanes[first].ask(&["DYNAMO.TERMS"]))?;
+        let own = items(&terms).iter().filter(|term| text(field(term, "coordinator")) == name);
+        for (nth, partition) in own.filter_map(|term| int(field(term, "partition"))).enumerate() {
+            if let Some(route) = self.routes.get_mut(partition as usize) {
+                *route = first + nth % LANES_PER_NODE;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a batch. Its replies must be collected before anything else is done with the target.
+    pub fn send(&mut self, ops: Vec<Op>) -> Result<Sent> {
+        self.job.retry(|| self.connect())?;
+        let planned = schedule(&ops, self.lanes.len(), |name| {
+            let partition = self.job.facts.partitions.map_or(0, |all| all.of_key(&name.key).0);
+            self.routes[usize::from(partition)] % self.lanes.len()
+        });
+        let write = |lane: &mut Connection, order: &[usize]| {
+            let mut out = lane.output();
+            for run in order.chunk_by(|one, next| ops[*one].db == ops[*next].db) {
+                write_command(&mut out, &["SELECT", &ops[run[0]].db.to_string()])?;
+                run.iter().try_for_each(|at| ops[*at].write(&mut out))?;
+            }
+            out.flush()
+        };
+        let written: Vec<_> = self.lanes.iter_mut().zip(&planned).map(|(lane, order)| write(lane, order)).collect();
+        Ok(Sent { ops, lanes: planned.into_iter().zip(written).collect() })
+    }
+
+    /// How each op of a batch failed, if it did.
+    pub fn collect(&mut self, sent: &Sent) -> Vec<Option<Failure>> {
+        let mut failures = vec![None; sent.ops.len()];
+        for (lane, (order, written)) in self.lanes.iter_mut().zip(&sent.lanes) {
+            let mut broken = written.as_ref().err().map(describe);
+            let mut next = || match &broken {
+                Some(why) => Some(Failure::Uncertain(why.clone())),
+                None => checked(lane.reply().inspect_err(|error| broken = Some(describe(error)))).err(),
+            };
+            for run in order.chunk_by(|one, next| sent.ops[*one].db == sent.ops[*next].db) {
+                let unselected = next();
+                for at in run {
+                    failures[*at] = (0..sent.ops[*at].replies()).fold(unselected.clone(), |first, _| first.or(next()));
+                }
+            }
+        }
+        if failures.iter().any(|failure| matches!(failure, Some(Failure::Uncertain(_)))) {
+            self.connected = None;
+        }
+        failures
+    }
+
+    /// The replies to commands that are safe to repeat, which they are while the cluster is in trouble.
+    /// A command that is rejected for good has its error as its reply.
+    pub fn ask_all(&mut self, db: u8, commands: &[Args]) -> Result<Vec<Reply>> {
+        self.job.retry(|| {
+            self.connect()?;
+            let connected = self.connected.take();
+            let lane = &mut self.lanes[0];
+            checked(lane.ask(&["SELECT", &db.to_string()]))?;
+            checked(lane.send(commands).map(|()| Reply::Nil))?;
+            let replies = commands.iter().map(|_| match checked(lane.reply()) {
+                Err(Failure::Rejected(why)) => Ok(Reply::error(why)),
+                other => other,
+            });
+            let replies = replies.collect::<Result<_, _>>()?;
+            self.connected = connected;
+            Ok(replies)
+        })
+    }
+
+    /// The reply to one command that is safe to repeat, and must succeed.
+    pub fn ask(&mut self, db: u8, command: Args) -> Result<Reply> {
+        Ok(checked(Ok(self.ask_all(db, &[command])?.pop().unwrap_or(Reply::Nil)))?)
+    }
+
+    /// Runs `SCAN` or `HSCAN key` to its end.
+    pub fn scan(&mut self, db: u8, command: &Args, mut visit: impl FnMut(&mut Self, Args) -> Result<()>) -> Result<()> {
+        let mut cursor = Bytes::from("0");
+        loop {
+            let reply = self.ask(db, [command.clone(), args![cursor, "COUNT", "1000"]].concat())?;
+            let [Reply::Bulk(next), page] = items(&reply) else {
+                return Err(Error::TargetRefuses("its reply to a scan is malformed".to_owned()));
+            };
+            visit(self, items(page).iter().filter_map(bulk).collect())?;
+            if next == "0" {
+                return Ok(());
+            }
+            cursor = next.clone();
+        }
+    }
+
+    /// The databases that have keys.
+    pub fn databases_in_use(&mut self) -> Result<Vec<u8>> {
+        let mut used = Vec::new();
+        for db in (0..=u8::MAX).take(self.job.facts.databases as usize) {
+            if self.ask(db, args!["DBSIZE"])? != Reply::Int(0) {
+                used.push(db);
+            }
+        }
+        Ok(used)
+    }
+
+    /// How many members own data, if all of them are up and have caught up.
+    pub fn all_owners_ready(&mut self) -> Result<Option<usize>> {
+        let members = self.ask(0, args!["DYNAMO.NODES"])?;
+        let owners = || items(&members).iter().filter(|member| Node::of(member).owned > 0);
+        let is_ready = |member| ["live", "ready"].iter().all(|state| *field(member, state) == Reply::Bool(true));
+        Ok(owners().all(is_ready).then(|| owners().count()))
+    }
+}

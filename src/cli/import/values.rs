@@ -1,0 +1,302 @@
+//! Writes a whole value with ordinary commands of bounded size. It replaces what the key held, so it can be repeated.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::iter::Peekable;
+
+use bytes::Bytes;
+
+use super::batch::Op;
+use super::copier::Copier;
+use super::error::{Error, Result};
+use super::ownership::Claim;
+use super::state::{NEVER, Name, Note};
+use super::wire::{Args, args};
+use crate::base::id::Db;
+use crate::base::kind::Kind;
+use crate::base::limits::MAX_ROW_KEY_BYTES;
+use crate::base::num::format_f64;
+use crate::model::RowKey;
+use crate::rdb::{self, Item, Payload, StreamId, Type};
+
+/// Most arguments and bytes of one command, beyond a single element.
+const CHUNK_ARGS: usize = 1024;
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Bytes that the row of an element has beside its key's head and its name: a tag, and a hash or score.
+const ELEMENT_OVERHEAD: usize = 9;
+
+pub const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
+const LONG_NAME: &str = "a field or member longer than 64 KB together with its key; the others were copied";
+
+/// A value that is about to be read.
+pub struct Value<'a> {
+    pub kind: Type,
+    pub expires: Option<u64>,
+    /// Of a stream, from [`pending_ids`].
+    pub pending: Vec<StreamId>,
+    pub items: &'a mut dyn FnMut() -> Result<Option<Item>>,
+}
+
+/// Reads a value to its end, and returns the sorted ids that are pending in any group.
+pub fn pending_ids(mut next: impl FnMut() -> Result<Option<Item>, rdb::Error>) -> Result<Vec<StreamId>, rdb::Error> {
+    let mut ids = Vec::new();
+    while let Some(item) = next()? {
+        if let Item::Pending { id, .. } = item {
+            ids.push(id);
+        }
+    }
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
+}
+
+impl Copier<'_> {
+    /// Writes the value that a key had at offset `copied_at`, 0 for the snapshot. Says whether it was written.
+    pub fn write_value(&mut self, name: &Name, value: Value, copied_at: u64) -> Result<bool> {
+        let deadline = value.expires.unwrap_or(NEVER);
+        let field_deadline = match value.kind {
+            Type::Foreign(kind) => self.omit(&format!("type {kind} is not supported"), name).map(|()| None)?,
+            Type::Known(kind) if !self.job.options.filter.takes_kind(kind) => None,
+            Type::Known(Kind::Text) => self.write_string(name, value)?.then_some(NEVER),
+            Type::Known(kind) => self.write_collection(name, kind, value)?,
+        };
+        let Some(field_deadline) = field_deadline else { return self.leave_out(name, copied_at).map(|()| false) };
+        let note = Note { deadline, field_deadline, copied_at, inexact_until: 0 };
+        if note != Note::default() && (self.job.is_live() || self.postpones) {
+            self.state.set_note(name, note)?;
+        }
+        Ok(true)
+    }
+
+    /// Removes the copy of a key that the source has and the target is not to have. A change to it must not build on
+    /// nothing, so it counts as expired.
+    pub fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
+        self.write_absent(name, Note { deadline: 0, copied_at, ..Note::default() })
+    }
+
+    pub fn write_absent(&mut self, name: &Name, note: Note) -> Result<()> {
+        if self.is_existing(name)? {
+            return Ok(());
+        }
+        self.state.set_note(name, note)?;
+        self.delete(name)
+    }
+
+    /// Writes the value of a `DUMP` payload.
+    pub fn write_dump(&mut self, name: &Name, dump: &[u8], expires: Option<u64>, copied_at: u64) -> Result<()> {
+        let pending = Payload::open(dump).and_then(|mut payload| pending_ids(|| payload.next_item()));
+        match pending.and_then(|pending| Ok((pending, Payload::open(dump)?))) {
+            Ok((pending, mut payload)) => {
+                let kind = payload.kind.clone();
+                let items =
+                    &mut || payload.next_item().map_err(|why| Error::Unreadable { what: "a value".into(), why });
+                self.write_value(name, Value { kind, expires, pending, items }, copied_at).map(drop)
+            }
+            Err(why) => {
+                self.omit(&format!("unreadable value: {why}"), name)?;
+                self.leave_out(name, copied_at)
+            }
+        }
+    }
+
+    fn write_string(&mut self, name: &Name, value: Value) -> Result<bool> {
+        let (mut last, mut length, mut value_file) = (Bytes::new(), 0, None);
+        while let Some(Item::Text(part)) = (value.items)()? {
+            if length > 0 && value_file.is_none() {
+                value_file.insert(self.unnamed_file()?).write_all(&last)?;
+            }
+            length += part.len() as u64;
+            if length > self.job.facts.longest_value {
+                return self.omit(LONG_VALUE, name).map(|()| false);
+            }
+            match &mut value_file {
+                Some(file) => file.write_all(&part)?,
+                None => last = part,
+            }
+        }
+        if self.claim(name)? == Claim::Denied {
+            return Ok(false);
+        }
+        let mut command = args!["SET", name.key.clone(), last];
+        command.extend(value.expires.into_iter().flat_map(|at| ["PXAT".into(), self.deadline(at)]));
+        self.push(Op { value_file, ..Op::new(name, command) })?;
+        Ok(true)
+    }
+
+    fn unnamed_file(&self) -> Result<File> {
+        let path = self.state.dir.join("value");
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        fs::remove_file(path)?;
+        Ok(file)
+    }
+
+    /// Returns when the first field expires, if the key was written.
+    fn write_collection(&mut self, name: &Name, kind: Kind, value: Value) -> Result<Option<u64>> {
+        let claim = self.claim(name)?;
+        match claim {
+            Claim::Denied => return Ok(None),
+            Claim::Free => self.delete(name)?,
+            Claim::Replaces => {}
+        }
+        let mut writer = Writer::new(self, name, claim == Claim::Replaces, value.pending);
+        while let Some(item) = (value.items)()? {
+            match writer.misfit(kind, &item) {
+                Some(reason) => writer.copier.omit(reason, name)?,
+                None => writer.write(kind, item)?,
+            }
+            writer.copier.job.check_abort()?;
+        }
+        writer.end_chunk()?;
+        std::mem::take(&mut writer.closing).into_iter().try_for_each(|command| writer.push(command))?;
+        if let Some(at) = value.expires {
+            writer.push(args!["PEXPIREAT", name.key.clone(), writer.copier.deadline(at)])?;
+        }
+        Ok(Some(writer.field_deadline))
+    }
+}
+
+/// Turns the items of one collection into commands.
+///
+/// `XCLAIM` makes only existing entries pending. So an entry that is pending but deleted is added as a placeholder and
+/// removed at the end.
+struct Writer<'a, 'job> {
+    copier: &'a mut Copier<'job>,
+    name: &'a Name,
+    /// Whether the next command replaces the target's own key, which stays if that command is refused.
+    replaces: bool,
+    longest_name: usize,
+    chunk: Args,
+    chunk_bytes: usize,
+    /// Commands that follow the current chunk.
+    after_chunk: Vec<Args>,
+    field_deadline: u64,
+    pending: Peekable<std::vec::IntoIter<StreamId>>,
+    has_entries: bool,
+    group: Bytes,
+    consumer: Bytes,
+    /// Commands that follow all items.
+    closing: Vec<Args>,
+}
+
+impl<'a, 'job> Writer<'a, 'job> {
+    fn new(copier: &'a mut Copier<'job>, name: &'a Name, replaces: bool, pending: Vec<StreamId>) -> Self {
+        Writer {
+            copier,
+            name,
+            replaces,
+            longest_name: MAX_ROW_KEY_BYTES.saturating_sub(RowKey::head(Db(0), &name.key).len() + ELEMENT_OVERHEAD),
+            chunk: Vec::new(),
+            chunk_bytes: 0,
+            after_chunk: Vec::new(),
+            field_deadline: NEVER,
+            pending: pending.into_iter().peekable(),
+            has_entries: false,
+            group: Bytes::new(),
+            consumer: Bytes::new(),
+            closing: Vec::new(),
+        }
+    }
+
+    /// Why the target would refuse an item, and its whole chunk with it.
+    fn misfit(&self, kind: Kind, item: &Item) -> Option<&'static str> {
+        let is_long = |value: &Bytes| value.len() as u64 > self.copier.job.facts.longest_value;
+        match item {
+            Item::Element(name) | Item::Scored { member: name, .. } | Item::Field { name, .. }
+                if kind != Kind::List && name.len() > self.longest_name =>
+            {
+                Some(LONG_NAME)
+            }
+            Item::Element(value) | Item::Field { value, .. } if is_long(value) => Some(LONG_VALUE),
+            Item::Entry { fields, .. } if fields.iter().any(is_long) => Some(LONG_VALUE),
+            _ => None,
+        }
+    }
+
+    fn key(&self) -> Bytes {
+        self.name.key.clone()
+    }
+
+    fn write(&mut self, kind: Kind, item: Item) -> Result<()> {
+        match item {
+            Item::Text(element) | Item::Element(element) => {
+                self.add(if kind == Kind::List { "RPUSH" } else { "SADD" }, [element])
+            }
+            Item::Scored { member, score } => {
+                self.add("ZADD", [Bytes::copy_from_slice(format_f64(score).as_bytes()), member])
+            }
+            Item::Field { name, value, expires } => {
+                if let Some(at) = expires {
+                    self.field_deadline = self.field_deadline.min(at);
+                    let at = self.copier.deadline(at);
+                    self.after_chunk.push(args!["HPEXPIREAT", self.key(), at, "FIELDS", "1", name.clone()]);
+                }
+                self.add("HSET", [name, value])
+            }
+            Item::Entry { id, fields } => {
+                self.add_placeholders(Some(id))?;
+                self.has_entries = true;
+                self.push([args!["XADD", self.key(), id.to_string()], fields].concat())
+            }
+            Item::StreamState { last_id, max_deleted, entries_added } => {
+                if !self.has_entries {
+                    self.push(args!["XGROUP", "CREATE", self.key(), "", "0", "MKSTREAM"])?;
+                    self.push(args!["XGROUP", "DESTROY", self.key(), ""])?;
+                }
+                self.add_placeholders(None)?;
+                let (last, added, deleted) = (last_id.to_string(), entries_added.to_string(), max_deleted.to_string());
+                self.closing.push(args!["XSETID", self.key(), last, "ENTRIESADDED", added, "MAXDELETEDID", deleted]);
+                Ok(())
+            }
+            Item::Group { name, last_id, entries_read } => {
+                self.group = name.clone();
+                let read = entries_read.map_or("-1".to_owned(), |count| count.to_string());
+                self.push(args!["XGROUP", "CREATE", self.key(), name, last_id.to_string(), "ENTRIESREAD", read])
+            }
+            Item::Consumer { name, .. } => {
+                self.consumer = name.clone();
+                self.push(args!["XGROUP", "CREATECONSUMER", self.key(), self.group.clone(), name])
+            }
+            Item::Pending { id, delivered, deliveries } => {
+                let claim = args!["XCLAIM", self.key(), self.group.clone(), self.consumer.clone(), "0", id.to_string()];
+                let how = args!["TIME", delivered.to_string(), "RETRYCOUNT", deliveries.to_string(), "FORCE", "JUSTID"];
+                self.push([claim, how].concat())
+            }
+            Item::Omitted(what) => self.copier.omit(what, self.name),
+        }
+    }
+
+    /// Adds the pending ids before the entry `next`, or all that are left.
+    fn add_placeholders(&mut self, next: Option<StreamId>) -> Result<()> {
+        while let Some(id) = self.pending.next_if(|id| next.is_none_or(|next| *id < next)) {
+            self.push(args!["XADD", self.key(), id.to_string(), "", ""])?;
+            // Unlike XDEL, trimming leaves the highest deleted id alone, which XSETID cannot set back to 0.
+            match next {
+                _ if self.has_entries => self.closing.push(args!["XDEL", self.key(), id.to_string()]),
+                Some(first) => self.closing = vec![args!["XTRIM", self.key(), "MINID", first.to_string()]],
+                None => self.closing = vec![args!["XTRIM", self.key(), "MAXLEN", "0"]],
+            }
+        }
+        self.pending.next_if(|id| Some(*id) == next);
+        Ok(())
+    }
+
+    fn add<const N: usize>(&mut self, command: &'static str, words: [Bytes; N]) -> Result<()> {
+        if self.chunk.is_empty() {
+            self.chunk = args![command, self.key()];
+        }
+        self.chunk_bytes += words.iter().map(Bytes::len).sum::<usize>();
+        self.chunk.extend(words);
+        if self.chunk.len() >= CHUNK_ARGS || self.chunk_bytes >= CHUNK_BYTES { self.end_chunk() } else { Ok(()) }
+    }
+
+    fn end_chunk(&mut self) -> Result<()> {
+        self.chunk_bytes = 0;
+        let chunk = Some(std::mem::take(&mut self.chunk)).filter(|chunk| !chunk.is_empty());
+        chunk.into_iter().chain(std::mem::take(&mut self.after_chunk)).try_for_each(|command| self.push(command))
+    }
+
+    fn push(&mut self, command: Args) -> Result<()> {
+        self.copier.push(Op { replaces: std::mem::take(&mut self.replaces), ..Op::new(self.name, command) })
+    }
+}

@@ -1,0 +1,240 @@
+//! RESP as the importer needs it: pipelines of binary commands, and the commands of an AOF or a replication stream.
+
+use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, StreamOwned};
+
+use crate::base::num::parse_u64;
+use crate::cli::client::{self, Duplex};
+use crate::cli::survey::Entrance;
+use crate::commands::session::DEFAULT_USER;
+use crate::rdb;
+use crate::resp::Reply;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Redis' default `repl-timeout`.
+pub const SILENCE: Duration = Duration::from_secs(60);
+pub const BUFFER: usize = 64 << 10;
+
+/// A command with its arguments.
+pub type Args = Vec<Bytes>;
+
+/// Makes [`Args`] of anything that converts to `Bytes`.
+macro_rules! args {
+    ($($word:expr),* $(,)?) => { vec![$(bytes::Bytes::from($word)),*] };
+}
+pub(super) use args;
+
+pub struct Connection {
+    pub input: BufReader<Box<dyn Duplex>>,
+    socket: TcpStream,
+}
+
+impl Connection {
+    /// Connects and logs in. A refused login is `PermissionDenied`.
+    pub fn open(entrance: &Entrance) -> io::Result<Connection> {
+        let socket = client::dial(&entrance.address, CONNECT_TIMEOUT)?;
+        socket.set_nodelay(true)?;
+        let stream: Box<dyn Duplex> = match &entrance.tls {
+            None => Box::new(socket.try_clone()?),
+            Some(tls) => {
+                let name = ServerName::try_from(host(&entrance.address).to_owned()).map_err(io::Error::other)?;
+                let session = ClientConnection::new(tls.clone(), name).map_err(io::Error::other)?;
+                Box::new(StreamOwned::new(session, socket.try_clone()?))
+            }
+        };
+        let mut connection = Connection { input: BufReader::with_capacity(BUFFER, stream), socket };
+        let greeting = match (entrance.user.as_deref().filter(|user| *user != DEFAULT_USER), &entrance.password) {
+            (None, None) => vec!["PING"],
+            (None, Some(password)) => vec!["AUTH", password],
+            (Some(user), password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
+        };
+        if let Reply::Error(why) = connection.ask(&greeting)? {
+            let denied = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
+            // The server's own text may quote the password.
+            return Err(match code(&why) {
+                b"NOAUTH" => denied("it wants a password"),
+                b"WRONGPASS" | b"ERR" if greeting.len() > 1 => denied("the user or password is wrong"),
+                _ => io::Error::other(one_line(&why)),
+            });
+        }
+        connection.socket.set_write_timeout(Some(SILENCE))?;
+        connection.set_read_timeout(SILENCE)?;
+        Ok(connection)
+    }
+
+    pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.socket.set_read_timeout(Some(timeout))
+    }
+
+    pub fn output(&mut self) -> impl Write {
+        BufWriter::with_capacity(BUFFER, self.input.get_mut())
+    }
+
+    pub fn send<A: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[A]>]) -> io::Result<()> {
+        let mut out = self.output();
+        commands.iter().try_for_each(|command| write_command(&mut out, command.as_ref()))?;
+        out.flush()
+    }
+
+    pub fn reply(&mut self) -> io::Result<Reply> {
+        client::read_any_size(&mut self.input)
+    }
+
+    pub fn ask(&mut self, command: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
+        self.send(&[command])?;
+        self.reply()
+    }
+}
+
+/// The host of `host:port`, without brackets.
+pub fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// The first word of an error reply.
+pub fn code(error: &[u8]) -> &[u8] {
+    error.split(|byte| *byte == b' ').next().unwrap_or_default()
+}
+
+/// A server's text, short and without control characters.
+pub fn one_line(text: &[u8]) -> String {
+    String::from_utf8_lossy(text).chars().filter(|letter| !letter.is_control()).take(300).collect()
+}
+
+pub fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
+}
+
+/// What happened to a connection, in plainer words than the system's.
+pub fn describe(error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => "it closed the connection".to_owned(),
+        _ if is_timeout(error) => "it does not answer".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// A field of the reply to `INFO`.
+pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// The bytes of a bulk reply.
+pub fn bulk(reply: &Reply) -> Option<Bytes> {
+    if let Reply::Bulk(bytes) = reply { Some(bytes.clone()) } else { None }
+}
+
+pub fn write_header(out: &mut impl Write, mark: u8, count: u64) -> io::Result<()> {
+    out.write_all(&[mark])?;
+    out.write_all(itoa::Buffer::new().format(count).as_bytes())?;
+    out.write_all(b"\r\n")
+}
+
+pub fn write_bulk(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
+    write_header(out, b'$', bytes.len() as u64)?;
+    out.write_all(bytes)?;
+    out.write_all(b"\r\n")
+}
+
+pub fn write_command(out: &mut impl Write, command: &[impl AsRef<[u8]>]) -> io::Result<()> {
+    write_header(out, b'*', command.len() as u64)?;
+    command.iter().try_for_each(|word| write_bulk(out, word.as_ref()))
+}
+
+const MALFORMED: rdb::Error = rdb::Error::Damaged("command");
+
+/// Reads logged commands. A node's own decoder would take damage for inline commands, and knows no annotations.
+pub struct Commands<R> {
+    input: R,
+    line: Vec<u8>,
+    /// Where the next command begins.
+    pub offset: u64,
+}
+
+impl<R: BufRead> Commands<R> {
+    pub fn new(input: R, offset: u64) -> Commands<R> {
+        Commands { input, line: Vec::new(), offset }
+    }
+
+    /// The next command, with its name in upper case; an annotation reads as `PING`.
+    pub fn read(&mut self) -> Result<Args, rdb::Error> {
+        self.read_line()?;
+        if self.line.starts_with(b"#") && self.line.ends_with(b"\n") {
+            return Ok(args!["PING"]);
+        }
+        let mut command = Vec::new();
+        for at in 0..self.number(b'*')? {
+            self.read_line()?;
+            let length = self.number(b'$')?;
+            let mut word = Vec::with_capacity(length.min(BUFFER as u64) as usize);
+            (&mut self.input).take(length).read_to_end(&mut word)?;
+            let mut end = [0; 2];
+            self.input.read_exact(&mut end)?;
+            if end != *b"\r\n" {
+                return Err(MALFORMED);
+            }
+            self.offset += word.len() as u64 + 2;
+            if at == 0 {
+                word.make_ascii_uppercase();
+            }
+            command.push(word.into());
+        }
+        if command.is_empty() { Err(MALFORMED) } else { Ok(command) }
+    }
+
+    fn read_line(&mut self) -> io::Result<()> {
+        self.line.clear();
+        self.offset += (&mut self.input).take(BUFFER as u64).read_until(b'\n', &mut self.line)? as u64;
+        Ok(())
+    }
+
+    fn number(&self, mark: u8) -> Result<u64, rdb::Error> {
+        match &self.line[..] {
+            [first, digits @ .., b'\r', b'\n'] if *first == mark => parse_u64(digits).ok_or(MALFORMED),
+            [first, ..] if *first != mark => Err(MALFORMED),
+            [.., b'\n'] => Err(MALFORMED),
+            _ => Err(rdb::Error::Truncated),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::rng::Rng;
+
+    const LOGGED: &[u8] = b"*3\r\n$3\r\nset\r\n$0\r\n\r\n$4\r\na\r\nb\r\n";
+
+    #[test]
+    fn a_command_is_read_whole_or_called_truncated() {
+        let mut commands = Commands::new(LOGGED, 7);
+        assert_eq!(commands.read().unwrap(), args!["SET", "", "a\r\nb"]);
+        assert_eq!(commands.offset, 7 + LOGGED.len() as u64);
+        for end in 0..LOGGED.len() {
+            assert!(matches!(Commands::new(&LOGGED[..end], 0).read(), Err(rdb::Error::Truncated)), "{end}");
+        }
+        for wrong in ["SET a b\r\n", "*0\r\n", "*1\r\n$1\r\nabc\r\n", "*1\r\n$18446744073709551615\r\n"] {
+            assert!(Commands::new(wrong.as_bytes(), 0).read().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_offset_counts_the_bytes_taken_from_any_log() {
+        let mut rng = Rng::new(1);
+        for _ in 0..5000 {
+            let mut log = LOGGED.repeat(3);
+            for _ in 0..2 {
+                log.insert(rng.below(log.len() as u64) as usize, *rng.pick(b"*$#\r\n-09x").unwrap());
+            }
+            let mut commands = Commands::new(&log[..], 0);
+            while commands.read().is_ok() {
+                assert_eq!(commands.offset as usize + commands.input.len(), log.len());
+            }
+        }
+    }
+}

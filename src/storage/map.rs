@@ -1,0 +1,67 @@
+//! A sorted map on disk, for tools whose bookkeeping may outgrow memory. Nodes do not use it.
+
+use std::io;
+use std::ops::Bound;
+use std::path::Path;
+
+use ::fjall::{Database, Error, Keyspace, KeyspaceCreateOptions, PersistMode};
+use bytes::Bytes;
+
+/// Bytes for the block cache, and again for the write buffer.
+const MEMORY: u64 = 8 << 20;
+
+/// After a crash it holds the changes up to some point, at least up to the last [`DiskMap::sync`].
+/// Keys have between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
+pub struct DiskMap {
+    rows: Keyspace,
+    db: Database,
+}
+
+impl DiskMap {
+    /// Opens or creates it.
+    pub fn open(dir: &Path) -> io::Result<DiskMap> {
+        let builder = Database::builder(dir).cache_size(MEMORY).worker_threads(1).manual_journal_persist(true);
+        let db = builder.open().map_err(failed)?;
+        let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMORY).manual_journal_persist(true);
+        Ok(DiskMap { rows: db.keyspace("map", options).map_err(failed)?, db })
+    }
+
+    /// The value of a key.
+    pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        Ok(self.rows.get(key).map_err(failed)?.map(Bytes::from))
+    }
+
+    /// Sets a key.
+    pub fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        self.rows.insert(key, value).map_err(failed)
+    }
+
+    /// Removes a key.
+    pub fn remove(&self, key: &[u8]) -> io::Result<()> {
+        self.rows.remove(key).map_err(failed)
+    }
+
+    /// The keys from `from` to before `to` with their values, as they are now: later changes do not show.
+    pub fn range(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> + use<> {
+        let rows = self.rows.range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to)));
+        rows.map(|row| row.into_inner().map(|(key, value)| (key.into(), value.into())).map_err(failed))
+    }
+
+    /// Makes all changes survive the end of the process.
+    pub fn flush(&self) -> io::Result<()> {
+        self.db.persist(PersistMode::Buffer).map_err(failed)
+    }
+
+    /// Makes all changes survive a crash of the machine.
+    pub fn sync(&self) -> io::Result<()> {
+        self.db.persist(PersistMode::SyncData).map_err(failed)
+    }
+}
+
+fn failed(error: Error) -> io::Error {
+    match error {
+        Error::Io(error) | Error::Storage(::fjall::LsmError::Io(error)) => error,
+        Error::Poisoned => io::Error::other("a write failed; is the disk full?"),
+        other => io::Error::other(other),
+    }
+}
