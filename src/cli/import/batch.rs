@@ -41,14 +41,8 @@ impl Op {
         }
     }
 
-    /// How many replies it gets; the last one counts.
-    pub fn replies(&self) -> usize {
-        if self.replaces { 4 } else { 1 }
-    }
-
-    pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
+    fn write(&self, out: &mut impl Write) -> io::Result<()> {
         if self.replaces {
-            write_command(out, &["MULTI"])?;
             write_command(out, &[b"DEL", &self.keys[0].key[..]])?;
         }
         write_header(out, b'*', self.args.len() as u64)?;
@@ -63,28 +57,84 @@ impl Op {
                 _ => write_bulk(out, word)?,
             }
         }
-        if self.replaces { write_command(out, &["EXEC"]) } else { Ok(()) }
+        Ok(())
     }
 }
 
-/// For each of `lanes` connections, the positions of the ops that it sends, in order.
+/// The positions of ops that are sent together: one, or a transaction of several on one key.
+pub type Unit = SmallVec<[usize; 2]>;
+
+/// A key with this many ops in a batch gets transactions, of at most `LONGEST_UNIT` ops each.
+const BUSY: usize = 8;
+const LONGEST_UNIT: usize = 128;
+
+/// What is planned for one key.
+#[derive(Default, Clone, Copy)]
+struct Place {
+    ops: usize,
+    lane: Option<usize>,
+    /// Of its last unit.
+    wave: usize,
+    /// Where its last unit is in the lane, if more ops may join it.
+    open: Option<usize>,
+}
+
+/// What each of `lanes` connections sends, in order.
 ///
-/// Ops that share a key keep their order on one connection. A node's pipeline stalls whenever a key repeats, so the first
-/// op of every key goes first, then the second of every key, and so on.
-pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> Vec<Vec<usize>> {
-    // The lane of each key, and the wave of its last op.
-    let mut places: HashMap<&Name, (usize, usize)> = HashMap::with_capacity(ops.len());
-    places.extend(ops.iter().filter(|op| op.keys.len() > 1).flat_map(|op| &op.keys).map(|name| (name, (0, 0))));
-    let (mut planned, mut waves) = (vec![Vec::new(); lanes], Vec::with_capacity(ops.len()));
-    for (at, op) in ops.iter().enumerate() {
-        let known = op.keys.iter().filter_map(|name| places.get(name)).max().copied();
-        let (lane, wave) = known.unwrap_or_else(|| (lane_of(&op.keys[0]), 0));
-        places.extend(op.keys.iter().map(|name| (name, (lane, wave + 1))));
-        planned[lane].push(at);
-        waves.push(wave);
+/// Ops that share a key keep their order on one connection. Whenever a key repeats, a node's pipeline waits for the
+/// other replicas. So the first op of every key goes first, then the second, and a busy key's ops share transactions.
+pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> Vec<Vec<Unit>> {
+    let mut places: HashMap<&Name, Place> = HashMap::with_capacity(ops.len());
+    for (op, name) in ops.iter().flat_map(|op| op.keys.iter().map(move |name| (op, name))) {
+        let place = places.entry(name).or_default();
+        place.ops += 1;
+        place.lane = place.lane.or((op.keys.len() > 1).then_some(0));
     }
-    planned.iter_mut().for_each(|lane| lane.sort_by_key(|at| (waves[*at], ops[*at].db)));
-    planned
+    let mut planned: Vec<Vec<(usize, Unit)>> = vec![Vec::new(); lanes];
+    for (at, op) in ops.iter().enumerate() {
+        let others = op.keys[1..].iter().map(|name| places[name].wave).max().unwrap_or(0);
+        let place = places.entry(&op.keys[0]).or_default();
+        let lane = &mut planned[*place.lane.get_or_insert_with(|| lane_of(&op.keys[0]))];
+        let joins = place.ops >= BUSY && op.keys.len() == 1 && !op.replaces && op.value_file.is_none();
+        if let Some(open) = place.open.filter(|open| joins && lane[*open].1.len() < LONGEST_UNIT) {
+            lane[open].1.push(at);
+            continue;
+        }
+        let wave = place.wave.max(others) + 1;
+        (place.wave, place.open) = (wave, joins.then_some(lane.len()));
+        for name in &op.keys[1..] {
+            places.entry(name).and_modify(|other| (other.wave, other.open) = (wave, None));
+        }
+        lane.push((wave, smallvec![at]));
+    }
+    planned.iter_mut().for_each(|lane| lane.sort_by_key(|(wave, unit)| (*wave, ops[unit[0]].db)));
+    planned.into_iter().map(|lane| lane.into_iter().map(|(_, unit)| unit).collect()).collect()
+}
+
+/// The stretches of a lane that share a database; each begins with a `SELECT`.
+pub fn runs<'a>(ops: &'a [Op], lane: &'a [Unit]) -> impl Iterator<Item = &'a [Unit]> {
+    lane.chunk_by(|one, next| ops[one[0]].db == ops[next[0]].db)
+}
+
+/// How many commands a unit queues between `MULTI` and `EXEC`; none if it is a plain command.
+pub fn queued(ops: &[Op], unit: &Unit) -> Option<usize> {
+    Some(unit.len() + usize::from(ops[unit[0]].replaces)).filter(|count| *count > 1)
+}
+
+pub fn write_lane(mut out: impl Write, ops: &[Op], lane: &[Unit]) -> io::Result<()> {
+    for run in runs(ops, lane) {
+        write_command(&mut out, &["SELECT", &ops[run[0][0]].db.to_string()])?;
+        for unit in run {
+            if queued(ops, unit).is_some() {
+                write_command(&mut out, &["MULTI"])?;
+                unit.iter().try_for_each(|at| ops[*at].write(&mut out))?;
+                write_command(&mut out, &["EXEC"])?;
+            } else {
+                ops[unit[0]].write(&mut out)?;
+            }
+        }
+    }
+    out.flush()
 }
 
 #[cfg(test)]
@@ -97,7 +147,8 @@ mod tests {
             let keys: SmallVec<_> = keys.bytes().map(|key| Name { db: 0, key: vec![key].into() }).collect();
             Op { keys: keys.clone(), ..Op::new(&keys[0], Vec::new()) }
         };
-        let ops = ["a", "a", "ab", "b", "c", "c", "d", "ef"].map(op);
-        assert_eq!(schedule(&ops, 2, |_| 1), [vec![0, 7, 1, 2, 3], vec![4, 6, 5]]);
+        let planned = |line: &str| format!("{:?}", schedule(&line.split(' ').map(op).collect::<Vec<_>>(), 2, |_| 1));
+        assert_eq!(planned("a a ab b c c d ef"), "[[[0], [7], [1], [2], [3]], [[4], [6], [5]]]");
+        assert_eq!(planned("a a c a ba a a a a"), "[[[0, 1, 3], [4], [5, 6, 7, 8]], [[2]]]");
     }
 }

@@ -12,7 +12,7 @@ use super::error::{Error, Result};
 use super::job::{Job, PAUSE, now};
 use super::options::Policy;
 use super::progress::Progress;
-use super::state::{Checkpoint, Name, State, Table};
+use super::state::{Checkpoint, Name, Phase, State, Table};
 use super::target::{Failure, Sent, Target};
 use super::wire::args;
 
@@ -34,6 +34,8 @@ pub struct Copier<'a> {
     pub copies_libraries: bool,
     /// Whether deadlines are postponed while an AOF is replayed.
     pub postpones: bool,
+    /// Whether the keys that are being loaded have never been written, so that none needs deleting first.
+    pub is_first_pass: bool,
     target: Target<'a>,
     batch: Vec<Op>,
     batch_bytes: usize,
@@ -49,14 +51,16 @@ pub struct Copier<'a> {
 impl<'a> Copier<'a> {
     pub fn open(job: &'a Job, dir: &Path, progress: &'a Mutex<Progress>) -> Result<Copier<'a>> {
         let state = State::open(dir)?;
+        let at = state.checkpoint()?;
         Ok(Copier {
             job,
             progress,
-            at: state.checkpoint()?,
             policy: job.options.policy,
             has_existing: !state.is_empty(Table::Existing)?,
             copies_libraries: true,
             postpones: false,
+            is_first_pass: at.phase == Phase::New,
+            at,
             state,
             target: Target::new(job),
             batch: Vec::new(),

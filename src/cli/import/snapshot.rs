@@ -97,6 +97,7 @@ impl Copier<'_> {
             Ok(())
         })?;
         self.at.position = end;
+        self.is_first_pass = false;
         self.save()
     }
 

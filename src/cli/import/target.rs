@@ -1,14 +1,14 @@
 //! The cluster that is imported into: its limits, and pipelines to the coordinator of each key.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::batch::{Op, schedule};
+use super::batch::{Op, Unit, queued, runs, schedule, write_lane};
 use super::error::{Error, Result};
 use super::job::Job;
-use super::wire::{Args, Connection, args, bulk, code, describe, info_field, one_line, write_command};
+use super::wire::{Args, Connection, args, bulk, code, describe, info_field, one_line};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::cli::client::{field, int, items, text};
 use crate::cli::survey::{Entrance, Node};
@@ -85,12 +85,11 @@ fn classify(error: &[u8]) -> Failure {
 }
 
 fn checked(reply: io::Result<Reply>) -> Result<Reply, Failure> {
-    let reply = reply.map_err(|error| Failure::Uncertain(describe(&error)))?;
-    // The errors of a transaction are among its replies.
-    if let Some(Reply::Error(error)) = items(&reply).iter().chain([&reply]).find(|part| part.is_error()) {
-        return Err(classify(error));
+    match reply {
+        Err(error) => Err(Failure::Uncertain(describe(&error))),
+        Ok(Reply::Error(error)) => Err(classify(&error)),
+        Ok(reply) => Ok(reply),
     }
-    Ok(reply)
 }
 
 fn open(entrance: &Entrance) -> Result<Connection, Failure> {
@@ -116,7 +115,7 @@ pub struct Target<'a> {
 /// A batch whose replies have not been read.
 pub struct Sent {
     pub ops: Vec<Op>,
-    lanes: Vec<(Vec<usize>, io::Result<()>)>,
+    lanes: Vec<(Vec<Unit>, io::Result<()>)>,
 }
 
 impl<'a> Target<'a> {
@@ -184,15 +183,8 @@ impl<'a> Target<'a> {
             let partition = self.job.facts.partitions.map_or(0, |all| all.of_key(&name.key).0);
             self.routes[usize::from(partition)] % self.lanes.len()
         });
-        let write = |lane: &mut Connection, order: &[usize]| {
-            let mut out = lane.output();
-            for run in order.chunk_by(|one, next| ops[*one].db == ops[*next].db) {
-                write_command(&mut out, &["SELECT", &ops[run[0]].db.to_string()])?;
-                run.iter().try_for_each(|at| ops[*at].write(&mut out))?;
-            }
-            out.flush()
-        };
-        let written: Vec<_> = self.lanes.iter_mut().zip(&planned).map(|(lane, order)| write(lane, order)).collect();
+        let written: Vec<_> =
+            self.lanes.iter_mut().zip(&planned).map(|(lane, order)| write_lane(lane.output(), &ops, order)).collect();
         Ok(Sent { ops, lanes: planned.into_iter().zip(written).collect() })
     }
 
@@ -202,13 +194,22 @@ impl<'a> Target<'a> {
         for (lane, (order, written)) in self.lanes.iter_mut().zip(&sent.lanes) {
             let mut broken = written.as_ref().err().map(describe);
             let mut next = || match &broken {
-                Some(why) => Some(Failure::Uncertain(why.clone())),
-                None => checked(lane.reply().inspect_err(|error| broken = Some(describe(error)))).err(),
+                Some(why) => Err(Failure::Uncertain(why.clone())),
+                None => checked(lane.reply().inspect_err(|error| broken = Some(describe(error)))),
             };
-            for run in order.chunk_by(|one, next| sent.ops[*one].db == sent.ops[*next].db) {
-                let unselected = next();
-                for at in run {
-                    failures[*at] = (0..sent.ops[*at].replies()).fold(unselected.clone(), |first, _| first.or(next()));
+            for run in runs(&sent.ops, order) {
+                let selected = next();
+                for unit in run {
+                    let replies = queued(&sent.ops, unit).map_or(1, |count| count + 2);
+                    match (0..replies).fold(selected.clone(), |before, _| before.and(next())) {
+                        Err(failure) => unit.iter().for_each(|at| failures[*at] = Some(failure.clone())),
+                        Ok(Reply::Array(each)) if replies > 1 => {
+                            // From the end, since a DEL may come first.
+                            let answered = unit.iter().rev().zip(each.into_iter().rev());
+                            answered.for_each(|(at, reply)| failures[*at] = checked(Ok(reply)).err());
+                        }
+                        Ok(_) => {}
+                    }
                 }
             }
         }

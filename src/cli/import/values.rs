@@ -136,8 +136,8 @@ impl Copier<'_> {
         let claim = self.claim(name)?;
         match claim {
             Claim::Denied => return Ok(None),
-            Claim::Free => self.delete(name)?,
-            Claim::Replaces => {}
+            Claim::Free if !self.is_first_pass => self.delete(name)?,
+            Claim::Free | Claim::Replaces => {}
         }
         let mut writer = Writer::new(self, name, claim == Claim::Replaces, value.pending);
         while let Some(item) = (value.items)()? {
