@@ -1,0 +1,239 @@
+//! Imports from running servers.
+
+use std::slice::from_ref;
+
+use super::data::{Writer, assert_equal, change, fill};
+use super::rig::{Importer, Redis, run, setting};
+use crate::certificates::Certificates;
+use crate::process::{Cluster, Node, eventually, free_ports, signal};
+use crate::skip::skip;
+use crate::wire::Value;
+
+fn load() -> (usize, usize) {
+    (setting("KEYS").unwrap_or(1500), setting("RATE").unwrap_or(100))
+}
+
+/// Few partitions are taken over sooner.
+fn three_nodes() -> Cluster {
+    Cluster::of(3, if setting("KEYS").is_some() { &[] } else { &["--partitions", "16"] })
+}
+
+fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
+    let wanted = wanted.into();
+    eventually(line, || node.wire().say(line) == wanted);
+}
+
+#[test]
+fn a_server_under_load_is_copied_exactly() {
+    let Some(source) = Redis::start(&[]) else { return };
+    let (sources, target, (keys, rate)) = (from_ref(&source), Cluster::of(1, &[]), load());
+    fill(sources, keys);
+    let writer = Writer::start(sources, keys, rate);
+    let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
+    change(sources, keys, 3000);
+    writer.stop();
+    let said = importer.switch();
+    println!("{said}");
+    assert!(!said.contains("Left out"));
+    assert_equal(sources, &target.nodes[0], &[]);
+}
+
+#[test]
+fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
+    let Some(sources) = Redis::cluster() else { return };
+    let (mut target, (keys, rate)) = (three_nodes(), load());
+    fill(&sources, keys);
+    let writer = Writer::start(&sources, keys, rate);
+    let importer = Importer::start(&sources[1].url(), &target.nodes[0], "");
+    for part in 1..=8 {
+        let is_far = |size| matches!(size, Value::Int(size) if size as usize > keys * part / 16);
+        eventually("the snapshot is being copied", || is_far(target.nodes[1].wire().say("DBSIZE")));
+    }
+    target.nodes[0].kill();
+    let importer = importer.caught_up();
+    target.nodes[0].serve();
+    target.wait_until_whole();
+    change(&sources, keys, 2000);
+    target.nodes[1].kill();
+    change(&sources, keys, 500);
+    target.nodes[1].serve();
+    target.wait_until_whole();
+    writer.stop();
+    println!("{}", importer.switch());
+    assert_equal(&sources, &target.nodes[2], &[]);
+}
+
+#[test]
+fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
+    let Some(source) = Redis::start(&[]) else { return };
+    let mut target = three_nodes();
+    let importer = Importer::start(&source.url(), &target.nodes[0], "--retry 90").caught_up();
+    let push = |value| {
+        let pushes: String = (0..30).map(|n| format!("RPUSH list{n} {value}; INCR count{n}; ")).collect();
+        source.run(&format!("MULTI; {pushes}EXEC"));
+    };
+    push("first");
+    until_it_has(&target.nodes[0], "DBSIZE", Value::Int(60));
+    // The other two never read what the first one tells them.
+    target.nodes[1..].iter().for_each(|node| signal(node.pid(), "STOP"));
+    push("second");
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    target.nodes.iter_mut().for_each(Node::kill);
+    target.nodes[1].start();
+    target.nodes[2].serve();
+    push("third");
+    eventually("the two have all changes", || {
+        (0..30).all(|n| target.nodes[2].wire().say(&format!("GET count{n}")) == "3".into())
+    });
+    target.nodes[0].serve();
+    target.wait_until_whole();
+    println!("{}", importer.switch());
+    assert_equal(from_ref(&source), &target.nodes[0], &[]);
+}
+
+#[test]
+fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
+    let Some(source) = Redis::start(&["--repl-backlog-size", "32mb", "--repl-diskless-sync", "no"]) else { return };
+    let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
+    let (node, start) = (&target.nodes[0], || Importer::start(&source.url(), &target.nodes[0], ""));
+    fill(sources, 5000);
+    let importer = start();
+    eventually("the first keys are there", || node.wire().say("DBSIZE").int() > 0);
+    drop(importer);
+    change(sources, 5000, 500);
+    let importer = start().caught_up();
+    source.run("CLIENT KILL TYPE replica");
+    let importer = importer.until("no change was missed");
+    source.wire().call(&["EVAL", "for n = 1, 5000 do redis.call('rpush', 'burst', n) end", "0"]);
+    until_it_has(node, "EXISTS burst", Value::Int(1));
+    drop(importer);
+    change(sources, 5000, 500);
+    assert!(start().switch().contains("Continuing"));
+    assert_eq!(source.info("sync_full"), "1");
+    assert_equal(sources, node, &[]);
+}
+
+#[test]
+fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
+    let Some(source) = Redis::start(&[]) else { return };
+    let target = Cluster::of(1, &[]);
+    let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
+    source.run("HSET session a 1; PEXPIRE session 3000; SET seen yes");
+    until_it_has(&target.nodes[0], "GET seen", "yes");
+    importer.signal("STOP");
+    source.run("HSET session b 2; EXPIRE session 9000");
+    until_it_has(&target.nodes[0], "EXISTS session", Value::Int(0));
+    importer.signal("CONT");
+    importer.switch();
+    assert_equal(from_ref(&source), &target.nodes[0], &[]);
+}
+
+#[test]
+fn flushes_and_new_snapshots_remove_only_what_was_imported() {
+    let Some(source) = Redis::start(&["--repl-backlog-size", "16kb"]) else { return };
+    let target = Cluster::of(1, &[]);
+    let (node, start) = (&target.nodes[0], |words| Importer::start(&source.url(), &target.nodes[0], words));
+    let values = || node.wire().say("MGET own both later a b c").items().to_vec();
+    let own_and = |more: [Value; 3]| [["ours"; 3].map(Value::from), more].concat();
+    node.wire().say("MSET own ours both ours");
+    source.run("MSET both theirs a 1");
+    start("").fails("already has \"both\" (db 0)");
+    let importer = start("--skip").caught_up();
+    node.wire().say("SET later ours");
+    source.run("APPEND both !; DEL own both; SET c 0; FLUSHALL; SET b 2");
+    importer.switch();
+    assert_eq!(values(), own_and([Value::Nil, "2".into(), Value::Nil]));
+    (0..20).for_each(|_| drop(source.run(&format!("SET filler {}", "x".repeat(9000)))));
+    source.run("DEL b; SET c 3");
+    start("--replace").fails("--skip");
+    assert!(start("--skip").switch().contains("repl-backlog-size"));
+    assert_eq!(values(), own_and([Value::Nil, Value::Nil, "3".into()]));
+    source.run("SWAPDB 0 1; SET a 4");
+    start("--skip").switch();
+    assert_eq!(values(), own_and(["4".into(), Value::Nil, Value::Nil]));
+}
+
+#[test]
+fn filters_and_databases_apply_to_changes_too() {
+    let Some(source) = Redis::start(&[]) else { return };
+    let target = Cluster::of(1, &[]);
+    let ours = &mut target.nodes[0].wire();
+    run(ours, "SELECT 3; RPUSH app:taken old");
+    source.run("RPUSH app:a 1; RPUSH app:b 2; RPUSH app:c 3; RPUSH other 4; SET app:text 5; SELECT 3; RPUSH app:z 0");
+    let words = "--db 0:3 --db 1:4 --match app:* --type list --replace";
+    let importer = Importer::start(&source.url(), &target.nodes[0], words).caught_up();
+    source
+        .run("RENAME other app:in; RENAME app:a out; SET app:b text; MOVE app:c 1; RPUSH app:taken new; SADD app:s 1");
+    let Value::Text(dump) = source.run("DUMP out") else { panic!() };
+    source.wire().call(&[b"RESTORE", &b"app:back"[..], b"0", &dump]);
+    assert!(importer.switch().contains("database 3 has no place"));
+    assert_eq!(ours.say("DBSIZE").int(), 3);
+    for (db, key, value) in [(3, "in", "4"), (3, "taken", "new"), (3, "back", "1"), (4, "c", "3")] {
+        assert_eq!(run(ours, &format!("SELECT {db}; LRANGE app:{key} 0 -1")).items(), [value.into()]);
+    }
+}
+
+#[test]
+fn libraries_and_the_commands_of_newer_servers_are_followed() {
+    let Some(source) = Redis::start(&[]) else { return };
+    let target = Cluster::of(1, &[]);
+    let (theirs, ours) = (&mut source.wire(), &mut target.nodes[0].wire());
+    let code = |name| format!("#!lua name={name}\nredis.register_function('{name}', function() return 7 end)");
+    ours.call(&["FUNCTION", "LOAD", &code("own")]);
+    ["kept", "gone"].into_iter().for_each(|name| drop(theirs.call(&["FUNCTION", "LOAD", &code(name)])));
+    let foreign = ["VADD vectors VALUES 2 1 2 a", "ARSET array 0 a 1 2.5", "XADD once IDMP p 1 * a 1"];
+    let omitted = foreign.into_iter().filter(|line| !theirs.say(line).is_error()).count();
+    let importer = Importer::start(&source.url(), &target.nodes[0], "--list-omitted").caught_up();
+    theirs.call(&["FUNCTION", "LOAD", &code("late")]);
+    fill(from_ref(&source), 10);
+    for line in ["FUNCTION DELETE gone", "XACKDEL user:0:gaps g IDS 1 2-0", "ARSET array 9 b", "DEL vectors array"] {
+        theirs.say(line);
+    }
+    let said = importer.switch();
+    assert_eq!(said.matches("omitted\t").count(), omitted, "{said}");
+    assert_equal(from_ref(&source), &target.nodes[0], &[]);
+    let works = ["own", "kept", "late", "gone"].map(|name| !ours.call(&["FCALL", name, "0"]).is_error());
+    assert_eq!(works, [true, source.has("FCALL"), source.has("FCALL"), false]);
+}
+
+#[test]
+fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
+    let Some(mut source) = Redis::start(&[]) else { return };
+    let (target, url) = (Cluster::of(1, &[]), source.url());
+    let start = |words| Importer::start(&url, &target.nodes[0], words);
+    source.run("SET a 1");
+    let importer = start("--retry 1").caught_up();
+    source.kill();
+    importer.fails("is unavailable");
+    source.start_empty();
+    start("").fails("new replication id");
+    assert_eq!(target.nodes[0].wire().say("GET a"), "1".into());
+    source.run("SET b 2");
+    start("--restart").switch();
+    assert_equal(from_ref(&source), &target.nodes[0], &[]);
+}
+
+#[test]
+fn it_logs_in_over_tls_and_reads_one_database() {
+    let Some(source) = Redis::start(&[]) else { return };
+    let (certificates, [port], target) = (Certificates::new(), free_ports(), Cluster::of(1, &[]));
+    let theirs = &mut source.wire();
+    for [name, value] in certificates.settings().into_iter().chain([["tls-port".to_owned(), port.to_string()]]) {
+        if theirs.call(&["CONFIG", "SET", &name, &value]).is_error() {
+            return skip("redis-server has no TLS");
+        }
+    }
+    let rights = "~* +@read +@transaction +psync +replconf +info +select +time +command +cluster|slots";
+    run(theirs, &format!("SET a 0; SELECT 2; SET b 2; ACL SETUSER mover on >hush@ {rights}; CONFIG SET requirepass x"));
+    let [authority, certificate, key] = ["ca.crt", "app.crt", "app.key"].map(|name| certificates.path(name));
+    let files = format!("--source-cacert {authority} --source-cert {certificate} --source-key {key}");
+    let start = |login, words| Importer::start(&format!("rediss://{login}127.0.0.1:{port}/2"), &target.nodes[0], words);
+    start("mover:hush%40@", "").fails("certificate");
+    start("", &files).fails("wants a password");
+    assert!(!start("mover:hush@", &files).fails("password is wrong").contains("hush"));
+    let importer = start("mover:hush%40@", &files).caught_up();
+    run(theirs, "SELECT 0; MOVE a 2; SET c 0");
+    importer.switch();
+    let ours = &mut target.nodes[0].wire();
+    assert_eq!((run(ours, "DBSIZE").int(), run(ours, "SELECT 2; EXISTS a b").int()), (0, 2));
+}

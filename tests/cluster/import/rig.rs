@@ -1,0 +1,191 @@
+//! A source server and a running importer.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use crate::process::{Node, PATIENCE, eventually, free_ports, program, signal};
+use crate::skip::skip;
+use crate::wire::{Value, Wire};
+
+pub fn setting(name: &str) -> Option<usize> {
+    std::env::var(format!("REDYNAMO_IMPORT_{name}")).ok().map(|value| value.parse().unwrap())
+}
+
+/// Runs commands that are separated by `; ` and must succeed; returns the last reply.
+pub fn run(wire: &mut Wire, lines: &str) -> Value {
+    lines.split("; ").fold(Value::Nil, |_, line| {
+        let reply = wire.say(line);
+        assert!(!reply.is_error(), "{line:.80}: {reply:?}");
+        reply
+    })
+}
+
+pub struct Redis {
+    pub port: u16,
+    pub dir: TempDir,
+    command: Command,
+    child: Child,
+}
+
+impl Redis {
+    /// None, and the test is skipped, if there is no such program.
+    pub fn start(words: &[&str]) -> Option<Redis> {
+        let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
+        let mut command = Command::new(std::env::var("REDYNAMO_IMPORT_SERVER").unwrap_or("redis-server".into()));
+        command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
+        command.args(["--repl-diskless-sync-delay", "0"]).args(words).current_dir(&dir).stdout(Stdio::null());
+        let child = command.spawn().inspect_err(|_| skip("redis-server is not installed")).ok()?;
+        let redis = Redis { port, dir, command, child };
+        eventually("redis-server listens", || Wire::open(port).is_ok());
+        Some(redis)
+    }
+
+    /// Three primaries with a third of the slots each.
+    pub fn cluster() -> Option<Vec<Redis>> {
+        if Redis::start(&[])?.version() < (7, 0) {
+            skip("redis-server is older than 7.0");
+            return None;
+        }
+        let buses = free_ports::<3>().map(|port| port.to_string());
+        let start = |bus: &String| Redis::start(&["--cluster-enabled", "yes", "--cluster-port", bus]);
+        let all: Vec<Redis> = buses.iter().map(start).collect::<Option<_>>()?;
+        for (nth, (redis, slots)) in all.iter().zip(["0 5461", "5462 10923", "10924 16383"]).enumerate() {
+            let next = (nth + 1) % 3;
+            redis.run(&format!(
+                "CLUSTER ADDSLOTSRANGE {slots}; CLUSTER MEET 127.0.0.1 {} {}",
+                all[next].port, buses[next]
+            ));
+        }
+        eventually("the cluster is up", || all.iter().all(|one| one.run("CLUSTER INFO").text().contains("state:ok")));
+        Some(all)
+    }
+
+    pub fn wire(&self) -> Wire {
+        Wire::to(self.port)
+    }
+
+    pub fn run(&self, lines: &str) -> Value {
+        run(&mut self.wire(), lines)
+    }
+
+    pub fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    pub fn info(&self, name: &str) -> String {
+        let info = self.run("INFO").text();
+        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().to_owned()
+    }
+
+    pub fn version(&self) -> (u32, u32) {
+        let numbers: Vec<u32> = self.info("redis_version").split('.').map(|part| part.parse().unwrap()).collect();
+        (numbers[0], numbers[1])
+    }
+
+    pub fn has(&self, command: &str) -> bool {
+        self.run(&format!("COMMAND INFO {command}")).items()[0] != Value::Nil
+    }
+
+    pub fn path(&self, file: &str) -> String {
+        self.dir.path().join(file).display().to_string()
+    }
+
+    pub fn save(&self) -> String {
+        self.run("SAVE");
+        self.path("dump.rdb")
+    }
+
+    pub fn kill(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+
+    pub fn start_empty(&mut self) {
+        let _ = fs::remove_file(self.path("dump.rdb"));
+        self.child = self.command.spawn().unwrap();
+        eventually("redis-server listens", || Wire::open(self.port).is_ok());
+    }
+}
+
+impl Drop for Redis {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// It runs beside the node's directory, so that the next one finds its state. Dropping it is `kill -9`.
+pub struct Importer {
+    child: Child,
+    out: PathBuf,
+}
+
+impl Importer {
+    pub fn start(source: &str, node: &Node, words: &str) -> Importer {
+        let out = node.dir.with_file_name("import.out");
+        let mut command = program();
+        command.args(["import", source, "--port", &node.port.to_string()]).args(words.split_whitespace());
+        command.stdout(File::create(&out).unwrap()).stderr(File::create(out.with_extension("err")).unwrap());
+        Importer { child: command.current_dir(out.parent().unwrap()).spawn().unwrap(), out }
+    }
+
+    pub fn signal(&self, name: &str) {
+        signal(self.child.id(), name);
+    }
+
+    fn said(&self) -> (String, String) {
+        (fs::read_to_string(&self.out).unwrap(), fs::read_to_string(self.out.with_extension("err")).unwrap())
+    }
+
+    pub fn until(mut self, wanted: &str) -> Importer {
+        let deadline = Instant::now() + PATIENCE + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
+        while !self.said().0.contains(wanted) {
+            let runs = self.child.try_wait().unwrap().is_none();
+            assert!(runs && Instant::now() < deadline, "no {wanted:?} in {:?}", self.said());
+            sleep(Duration::from_millis(20));
+        }
+        self
+    }
+
+    pub fn caught_up(self) -> Importer {
+        self.until("Caught up")
+    }
+
+    fn end(mut self, code: i32) -> (String, String) {
+        eventually("the import ends", || self.child.try_wait().unwrap().is_some());
+        assert_eq!(self.child.wait().unwrap().code(), Some(code), "{:?}", self.said());
+        self.said()
+    }
+
+    /// Its output.
+    pub fn succeeds(self) -> String {
+        self.end(0).0
+    }
+
+    /// Ends it as a user does at the switch; returns its output.
+    pub fn switch(self) -> String {
+        let importer = self.caught_up();
+        importer.signal("INT");
+        let said = importer.succeeds();
+        assert!(said.lines().last().unwrap().starts_with("Safe to switch"), "{said}");
+        said
+    }
+
+    /// Its error, which must be one line.
+    pub fn fails(self, with: &str) -> String {
+        let error = self.end(1).1;
+        assert!(error.lines().count() == 1 && error.contains(with), "{error}");
+        error
+    }
+}
+
+impl Drop for Importer {
+    fn drop(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+}
