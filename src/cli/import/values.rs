@@ -172,6 +172,7 @@ struct Writer<'a, 'job> {
     after_chunk: Vec<Args>,
     field_deadline: u64,
     pending: Peekable<std::vec::IntoIter<StreamId>>,
+    placeholders: u64,
     has_entries: bool,
     group: Bytes,
     consumer: Bytes,
@@ -191,6 +192,7 @@ impl<'a, 'job> Writer<'a, 'job> {
             after_chunk: Vec::new(),
             field_deadline: NEVER,
             pending: pending.into_iter().peekable(),
+            placeholders: 0,
             has_entries: false,
             group: Bytes::new(),
             consumer: Bytes::new(),
@@ -244,9 +246,13 @@ impl<'a, 'job> Writer<'a, 'job> {
                     self.push(args!["XGROUP", "DESTROY", self.key(), ""])?;
                 }
                 self.add_placeholders(None)?;
-                let (last, added, deleted) = (last_id.to_string(), entries_added.to_string(), max_deleted.to_string());
-                self.closing.push(args!["XSETID", self.key(), last, "ENTRIESADDED", added, "MAXDELETEDID", deleted]);
-                Ok(())
+                let set = args!["XSETID", self.key(), last_id.to_string(), "MAXDELETEDID", max_deleted.to_string()];
+                let with_added = |count: u64| [set.clone(), args!["ENTRIESADDED", count.to_string()]].concat();
+                if self.placeholders > 0 {
+                    self.closing.push(with_added(entries_added));
+                }
+                // Before the groups, since none can have read more entries than were added.
+                self.push(with_added(entries_added.saturating_add(self.placeholders)))
             }
             Item::Group { name, last_id, entries_read } => {
                 self.group = name.clone();
@@ -270,6 +276,7 @@ impl<'a, 'job> Writer<'a, 'job> {
     fn add_placeholders(&mut self, next: Option<StreamId>) -> Result<()> {
         while let Some(id) = self.pending.next_if(|id| next.is_none_or(|next| *id < next)) {
             self.push(args!["XADD", self.key(), id.to_string(), "", ""])?;
+            self.placeholders += 1;
             // Unlike XDEL, trimming leaves the highest deleted id alone, which XSETID cannot set back to 0.
             match next {
                 _ if self.has_entries => self.closing.push(args!["XDEL", self.key(), id.to_string()]),

@@ -34,7 +34,7 @@ const ODD: &str = "SET @empty ; SADD @short 1 -300; SADD @wide 1 -70000 92233720
     XGROUP CREATECONSUMER @gaps g idle; COPY @gaps @trimmed; XTRIM @trimmed MAXLEN 2; COPY @gaps @drained; \
     XTRIM @drained MAXLEN 0; XDEL @gaps 1-5 3-0; HSET @fields a 1 b 2 c 3; HEXPIRE @fields 50000 FIELDS 2 a b; \
     HSETEX @fields EX 40000 FIELDS 1 d 4; HEXPIRE @hash 50000 FIELDS 1 f7; HEXPIRE @hash 60000 FIELDS 1 f8; \
-    MSETEX 2 @m 1 @n 2 EX 50000";
+    COPY @trimmed @acked; XACK @acked g 1-5 2-0; MSETEX 2 @m 1 @n 2 EX 50000";
 
 /// Pipelines to one server, or to the three of [`Redis::cluster`].
 struct Pipes(Vec<(Wire, Vec<Vec<u8>>)>);

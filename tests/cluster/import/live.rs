@@ -64,6 +64,26 @@ fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
 }
 
 #[test]
+fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
+    let Some(mut sources) = Redis::cluster() else { return };
+    let (target, [bus], url) = (Cluster::of(1, &[]), free_ports(), sources[1].url());
+    let replica = Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &bus.to_string()]).unwrap();
+    sources.iter().for_each(|source| drop(source.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", replica.port))));
+    let [first, second] = [0, 1].map(|nth| sources[nth].run("CLUSTER MYID").text());
+    eventually("it replicates", || !replica.wire().call(&["CLUSTER", "REPLICATE", &first]).is_error());
+    eventually("it is in sync", || replica.info("master_link_status") == "up");
+    let importer = Importer::start(&url, &target.nodes[0], "").caught_up();
+    // The key lies in slot 3300.
+    sources[0].run("RPUSH b before; WAIT 2 0");
+    sources[0].kill();
+    replica.run("CLUSTER FAILOVER TAKEOVER");
+    eventually("it takes writes", || !replica.wire().say("RPUSH b after").is_error());
+    until_it_has(&target.nodes[0], "LRANGE b 0 -1", Value::Many(vec!["before".into(), "after".into()]));
+    sources[1].run(&format!("CLUSTER SETSLOT 16383 NODE {second}; CLUSTER BUMPEPOCH"));
+    importer.fails("slots have moved");
+}
+
+#[test]
 fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
     let Some(source) = Redis::start(&[]) else { return };
     let mut target = three_nodes();
