@@ -21,7 +21,7 @@ RUN cargo build --release --locked
 
 FROM debian:bookworm-slim
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends redis-tools \
+    && apt-get install --yes --no-install-recommends ca-certificates redis-tools \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --system --gid 999 redynamo \
     && useradd --system --uid 999 --gid redynamo --home-dir /data redynamo \

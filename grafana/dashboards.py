@@ -207,6 +207,11 @@ STORAGE = {
         graph("Reads from disk", "Rows that were not in memory and were asked of the store.", "ops", by_instance("rate(redynamo_row_cache_misses_total{S}[R])")),
         graph("Cache of blocks", "How full the store's cache of blocks is.", "percentunit", by_instance("redynamo_storage_cache_bytes{S} / redynamo_storage_cache_limit_bytes{S}")),
     ],
+    "Backups": [
+        graph("Age of the last good backup", "Time since each node's last verified backup began. Nodes that have made none are not shown.", "s",
+              by_instance("redynamo_backup_age_seconds{S} and redynamo_backup_last_success_time_seconds{S} > 0"), width=12),
+        graph("Failed backups", "1 while a node's latest backup has failed. DYNAMO.BACKUP on the node says why.", "none", by_instance("redynamo_backup_failed{S}"), width=12),
+    ],
 }
 
 BOARDS = {

@@ -116,6 +116,24 @@ groups:
           description: Nothing was concluded from it, and what was missed was put back. Still it must not happen.
           runbook_url: http://localhost:9090/user/RedynamoSyncMissedRows.md
 
+      - alert: RedynamoBackupFailed
+        expr: redynamo_backup_failed{job="redynamo"} == 1 and redynamo_backup_age_limit_seconds{job="redynamo"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The latest backup of {{ $labels.instance }} has failed"
+          description: Earlier backups are kept. DYNAMO.BACKUP on the node says why.
+          runbook_url: http://localhost:9090/user/RedynamoBackupFailed.md
+
+      - alert: RedynamoBackupTooOld
+        expr: redynamo_backup_age_seconds{job="redynamo"} > (redynamo_backup_age_limit_seconds{job="redynamo"} > 0)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has made no good backup for {{ $value | humanizeDuration }}"
+          description: It has missed a scheduled backup, and the next one is due.
+          runbook_url: http://localhost:9090/user/RedynamoBackupTooOld.md
+
       - alert: RedynamoCertificateExpiring
         expr: (redynamo_tls_certificate_expiry_time_seconds{job="redynamo"} > 0) - time() < 30 * 86400
         for: 0s

@@ -104,6 +104,26 @@ tests:
           - {labels: '{alertname="RedynamoSyncToDiskSlow"}', value: 1}
           - {labels: '{alertname="RedynamoWritesFailing"}', value: 1}
 
+  - name: hourly backups that fail are named, and a node without a schedule never
+    interval: 1m
+    input_series:
+      - {series: 'redynamo_backup_age_seconds{job="redynamo", instance="failing:1"}', values: "6900+60x10"}
+      - {series: 'redynamo_backup_age_limit_seconds{job="redynamo", instance="failing:1"}', values: "6900+60x4 3600+60x5"}
+      - {series: 'redynamo_backup_failed{job="redynamo", instance="failing:1"}', values: "1x10"}
+      - {series: 'redynamo_backup_age_seconds{job="redynamo", instance="good:1"}', values: "3300+60x5 60+60x4"}
+      - {series: 'redynamo_backup_age_limit_seconds{job="redynamo", instance="good:1"}', values: "6900+60x4 3600+60x5"}
+      - {series: 'redynamo_backup_failed{job="redynamo", instance="good:1"}', values: "0x10"}
+      - {series: 'redynamo_backup_age_seconds{job="redynamo", instance="manual:1"}', values: "90000+60x10"}
+      - {series: 'redynamo_backup_age_limit_seconds{job="redynamo", instance="manual:1"}', values: "0x10"}
+      - {series: 'redynamo_backup_failed{job="redynamo", instance="manual:1"}', values: "1x10"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="RedynamoBackupFailed", instance="failing:1"}', value: 1}
+          - {labels: '{alertname="RedynamoBackupTooOld", instance="failing:1"}', value: 1}
+
   - name: a certificate is named a month before it ends, and a node without one never
     interval: 1m
     input_series:

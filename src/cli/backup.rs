@@ -1,9 +1,9 @@
-//! `redynamo backup NAME`: has every node of a cluster write all that it holds, at the same time, and waits for all.
-//! `redynamo restore NAME [anew]`: has every node that has files of a backup take them in, and waits likewise.
+//! `redynamo backup`, `backups` and `restore`: they start the work on the nodes and wait for its end.
 
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::client::{Client, field, items, text};
@@ -13,51 +13,73 @@ use crate::resp::Reply;
 /// How often to ask whether a node is through.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Makes the backup `name`; answers what became of it at each node, and whether all have written theirs.
-pub(super) async fn make(entrance: &Entrance, client: &mut Client, name: &str) -> io::Result<(Reply, bool)> {
+/// The outcome of a backup or a restore.
+pub(super) struct Report {
+    /// One row for each node that took part.
+    pub(super) nodes: Vec<Reply>,
+    /// One line that says why it failed.
+    pub(super) failure: Option<String>,
+}
+
+impl Report {
+    fn new(nodes: Vec<Reply>, failed: &str) -> Report {
+        let error = nodes.iter().map(|row| field(row, "error")).find(|error| **error != Reply::Nil);
+        let failure = error.map(|error| format!("{failed}: {}", text(error).trim_start_matches("ERR ")));
+        Report { nodes, failure }
+    }
+}
+
+/// Has all nodes write the backup `name` at the same time.
+pub(super) async fn make(entrance: &Entrance, client: &mut Client, name: &str) -> io::Result<Report> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let begun =
         items(&members).iter().map(Node::of).map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
-    let (mut told, mut whole) = (Vec::new(), true);
-    for (begun, node) in begun.collect::<Vec<_>>() {
-        let written = match begun {
-            Ok(client) => wait(client).await,
-            Err(error) => Err(error),
-        };
-        whole &= written.as_ref().is_ok_and(|status| text(field(status, "stage")) == "written");
-        told.push(row(node, written));
-    }
-    Ok((Reply::Array(told), whole))
+    let rows = join_all(begun.map(|(begun, node)| async move { row(node, wait(begun, name).await) })).await;
+    Ok(Report::new(rows, "not all nodes have written theirs"))
 }
 
-/// Has the nodes that have files of the backup `name` take them in; answers what became of it at each, and whether all of them
-/// have, and any. `how` is `anew` if its keys are to be written anew.
-pub(super) async fn take_in(
+/// The backups that the node of `client` sees.
+pub(super) async fn list(client: &mut Client) -> io::Result<Reply> {
+    client.ask(&["DYNAMO.BACKUPS", "REFRESH"])?;
+    let listing = poll(client, "DYNAMO.BACKUPS").await?;
+    match field(&listing, "error") {
+        Reply::Nil => Ok(field(&listing, "backups").clone()),
+        error => Err(io::Error::other(text(error))),
+    }
+}
+
+/// Restores the backup `name`: through the node of `client` if the location is shared, else on the nodes that have
+/// files of it. `options` are those of `DYNAMO.RESTORE`.
+pub(super) async fn restore(
     entrance: &Entrance,
     client: &mut Client,
     name: &str,
-    how: &[&str],
-) -> io::Result<(Reply, bool)> {
+    options: &[&str],
+) -> io::Result<Report> {
+    let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let (mut told, mut whole) = (Vec::new(), true);
-    for node in items(&members).iter().map(Node::of) {
-        if !how.is_empty() && whole && !told.is_empty() {
-            // It has read the files of all nodes.
+    let asked = items(&members).iter().filter(|member| !shared || *field(member, "myself") == Reply::Bool(true));
+    let mut rows = Vec::new();
+    for node in asked.map(Node::of) {
+        let status = wait(begin(entrance, &node, &[&["DYNAMO.RESTORE", name], options].concat()), name).await;
+        let restored = status.iter().filter(|status| *field(status, "error") == Reply::Nil);
+        for file in restored.flat_map(|status| items(field(status, "skipped"))) {
+            eprintln!("{} is damaged and was left out", text(file));
+        }
+        let row = row(node.name, status);
+        // To write keys anew, one node reads the files of all.
+        let done = options.contains(&"anew") && *field(&row, "error") == Reply::Nil;
+        if shared || !text(field(&row, "error")).contains("there is no backup") {
+            rows.push(row);
+        }
+        if done {
             break;
         }
-        let taken = match begin(entrance, &node, &[&["DYNAMO.RESTORE", name], how].concat()) {
-            Ok(client) => wait(client).await,
-            Err(error) => Err(error),
-        };
-        let said = taken.as_ref().map_or_else(ToString::to_string, |status| text(field(status, "error")));
-        if said.contains("there is no backup") {
-            continue;
-        }
-        whole &= taken.as_ref().is_ok_and(|status| matches!(field(status, "error"), Reply::Nil));
-        told.push(row(node.name, taken));
     }
-    let any = !told.is_empty();
-    if any { Ok((Reply::Array(told), whole)) } else { Err(io::Error::other(format!("no node has a backup {name}"))) }
+    if rows.is_empty() {
+        return Err(io::Error::other(format!("no node has a backup {name}")));
+    }
+    Ok(Report::new(rows, "not all of it was taken in"))
 }
 
 fn begin(entrance: &Entrance, node: &Node, words: &[&str]) -> io::Result<Client> {
@@ -65,10 +87,18 @@ fn begin(entrance: &Entrance, node: &Node, words: &[&str]) -> io::Result<Client>
     client.ask(words).map(|_| client)
 }
 
-/// Waits until a node is through; answers how it stands then.
-async fn wait(mut client: Client) -> io::Result<Reply> {
+/// Waits until a node has finished its work on the backup `name`, and returns its status.
+async fn wait(begun: io::Result<Client>, name: &str) -> io::Result<Reply> {
+    let status = poll(&mut begun?, "DYNAMO.BACKUP").await?;
+    if text(field(&status, "name")) != name {
+        return Err(io::Error::other("the node has gone on to another backup; its log has the outcome of this one"));
+    }
+    Ok(status)
+}
+
+async fn poll(client: &mut Client, command: &str) -> io::Result<Reply> {
     loop {
-        let status = client.ask(&["DYNAMO.BACKUP"])?;
+        let status = client.ask(&[command])?;
         if text(field(&status, "running")) != "true" {
             return Ok(status);
         }

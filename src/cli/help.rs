@@ -65,6 +65,8 @@ macro_rules! pages {
     };
 }
 pages!(
+    "RedynamoBackupFailed",
+    "RedynamoBackupTooOld",
     "RedynamoCertificateExpiring",
     "RedynamoClockSkew",
     "RedynamoCompactionBacklog",

@@ -41,8 +41,9 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ("layout", "[show | plan | stage CHANGE | commit | revert]", "Show who owns how much, and stage changes of that"),
     ("transfers", "", "Follow a change until it is over"),
     ("where", "KEY", "Show which nodes own a key, and what each holds of it"),
-    ("backup", "NAME", "Have every node write all that it holds into a backup of that name"),
-    ("restore", "NAME [anew]", "Have the nodes that have a backup of that name take it in, or write its keys anew"),
+    ("backup", "NAME", "Have every node write a backup of that name, to a directory or a bucket"),
+    ("backups", "", "List the backups"),
+    ("restore", "NAME [anew] [partial]", "Restore a backup into a new cluster, or write its missing keys anew"),
     ("sync", "[now]", "Show when replicas were compared, or have them compared now"),
 ];
 
@@ -116,17 +117,19 @@ impl Order {
                 }
             }
             ["layout", "commit"] => self.change(client, &["DYNAMO.LAYOUT", "PLAN"], &["DYNAMO.LAYOUT", "COMMIT"]).await,
-            ["backup", name] => {
-                let (told, whole) = backup::make(entrance, client, name).await?;
-                self.show(&told);
-                if whole { Ok(true) } else { Err(io::Error::other("not all nodes have written theirs")) }
+            ["backup" | "restore", name, ..] if name.contains('/') => Err(io::Error::other(
+                "a backup has a name, such as 'nightly'; its directory or bucket is the nodes' setting backup-location",
+            )),
+            ["backup", name] => self.conclude(backup::make(entrance, client, name).await?),
+            ["backups"] => {
+                self.show(&backup::list(client).await?);
+                Ok(true)
             }
-            ["restore", name] | ["restore", name, "anew"] => {
-                let (told, whole) = backup::take_in(entrance, client, name, &words[2..]).await?;
-                self.show(&told);
-                if whole { Ok(true) } else { Err(io::Error::other("not all of it was taken in")) }
+            ["restore", name] | ["restore", name, "anew" | "partial"] | ["restore", name, "anew", "partial"] => {
+                self.conclude(backup::restore(entrance, client, name, &words[2..]).await?)
             }
-            ["restore", ..] => Err(io::Error::other("redynamo restore NAME [anew]")),
+            ["backups", ..] => Err(io::Error::other("redynamo backups")),
+            ["restore", ..] => Err(io::Error::other("redynamo restore NAME [anew] [partial]")),
             ["layout" | "transfers" | "where" | "sync" | "backup", ..] => {
                 let reply = ask(client, &words)?;
                 self.show(&reply);
@@ -138,6 +141,11 @@ impl Order {
                 self.change(client, &plan, &[&[name.as_str()][..], &words[1..]].concat()).await
             }
         }
+    }
+
+    fn conclude(&self, report: backup::Report) -> io::Result<bool> {
+        self.show(&Reply::Array(report.nodes));
+        report.failure.map_or(Ok(true), |why| Err(io::Error::other(why)))
     }
 
     /// Shows what a change would move, asks whether it shall be, and follows it to its end.

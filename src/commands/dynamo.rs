@@ -15,7 +15,7 @@ use super::help::help;
 use super::host::Host;
 use super::layout::{DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE};
 use super::list::at_index;
-use super::operate::{BACKUP, HINTS, HOT, NODES, RESTORE, SLOW, SYNC, TERMS};
+use super::operate::{BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SLOW, SYNC, TERMS};
 use super::session::{MAX_ZONES, Quorum, Session};
 use super::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 use super::stream::{Id, fields};
@@ -122,7 +122,7 @@ const HELP: Spec = sub("HELP", "", Run::Node(help)).doc("Lists the subcommands."
 
 const SUBCOMMANDS: &[Spec] = &[
     GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW, LAYOUT, TRANSFERS, JOIN,
-    LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP, RESTORE, HELP,
+    LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP, BACKUPS, RESTORE, HELP,
 ];
 
 /// The same commands, each as one word.
@@ -140,6 +140,7 @@ pub const DOTTED: &[Spec] = &[
     dotted(SYNC, "DYNAMO.SYNC"),
     dotted(TERMS, "DYNAMO.TERMS"),
     dotted(BACKUP, "DYNAMO.BACKUP"),
+    dotted(BACKUPS, "DYNAMO.BACKUPS"),
     dotted(RESTORE, "DYNAMO.RESTORE"),
     dotted(HOT, "DYNAMO.HOT"),
     dotted(SLOW, "DYNAMO.SLOW"),

@@ -36,10 +36,26 @@ pub enum Asked {
     Backups,
     /// Write what this node holds into a backup of this name.
     Backup(String),
-    /// Take in the backup of this name.
-    Restore(String, Return),
+    /// The backups that were found last.
+    BackupList {
+        /// Begin to look for them again.
+        refresh: bool,
+    },
+    /// Restore a backup.
+    Restore(Restore),
     /// Who owns what, and changes of that.
     Layout(OfLayout),
+}
+
+/// What is to be restored, and how.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restore {
+    /// The backup's name.
+    pub name: String,
+    /// With its history, or by new writes.
+    pub how: Return,
+    /// Go on although files are missing or damaged.
+    pub partial: bool,
 }
 
 /// How a backup comes back.
@@ -90,15 +106,23 @@ pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Run::Node(terms))
 
 pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Run::Node(backup))
     .doc(
-        "Begins to write all that this node holds into the directory backups of its data; without a name, tells how far it is.",
+        "Begins to write all that this node holds into a backup, and verifies it; without a name, tells how far it is.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(super) const RESTORE: Spec = sub("RESTORE", "name [ANEW]", Run::Node(restore))
+pub(super) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Run::Node(backups))
     .doc(
-        "Begins to take in a backup for all owners; ANEW also brings back keys that have been deleted since.",
+        "Lists the backups that this node found at the last REFRESH, which reads their location in the background.",
+        SINCE,
+        "O(N), N the number of backups",
+    )
+    .arity(-2)
+    .flags(Flags::ADMIN);
+pub(super) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTIAL]", Run::Node(restore))
+    .doc(
+        "Begins to restore a backup; ANEW also brings back keys deleted since, PARTIAL accepts missing or damaged files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -159,12 +183,20 @@ fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     answer(host, asked)
 }
 
+fn backups(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let refresh = rest.take("REFRESH");
+    rest.finish()?;
+    answer(host, Asked::BackupList { refresh })
+}
+
 fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let name = backup_name(rest.expect()?)?;
     let how = if rest.take("ANEW") { Return::Anew } else { Return::AsItWas };
+    let partial = rest.take("PARTIAL");
     rest.finish()?;
-    answer(host, Asked::Restore(name, how))
+    answer(host, Asked::Restore(Restore { name, how, partial }))
 }
 
 /// A name, never a path: whoever asks chooses among backups, not among the machine's files.
@@ -227,6 +259,7 @@ pub(super) mod tests {
     #[test]
     fn what_an_operator_types_is_what_the_node_is_asked() {
         let partition = Partition(12);
+        let restore = |how, partial| Asked::Restore(Restore { name: "nightly_1".into(), how, partial });
         for (line, expected) in [
             ("DYNAMO NODES", Asked::Nodes),
             ("dynamo.hints", Asked::Hints),
@@ -243,8 +276,10 @@ pub(super) mod tests {
             ("DYNAMO TERMS 12", Asked::Terms(Some(partition))),
             ("DYNAMO.BACKUP", Asked::Backups),
             ("DYNAMO BACKUP of-2026.12", Asked::Backup("of-2026.12".into())),
-            ("DYNAMO.RESTORE nightly_1", Asked::Restore("nightly_1".into(), Return::AsItWas)),
-            ("DYNAMO RESTORE nightly_1 anew", Asked::Restore("nightly_1".into(), Return::Anew)),
+            ("DYNAMO.RESTORE nightly_1", restore(Return::AsItWas, false)),
+            ("DYNAMO RESTORE nightly_1 anew", restore(Return::Anew, false)),
+            ("DYNAMO RESTORE nightly_1 anew partial", restore(Return::Anew, true)),
+            ("DYNAMO.BACKUPS refresh", Asked::BackupList { refresh: true }),
         ] {
             assert_eq!(asked(line), Ok(expected), "{line}");
         }

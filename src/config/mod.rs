@@ -9,12 +9,14 @@
 //! Deliberately absent: what a setting does. No socket is bound, no file is opened for data and no log is written here,
 //! except that a directive without meaning here is named once in the log.
 
+mod backup;
 mod error;
 pub mod example;
 mod facts;
 mod later;
 mod redis;
 mod rewrite;
+mod schedule;
 mod settings;
 pub mod source;
 mod special;
@@ -27,7 +29,9 @@ pub mod users;
 mod value;
 mod words;
 
+pub use backup::{BackupConfig, BucketConfig, SharedLocation};
 pub use error::{ConfigError, Origin, nearest_of};
+pub use schedule::Schedule;
 pub use settings::Settings;
 pub use source::{Sources, without};
 pub use statement::decode;

@@ -3,6 +3,7 @@
 
 use super::later;
 use super::redis;
+use super::schedule;
 use super::special;
 use super::value::Kind;
 use Change::{Fixed, Live, Protected};
@@ -150,6 +151,7 @@ pub static GROUPS: &[Group] = &[
     Group { title: "Cluster", rows: CLUSTER },
     Group { title: "Quorums", rows: QUORUMS },
     Group { title: "Data", rows: DATA },
+    Group { title: "Backups", rows: BACKUPS },
     Group { title: "Background work", rows: BACKGROUND },
     Group { title: "Clients", rows: CLIENTS },
     Group { title: "Security", rows: SECURITY },
@@ -248,6 +250,31 @@ const DATA: &[Directive] = &[
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
         .doc("Memory for the cache of rows; the data itself is on disk, never evicted. 0: chosen automatically."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
+];
+
+const BACKUPS: &[Directive] = &[
+    ours("backup-location", Kind::Text, "", Fixed)
+        .doc("s3://BUCKET/PREFIX, or a directory that all nodes share. Empty: backups/ in each node's own dir."),
+    ours("backup-schedule", Kind::Words(schedule::words), "", Live)
+        .doc("When to make backups: a cron expression in UTC, such as 0 3 * * * or @hourly. Empty: never."),
+    ours("backup-keep", int(0, INT), "7", Live)
+        .doc("Complete scheduled backups to keep; older scheduled ones are removed. 0: keep all."),
+    ours("backup-s3-endpoint", Kind::Text, "", Fixed)
+        .doc("URL of the S3 service. Empty: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's for the region."),
+    ours("backup-s3-region", Kind::Text, "", Fixed)
+        .doc("Region of the bucket. Empty: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1."),
+    ours("backup-s3-url-style", Kind::Choice(&["auto", "path", "virtual"]), "auto", Fixed)
+        .doc("Where the bucket's name goes: path, or virtual for the host name. auto: path if an endpoint is given."),
+    ours("backup-s3-access-key", Kind::Text, "", Live)
+        .concealed()
+        .doc("Id of the access key. Empty: AWS_ACCESS_KEY_ID, with AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."),
+    ours("backup-s3-secret-key", Kind::Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
+    ours("backup-s3-secret-key-file", Kind::Text, "", Live).doc("File that holds backup-s3-secret-key."),
+    ours("backup-s3-session-token", Kind::Text, "", Live).concealed().doc("Token of temporary credentials."),
+    ours("backup-s3-ca-cert-file", Kind::Text, "", Fixed)
+        .doc("Certificate authorities to trust for the S3 service. Empty: AWS_CA_BUNDLE, or those of the system."),
+    ours("backup-s3-part-size", bytes(5 * MEBIBYTE, 1024 * MEBIBYTE), "16777216", Live)
+        .doc("Size of the parts of an upload. One is held in memory, and a node's file can have 10,000."),
 ];
 
 const BACKGROUND: &[Directive] = &[

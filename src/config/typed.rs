@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::backup::BackupConfig;
 use super::facts;
 use super::statement::decode;
 use super::table::{self, Directive};
@@ -24,9 +25,20 @@ pub(super) struct Values {
     given: BTreeMap<&'static str, String>,
     /// Secrets that were read from files, by the name of their own setting.
     from_files: BTreeMap<&'static str, Secret>,
+    /// The `AWS_*` variables. They are no settings, so that `CONFIG REWRITE` never writes them into a file.
+    aws_variables: BTreeMap<String, Secret>,
 }
 
 impl Values {
+    pub(super) fn note_aws_variables(&mut self, environment: &[(String, String)]) {
+        let set = environment.iter().filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
+        self.aws_variables = set.map(|(name, value)| (name.clone(), Secret::new(value.clone()))).collect();
+    }
+
+    pub(super) fn aws_variable(&self, name: &str) -> Option<&Secret> {
+        self.aws_variables.get(name)
+    }
+
     /// The text of a setting.
     pub(super) fn text(&self, directive: &Directive) -> &str {
         self.given.get(directive.name).map_or(directive.default, String::as_str)
@@ -53,7 +65,7 @@ impl Values {
         self.named(name).to_owned()
     }
 
-    fn optional(&self, name: &'static str) -> Option<String> {
+    pub(super) fn optional(&self, name: &'static str) -> Option<String> {
         Some(self.owned(name)).filter(|text| !text.is_empty())
     }
 
@@ -110,7 +122,7 @@ pub(super) struct Unfit {
 }
 
 impl Unfit {
-    fn new(name: &'static str, why: impl Into<String>) -> Unfit {
+    pub(super) fn new(name: &'static str, why: impl Into<String>) -> Unfit {
         Unfit { name, why: why.into() }
     }
 }
@@ -192,6 +204,8 @@ pub struct Config {
     pub maxmemory: Option<u64>,
     /// Databases that SELECT can choose from.
     pub databases: u32,
+    /// Where backups are kept, and when they are made.
+    pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
     pub background_throttle: bool,
     /// What 99 of 100 commands should not exceed; `None`: derived.
@@ -334,6 +348,7 @@ impl Config {
             disk_stall_timeout: values.seconds("disk-stall-timeout")?,
             maxmemory: Some(values.number("maxmemory")?).filter(|bytes| *bytes > 0),
             databases: values.number("databases")?,
+            backup: BackupConfig::read(values)?,
             background_throttle: values.yes("background-throttle"),
             background_limit: Some(values.milliseconds("background-limit-ms")?).filter(|limit| !limit.is_zero()),
             background_floor: values.number("background-floor")?,

@@ -306,6 +306,11 @@ families! {
     CLIENT_INPUT_BYTES: Counter = "redynamo_client_input_bytes_total" [], "Bytes received from clients.";
     CLIENT_OUTPUT_BYTES: Counter = "redynamo_client_output_bytes_total" [], "Bytes sent to clients.";
 
+    BACKUP_AGE: Gauge = "redynamo_backup_age_seconds" [], "Time since this node's last verified backup began; since the node started if it has made none.";
+    BACKUP_AGE_LIMIT: Gauge = "redynamo_backup_age_limit_seconds" [], "Time since the last but one time of backup-schedule: a greater age means that a backup was missed; 0 without a schedule.";
+    BACKUP_TIME: Gauge = "redynamo_backup_last_success_time_seconds" [], "When this node's last verified backup began, in seconds since the epoch; 0 if it has made none.";
+    BACKUP_FAILED: Gauge = "redynamo_backup_failed" [], "1 if this node's latest attempt at a backup has failed.";
+
     NODES: Gauge = "redynamo_nodes" ["state"], "Members as this node sees them: live or down.";
     LONELY: Gauge = "redynamo_lonely" [], "1 if the node had live peers and now none of the other members answers.";
     LAYOUT_DISPUTES: Gauge = "redynamo_layout_disputes" [], "Members that know the same members as this node and have another layout.";

@@ -11,27 +11,63 @@
 mod anew;
 mod frame;
 mod history;
+mod listing;
+mod restore;
+mod site;
+mod write;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use self::frame::{Frame, page_of};
+pub use self::listing::Listing;
+use self::site::Site;
 use super::Node;
-use crate::base::id::{Db, Region};
-use crate::causality::Cell;
-use crate::commands::operate::Return;
+use crate::config::BackupConfig;
 use crate::env::blocking;
-use crate::model::RowKey;
-use crate::replica::Copied;
-use crate::replication::admission::Work;
-use crate::storage::backup::{BackupReader, BackupWriter, Place};
+use crate::storage::backup::catalog::DATA;
+use crate::storage::backup::{BackupReader, Place};
+use crate::storage::{Change, Space};
 
-const EXTENSION: &str = "backup";
+/// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
+const LAST_GOOD_KEY: &[u8] = b"last-backup";
+
+#[derive(Debug, thiserror::Error)]
+enum BackupError {
+    #[error("{path}: {source}")]
+    Io { path: String, source: io::Error },
+    #[error("{path} is damaged: {source}")]
+    Damaged { path: String, source: io::Error },
+    #[error("{0}; add 'partial' to restore the other files")]
+    NeedsPartial(Box<BackupError>),
+    #[error("the backup is incomplete: too many nodes have no verified file in it; add 'partial' to restore the rest")]
+    Incomplete,
+    #[error("every file of the backup is damaged")]
+    AllDamaged,
+    #[error("another cluster has a backup of this name in backup-location: choose another name")]
+    NameTaken,
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+impl From<BackupError> for String {
+    fn from(error: BackupError) -> String {
+        error.to_string()
+    }
+}
+
+/// How this node's backups have gone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastBackup {
+    /// When the last verified one began, in milliseconds since the Unix epoch.
+    pub good_ms: Option<u64>,
+    /// Whether the latest attempt since the node started has failed.
+    pub failed: bool,
+}
 
 /// What is being done with backups, or was done last.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,6 +86,19 @@ pub struct BackupStatus {
     pub rows: u64,
     /// Why it failed.
     pub error: Option<String>,
+    /// Damaged files that a partial restore left out.
+    pub skipped: Vec<String>,
+}
+
+impl BackupStatus {
+    /// Whether a backup or a restore is under way.
+    pub fn is_running(&self) -> bool {
+        self.began_ms > 0 && self.ended_ms == 0
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        self.is_running() && self.stage != Stage::Writing
+    }
 }
 
 /// How far it is.
@@ -58,9 +107,9 @@ pub enum Stage {
     /// Nothing was ever asked for.
     #[default]
     None,
-    /// Being written.
+    /// Being written, or read back.
     Writing,
-    /// Written.
+    /// Written and verified.
     Written,
     /// Being taken in.
     Reading,
@@ -90,43 +139,46 @@ impl Node {
         self.backup.lock().clone()
     }
 
-    /// Begins to write all that this node holds into the backup `name`.
+    /// How this node's backups have gone.
+    pub fn last_backup(&self) -> LastBackup {
+        *self.backup_record().lock()
+    }
+
+    /// Records an attempt: when it began if it succeeded, `None` if it failed.
+    pub fn note_backup(&self, good_ms: Option<u64>) {
+        let mut last = self.backup_record().lock();
+        *last = LastBackup { good_ms: good_ms.or(last.good_ms), failed: good_ms.is_none() };
+        let Some(good_ms) = good_ms else { return };
+        let change = Change::put(Space::Node, LAST_GOOD_KEY, good_ms.to_be_bytes().to_vec());
+        if let Err(error) = self.replica().committer().submit([change], &[]) {
+            tracing::warn!("the time of the last backup could not be stored: {error}");
+        }
+    }
+
+    fn backup_record(&self) -> &Mutex<LastBackup> {
+        self.last_backup.get_or_init(|| {
+            let stored = self.replica().store().get(Space::Node, LAST_GOOD_KEY).ok().flatten();
+            let good_ms = stored.and_then(|raw| raw.first_chunk().copied()).map(u64::from_be_bytes);
+            Mutex::new(LastBackup { good_ms, failed: false })
+        })
+    }
+
+    /// Begins to write all that this node holds into the backup `name`. It leaves `reserve` bytes free on the disk of
+    /// the data.
     ///
     /// # Errors
     /// The whole text for the client.
-    pub fn begin_backup(self: &Arc<Self>, name: &str) -> Result<(), String> {
+    pub fn begin_backup(self: &Arc<Self>, name: &str, config: BackupConfig, reserve: u64) -> Result<(), String> {
         if self.replica().is_amnesiac() {
             return Err(
                 "ERR this node may have forgotten what it held and has not caught up: back up another one".into()
             );
         }
-        let path = self.options.backups.join(name).join(format!("{}.{EXTENSION}", self.me));
-        self.begin(name, Stage::Writing, move |node| async move { node.write_backup(path).await })
-    }
-
-    /// Begins to take in the backup `name`: the files that are here, or, to write its keys anew, those of all nodes.
-    ///
-    /// # Errors
-    /// The whole text for the client; also if all of it would stay deleted.
-    pub fn begin_restore(self: &Arc<Self>, name: &str, how: Return) -> Result<(), String> {
-        if how == Return::Anew {
-            let of = name.to_owned();
-            return self.begin(name, Stage::Reading, move |node| async move { node.write_keys_of(&of).await });
-        }
-        let files = files_of(&self.options.backups.join(name))
-            .map_err(|error| format!("ERR there is no backup {name}: {error}"))?;
-        if let Some(why) = files.iter().find_map(|file| self.would_stay_deleted(file)) {
-            let why = format!("{why}: 'DYNAMO.RESTORE {name} ANEW' writes its keys anew");
-            let refused = why.clone();
-            self.begin(name, Stage::Reading, move |_| async move { Err(refused) })?;
-            return Err(format!("ERR {why}"));
-        }
-        self.begin(name, Stage::Reading, move |node| async move {
-            let mut regions = BTreeSet::new();
-            for file in files {
-                regions.extend(node.read_backup(file).await?);
-            }
-            node.spread_restored(regions).await;
+        let owned = name.to_owned();
+        self.begin(name, Stage::Writing, move |node| async move {
+            let site = Site { location: node.location(&config, reserve).await?, name: owned };
+            node.write_backup(&site, &config).await?;
+            tracing::info!("Backup {} was written to {} and verified", site.name, site.location);
             Ok(())
         })
     }
@@ -142,7 +194,7 @@ impl Node {
         F: Future<Output = Result<(), String>> + Send,
     {
         let mut status = self.backup.lock();
-        if status.began_ms > 0 && status.ended_ms == 0 {
+        if status.is_running() {
             return Err(format!("ERR this node is still {} the backup {}", status.stage.name(), status.name));
         }
         *status = BackupStatus { stage, name: name.to_owned(), began_ms: self.env.now_ms(), ..BackupStatus::default() };
@@ -151,6 +203,9 @@ impl Node {
             let done = work(node.clone()).await;
             let mut status = node.backup.lock();
             status.ended_ms = node.env.now_ms().max(1);
+            if stage == Stage::Writing {
+                node.note_backup(done.is_ok().then_some(status.began_ms));
+            }
             match done {
                 Ok(()) if stage == Stage::Writing => status.stage = Stage::Written,
                 Ok(()) => status.stage = Stage::Restored,
@@ -161,69 +216,6 @@ impl Node {
             }
         }));
         Ok(())
-    }
-
-    async fn write_backup(self: &Arc<Self>, path: PathBuf) -> Result<(), String> {
-        let origin =
-            Frame::Origin { cluster: self.membership().cluster, partitions: self.replica().partitions() }.encoded();
-        let mut writer = self
-            .off(move || {
-                let mut writer = BackupWriter::create(&path)?;
-                writer.put(&origin)?;
-                io::Result::Ok(writer)
-            })
-            .await?;
-        let replica = self.replica();
-        // While owners change, what others have by now is kept here until it is written: their backup may have begun before they did.
-        let regions: Vec<_> = replica.regions().map(|region| (region, replica.pin(region))).collect();
-        for (region, _pinned) in regions {
-            let replica = self.replica().clone();
-            let Some(Copied { known, mut rows }) = self.off(move || replica.copy_region(region)).await? else {
-                continue;
-            };
-            let begins = Frame::Region(region, known).encoded();
-            writer = self.off(move || writer.put(&begins).map(|()| writer)).await?;
-            loop {
-                let (page, rest) = self.off(move || page_of(&mut rows).map(|page| (page, rows))).await?;
-                if page.is_empty() {
-                    break;
-                }
-                let (count, frame) = (page.len(), Frame::Rows(page).encoded());
-                self.coordinator.admission.take_rows(Work::Repair, count, frame.len()).await;
-                (writer, rows) = self.off(move || writer.put(&frame).map(|()| (writer, rest))).await?;
-                self.backup.lock().rows += count as u64;
-            }
-            self.backup.lock().regions += 1;
-        }
-        self.off(move || writer.finish()).await
-    }
-
-    /// Why nothing would come of taking in a file, as far as its beginning tells: what it holds was deleted here since. Damage is
-    /// for whoever reads all of it to find.
-    fn would_stay_deleted(&self, path: &Path) -> Option<String> {
-        let mut reader = BackupReader::open(path).ok()?;
-        loop {
-            match Frame::decode(reader.read().ok()??).ok()? {
-                Frame::Origin { cluster, .. } if cluster == self.membership().cluster => {
-                    return Some(
-                        "it was made in this very cluster, where what was deleted since stays deleted".to_owned(),
-                    );
-                }
-                Frame::Rows(rows) => {
-                    let partitions = self.replica().partitions();
-                    let removed = |(row, cell): &&(Bytes, Cell)| {
-                        let region = RowKey::token_of(row)
-                            .zip(row.first())
-                            .map(|(token, db)| Region { db: Db(*db), partition: partitions.of_token(token) });
-                        region.is_some_and(|region| self.replica().has_removed(region, row, cell).unwrap_or(false))
-                    };
-                    let gone = rows.iter().filter(removed).count();
-                    return (gone * 2 > rows.len())
-                        .then(|| "most of it was deleted here since, and would stay deleted".to_owned());
-                }
-                _ => {}
-            }
-        }
     }
 
     /// Runs what blocks on the disk elsewhere, and says an error as a text.
@@ -240,7 +232,7 @@ impl Node {
 fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
-    files.retain(|file| file.extension().is_some_and(|extension| extension == EXTENSION));
+    files.retain(|file| file.to_string_lossy().ends_with(DATA));
     files.sort();
     if files.is_empty() { Err(io::Error::new(io::ErrorKind::NotFound, "no file of it is whole")) } else { Ok(files) }
 }

@@ -192,6 +192,10 @@ impl Node {
 
     /// For how long this node is to forget nothing when that took so long. Where nobody waits there is no need.
     fn rest_after(&self, took: Duration) -> Duration {
+        if self.backup.lock().is_restoring() {
+            // A restore waits for this, and the usual rest would add seconds to it for every region.
+            return Duration::ZERO;
+        }
         let view = self.coordinator.view.load();
         let owns_any = || view.ring.partitions().iter().any(|partition| view.owns(partition));
         match self.coordinator.admission.slice().foreground.is_some() && owns_any() {

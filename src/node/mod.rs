@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::{BackupStatus, Stage};
+pub use self::backup::{BackupStatus, LastBackup, Listing, Stage};
 pub use self::current::CurrentNode;
 pub use self::describe::Describes;
 pub use self::layout::{Transfer, Wish};
@@ -113,6 +113,9 @@ pub struct Node {
     verified: Verified,
     /// What is being done with backups.
     backup: Mutex<BackupStatus>,
+    /// Read from the store when it is first needed.
+    last_backup: OnceLock<Mutex<LastBackup>>,
+    listing: Mutex<Listing>,
     gaps: Gaps,
     /// Why this node is no member any more.
     dismissed: OnceLock<String>,
@@ -180,6 +183,8 @@ impl Node {
             outlived: AtomicBool::new(false),
             verified: Verified::new(),
             backup: Mutex::default(),
+            last_backup: OnceLock::new(),
+            listing: Mutex::default(),
             gaps: Gaps::new(),
             dismissed: OnceLock::new(),
             dismissal: Notify::new(),

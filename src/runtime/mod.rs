@@ -20,6 +20,7 @@ mod meeting;
 mod peers;
 mod pidfile;
 mod protection;
+mod schedule;
 mod sockets;
 pub mod supervisor;
 mod vacant;
@@ -197,6 +198,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     tokio::spawn(server.clone().sample_loop());
     tokio::spawn(server.clone().watch_slots());
     tokio::spawn(server.clone().finish_orphans());
+    tokio::spawn(schedule::run(server.clone()));
     if let Some(collector) = config.trace_collector.clone() {
         tokio::spawn(server.clone().export_spans(collector));
     }

@@ -40,6 +40,7 @@ impl Server {
         self.commits(&mut page);
         storage(&self.node().replica().store().usage(), &mut page);
         self.disk(&mut page);
+        self.backup_age(&mut page);
         process(&Process::read(), &mut page);
         if self.settings.config().metrics_redis_compat {
             redis::show(self, &mut page);
@@ -98,6 +99,18 @@ impl Server {
         page.whole(&m::PLAIN_LINKS, &[], self.tls.plain_links());
         page.count(&m::CLIENT_INPUT_BYTES, &[], stats.total(|all| &all.input_bytes));
         page.count(&m::CLIENT_OUTPUT_BYTES, &[], stats.total(|all| &all.output_bytes));
+    }
+
+    fn backup_age(&self, page: &mut Page) {
+        let (last, now) = (self.node().last_backup(), self.now_ms() / 1000);
+        let good = last.good_ms.map(|ms| ms / 1000);
+        // The backup of the latest scheduled time may still be running, so the one before it sets the limit.
+        let config = self.settings.config();
+        let due = config.backup.schedule.as_ref().and_then(|times| times.before(times.before(now + 1)?));
+        page.whole(&m::BACKUP_AGE, &[], good.map_or(self.started.elapsed().as_secs(), |at| now.saturating_sub(at)));
+        page.whole(&m::BACKUP_AGE_LIMIT, &[], due.map_or(0, |at| now.saturating_sub(at)));
+        page.whole(&m::BACKUP_TIME, &[], good.unwrap_or(0));
+        page.whole(&m::BACKUP_FAILED, &[], last.failed.into());
     }
 
     fn cluster(&self, page: &mut Page) {

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 use super::Server;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::Standing;
@@ -13,7 +15,7 @@ use crate::cluster::{ClusterView, Membership, Opinion, Place};
 use crate::commands::host::Host;
 use crate::commands::operate::{Asked, Scope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupStatus, Unverified};
+use crate::node::{BackupStatus, Listing, Unverified};
 use crate::replica::HintStats;
 use crate::replication::admission::Slice;
 use crate::replication::trace::shown;
@@ -35,8 +37,11 @@ impl Server {
             Asked::SyncOf(partition) => self.sync_of(*partition),
             Asked::SyncNow(scope) => self.begin_sync(scope),
             Asked::Backups => Ok(self.backups()),
-            Asked::Backup(name) => self.node().begin_backup(name).map(|()| Reply::ok()),
-            Asked::Restore(name, how) => self.node().begin_restore(name, *how).map(|()| Reply::ok()),
+            Asked::Backup(name) => self.begin_backup(name).map(|()| Reply::ok()),
+            Asked::BackupList { refresh } => Ok(self.backup_list(*refresh)),
+            Asked::Restore(restore) => {
+                self.node().begin_restore(restore.clone(), self.settings.config().backup.clone()).map(|()| Reply::ok())
+            }
             Asked::Layout(asked) => self.answer_of_layout(asked),
         }
     }
@@ -152,7 +157,8 @@ impl Server {
 
     /// What is being done with backups, or was done last.
     fn backups(&self) -> Reply {
-        let BackupStatus { stage, name, began_ms, ended_ms, regions, rows, error } = self.node().backup_status();
+        let BackupStatus { stage, name, began_ms, ended_ms, regions, rows, error, skipped } =
+            self.node().backup_status();
         let text = |text: String| if text.is_empty() { Reply::Nil } else { Reply::bulk(text) };
         let end = if ended_ms > 0 { ended_ms } else { self.now_ms() };
         Reply::map([
@@ -163,6 +169,46 @@ impl Server {
             ("regions", int(regions)),
             ("rows", int(rows)),
             ("error", text(error.unwrap_or_default())),
+            ("skipped", Reply::array(skipped.into_iter().map(Reply::bulk))),
+            ("shared", Reply::Bool(self.settings.config().backup.location.is_some())),
+            ("last-good-ms", self.node().last_backup().good_ms.map_or(Reply::Nil, int)),
+        ])
+    }
+
+    /// Begins a backup with the present settings.
+    ///
+    /// # Errors
+    /// The whole text for the client.
+    pub fn begin_backup(&self, name: &str) -> Result<(), String> {
+        // The margin makes the backup fail before writes of clients do.
+        let least = self.disk.lock().least;
+        self.node().begin_backup(name, self.settings.config().backup.clone(), least.saturating_add(least / 4))
+    }
+
+    fn backup_list(&self, refresh: bool) -> Reply {
+        let config = &self.settings.config().backup;
+        if refresh {
+            self.node().list_backups(config.clone());
+        }
+        let Listing { running, entries, error } = self.node().backup_listing();
+        let backups = entries.iter().map(|entry| {
+            let began = entry.manifests.iter().map(|manifest| manifest.began_ms / 1000).min();
+            let began = began.and_then(|second| Timestamp::from_second(second.cast_signed()).ok());
+            let bytes = entry.manifests.iter().map(|manifest| manifest.summary.bytes).fold(0, u64::saturating_add);
+            Reply::map([
+                ("name", Reply::bulk(entry.name.clone())),
+                ("began", began.map_or(Reply::Nil, |time| Reply::bulk(time.to_string()))),
+                ("nodes", entry.newest().map_or(Reply::Nil, |newest| int(newest.owners.len() as u64))),
+                ("verified", int(entry.manifests.len() as u64)),
+                ("bytes", int(bytes)),
+                // In its own directory a node does not see the files of the others.
+                ("complete", if config.location.is_some() { Reply::Bool(entry.is_complete()) } else { Reply::Nil }),
+            ])
+        });
+        Reply::map([
+            ("running", Reply::Bool(running)),
+            ("error", error.map_or(Reply::Nil, Reply::bulk)),
+            ("backups", Reply::array(backups)),
         ])
     }
 

@@ -22,7 +22,7 @@ fn wait_for_backup(wire: &mut Wire) -> Value {
     }
 }
 
-fn fill(wire: &mut Wire) {
+pub fn fill(wire: &mut Wire) {
     for key in 0..300 {
         wire.say(&format!("SET string:{key} {key}"));
     }
@@ -48,7 +48,7 @@ fn fill(wire: &mut Wire) {
 }
 
 /// All that people can see.
-fn seen(wire: &mut Wire) -> BTreeMap<String, String> {
+pub fn seen(wire: &mut Wire) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
     let mut say = |line: &str| {
         let reply = wire.say(line);
@@ -236,7 +236,7 @@ fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
+use super::bucket::{fails, succeeds};
 use super::process::{ALONE, Cluster, Node, PATIENCE};
 use super::skip::skip;
 use super::wire::{Value, Wire, request};
@@ -107,6 +108,35 @@ fn check_keys(wire: &mut Wire, count: usize) {
     for n in 0..count {
         assert_eq!(wire.call(&["STRLEN", &format!("key:{n}")]), Value::Int(4000), "key:{n}, which was acknowledged");
     }
+}
+
+#[test]
+fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
+    let Some((_dir, disk, node)) = on_a_small_disk(128, &["--disk-free-min", "16mb"]) else { return };
+    let files =
+        || fs::read_dir(node.dir.join("backups/b")).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap());
+    succeeds(&node, "backup b");
+    let before: Vec<_> = files().collect();
+    for key in 0..40 {
+        node.wire().call(&["SET", &format!("key:{key}"), &"x".repeat(100_000)]);
+    }
+    disk.fill(23 << 20);
+    wait_until("the node has looked at its disk", || (1..24 << 20).contains(&node.figure("redynamo_disk_free_bytes")));
+    fails(&node, "backup b", "the disk is too full");
+    assert!(files().eq(before) && takes_writes(node.port));
+}
+
+#[test]
+fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 2) else { return };
+    let mut node = Node::new(dir.path(), "single", &["--backup-location", disk.path.to_str().unwrap()]);
+    node.serve().wire().call(&["SET", "key", &"x".repeat(500_000)]);
+    disk.fill(100_000);
+    fails(&node, "backup b", "No space left on device");
+    assert!(!disk.path.join("b").exists());
+    disk.free();
+    succeeds(&node, "backup b");
 }
 
 #[test]

@@ -181,6 +181,13 @@ def refused(run):
             connection.recv(100)
 
 
+def backups(run):
+    """One node makes a backup and another cannot, because a file is in the way: two panels show that."""
+    (run.two.home / "data" / "backups").touch()
+    for node in (run.one, run.two):
+        node.wire().ask("DYNAMO.BACKUP", "nightly")
+
+
 def dead(run):
     run.begin("RedynamoNodeDown", "RedynamoQuorumAtRisk", "RedynamoHintsPilingUp")
     run.three.kill()
@@ -236,7 +243,7 @@ def machines(run):
     run.three.free_disk()
 
 
-FAULTS = [slow, crowded, refused, dead, paused, cut, machines]
+FAULTS = [slow, crowded, refused, backups, dead, paused, cut, machines]
 
 
 def expressions():

@@ -5,17 +5,16 @@
 //! version stays unless one of the files has seen it go.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::super::Node;
 use super::frame::Frame;
-use super::read_frame;
+use super::{Site, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
 use crate::cluster::OUTLOOKS;
@@ -24,7 +23,7 @@ use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
 use crate::replication::admission::Work;
 use crate::ring::partition::Partitions;
-use crate::storage::backup::Place;
+use crate::storage::backup::{BackupReader, Place};
 
 /// Keys that are written side by side.
 const KEYS_AT_ONCE: usize = 32;
@@ -41,15 +40,13 @@ struct Files {
     /// Where all of them are.
     region: Option<Region>,
     hiding: Hiding,
+    /// The first row of the next key.
+    ahead: Option<(Bytes, Cell)>,
 }
 
 /// One file of a backup.
 struct FileOf {
-    node: NodeId,
-    /// Which of that node's.
-    number: u32,
-    /// Where its next frame begins; none behind the last.
-    place: Option<Place>,
+    source: Source,
     /// Rows that were read and not taken yet.
     rows: VecDeque<(Bytes, Cell)>,
     /// What its node knew of the region that all files are in; none if that was nothing.
@@ -58,25 +55,52 @@ struct FileOf {
     ahead: Option<(Region, Snapshot)>,
 }
 
+/// Where the frames of a file come from.
+enum Source {
+    /// One of the files in a node's own directory, and where its next frame begins.
+    Node { node: NodeId, number: u32, place: Place },
+    /// A file in the shared location.
+    Shared(Site, BackupReader),
+    /// The file has been read to its end.
+    Ended,
+}
+
 impl Node {
-    /// Writes the keys of a backup anew, but those that are there.
+    /// Writes anew the missing keys of a backup that lies in the nodes' own directories.
     pub(super) async fn write_keys_of(self: &Arc<Self>, name: &str) -> Result<(), String> {
-        let mut files = self.files_everywhere(name).await?;
-        let (mut key, mut under_way) = (Vec::new(), FuturesUnordered::new());
-        loop {
-            let row = files.next(self, name).await?;
-            let (head, ended) = (row.as_ref().and_then(|(row, _)| RowKey::head_of(row)), row.is_none());
-            if key.first().is_some_and(|(first, _): &(Bytes, Cell)| RowKey::head_of(first) != head) {
-                under_way.push(self.write_key(std::mem::take(&mut key)));
-            }
-            key.extend(row);
-            while under_way.len() >= KEYS_AT_ONCE {
-                under_way.next().await.unwrap_or(Ok(()))?;
-            }
-            if ended {
-                return under_way.try_collect().await;
-            }
+        self.write_keys(name, self.files_everywhere(name).await?).await
+    }
+
+    /// Writes anew the missing keys of a backup in the shared location.
+    pub(super) async fn write_keys_from(self: &Arc<Self>, site: &Site, files: &[String]) -> Result<(), String> {
+        let mut opened = Vec::new();
+        for file in files {
+            opened.push(FileOf::new(Source::Shared(site.clone(), self.open_file(site, file).await?)));
         }
+        self.write_keys(&site.name, opened).await
+    }
+
+    /// Reading and writing run side by side, and a failure ends only the reading: a collection that was left half written
+    /// would count as present in the next attempt.
+    async fn write_keys(self: &Arc<Self>, name: &str, files: Vec<FileOf>) -> Result<(), String> {
+        let files = Files { files, partitions: None, region: None, hiding: Hiding::default(), ahead: None };
+        let failure = &OnceLock::new();
+        let keys = stream::unfold(files, |mut files| async move {
+            match files.next_key(self, name).await {
+                Ok(rows) => (!rows.is_empty() && failure.get().is_none()).then_some((rows, files)),
+                Err(error) => {
+                    failure.get_or_init(|| error);
+                    None
+                }
+            }
+        });
+        let write = |rows| async move {
+            if let Err(error) = self.write_key(rows).await {
+                failure.get_or_init(|| error);
+            }
+        };
+        keys.for_each_concurrent(KEYS_AT_ONCE, write).await;
+        failure.get().cloned().map_or(Ok(()), Err)
     }
 
     async fn write_key(self: &Arc<Self>, rows: LeafRows) -> Result<(), String> {
@@ -97,7 +121,7 @@ impl Node {
     }
 
     /// Looks for the files of a backup at all nodes. Those that are away must be too few to have what no other has.
-    async fn files_everywhere(&self, name: &str) -> Result<Files, String> {
+    async fn files_everywhere(&self, name: &str) -> Result<Vec<FileOf>, String> {
         let view = self.coordinator.view.load_full();
         let (mut files, mut away) = (Vec::new(), Vec::new());
         for (node, standing) in &view.nodes {
@@ -106,11 +130,11 @@ impl Node {
                 continue;
             }
             for number in 0.. {
-                let mut file = FileOf::new(*node, number);
-                if self.read_on(name, &mut file).await?.is_none() {
+                let place = Place::default();
+                if self.frame_at(*node, name, number, place).await?.is_none() {
                     break;
                 }
-                files.push(FileOf::new(*node, number));
+                files.push(FileOf::new(Source::Node { node: *node, number, place }));
             }
         }
         if files.is_empty() {
@@ -123,41 +147,69 @@ impl Node {
                  version, or remove it (DYNAMO.REMOVE)"
             ));
         }
-        Ok(Files { files, partitions: None, region: None, hiding: Hiding::default() })
+        Ok(files)
     }
 
     /// The next frame of a file; none behind the last, and of a file that is not there.
     async fn read_on(&self, name: &str, file: &mut FileOf) -> Result<Option<Frame>, String> {
-        let Some(place) = file.place else { return Ok(None) };
-        let read = if file.node == self.me {
-            let directory = self.options.backups.join(name);
-            let number = file.number;
-            self.off(move || read_frame(&directory, number, place)).await?
-        } else {
-            self.ask_for_frame(name, file, place).await?
-        };
-        file.place = read.as_ref().map(|(_, next)| *next);
-        read.map(|(frame, _)| Frame::decode(frame)).transpose().map_err(|error| error.to_string())
+        match std::mem::replace(&mut file.source, Source::Ended) {
+            Source::Ended => Ok(None),
+            Source::Shared(site, reader) => {
+                let (frame, reader) = self.next_frame(&site, reader).await?;
+                if frame.is_some() {
+                    file.source = Source::Shared(site, reader);
+                }
+                Ok(frame)
+            }
+            Source::Node { node, number, place } => {
+                let Some((frame, place)) = self.frame_at(node, name, number, place).await? else { return Ok(None) };
+                file.source = Source::Node { node, number, place };
+                Frame::decode(frame).map(Some).map_err(|error| error.to_string())
+            }
+        }
     }
 
-    async fn ask_for_frame(&self, name: &str, file: &FileOf, place: Place) -> Result<Option<(Bytes, Place)>, String> {
-        let request = Request::Backup { name: name.to_owned(), number: file.number, place };
+    async fn frame_at(
+        &self,
+        node: NodeId,
+        name: &str,
+        number: u32,
+        place: Place,
+    ) -> Result<Option<(Bytes, Place)>, String> {
+        if node == self.me {
+            let directory = self.options.backups.join(name);
+            return self.off(move || read_frame(&directory, number, place)).await;
+        }
+        let request = Request::Backup { name: name.to_owned(), number, place };
         let mut why = String::new();
         for _ in 0..TRIES {
-            why = match timeout(PATIENCE, self.env.call(file.node, &request)).await {
+            why = match timeout(PATIENCE, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
-                Ok(Ok(Response::Refused(why))) => return Err(format!("{} cannot read its file: {why}", file.node)),
-                Ok(Ok(_)) => return Err(format!("{} gave an answer that does not fit", file.node)),
+                Ok(Ok(Response::Refused(why))) => return Err(format!("{node} cannot read its file: {why}")),
+                Ok(Ok(_)) => return Err(format!("{node} gave an answer that does not fit")),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "no answer".to_owned(),
             };
             sleep(PAUSE).await;
         }
-        Err(format!("{} has a part of it and does not answer: {why}", file.node))
+        Err(format!("{node} has a part of it and does not answer: {why}"))
     }
 }
 
 impl Files {
+    /// All rows of the next key; empty at the end.
+    async fn next_key(&mut self, node: &Node, name: &str) -> Result<LeafRows, String> {
+        let mut rows: LeafRows = self.ahead.take().into_iter().collect();
+        while let Some((row, cell)) = self.next(node, name).await? {
+            if rows.first().is_some_and(|(first, _)| RowKey::head_of(first) != RowKey::head_of(&row)) {
+                self.ahead = Some((row, cell));
+                break;
+            }
+            rows.push((row, cell));
+        }
+        Ok(rows)
+    }
+
     /// The next row, as all files together have it.
     async fn next(&mut self, node: &Node, name: &str) -> Result<Option<(Bytes, Cell)>, String> {
         loop {
@@ -183,9 +235,8 @@ impl Files {
 }
 
 impl FileOf {
-    fn new(node: NodeId, number: u32) -> FileOf {
-        let place = Some(Place::default());
-        FileOf { node, number, place, rows: VecDeque::new(), known: None, ahead: None }
+    fn new(source: Source) -> FileOf {
+        FileOf { source, rows: VecDeque::new(), known: None, ahead: None }
     }
 
     /// Reads on until there is a row of the region, or it has ended.

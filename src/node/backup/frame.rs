@@ -1,5 +1,7 @@
 //! What a backup's frames say.
 
+use std::io;
+
 use bytes::{BufMut, Bytes};
 
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
@@ -9,6 +11,7 @@ use crate::model::Fault;
 use crate::model::delta::{put_region, read_region};
 use crate::replica::{LeafRows, Snapshot};
 use crate::ring::partition::Partitions;
+use crate::storage::backup::{BackupReader, damage};
 
 /// About how many bytes of rows lie in a frame.
 const PAGE_BYTES: usize = 256 << 10;
@@ -44,6 +47,11 @@ pub(super) fn page_of(
 }
 
 impl Frame {
+    /// The next frame of a file; `None` at its end.
+    pub(super) fn read(reader: &mut BackupReader) -> io::Result<Option<Frame>> {
+        reader.read()?.map(Frame::decode).transpose().map_err(|error| damage(&error.to_string()))
+    }
+
     pub(super) fn encoded(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {

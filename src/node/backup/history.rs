@@ -1,40 +1,40 @@
 //! A backup taken in with its history: siblings, counters and deletions as they were.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::super::Node;
-use super::Stage;
 use super::frame::Frame;
+use super::{Site, Stage};
 use crate::base::id::{Partition, Region};
 use crate::model::RowKey;
-use crate::replica::{LeafRows, Snapshot};
+use crate::replica::{LeafRows, Pinned, Snapshot};
 use crate::replication::admission::Work;
 use crate::ring::partition::Partitions;
-use crate::storage::backup::BackupReader;
 
 /// How often to look whether others have what was restored.
 const PAUSE: Duration = Duration::from_millis(250);
+/// How long a restore waits for a handoff that makes no progress.
+const HANDOFF_PATIENCE: Duration = Duration::from_secs(5);
 /// Regions that are pulled side by side.
 const SIDE_BY_SIDE: usize = 8;
 
 impl Node {
     /// Takes in a file; answers which regions it was about.
-    pub(super) async fn read_backup(self: &Arc<Self>, path: PathBuf) -> Result<BTreeSet<Region>, String> {
-        let mut reader = self.off(move || BackupReader::open(&path)).await?;
+    pub(super) async fn read_backup(self: &Arc<Self>, site: &Site, file: &str) -> Result<BTreeSet<Region>, String> {
+        let mut reader = self.open_file(site, file).await?;
         let (mut theirs, mut open): (_, Option<Restored>) = (None, None);
         let mut regions = BTreeSet::new();
         loop {
-            let (frame, rest) = self.off(move || reader.read().map(|frame| (frame, reader))).await?;
+            let (frame, rest) = self.next_frame(site, reader).await?;
             reader = rest;
             let Some(frame) = frame else { break };
-            match Frame::decode(frame).map_err(|error| error.to_string())? {
+            match frame {
                 Frame::Origin { partitions, .. } => {
                     self.check_origin(partitions)?;
                     theirs = Some(partitions);
@@ -77,12 +77,13 @@ impl Node {
         let finer = replica.partitions().count() / theirs.count();
         let first = region.partition.0.saturating_mul(finer);
         let regions = (first..first + finer).map(|at| Region { db: region.db, partition: Partition(at) });
+        let _pinned = regions.clone().map(|region| replica.pin(region)).collect();
         let regions: BTreeMap<Region, u64> = regions
             .filter(|region| replica.knows(*region))
             .map(|region| (region, replica.incarnation(region)))
             .collect();
         match regions.len() == usize::from(finer) {
-            true => Ok(Restored { known, regions, reached: BTreeMap::new() }),
+            true => Ok(Restored { known, regions, reached: BTreeMap::new(), _pinned }),
             false => Err(format!("it has a database {} and this node has none: raise databases", region.db.0)),
         }
     }
@@ -136,6 +137,22 @@ impl Node {
         Ok(())
     }
 
+    /// Waits while regions of other owners are leaving this node, so that it does not come to hold the whole cluster's data.
+    pub(super) async fn wait_for_handoff(&self) {
+        let (mut fewest, mut progressed) = (usize::MAX, Instant::now());
+        while progressed.elapsed() < HANDOFF_PATIENCE {
+            let view = self.coordinator.view.load_full();
+            let held = self.replica().regions_outside(|region| view.holds(region)).len();
+            if held == 0 {
+                return;
+            }
+            if held < fewest {
+                (fewest, progressed) = (held, Instant::now());
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
     /// Has owners pull what is theirs, and waits until all that are live have and nothing is held here that belongs to others.
     pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
         self.backup.lock().stage = Stage::Spreading;
@@ -160,4 +177,6 @@ struct Restored {
     regions: BTreeMap<Region, u64>,
     /// How far each was taken in.
     reached: BTreeMap<Region, Bytes>,
+    /// Keeps regions of other owners from being handed off and dropped half way.
+    _pinned: Vec<Pinned>,
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use super::{Node, Own, Survey};
 
 /// Settings that have to be the same on every node.
-pub(super) const ALIKE: [&str; 9] = [
+pub(super) const ALIKE: [&str; 11] = [
     "databases",
     "read-quorum",
     "write-quorum",
@@ -17,6 +17,8 @@ pub(super) const ALIKE: [&str; 9] = [
     "max-clock-skew-ms",
     "notify-keyspace-events",
     "tls-cluster",
+    "backup-location",
+    "backup-schedule",
 ];
 
 /// Files that the store and the links to other nodes need besides clients.

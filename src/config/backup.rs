@@ -1,0 +1,167 @@
+//! The settings of backups, typed: where they are kept, when they are made, and how a bucket is reached.
+
+use std::path::PathBuf;
+
+use ureq::http::Uri;
+
+use super::schedule::Schedule;
+use super::typed::{Unfit, Values};
+use super::types::Secret;
+
+/// Where backups are kept, and when they are made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupConfig {
+    /// The location that all nodes share; `None`: each node uses its data directory.
+    pub location: Option<SharedLocation>,
+    /// When backups are made.
+    pub schedule: Option<Schedule>,
+    /// How many complete scheduled backups are kept; 0: all.
+    pub keep: usize,
+}
+
+/// The value of `backup-location`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SharedLocation {
+    /// A directory that all nodes have mounted.
+    Directory(PathBuf),
+    /// An S3-compatible bucket.
+    Bucket(Box<BucketConfig>),
+}
+
+/// How a bucket is reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BucketConfig {
+    /// The bucket's name.
+    pub name: String,
+    /// What all keys begin with: empty, or with a slash at its end.
+    pub prefix: String,
+    /// The URL of the service.
+    pub endpoint: String,
+    /// The region that requests are signed for.
+    pub region: String,
+    /// Whether the bucket's name goes into the host name instead of the path.
+    pub virtual_host: bool,
+    /// The access key's id.
+    pub access_key: Option<Secret>,
+    /// Its secret.
+    pub secret_key: Option<Secret>,
+    /// The token of temporary credentials.
+    pub session_token: Option<Secret>,
+    /// Trusted certificate authorities; `None`: those of the system.
+    pub authority_file: Option<PathBuf>,
+    /// Bytes in each part of an upload.
+    pub part_bytes: usize,
+}
+
+impl BackupConfig {
+    pub(super) fn read(values: &Values) -> Result<BackupConfig, Unfit> {
+        let location = match values.named("backup-location").split_once("://") {
+            Some(("s3", path)) => Some(SharedLocation::Bucket(Box::new(BucketConfig::read(path, values)?))),
+            Some(_) => return Err(Unfit::new("backup-location", "must be a directory or s3://BUCKET/PREFIX")),
+            None => values.file("backup-location").map(SharedLocation::Directory),
+        };
+        let schedule = values.optional("backup-schedule").map(|text| text.parse::<Schedule>()).transpose();
+        let schedule = schedule.map_err(|why| Unfit::new("backup-schedule", why))?;
+        Ok(BackupConfig { location, schedule, keep: values.number("backup-keep")? })
+    }
+}
+
+impl BucketConfig {
+    fn read(path: &str, values: &Values) -> Result<BucketConfig, Unfit> {
+        let (name, prefix) = path.split_once('/').unwrap_or((path, ""));
+        let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if name.is_empty() || !name.chars().all(plain) || path.split('/').any(|part| matches!(part, "." | "..")) {
+            return Err(Unfit::new("backup-location", "must be s3://BUCKET/PREFIX, without credentials, '.' or '..'"));
+        }
+        let variable = |name: &&str| values.aws_variable(name).map(|value| value.as_str().to_owned());
+        let setting = |name, variables: &[&str]| values.optional(name).or_else(|| variables.iter().find_map(variable));
+        let region = setting("backup-s3-region", &["AWS_REGION", "AWS_DEFAULT_REGION"]);
+        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let endpoint = setting("backup-s3-endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
+        if endpoint.as_deref().is_some_and(|endpoint| !is_endpoint(endpoint)) {
+            return Err(Unfit::new("backup-s3-endpoint", "must be https://HOST[:PORT] or http://HOST[:PORT]"));
+        }
+        let virtual_host = match values.named("backup-s3-url-style") {
+            // Amazon's wildcard certificate does not cover a name with dots.
+            "auto" => endpoint.is_none() && !name.contains('.'),
+            style => style == "virtual",
+        };
+        // Credentials are taken as a set: a token from the environment does not belong to a key from the settings.
+        let mut credentials =
+            ["backup-s3-access-key", "backup-s3-secret-key", "backup-s3-session-token"].map(|name| values.secret(name));
+        if credentials.iter().all(Option::is_none) {
+            credentials = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
+                .map(|name| values.aws_variable(name).cloned());
+        }
+        let [access_key, secret_key, session_token] = credentials;
+        Ok(BucketConfig {
+            name: name.to_owned(),
+            prefix: prefix.split('/').filter(|part| !part.is_empty()).flat_map(|part| [part, "/"]).collect(),
+            endpoint: endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com")),
+            region,
+            virtual_host,
+            access_key,
+            secret_key,
+            session_token,
+            authority_file: values.file("backup-s3-ca-cert-file").or(variable(&"AWS_CA_BUNDLE").map(PathBuf::from)),
+            part_bytes: values.number("backup-s3-part-size")?,
+        })
+    }
+}
+
+fn is_endpoint(text: &str) -> bool {
+    !text.contains('@') && text.parse::<Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Sources;
+    use super::*;
+
+    fn bucket(text: &str, environment: &[(&str, &str)]) -> BucketConfig {
+        let environment = environment.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        let settings = Sources { stdin: Some(text.into()), environment, ..Sources::default() }.load().unwrap();
+        assert!(!format!("{:?} {:?}", settings.get(&["*"]), settings.config()).contains("hush"));
+        match settings.config().backup.location.clone() {
+            Some(SharedLocation::Bucket(bucket)) => *bucket,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn settings_override_aws_variables_and_credentials_are_never_mixed() {
+        let environment = [
+            ("AWS_REGION", "eu-west-1"),
+            ("AWS_ENDPOINT_URL", ""),
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "hush"),
+            ("AWS_SESSION_TOKEN", "hush-token"),
+        ];
+        let amazon = bucket("backup-location s3://b//shop/eu", &environment);
+        assert_eq!((&*amazon.endpoint, &*amazon.prefix), ("https://s3.eu-west-1.amazonaws.com", "shop/eu/"));
+        assert!(amazon.virtual_host && amazon.session_token.is_some());
+        assert!(!bucket("backup-location s3://b.c", &[]).virtual_host);
+        let text = "backup-location s3://b\nbackup-s3-endpoint http://127.0.0.1:9\nbackup-s3-region auto\n\
+                    backup-s3-access-key own\nbackup-s3-secret-key hush-own";
+        let own = bucket(text, &environment);
+        assert_eq!((&*own.region, &*own.prefix, own.virtual_host, own.session_token), ("auto", "", false, None));
+        assert_eq!(own.secret_key.unwrap().as_str(), "hush-own");
+    }
+
+    #[test]
+    fn unusable_settings_are_named_without_their_secrets() {
+        for (text, name) in [
+            ("backup-location gs://b", "backup-location"),
+            ("backup-location s3://", "backup-location"),
+            ("backup-location s3://b/../c", "backup-location"),
+            ("backup-location s3://id:hush@b", "backup-location"),
+            ("backup-location s3://b\nbackup-s3-endpoint localhost:9", "backup-s3-endpoint"),
+            ("backup-location s3://b\nbackup-s3-endpoint http://id:hush@localhost", "backup-s3-endpoint"),
+            ("backup-schedule nightly", "backup-schedule"),
+            ("backup-schedule 0 0 30 2 *", "backup-schedule"),
+        ] {
+            let error = Sources { stdin: Some(text.into()), ..Sources::default() }.load().unwrap_err().to_string();
+            assert!(error.contains(name) && !error.contains("hush"), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! The list of backups. It is read in the background, because a command must not wait for a bucket.
+
+use std::io;
+use std::sync::Arc;
+
+use super::super::Node;
+use crate::commands::operate::names_backup;
+use crate::config::BackupConfig;
+use crate::storage::backup::Location;
+use crate::storage::backup::catalog::Entry;
+
+/// The backups that this node found when it last looked.
+#[derive(Debug, Clone, Default)]
+pub struct Listing {
+    /// Whether it is looking now.
+    pub running: bool,
+    /// The backups, by name.
+    pub entries: Vec<Entry>,
+    /// Why they could not be listed.
+    pub error: Option<String>,
+}
+
+impl Node {
+    /// The outcome of the latest [`Node::list_backups`].
+    pub fn backup_listing(&self) -> Listing {
+        self.listing.lock().clone()
+    }
+
+    /// Begins to read the list of backups, unless that is under way.
+    pub fn list_backups(self: &Arc<Self>, config: BackupConfig) {
+        if std::mem::replace(&mut self.listing.lock().running, true) {
+            return;
+        }
+        let node = self.clone();
+        self.env.spawn(Box::pin(async move {
+            let found = async {
+                let location = node.location(&config, 0).await?;
+                node.off(move || entries(&*location).map_err(|error| format!("{location}: {error}"))).await
+            };
+            let listing = match found.await {
+                Ok(entries) => Listing { entries, ..Listing::default() },
+                Err(error) => Listing { error: Some(error), ..Listing::default() },
+            };
+            *node.listing.lock() = listing;
+        }));
+    }
+}
+
+fn entries(location: &dyn Location) -> io::Result<Vec<Entry>> {
+    let mut names = location.backups()?;
+    names.retain(|name| names_backup(name.as_bytes()));
+    names.sort();
+    let mut entries = names.iter().map(|name| Entry::read(location, name)).collect::<io::Result<Vec<_>>>()?;
+    entries.retain(|entry| !entry.files.is_empty());
+    Ok(entries)
+}

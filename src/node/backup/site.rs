@@ -1,0 +1,91 @@
+//! Access to the files of a backup from asynchronous code, and their verification.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use super::super::Node;
+use super::BackupError;
+use super::frame::Frame;
+use crate::config::{BackupConfig, SharedLocation};
+use crate::env::blocking;
+use crate::replication::admission::Work;
+use crate::storage::backup::{BackupReader, Bucket, Directory, Location, Summary, damage};
+
+/// One backup in its location.
+#[derive(Clone)]
+pub(super) struct Site {
+    pub(super) location: Arc<dyn Location>,
+    pub(super) name: String,
+}
+
+impl Node {
+    /// Opens the configured location. Writes to it leave `reserve` bytes free on the disk of the data.
+    pub(super) async fn location(&self, config: &BackupConfig, reserve: u64) -> Result<Arc<dyn Location>, String> {
+        let (shared, own) = (config.location.clone(), self.options.backups.clone());
+        self.off(move || -> io::Result<Arc<dyn Location>> {
+            let root = match shared {
+                Some(SharedLocation::Bucket(bucket)) => return Ok(Arc::new(Bucket::new(*bucket)?)),
+                Some(SharedLocation::Directory(root)) => root,
+                None => own.clone(),
+            };
+            Ok(Arc::new(Directory::new(root).sparing(own.parent().unwrap_or(&own), reserve)))
+        })
+        .await
+    }
+
+    /// Runs blocking work on a backup's location and name.
+    pub(super) async fn at<T: Send + 'static>(
+        &self,
+        site: &Site,
+        work: impl FnOnce(&dyn Location, &str) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let Site { location, name } = site.clone();
+        let work = move || {
+            work(&*location, &name).map_err(|source| BackupError::Io { path: format!("{location}/{name}"), source })
+        };
+        blocking(&*self.env, work).await.ok_or(BackupError::Stopping)?
+    }
+
+    pub(super) async fn open_file(&self, site: &Site, file: &str) -> Result<BackupReader, BackupError> {
+        let file = file.to_owned();
+        self.at(site, move |location, name| BackupReader::new(location.open(name, &file)?)).await
+    }
+
+    /// The next frame of a file; `None` at its end.
+    pub(super) async fn next_frame(
+        &self,
+        site: &Site,
+        mut reader: BackupReader,
+    ) -> Result<(Option<Frame>, BackupReader), BackupError> {
+        self.at(site, move |_, _| Ok((Frame::read(&mut reader)?, reader))).await
+    }
+
+    /// Reads a whole file, checks every checksum, decodes every row, and compares it with what was `written`.
+    pub(super) async fn verify_file(
+        &self,
+        site: &Site,
+        file: &str,
+        written: Option<Summary>,
+    ) -> Result<(), BackupError> {
+        let source = match self.summarize(site, file).await {
+            Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
+            Ok(_) => damage("it differs from what was written"),
+            Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => source,
+            Err(error) => return Err(error),
+        };
+        Err(BackupError::Damaged { path: format!("{}/{}/{file}", site.location, site.name), source })
+    }
+
+    async fn summarize(&self, site: &Site, file: &str) -> Result<Summary, BackupError> {
+        let mut reader = self.open_file(site, file).await?;
+        loop {
+            let before = reader.place().at;
+            let (frame, rest) = self.next_frame(site, reader).await?;
+            reader = rest;
+            if frame.is_none() {
+                return Ok(reader.summary());
+            }
+            self.coordinator.admission.take_rows(Work::Repair, 0, (reader.place().at - before) as usize).await;
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Starts the backups of `backup-schedule`. Each node follows its own clock, and all derive the same name from the time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::env::wall_ms;
+use crate::server::Server;
+use crate::storage::backup::catalog::scheduled_name;
+
+const TICK: Duration = Duration::from_millis(250);
+/// How long the outcome of the previous job stays in `DYNAMO.BACKUP`, for clients that poll it.
+const STATUS_STAYS_MS: u64 = 1000;
+const RETRY_SECONDS: u64 = 60;
+/// How late a backup may begin. A restore applies the deletions that any file has seen, so one file that is hours late
+/// would take keys out of the whole backup.
+const LATEST_SECONDS: u64 = 300;
+
+/// Runs for as long as the node does.
+pub(super) async fn run(server: Arc<Server>) {
+    let mut attempts = Attempts::since(wall_ms() / 1000);
+    loop {
+        sleep(TICK).await;
+        let now = wall_ms() / 1000;
+        let Some(due) = server.settings.config().backup.schedule.as_ref().and_then(|times| times.before(now + 1))
+        else {
+            attempts = Attempts::since(now);
+            continue;
+        };
+        let node = server.node();
+        let status = node.backup_status();
+        let busy = status.is_running() || wall_ms().abs_diff(status.ended_ms) < STATUS_STAYS_MS;
+        if !busy && attempts.begin(due, now, node.last_backup().failed) {
+            let name = scheduled_name(node.membership().cluster, due);
+            if let Err(error) = server.begin_backup(&name) {
+                tracing::warn!("The scheduled backup {name} did not begin: {}", error.trim_start_matches("ERR "));
+                node.note_backup(None);
+            }
+        }
+    }
+}
+
+/// Decides when to make an attempt. Times are seconds since the Unix epoch.
+struct Attempts {
+    /// Scheduled times up to this one have had their first attempt, or came before the schedule was followed.
+    handled: u64,
+    /// When the latest attempt began.
+    latest: Option<u64>,
+}
+
+impl Attempts {
+    fn since(now: u64) -> Attempts {
+        Attempts { handled: now, latest: None }
+    }
+
+    /// Whether to begin the backup that was last `due`.
+    fn begin(&mut self, due: u64, now: u64, failed: bool) -> bool {
+        if self.handled > now + LATEST_SECONDS {
+            // The clock was far ahead and has been corrected.
+            *self = Attempts::since(now);
+        }
+        let retry = failed && due == self.handled && self.latest.is_some_and(|at| now >= at + RETRY_SECONDS);
+        let begin = (due > self.handled || retry) && now <= due + LATEST_SECONDS;
+        if begin {
+            *self = Attempts { handled: due, latest: Some(now) };
+        }
+        begin
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hourly(started: u64, seconds: impl Iterator<Item = u64>, failed: bool) -> Vec<u64> {
+        let mut attempts = Attempts::since(started);
+        seconds.filter(|now| attempts.begin(now / 3600 * 3600, *now, failed)).collect()
+    }
+
+    #[test]
+    fn a_scheduled_backup_begins_once_and_is_retried_for_five_minutes() {
+        assert_eq!(hourly(10, 10..8000, false), [3600, 7200]);
+        assert_eq!(hourly(10, 10..7000, true), [3600, 3660, 3720, 3780, 3840, 3900]);
+    }
+
+    #[test]
+    fn a_clock_that_jumps_neither_repeats_a_backup_nor_stops_the_schedule() {
+        assert_eq!(hourly(10, (10..3610).chain(3590..4000), false), [3600]);
+        assert_eq!(hourly(10, 5000..8000, false), [7200], "too late for the first");
+        assert_eq!(hourly(1_000_000, 10..4000, false), [3600]);
+    }
+}

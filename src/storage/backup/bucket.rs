@@ -1,0 +1,150 @@
+//! Backups in an S3-compatible bucket. Objects go up in parts and come down in ranges, so only one piece is in memory
+//! and a broken connection repeats only that piece.
+
+use std::fmt;
+use std::io::{self, Cursor, Read, Write};
+use std::sync::Arc;
+
+use super::s3::Client;
+use super::{Location, Upload};
+use crate::config::BucketConfig;
+
+/// S3's limit for one upload.
+const MAX_PARTS: u16 = 10_000;
+
+/// A prefix in a bucket.
+pub struct Bucket {
+    client: Arc<Client>,
+    config: BucketConfig,
+}
+
+impl Bucket {
+    /// Prepares a client. No request is sent yet.
+    pub fn new(config: BucketConfig) -> io::Result<Bucket> {
+        Ok(Bucket { client: Arc::new(Client::new(&config)?), config })
+    }
+
+    fn key(&self, backup: &str, file: &str) -> String {
+        format!("{}{backup}/{file}", self.config.prefix)
+    }
+}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(format!("s3://{}/{}", self.config.name, self.config.prefix).trim_end_matches('/'))
+    }
+}
+
+impl Location for Bucket {
+    fn backups(&self) -> io::Result<Vec<String>> {
+        let prefix = &self.config.prefix;
+        let found = self.client.list(prefix)?.into_iter().flat_map(|page| page.common_prefixes);
+        Ok(found.filter_map(|found| Some(found.prefix.strip_prefix(prefix)?.trim_end_matches('/').into())).collect())
+    }
+
+    fn files(&self, backup: &str) -> io::Result<Vec<String>> {
+        let prefix = self.key(backup, "");
+        let objects = self.client.list(&prefix)?.into_iter().flat_map(|page| page.contents);
+        Ok(objects.filter_map(|object| object.key.strip_prefix(&prefix).map(str::to_owned)).collect())
+    }
+
+    fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>> {
+        let key = self.key(backup, file);
+        Ok(Box::new(Download { client: self.client.clone(), key, range: Cursor::default(), rest: Some(0) }))
+    }
+
+    fn create(&self, backup: &str, file: &str) -> io::Result<Box<dyn Upload>> {
+        Ok(Box::new(NewObject {
+            client: self.client.clone(),
+            key: self.key(backup, file),
+            part: Vec::with_capacity(self.config.part_bytes),
+            part_bytes: self.config.part_bytes,
+            upload: None,
+            etags: Vec::new(),
+        }))
+    }
+
+    fn remove(&self, backup: &str, file: &str) -> io::Result<()> {
+        Ok(self.client.delete(&self.key(backup, file))?)
+    }
+}
+
+struct Download {
+    client: Arc<Client>,
+    key: String,
+    range: Cursor<Vec<u8>>,
+    /// The offset of the next range.
+    rest: Option<u64>,
+}
+
+impl Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.range.position() == self.range.get_ref().len() as u64
+            && let Some(offset) = self.rest
+        {
+            let (bytes, rest) = self.client.get(&self.key, offset)?;
+            (self.range, self.rest) = (Cursor::new(bytes), rest);
+        }
+        self.range.read(buffer)
+    }
+}
+
+struct NewObject {
+    client: Arc<Client>,
+    key: String,
+    part: Vec<u8>,
+    part_bytes: usize,
+    /// The id of the open multipart upload. An object of one part needs none.
+    upload: Option<String>,
+    etags: Vec<String>,
+}
+
+impl NewObject {
+    fn send_part(&mut self) -> io::Result<()> {
+        let Ok(number @ ..=MAX_PARTS) = u16::try_from(self.etags.len() + 1) else {
+            return Err(io::Error::other(format!("more than {MAX_PARTS} parts are needed: raise backup-s3-part-size")));
+        };
+        let upload = match &self.upload {
+            Some(upload) => upload,
+            None => self.upload.insert(self.client.begin_upload(&self.key)?),
+        };
+        self.etags.push(self.client.put_part(&self.key, upload, number, &self.part)?);
+        self.part.clear();
+        Ok(())
+    }
+}
+
+impl Write for NewObject {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.part.len() == self.part_bytes {
+            self.send_part()?;
+        }
+        let taken = bytes.len().min(self.part_bytes - self.part.len());
+        self.part.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Upload for NewObject {
+    fn commit(mut self: Box<Self>) -> io::Result<()> {
+        let Some(upload) = self.upload.clone() else { return Ok(self.client.put(&self.key, &self.part)?) };
+        self.send_part()?;
+        self.client.complete_upload(&self.key, &upload, &self.etags)?;
+        self.upload = None;
+        Ok(())
+    }
+}
+
+impl Drop for NewObject {
+    fn drop(&mut self) {
+        if let Some(upload) = &self.upload
+            && let Err(error) = self.client.abort_upload(&self.key, upload)
+        {
+            tracing::info!("The parts of the unfinished upload {} stay in the bucket: {error}", self.key);
+        }
+    }
+}

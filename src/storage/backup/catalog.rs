@@ -1,0 +1,231 @@
+//! Which backups a location holds, whether they are complete, and which ones have expired.
+//!
+//! A node writes its manifest last, after it has verified its data file. Nodes need no other coordination: the manifests
+//! say which nodes should have taken part and which have.
+
+use std::io::{self, ErrorKind, Read};
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{Location, Summary};
+use crate::base::id::{ClusterId, NodeId};
+
+/// The end of a data file's name.
+pub const DATA: &str = ".backup";
+const MANIFEST: &str = ".json";
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+const SCHEDULED: &str = "auto-";
+
+/// One node's verified part of a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Manifest {
+    /// The node's cluster.
+    pub cluster: ClusterId,
+    /// The node.
+    pub node: NodeId,
+    /// All nodes that owned data at the time.
+    pub owners: Vec<NodeId>,
+    /// On how many nodes an acknowledged write was, at least.
+    pub write_quorum: u64,
+    /// When the node began, in milliseconds since the Unix epoch.
+    pub began_ms: u64,
+    /// The name of its data file.
+    pub file: String,
+    /// Size and checksum of that file.
+    pub summary: Summary,
+}
+
+impl Manifest {
+    /// Stores it, in the place of the node's earlier one.
+    pub fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+        let mut upload = location.create(backup, &format!("{}{MANIFEST}", self.node))?;
+        upload.write_all(self.encode().as_bytes())?;
+        upload.commit()
+    }
+
+    /// Removes what the node wrote under this backup's name before.
+    pub fn remove_superseded(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+        let node = self.node.to_string();
+        let superseded = |file: &&String| file.starts_with(&node) && !file.ends_with(MANIFEST) && **file != self.file;
+        location.files(backup)?.iter().filter(superseded).try_for_each(|file| location.remove(backup, file))
+    }
+
+    fn encode(&self) -> String {
+        let fields = json!({
+            "cluster": self.cluster.to_string(),
+            "node": self.node.to_string(),
+            "owners": self.owners.iter().map(NodeId::to_string).collect::<Vec<_>>(),
+            "write-quorum": self.write_quorum,
+            "began-ms": self.began_ms,
+            "file": self.file,
+            "bytes": self.summary.bytes,
+            "checksum": format!("{:016x}", self.summary.checksum),
+        });
+        format!("{fields:#}\n")
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Manifest> {
+        let fields: Value = serde_json::from_slice(bytes).ok()?;
+        let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
+        Some(Manifest {
+            cluster: ClusterId(hex(&fields["cluster"])?),
+            node: NodeId(hex(&fields["node"])?),
+            owners: fields["owners"].as_array()?.iter().map(|id| hex(id).map(NodeId)).collect::<Option<_>>()?,
+            write_quorum: fields["write-quorum"].as_u64()?,
+            began_ms: fields["began-ms"].as_u64()?,
+            file: fields["file"].as_str()?.to_owned(),
+            summary: Summary { bytes: fields["bytes"].as_u64()?, checksum: hex(&fields["checksum"])? },
+        })
+    }
+}
+
+/// What a location holds of one backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The backup's name.
+    pub name: String,
+    /// Its data files, with or without a manifest.
+    pub files: Vec<String>,
+    /// The manifests that can be read and whose data file exists.
+    pub manifests: Vec<Manifest>,
+}
+
+impl Entry {
+    /// Looks a backup up. It has no files if it does not exist.
+    pub fn read(location: &dyn Location, name: &str) -> io::Result<Entry> {
+        let (mut files, mut manifests) = (location.files(name)?, Vec::new());
+        files.sort();
+        for file in files.iter().filter(|file| file.ends_with(MANIFEST)) {
+            let mut bytes = Vec::new();
+            match location.open(name, file).and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)) {
+                Ok(_) => manifests.extend(Manifest::decode(&bytes)),
+                // Another node is removing this backup.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        files.retain(|file| file.ends_with(DATA));
+        manifests.retain(|manifest| files.contains(&manifest.file));
+        Ok(Entry { name: name.to_owned(), files, manifests })
+    }
+
+    /// The manifest that was begun last, which knows the latest members.
+    pub fn newest(&self) -> Option<&Manifest> {
+        self.manifests.iter().max_by_key(|manifest| manifest.began_ms)
+    }
+
+    /// Whether a node has a verified file here.
+    pub fn has(&self, node: NodeId) -> bool {
+        self.manifests.iter().any(|manifest| manifest.node == node)
+    }
+
+    /// Whether fewer nodes are missing than a write quorum, so that every acknowledged write is in some file.
+    pub fn is_complete(&self) -> bool {
+        self.newest().is_some_and(|newest| {
+            let missing = newest.owners.iter().filter(|owner| !self.has(**owner)).count();
+            (missing as u64) < newest.write_quorum
+        })
+    }
+}
+
+/// The name that all nodes give the backup that is due at `second`. Names sort by time, and clusters that share a
+/// location do not share names.
+pub fn scheduled_name(cluster: ClusterId, second: u64) -> String {
+    let time = Timestamp::from_second(second.cast_signed()).unwrap_or_default();
+    format!("{SCHEDULED}{}-{cluster}", time.strftime("%Y%m%dT%H%M%SZ"))
+}
+
+/// Whether the schedule of `cluster` gave this name.
+pub fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
+    name.starts_with(SCHEDULED) && name.ends_with(&format!("Z-{cluster}"))
+}
+
+/// Removes the cluster's scheduled backups that are older than the newest `keep` good ones; none if `keep` is 0.
+pub fn expire(
+    location: &dyn Location,
+    cluster: ClusterId,
+    keep: usize,
+    is_good: impl Fn(&Entry) -> bool,
+) -> io::Result<()> {
+    if keep == 0 {
+        return Ok(());
+    }
+    let (mut names, mut kept) = (location.backups()?, 0);
+    names.retain(|name| is_scheduled(cluster, name));
+    names.sort();
+    for name in names.iter().rev() {
+        if kept < keep {
+            kept += usize::from(is_good(&Entry::read(location, name)?));
+        } else {
+            location.files(name)?.iter().try_for_each(|file| location.remove(name, file))?;
+        }
+    }
+    // The newest one may still be waiting for other nodes.
+    if kept == 0 && names.len() > 1 {
+        tracing::warn!("No scheduled backup in {location} is complete: all nodes must share it and have the schedule");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Directory;
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId(7);
+
+    fn manifest(node: u64) -> Manifest {
+        Manifest {
+            cluster: CLUSTER,
+            node: NodeId(node),
+            owners: (0..3).map(NodeId).collect(),
+            write_quorum: 2,
+            began_ms: 1,
+            file: format!("{node}{DATA}"),
+            summary: Summary { bytes: 5, checksum: u64::MAX },
+        }
+    }
+
+    fn store(location: &Directory, name: &str, nodes: u64) {
+        for manifest in (0..nodes).map(manifest) {
+            location.create(name, &manifest.file).unwrap().commit().unwrap();
+            manifest.write(location, name).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_complete_backups_push_older_ones_out_and_only_scheduled_ones_of_this_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let location = Directory::new(dir.path().to_owned());
+        let of_day = |day: u64| scheduled_name(CLUSTER, day * 86_400);
+        assert_eq!(of_day(1), "auto-19700102T000000Z-0000000000000007");
+        for (day, nodes) in (0..).zip([3, 1, 3, 2, 1, 2]) {
+            store(&location, &of_day(day), nodes);
+        }
+        location.remove(&of_day(5), &manifest(0).file).unwrap();
+        let foreign = scheduled_name(ClusterId(8), 0);
+        store(&location, &foreign, 3);
+        store(&location, "a-manual-one", 3);
+        expire(&location, CLUSTER, 0, Entry::is_complete).unwrap();
+        assert_eq!(location.backups().unwrap().len(), 8);
+        expire(&location, CLUSTER, 2, Entry::is_complete).unwrap();
+        let mut left = location.backups().unwrap();
+        left.sort();
+        assert_eq!(left, ["a-manual-one".to_owned(), foreign, of_day(2), of_day(3), of_day(4), of_day(5)]);
+    }
+
+    #[test]
+    fn a_manifest_reads_back_and_a_changed_one_never_reads_as_the_original() {
+        let text = manifest(1).encode().into_bytes();
+        assert_eq!(Manifest::decode(&text), Some(manifest(1)));
+        for at in 0..text.len() - 1 {
+            assert_eq!(Manifest::decode(&text[..at]), None);
+            for bit in [4, 8, 0x40, 0x80] {
+                let mut damaged = text.clone();
+                damaged[at] ^= bit;
+                assert_ne!(Manifest::decode(&damaged), Some(manifest(1)), "byte {at}");
+            }
+        }
+    }
+}

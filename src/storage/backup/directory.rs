@@ -1,0 +1,137 @@
+//! Backups in a directory: one subdirectory each.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::super::format::sync_dir;
+use super::super::room::Room;
+use super::{Location, Upload};
+
+/// A directory of backups.
+#[derive(Debug, Clone)]
+pub struct Directory {
+    root: PathBuf,
+    reserve: u64,
+}
+
+impl Directory {
+    /// The directory at `root`, which is made with its first file.
+    pub fn new(root: PathBuf) -> Directory {
+        Directory { root, reserve: 0 }
+    }
+
+    /// Leaves `bytes` free if the directory is on the same disk as `data`: a backup must not stop the node's writes.
+    pub fn sparing(self, data: &Path, bytes: u64) -> Directory {
+        let device = |path: &Path| {
+            let path = std::path::absolute(path).ok()?;
+            path.ancestors().find_map(|path| fs::metadata(path).ok()).map(|found| found.dev())
+        };
+        let reserve = if device(&self.root) == device(data) { bytes } else { 0 };
+        Directory { reserve, ..self }
+    }
+
+    /// Renames a file of a backup, durably.
+    pub fn rename(&self, backup: &str, from: &str, to: &str) -> io::Result<()> {
+        let directory = self.root.join(backup);
+        fs::rename(directory.join(from), directory.join(to))?;
+        sync_dir(&directory)
+    }
+}
+
+impl fmt::Display for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.root.display().fmt(f)
+    }
+}
+
+impl Location for Directory {
+    fn backups(&self) -> io::Result<Vec<String>> {
+        names_in(&self.root, Path::is_dir)
+    }
+
+    fn files(&self, backup: &str) -> io::Result<Vec<String>> {
+        names_in(&self.root.join(backup), Path::is_file)
+    }
+
+    fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>> {
+        Ok(Box::new(BufReader::new(File::open(self.root.join(backup).join(file))?)))
+    }
+
+    fn create(&self, backup: &str, file: &str) -> io::Result<Box<dyn Upload>> {
+        let path = self.root.join(backup);
+        fs::create_dir_all(&path)?;
+        sync_dir(&self.root)?;
+        let temporary = format!("{file}.unfinished");
+        Ok(Box::new(NewFile {
+            file: File::create(path.join(&temporary))?,
+            directory: self.clone(),
+            backup: backup.to_owned(),
+            name: file.to_owned(),
+            temporary,
+        }))
+    }
+
+    fn remove(&self, backup: &str, file: &str) -> io::Result<()> {
+        let directory = self.root.join(backup);
+        if let Err(error) = fs::remove_file(directory.join(file))
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error);
+        }
+        // Fails for as long as other files are left.
+        let _ = fs::remove_dir(directory);
+        Ok(())
+    }
+}
+
+fn names_in(directory: &Path, wanted: fn(&Path) -> bool) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let entries = entries.iter().filter(|entry| wanted(&entry.path()));
+    Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+struct NewFile {
+    file: File,
+    directory: Directory,
+    backup: String,
+    name: String,
+    temporary: String,
+}
+
+impl Write for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Directory { root, reserve } = &self.directory;
+        if *reserve > 0 && Room::at(root)?.free < reserve.saturating_add(bytes.len() as u64) {
+            let why = "the disk is too full: the node needs the remaining space for its data (disk-free-min)";
+            return Err(io::Error::new(ErrorKind::StorageFull, why));
+        }
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Upload for NewFile {
+    fn commit(self: Box<Self>) -> io::Result<()> {
+        self.file.sync_all()?;
+        // The verification that follows should read the disk and not the page cache.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        self.directory.rename(&self.backup, &self.temporary, &self.name)
+    }
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        // After a commit nothing has this name.
+        let _ = self.directory.remove(&self.backup, &self.temporary);
+    }
+}
