@@ -23,6 +23,8 @@ use super::wire::{Args, Commands, args, one_line};
 use crate::base::num::parse_u64;
 use crate::rdb;
 
+type NotedKeys = SmallVec<[(Name, Note); 1]>;
+
 /// The next batch of the commands that begin before `end`, each with the offset at which it ends.
 pub fn read_batch(commands: &mut Commands<impl BufRead>, end: u64) -> Result<Vec<(Args, u64)>, rdb::Error> {
     let (mut batch, end) = (Vec::new(), end.min(commands.offset + BATCH_BYTES as u64));
@@ -222,12 +224,12 @@ impl Replay<'_, '_, '_> {
     }
 
     /// The keys of a command with their notes, if it can be replayed.
-    fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<SmallVec<[(Name, Note); 1]>>> {
+    fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<NotedKeys>> {
         let (live, several) = (self.primary.is_some(), footprint.keys.len() > 1);
         let by_type = !self.copier.job.options.filter.kinds.is_empty();
         let too_long = command.iter().any(|word| word.len() as u64 > self.copier.job.facts.longest_value);
         let mut replayable = !(too_long || live && (footprint.strays || several && by_type));
-        let (mut keys, mut written) = (SmallVec::<[_; 1]>::new(), 0);
+        let (mut keys, mut written) = (NotedKeys::new(), 0);
         for (nth, (db, key)) in footprint.keys.iter().enumerate() {
             let writes = nth < footprint.written;
             let Some(name) = self.copier.place(*db, key)? else {

@@ -25,7 +25,7 @@ pub type Args = Vec<Bytes>;
 
 /// Makes [`Args`] of anything that converts to `Bytes`.
 macro_rules! args {
-    ($($word:expr),* $(,)?) => { vec![$(bytes::Bytes::from($word)),*] };
+    ($($word:expr),* $(,)?) => { Vec::from([$(bytes::Bytes::from($word)),*]) };
 }
 pub(super) use args;
 
