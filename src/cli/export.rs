@@ -24,7 +24,8 @@ const STDOUT: &str = "-";
 
 const DETAILS: &str = "\
 FILE is - for the standard output. The file gets the oldest version of RDB that holds the data, or the one that you name:
-  9 (Redis 5 to 6.2), 10 (Redis 7.0), 11 (Redis 7.2, Valkey 7 and 8), 12 (Redis 7.4 and 8), 80 (Valkey 9)";
+  9 (Redis 5 to 6.2), 10 (Redis 7.0), 11 (Redis 7.2, Valkey 7 and 8), 12 (Redis 7.4 to 8.6), 14 (Redis 8.8),
+  80 (Valkey 9.0), 80.1 (Valkey 9.1)";
 
 /// What was asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,8 +63,8 @@ impl Export {
     /// Takes its own words out; what is left are settings.
     pub(super) fn take(words: &mut Vec<String>) -> Result<Export, Refusal> {
         let parse = |word: String| {
-            let unknown = || Refusal::Other(format!("redynamo export: --rdb-version is {}", Version::NUMBERS));
-            word.parse().ok().and_then(Version::from_number).ok_or_else(unknown)
+            let unknown = || Refusal::Other(format!("redynamo export: --rdb-version is {}", Version::NAMES));
+            Version::named(word.as_bytes()).ok_or_else(unknown)
         };
         let version = take_value(words, "--rdb-version").map(parse).transpose()?;
         if words.first().is_none_or(|word| word.starts_with("--")) {
@@ -89,7 +90,7 @@ impl Export {
 
     fn ask(&self, entrance: &Entrance) -> io::Result<(Summary, impl BufRead)> {
         let mut client = Client::connect(entrance, PATIENCE)?;
-        let version = self.version.map_or(ANY_VERSION.to_owned(), |version| (version as u8).to_string());
+        let version = self.version.map_or(ANY_VERSION.to_owned(), Version::name);
         client.ask(&["REPLCONF", "export", &version])?;
         let (reply, snapshot) = client.sync()?;
         Ok((Summary::from_reply(&reply).ok_or_else(|| io::Error::other("this is no answer of a node"))?, snapshot))
@@ -117,16 +118,11 @@ impl Export {
 }
 
 fn report(summary: &Summary, took: Duration) {
-    let Summary { version, keys, with_siblings, dropped_expiries, dropped_libraries, .. } = *summary;
+    let Summary { version, keys, with_siblings, .. } = *summary;
     eprintln!("Exported {keys} keys, {}, in {:.1} s", bytes(summary.bytes as f64), took.as_secs_f64());
-    eprintln!("RDB version {}, for {} and later", version as u8, version.servers());
+    eprintln!("RDB version {}, for {} and later", version.name(), version.servers());
     eprintln!("Keys with siblings, written as plain reads answer them: {with_siblings}");
-    if dropped_expiries > 0 {
-        eprintln!("Hash fields written without their expiry, which this version cannot hold: {dropped_expiries}");
-    }
-    if dropped_libraries > 0 {
-        eprintln!("Libraries of functions left out, which this version cannot hold: {dropped_libraries}");
-    }
+    summary.warnings().for_each(|warning| eprintln!("{warning}"));
 }
 
 /// Where the snapshot goes. A regular file gets its name only when it is whole, so a failure spares an earlier export.

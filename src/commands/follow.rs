@@ -52,13 +52,17 @@ fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<
         b"rdb-filter-only" => return Err(format!("ERR Unsupported rdb-filter-only option: {}", shown(value)).into()),
         // Only Valkey states its version.
         b"version" => {
-            let major = value.split(|byte| *byte == b'.').next().and_then(parse_u64);
-            follower.version = (major >= Some(9)).then_some(Version::Valkey9);
+            let release: Vec<u64> = value.split(|byte| *byte == b'.').take(2).map_while(parse_u64).collect();
+            follower.version = match release[..] {
+                [9, 0] => Some(Version::Valkey9),
+                [major, _] if major >= 9 => Some(Version::Valkey91),
+                _ => None,
+            };
         }
         b"export" => {
-            let version = parse_u64(value).and_then(Version::from_number);
+            let version = Version::named(value);
             if version.is_none() && value != ANY_VERSION {
-                return Err(format!("ERR the version of RDB must be {}", Version::NUMBERS).into());
+                return Err(format!("ERR the version of RDB must be {}", Version::NAMES).into());
             }
             *follower = Follower { version, exports: true, snapshot_only: true, ..*follower };
         }

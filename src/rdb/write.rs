@@ -30,7 +30,7 @@ pub const END: u8 = 255;
 /// Redis refuses a hash with a field that expires later than this.
 pub const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 
-/// The versions that can be written.
+/// The versions that can be written. Nodes tell each other the discriminant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[repr(u8)]
 pub enum Version {
@@ -43,18 +43,36 @@ pub enum Version {
     Redis72 = 11,
     /// Adds hash fields that expire.
     Redis74 = 12,
+    /// Reads three lengths of listpack items differently than all versions before it.
+    Redis88 = 14,
     /// Has its own encoding of hash fields that expire.
     Valkey9 = 80,
+    /// Reads listpacks as Redis 8.8 does, under the number of Valkey 9.0.
+    Valkey91 = 81,
 }
 
 impl Version {
-    /// The numbers of all versions, for messages.
-    pub const NUMBERS: &str = "9, 10, 11, 12 or 80";
+    /// The names of all versions, for messages.
+    pub const NAMES: &str = "9, 10, 11, 12, 14, 80 or 80.1";
 
-    /// The version with this number.
+    const ALL: [Version; 7] = {
+        use Version::*;
+        [Redis5, Redis7, Redis72, Redis74, Redis88, Valkey9, Valkey91]
+    };
+
+    /// The version with this discriminant.
     pub fn from_number(number: u64) -> Option<Version> {
-        let all = [Version::Redis5, Version::Redis7, Version::Redis72, Version::Redis74, Version::Valkey9];
-        all.into_iter().find(|version| *version as u64 == number)
+        Version::ALL.into_iter().find(|version| *version as u64 == number)
+    }
+
+    /// The version with this name.
+    pub fn named(name: &[u8]) -> Option<Version> {
+        Version::ALL.into_iter().find(|version| version.name().as_bytes() == name)
+    }
+
+    /// What users call it.
+    pub fn name(self) -> String {
+        if self == Version::Valkey91 { "80.1".to_owned() } else { (self as u8).to_string() }
     }
 
     /// The oldest servers that load it.
@@ -64,7 +82,9 @@ impl Version {
             Version::Redis7 => "Redis 7.0 or Valkey 7",
             Version::Redis72 => "Redis 7.2 or Valkey 7",
             Version::Redis74 => "Redis 7.4",
+            Version::Redis88 => "Redis 8.8",
             Version::Valkey9 => "Valkey 9",
+            Version::Valkey91 => "Valkey 9.1",
         }
     }
 }
@@ -74,6 +94,8 @@ impl Version {
 pub struct Value {
     /// The oldest version that has its encoding.
     pub version: Version,
+    /// Whether it has a listpack that Redis 8.8 and Valkey 9.1 misread.
+    pub has_legacy_listpack: bool,
     encoding: u8,
     /// The length, which is known last. It is kept apart so that a large body is not moved for it.
     prefix: Vec<u8>,
@@ -84,7 +106,7 @@ impl Value {
     fn new(encoding: u8, version: Version, length: u64, body: Bytes) -> Value {
         let mut prefix = Vec::new();
         put_length(&mut prefix, length);
-        Value { version, encoding, prefix, body }
+        Value { version, has_legacy_listpack: false, encoding, prefix, body }
     }
 
     /// A string.
@@ -157,8 +179,8 @@ impl CollectionWriter {
             (Kind::List, _) => LIST,
             (Kind::Set, _) => SET,
             (Kind::Zset, _) => SORTED_SET,
-            (_, Some(_)) if newest == Version::Valkey9 => return self.expiring_for_valkey(),
-            (_, Some(earliest)) if newest == Version::Redis74 => return self.expiring_for_redis(earliest),
+            (_, Some(_)) if newest >= Version::Valkey9 => return self.expiring_for_valkey(),
+            (_, Some(earliest)) if newest >= Version::Redis74 => return self.expiring_for_redis(earliest),
             _ => HASH,
         };
         Value::new(encoding, Version::Redis5, self.count, self.body.into())
@@ -177,7 +199,13 @@ impl CollectionWriter {
             put_length(&mut body, expiry.map_or(0, |ms| ms - earliest + 1));
             body.put_slice(field);
         }
-        Value { version: Version::Redis74, encoding: EXPIRING_HASH, prefix, body: body.into() }
+        Value {
+            version: Version::Redis74,
+            has_legacy_listpack: false,
+            encoding: EXPIRING_HASH,
+            prefix,
+            body: body.into(),
+        }
     }
 
     fn expiring_for_valkey(&self) -> Value {
@@ -199,8 +227,8 @@ pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> 
 
 /// Appends the first bytes of a file.
 pub fn put_header(out: &mut Vec<u8>, version: Version) {
-    let magic = if version == Version::Valkey9 { "VALKEY" } else { "REDIS0" };
-    out.put_slice(format!("{magic}{:03}", version as u8).as_bytes());
+    let magic = if version >= Version::Valkey9 { "VALKEY080".to_owned() } else { format!("REDIS{:04}", version as u8) };
+    out.put_slice(magic.as_bytes());
 }
 
 /// Appends a fact about the file.

@@ -18,8 +18,8 @@ use crate::rdb::write::Version;
 use crate::resp::encode_command;
 
 /// The commands for one region. The replica applies them at once, so it never shows half of a transaction.
-#[derive(Default)]
 pub struct Changes {
+    version: Version,
     commands: BytesMut,
     /// These follow the transaction, which a server that does not know them would discard.
     field_expiries: BytesMut,
@@ -33,6 +33,15 @@ pub(in crate::commands) enum Patch {
 }
 
 impl Changes {
+    /// For a replica that takes payloads of this version, if that is known.
+    pub fn new(version: Option<Version>) -> Changes {
+        Changes {
+            version: version.unwrap_or(Version::Redis7),
+            commands: BytesMut::new(),
+            field_expiries: BytesMut::new(),
+        }
+    }
+
     /// Adds the commands for a key.
     pub fn add(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<(), Fault> {
         let start = self.commands.len();
@@ -102,7 +111,7 @@ impl Changes {
     }
 
     fn replace(&mut self, view: &mut View, key: &[u8]) -> Result<(), Fault> {
-        let Some(encoded) = encode_key(view, key, Some(Version::Redis7))? else {
+        let Some(encoded) = encode_key(view, key, Some(self.version))? else {
             self.command(&[b"DEL", key]);
             return Ok(());
         };

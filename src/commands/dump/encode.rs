@@ -30,6 +30,7 @@ pub struct Encoded {
 /// Takes the rows of one key in their stored order. It keeps their encoded form only.
 pub struct KeyEncoder {
     now: u64,
+    version: Option<Version>,
     head: Arc<Cell>,
     collection: Option<Collection>,
     had_siblings: bool,
@@ -44,9 +45,10 @@ struct Collection {
 }
 
 impl KeyEncoder {
-    /// An encoder for the key as it is visible at `now`.
-    pub fn new(now: u64) -> KeyEncoder {
-        KeyEncoder { now, head: Arc::default(), collection: None, had_siblings: false }
+    /// An encoder for the key as it is visible at `now`. Without a `version` it writes all but the times at which
+    /// consumers were last active, which are not worth shutting out Redis 7.0 for.
+    pub fn new(now: u64, version: Option<Version>) -> KeyEncoder {
+        KeyEncoder { now, version, head: Arc::default(), collection: None, had_siblings: false }
     }
 
     /// Takes the next row, without what clears hide of it.
@@ -63,17 +65,16 @@ impl KeyEncoder {
         self.had_siblings |= tag.role() == Role::Element && has_siblings(&cell, self.now);
         // Of several kinds the greatest answers, and its rows come last.
         self.had_siblings |= self.collection.take_if(|collection| collection.kind != kind).is_some();
-        let collection = self.collection.get_or_insert_with(|| Collection::new(kind));
+        let collection = self.collection.get_or_insert_with(|| Collection::new(kind, self.version));
         collection.add(tag, Element { name: RowKey::element_of(row), cell }, self.now)
     }
 
-    /// The key, unless it is absent. Without a `version` it has all but the times at which consumers were last active,
-    /// which are not worth shutting out Redis 7.0 for.
-    pub fn finish(self, version: Option<Version>) -> Option<Encoded> {
+    /// The key, unless it is absent.
+    pub fn finish(self) -> Option<Encoded> {
         let text = Visible::of(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
         let ((value, dropped_expiries), deadline) = match self.collection {
-            Some(collection) => (collection.finish(self.now, version), of_whole(self.head.versions())),
+            Some(collection) => (collection.finish(self.now, self.version), of_whole(self.head.versions())),
             None => text.map(|text| ((Value::string(text.text()), 0), text.deadline()))?,
         };
         // What is visible in spite of a past deadline was written after it, and stays.
@@ -83,8 +84,9 @@ impl KeyEncoder {
 }
 
 impl Collection {
-    fn new(kind: Kind) -> Collection {
-        Collection { kind, waiting: Vec::new(), writer: CollectionWriter::default(), stream: StreamEncoder::default() }
+    fn new(kind: Kind, version: Option<Version>) -> Collection {
+        let stream = StreamEncoder::new(version.unwrap_or(Version::Redis7));
+        Collection { kind, waiting: Vec::new(), writer: CollectionWriter::default(), stream }
     }
 
     fn add(&mut self, tag: Tag, element: Element, now: u64) -> Result<(), Fault> {
@@ -113,7 +115,7 @@ impl Collection {
     /// The value, and how many fields lost their expiry.
     fn finish(mut self, now: u64, version: Option<Version>) -> (Value, u64) {
         match self.kind {
-            Kind::Stream => return (self.stream.finish(version.unwrap_or(Version::Redis7)), 0),
+            Kind::Stream => return (self.stream.finish(), 0),
             Kind::Hash | Kind::Set => piece::arrange(self.kind, &mut self.waiting, now),
             _ => {}
         }
@@ -137,18 +139,26 @@ fn has_siblings(cell: &Cell, now: u64) -> bool {
     cell.versions().len() > 1 && Visible::of(cell.versions(), now).is_some_and(differ)
 }
 
-/// Encodes a key of a view; see [`KeyEncoder::finish`].
+/// Encodes a key of a view; see [`KeyEncoder::new`].
 pub fn encode_key(view: &mut View, key: &[u8], version: Option<Version>) -> Result<Option<Encoded>, Fault> {
     let Some(kind) = view.kind(key)? else { return Ok(None) };
     let head = view.head_row(key);
-    let mut encoder = KeyEncoder::new(view.now());
+    let mut encoder = KeyEncoder::new(view.now(), version);
     encoder.add(&head, view.cell(key)?)?;
-    let end = RowKey::after_tag(&head, Tag::STREAM_SIDE);
-    let mut from = (kind != Kind::Text).then(|| RowKey::element(&head, kind.tag(), b""));
-    while let Some(first) = from {
-        let (rows, next) = view.rows(&first, &end, PAGE)?;
-        rows.into_iter().try_for_each(|(row, cell)| encoder.add(&row, cell))?;
-        from = next;
+    let tags: &[Tag] = match kind {
+        Kind::Text => &[],
+        Kind::Stream => &[kind.tag(), Tag::STREAM_SIDE],
+        _ => &[kind.tag()],
+    };
+    // One range for each tag: a range that begins at the cached front of a collection ends with its elements.
+    for tag in tags {
+        let end = RowKey::after_tag(&head, *tag);
+        let mut from = Some(RowKey::element(&head, *tag, b""));
+        while let Some(first) = from {
+            let (rows, next) = view.rows(&first, &end, PAGE)?;
+            rows.into_iter().try_for_each(|(row, cell)| encoder.add(&row, cell))?;
+            from = next;
+        }
     }
-    Ok(encoder.finish(version))
+    Ok(encoder.finish())
 }

@@ -14,7 +14,6 @@ use crate::rdb::write::{ConsumerState, Delivery, GroupState, StreamState, Stream
 use crate::rdb::{Item, StreamId};
 
 /// Takes the rows of a stream in their stored order: entries, log, groups, consumers, pending entries.
-#[derive(Default)]
 pub struct StreamEncoder {
     writer: StreamWriter,
     state: StreamState,
@@ -23,6 +22,11 @@ pub struct StreamEncoder {
 }
 
 impl StreamEncoder {
+    /// An encoder for no newer version than `newest`.
+    pub fn new(newest: Version) -> StreamEncoder {
+        StreamEncoder { writer: StreamWriter::new(newest), state: StreamState::default(), parted: None }
+    }
+
     /// Takes the next row. Concurrent changes can leave rows of a group that is gone; those are passed over.
     pub fn add(&mut self, tag: Tag, row: &Element, now: u64) -> Result<(), Fault> {
         if tag != Tag::STREAM_SIDE {
@@ -60,9 +64,9 @@ impl StreamEncoder {
         Ok(())
     }
 
-    /// The value, in no newer version than `newest`.
-    pub fn finish(self, newest: Version) -> Value {
-        self.writer.finish(&self.state, newest)
+    /// The value.
+    pub fn finish(self) -> Value {
+        self.writer.finish(&self.state)
     }
 }
 

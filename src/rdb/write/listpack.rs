@@ -2,17 +2,30 @@
 
 use bytes::BufMut;
 
+use super::Version;
+
 /// The total length, the number of items, and the end mark.
 const FRAME_BYTES: usize = 4 + 2 + 1;
+
+/// Item lengths that servers before Redis 8.8 and Valkey 9.1 write with a needless leading zero. Readers derive the width
+/// from the length, so no encoding suits both.
+const PADDED_LENGTHS: [usize; 3] = [(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1];
 
 /// A listpack being written.
 #[derive(Debug, Default)]
 pub(super) struct Listpack {
     items: Vec<u8>,
     count: usize,
+    pads: bool,
+    /// Whether it has one of [`PADDED_LENGTHS`] in the older form.
+    pub is_legacy: bool,
 }
 
 impl Listpack {
+    pub fn new(version: Version) -> Listpack {
+        Listpack { pads: !matches!(version, Version::Redis88 | Version::Valkey91), ..Listpack::default() }
+    }
+
     pub fn bytes(&self) -> usize {
         self.items.len()
     }
@@ -53,8 +66,9 @@ impl Listpack {
     /// Appends the item's length for readers that walk backwards.
     fn end_item(&mut self, start: usize) {
         let length = self.items.len() - start;
-        // Readers derive the width from the length, and Redis widens one short of each power of 128 but the first.
-        let width = 1 + [128, 16_383, 2_097_151, 268_435_455].into_iter().filter(|bound| length >= *bound).count();
+        let is_padded = self.pads && PADDED_LENGTHS.contains(&length);
+        self.is_legacy |= is_padded;
+        let width = length.ilog(128) + 1 + u32::from(is_padded);
         for digit in (0..width).rev() {
             let more = if digit + 1 == width { 0 } else { 0x80 };
             self.items.push((length >> (7 * digit)) as u8 & 0x7f | more);

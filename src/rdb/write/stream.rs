@@ -68,6 +68,8 @@ pub struct Delivery {
 /// Encodes a stream, entry by entry.
 #[derive(Debug, Default)]
 pub struct StreamWriter {
+    newest: Version,
+    has_legacy_listpack: bool,
     body: Vec<u8>,
     nodes: u64,
     open: Option<Node>,
@@ -86,6 +88,11 @@ struct Node {
 }
 
 impl StreamWriter {
+    /// A writer that leaves out what `newest` has no encoding for.
+    pub fn new(newest: Version) -> StreamWriter {
+        StreamWriter { newest, ..StreamWriter::default() }
+    }
+
     /// Adds an entry with a higher id than all before it. Names and values alternate in `fields`.
     pub fn entry(&mut self, id: u128, fields: &[Bytes]) {
         let size: usize = fields.iter().map(Bytes::len).sum();
@@ -94,7 +101,8 @@ impl StreamWriter {
             self.close_node();
         }
         let names = || fields.iter().step_by(2).cloned().collect();
-        let node = self.open.get_or_insert_with(|| Node { id, names: names(), count: 0, entries: Listpack::default() });
+        let node =
+            self.open.get_or_insert_with(|| Node { id, names: names(), count: 0, entries: Listpack::new(self.newest) });
         node.add(id, fields);
         self.first.get_or_insert(id);
         self.last = id;
@@ -103,7 +111,7 @@ impl StreamWriter {
 
     fn close_node(&mut self) {
         let Some(node) = self.open.take() else { return };
-        let mut header = Listpack::default();
+        let mut header = Listpack::new(self.newest);
         let deleted = 0;
         [node.count, deleted, node.names.len() as i64].into_iter().for_each(|number| header.integer(number));
         node.names.iter().for_each(|name| header.string(name));
@@ -111,17 +119,18 @@ impl StreamWriter {
         put_string(&mut self.body, &node.id.to_be_bytes());
         header.put_with(&node.entries, &mut self.body);
         self.nodes += 1;
+        self.has_legacy_listpack |= header.is_legacy || node.entries.is_legacy;
     }
 
-    /// The value, without what `newest` has no encoding for.
-    pub fn finish(mut self, state: &StreamState, newest: Version) -> Value {
+    /// The value.
+    pub fn finish(mut self, state: &StreamState) -> Value {
         self.close_node();
         let mut consumers = state.groups.values().flat_map(|group| group.consumers.values());
         // A server that finds no time of activity takes the time at which the consumer was seen.
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
-        let (encoding, version) = match newest {
+        let (encoding, version) = match self.newest {
             Version::Redis5 => (STREAM_WITHOUT_COUNTERS, Version::Redis5),
-            _ if has_activity && newest >= Version::Redis72 => (STREAM_WITH_ACTIVITY, Version::Redis72),
+            _ if has_activity && self.newest >= Version::Redis72 => (STREAM_WITH_ACTIVITY, Version::Redis72),
             _ => (STREAM_WITH_COUNTERS, Version::Redis7),
         };
         let added = state.added.max(self.length);
@@ -142,7 +151,8 @@ impl StreamWriter {
             }
             put_deliveries(out, group, version);
         }
-        Value::new(encoding, version, self.nodes, self.body.into())
+        let value = Value::new(encoding, version, self.nodes, self.body.into());
+        Value { has_legacy_listpack: self.has_legacy_listpack, ..value }
     }
 }
 

@@ -16,7 +16,8 @@ use crate::commands::dump::changes::Changes;
 use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
-use crate::replica::{Replica, Tap};
+use crate::rdb::write::Version;
+use crate::replica::Tap;
 use crate::replication::Coordinator;
 use crate::replication::quorum::to_meet_all;
 use crate::resp::Reply;
@@ -174,7 +175,7 @@ impl Feed {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
             Some(records) => records.read()?,
-            None => output.read_changes(&coordinator.replica, coordinator.env.now_ms())?,
+            None => output.read_changes(coordinator, self.plan.version)?,
         };
         if ended {
             output.to_send = None;
@@ -184,7 +185,11 @@ impl Feed {
 }
 
 impl Output {
-    fn read_changes(&mut self, replica: &Replica, now: u64) -> Result<(Bytes, bool), ExportError> {
+    fn read_changes(
+        &mut self,
+        coordinator: &Coordinator,
+        version: Option<Version>,
+    ) -> Result<(Bytes, bool), ExportError> {
         let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;
         if self.round.is_empty() && self.unsent.is_empty() {
             self.round = tap.dirty_regions()?;
@@ -192,7 +197,8 @@ impl Output {
         while self.unsent.len() < CHUNK_BYTES
             && let Some(&region) = self.round.last()
         {
-            match replica.view(region, now, |view| changes_of(view, tap, region)) {
+            let now = coordinator.env.now_ms();
+            match coordinator.replica.view(region, now, |view| changes_of(view, tap, region, version)) {
                 // A script holds the region; the next read tries again.
                 Err(ExportError::Fault(Fault::Busy(_))) => break,
                 changes => changes?.finish(region.db, &mut self.unsent),
@@ -208,10 +214,10 @@ impl Output {
     }
 }
 
-fn changes_of(view: &mut View, tap: &Tap, region: Region) -> Result<Changes, ExportError> {
+fn changes_of(view: &mut View, tap: &Tap, region: Region, version: Option<Version>) -> Result<Changes, ExportError> {
     // A view that did not get the region's lock fails here, before anything is taken from the tap.
     view.cell(b"")?;
-    let mut changes = Changes::default();
+    let mut changes = Changes::new(version);
     for (head, dirty) in tap.take(region)? {
         changes.add(view, &decode_row(&head)?.key, &dirty)?;
     }

@@ -49,16 +49,17 @@ impl Records {
         let Some((first, cell)) = self.rows.next().transpose()? else { return Ok(false) };
         let RowKey { db, token, key } = decode_row(&first)?;
         let head = RowKey::head_at(db, token, &key);
-        let mut encoder = KeyEncoder::new(self.now);
+        let mut encoder = KeyEncoder::new(self.now, self.version);
         encoder.add(&first, Arc::new(cell))?;
         while let Some(read) = self.rows.next_if(|read| !matches!(read, Ok((row, _)) if !RowKey::is_of(row, &head))) {
             let (row, cell) = read?;
             encoder.add(&row, Arc::new(cell))?;
         }
-        let Some(encoded) = encoder.finish(self.version) else { return Ok(true) };
+        let Some(encoded) = encoder.finish() else { return Ok(true) };
         self.summary.add(&Summary {
             version: encoded.value.version,
             keys: 1,
+            legacy_streams: encoded.value.has_legacy_listpack.into(),
             with_siblings: encoded.had_siblings.into(),
             dropped_expiries: encoded.dropped_expiries,
             ..Summary::default()

@@ -19,6 +19,8 @@ pub struct Summary {
     pub dropped_expiries: u64,
     /// Libraries of functions that the version cannot hold.
     pub dropped_libraries: u64,
+    /// Streams that Redis 8.8 and Valkey 9.1 misread.
+    pub legacy_streams: u64,
 }
 
 impl Summary {
@@ -29,6 +31,17 @@ impl Summary {
         self.with_siblings += other.with_siblings;
         self.dropped_expiries += other.dropped_expiries;
         self.dropped_libraries += other.dropped_libraries;
+        self.legacy_streams += other.legacy_streams;
+    }
+
+    /// A line for each way in which a server may get less than the cluster has.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let counts = [
+            ("Hash fields written without their expiry, which this version cannot hold", self.dropped_expiries),
+            ("Libraries of functions left out, which this version cannot hold", self.dropped_libraries),
+            ("Streams that need --rdb-version 14 for Redis 8.8, and 80.1 for Valkey 9.1", self.legacy_streams),
+        ];
+        counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}"))
     }
 
     /// As it is sent to other nodes and to `redynamo export`.
@@ -40,6 +53,7 @@ impl Summary {
             ("with-siblings", self.with_siblings),
             ("dropped-expiries", self.dropped_expiries),
             ("dropped-libraries", self.dropped_libraries),
+            ("legacy-streams", self.legacy_streams),
         ];
         Reply::map(figures.map(|(name, figure)| (name, Reply::Int(figure.cast_signed()))))
     }
@@ -54,6 +68,7 @@ impl Summary {
             with_siblings: figure("with-siblings")?,
             dropped_expiries: figure("dropped-expiries")?,
             dropped_libraries: figure("dropped-libraries")?,
+            legacy_streams: figure("legacy-streams")?,
         })
     }
 }

@@ -163,6 +163,7 @@ impl Sender<'_> {
         let mut summary = self.while_waiting(export.measure()).await?;
         let preamble = self.preamble(&mut summary);
         summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
+        summary.warnings().for_each(|warning| tracing::warn!("In a snapshot: {warning}"));
         self.has_begun = true;
         note(self.client, |progress| progress.state = "send_bulk");
         if self.wants.command == Some("PSYNC") {

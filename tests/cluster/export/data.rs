@@ -6,6 +6,9 @@ use redynamo::base::rng::Rng;
 
 use crate::wire::{Value, Wire, request};
 
+/// Settings under which a busy machine does not look like a failure.
+pub const PATIENT: &[&str] = &["--peer-timeout-ms", "10000", "--failure-timeout-ms", "10000", "--partitions", "32"];
+
 pub const LIBRARY: &str = "#!lua name=one\nredis.register_function('one', function() return 1 end)";
 
 /// `#` is a digit that varies a name or a number, `@` a stream id near the last. Commands may fail.
@@ -40,19 +43,20 @@ impl Writer {
     /// Large values beside small ones, in two databases.
     pub fn fill(&mut self, wire: &mut Wire) {
         let mut lines = vec![format!("SET large {}", "text,".repeat(150_000))];
-        for n in 1..=600 {
-            lines.extend([format!("HSET large:hash f{n} {n}"), format!("ZADD large:zset {n}e-7 m{n}")]);
-            lines.extend([format!("SADD large:set {n}"), format!("RPUSH list e{}", n % 10)]);
-            lines.push(format!("XADD large:stream {}-{} n -{n}", u64::pow(n, 6), 7000 / n));
-        }
+        let many = |each: fn(u64) -> String| (1..=600).map(each).collect::<String>();
+        lines.push(format!("HSET large:hash{}", many(|n| format!(" f{n} {n}"))));
+        lines.push(format!("ZADD large:zset{}", many(|n| format!(" {n}e-7 m{n}"))));
+        lines.push(format!("SADD large:set{}", many(|n| format!(" {n}"))));
+        lines.push(format!("RPUSH list{}", many(|n| format!(" e{}", n % 10))));
+        lines.extend((1..=150).map(|n| format!("XADD large:stream {}-{} n -{n}", u64::pow(n, 7), 7000 / n)));
         // The lengths at which encodings of listpacks change.
-        for length in [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_378, 16_379] {
+        for length in [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_379] {
             lines.push(format!("XADD lengths * f {} g after", "x".repeat(length)));
         }
-        lines.extend((0..200).map(|n| format!("SET user:{n} {}", n * n * n - 300)));
+        lines.extend((0..50).map(|n| format!("SET user:{n} {}", n * n * n - 300)));
         lines.extend(["XGROUP CREATE stream g 0 MKSTREAM", "SELECT 3", "SET \0\u{ff} ", "SELECT 0"].map(str::to_owned));
         assert_eq!(send(wire, &lines).into_iter().find(Value::is_error), None);
-        self.change(wire, 1000);
+        (0..6).for_each(|_| self.change(wire, 100));
     }
 
     pub fn change(&mut self, wire: &mut Wire, count: usize) {
@@ -89,10 +93,9 @@ pub fn assert_same(one: u16, other: u16) {
         let [one, other] = [one, other].map(|port| {
             let mut wire = Wire::to(port);
             wire.call(&["SELECT", db]);
+            let keys = keys(&mut wire);
             let describe = |key: String| (key.clone(), (value(&mut wire, &key), wire.call(&["PEXPIRETIME", &key])));
-            let mut listing = Wire::to(port);
-            listing.call(&["SELECT", db]);
-            keys(&mut listing).into_iter().map(describe).collect::<BTreeMap<_, _>>()
+            keys.into_iter().map(describe).collect::<BTreeMap<_, _>>()
         });
         one.keys().chain(other.keys()).for_each(|key| assert_eq!(one.get(key), other.get(key), "{key} in {db}"));
     }

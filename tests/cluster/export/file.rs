@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use redynamo::replication::export::Summary;
 use redynamo::resp::{Protocol, encode};
 
-use super::data::{LIBRARY, Writer, assert_same, let_expire};
+use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};
 use super::redis::{Redis, tool};
 use crate::certificates::Certificates;
 use crate::process::{Cluster, eventually, free_ports, program};
@@ -36,7 +36,7 @@ fn assert_refused(run: &Output, why: &str) {
 #[test]
 fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_are() {
     let Some(probe) = Redis::start(&[]) else { return };
-    let mut cluster = Cluster::of(4, &[]);
+    let mut cluster = Cluster::of(4, PATIENT);
     let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
     let (mut wire, file) = (Wire::to(port), dir.path().join("all.rdb"));
     Writer::new(probe.knows("HEXPIRE")).fill(&mut wire);
@@ -60,7 +60,7 @@ fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_
 fn a_file_has_no_write_without_those_acknowledged_before_it() {
     const COUNTERS: usize = 16;
     let Some(_) = Redis::start(&[]) else { return };
-    let cluster = Cluster::of(3, &["--peer-timeout-ms", "5000"]);
+    let cluster = Cluster::of(3, PATIENT);
     let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
     let mut wire = cluster.nodes[1].wire();
     // With keys in all partitions, taking the snapshots lasts for many writes.
@@ -88,7 +88,7 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
 fn redis_cli_gets_all_keys_on_the_plain_face_and_those_of_a_node_on_the_other() {
     let Some(_) = Redis::start(&[]) else { return };
     let faces: [u16; 2] = free_ports();
-    let cluster = Cluster::placed(2, &[], |node| {
+    let cluster = Cluster::placed(2, PATIENT, |node| {
         node.words.extend(["--cluster-port".to_owned(), faces[usize::from(node.name == "node-2")].to_string()]);
     });
     let dir = tempfile::tempdir().unwrap();
@@ -119,6 +119,29 @@ fn the_version_is_the_oldest_that_holds_the_data_and_an_older_one_says_what_it_d
 }
 
 #[test]
+fn a_length_that_servers_encode_differently_is_written_for_the_one_that_is_named() {
+    let Some(probe) = Redis::start(&["--rdbcompression", "no"]) else { return };
+    let cluster = Cluster::of(1, PATIENT);
+    let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
+    for port in [port, probe.port] {
+        Wire::to(port).call(&["XADD", "k", "1", "f", &"x".repeat(16_378), "g", &"y".repeat(2_097_146)]);
+    }
+    let is_legacy = |rdb: &[u8]| rdb.windows(4).any(|bytes| bytes == b"x\0\xff\xff");
+    for (version, legacy) in [("10", true), ("14", false), ("80", true), ("80.1", false)] {
+        let run = export(port, Path::new("-"), &["--rdb-version", version]);
+        assert_eq!([is_legacy(&run.stdout), summary(&run).contains("Valkey 9.1: 1")], [legacy; 2], "{version}");
+    }
+    let version = match probe.wire().say("DUMP k") {
+        Value::Text(payload) if is_legacy(&payload) => "10",
+        _ if probe.is_valkey() => "80.1",
+        _ => "14",
+    };
+    let file = dir.path().join("stream.rdb");
+    summary(&export(port, &file, &["--rdb-version", version]));
+    assert_same(port, Redis::load(&file).port);
+}
+
+#[test]
 fn an_export_takes_tls_and_a_user_and_fails_in_one_line() {
     let certificates = Certificates::new();
     let (node, tls_port) = certificates.node(&["--tls-auth-clients", "no"]);
@@ -140,7 +163,7 @@ fn an_export_takes_tls_and_a_user_and_fails_in_one_line() {
     assert_refused(&export(node.port, &file, &["--user", "out", "-a", "wrong"]), "password");
     assert_refused(&export(node.port, &file, &["--user", "app", "-a", "pw"]), "NOPERM");
     assert_refused(&export(node.port, &file, &["--user", "one", "-a", "pw"]), "NOPERM");
-    assert_refused(&export(node.port, &file, &["--rdb-version", "7"]), "9, 10, 11, 12 or 80");
+    assert_refused(&export(node.port, &file, &["--rdb-version", "7"]), "9, 10, 11, 12, 14, 80 or 80.1");
     assert_refused(&export(node.port, &dir.path().join("no/such.rdb"), &[]), "Cannot write");
     assert_refused(&export(node.port, Path::new("/dev/full"), &[]), "No space left");
     assert_refused(&export(node_that_sends(b"REDIS"), &file, &[]), "broke off");

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use super::data::{LIBRARY, Writer, keys, let_expire, value};
+use super::data::{LIBRARY, PATIENT, Writer, keys, let_expire, value};
 use super::redis::Redis;
 use crate::certificates::Certificates;
 use crate::process::Cluster;
@@ -17,7 +17,7 @@ fn payload(reply: Value) -> Vec<u8> {
 #[test]
 fn keys_and_functions_of_a_redis_move_in_and_out_again() {
     let Some(redis) = Redis::start(&[]) else { return };
-    let cluster = Cluster::of(3, &[]);
+    let cluster = Cluster::of(3, PATIENT);
     Writer::new(redis.knows("HEXPIRE") && !redis.is_valkey()).fill(&mut redis.wire());
     redis.wire().call(&["FUNCTION", "LOAD", LIBRARY]);
     let_expire();
@@ -96,6 +96,17 @@ fn migrate_speaks_tls_when_the_cluster_does_also_from_scripts_and_transactions()
     assert_eq!(wire.say("EXEC").items(), ["OK".into()]);
     ok(&mut wire, &[&format!("EVAL return(redis.call('MIGRATE','127.0.0.1',{port},KEYS[1],1,20000)) 1 c"), "SELECT 1"]);
     assert_eq!(wire.say("EXISTS a b c"), Value::Int(3));
+}
+
+#[test]
+fn a_stream_that_was_trimmed_to_nothing_is_dumped() {
+    let cluster = Cluster::of(1, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    wire.say("XADD k 1 f v");
+    wire.say("XTRIM k MAXLEN 0");
+    let dumped = payload(wire.say("DUMP k"));
+    wire.call(&[&b"RESTORE"[..], b"copy", b"0", &dumped]);
+    assert_eq!(value(&mut wire, "copy"), value(&mut wire, "k"));
 }
 
 #[test]

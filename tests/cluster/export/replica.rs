@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::data::{LIBRARY, Writer, assert_same, let_expire};
+use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};
 use super::redis::Redis;
 use crate::certificates::Certificates;
 use crate::process::{Cluster, Node, eventually, signal};
@@ -32,7 +32,7 @@ fn assert_follows(node: &Node, redis: &Redis) {
 #[test]
 fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies() {
     let Some(redis) = Redis::start(&[]) else { return };
-    let mut cluster = Cluster::of(3, &["--failure-timeout-ms", "10000"]);
+    let mut cluster = Cluster::of(3, PATIENT);
     let mut writer = Writer::new(redis.knows("HEXPIRE"));
     let mut wire = cluster.nodes[1].wire();
     writer.fill(&mut wire);
@@ -66,7 +66,7 @@ fn a_small_change_to_a_large_collection_is_sent_as_one() {
     ok(&mut redis.wire(), &[&format!("REPLICAOF 127.0.0.1 {}", node.port)]);
     catch_up(node, &redis);
     let lines = "HINCRBY large:hash f7 1; SPOP large:set; ZINCRBY large:zset 1 m7; EXPIRE list 900; LPOP list; RPUSH list a; \
-        LSET list 200 x; LREM list 3 e5; XADD large:stream MAXLEN 590 * a b; XGROUP CREATE large:stream g 0; \
+        LSET list 200 x; LREM list 3 e5; XADD large:stream MAXLEN 140 * a b; XGROUP CREATE large:stream g 0; \
         XREADGROUP GROUP g c COUNT 5 STREAMS large:stream >";
     lines.split("; ").for_each(|line| assert!(!wire.say(line).is_error(), "{line}"));
     assert_follows(node, &redis);
