@@ -8,6 +8,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::state::{NEVER, Name};
 use super::wire::{Args, write_bulk, write_command, write_header};
+use crate::ring::slot::hashtag;
 
 /// One command for the target.
 pub struct Op {
@@ -61,14 +62,26 @@ impl Op {
     }
 }
 
-/// The positions of ops that are sent together: one, or a transaction of several on one key.
+/// The positions of ops that are sent together: one, or a transaction of several on one group.
 pub type Unit = SmallVec<[usize; 2]>;
 
-/// A key with this many ops in a batch gets transactions, of at most `LONGEST_UNIT` ops each.
-const BUSY: usize = 8;
+/// A group with this many ops in a batch gets transactions, of at most `LONGEST_UNIT` ops each.
+const BUSY: usize = 16;
 const LONGEST_UNIT: usize = 128;
 
-/// What is planned for one key.
+/// A key, or all keys with one hash tag: they have one coordinator and can share a transaction.
+type Group<'a> = (u8, &'a [u8]);
+
+fn group(name: &Name) -> Group<'_> {
+    (name.db, hashtag(&name.key))
+}
+
+/// The groups of an op's keys, except that of its first key.
+fn other_groups(op: &Op) -> impl Iterator<Item = Group<'_>> {
+    op.keys[1..].iter().map(group).filter(|other| *other != group(&op.keys[0]))
+}
+
+/// What is planned for one group.
 #[derive(Default, Clone, Copy)]
 struct Place {
     ops: usize,
@@ -81,29 +94,29 @@ struct Place {
 
 /// What each of `lanes` connections sends, in order.
 ///
-/// Ops that share a key keep their order on one connection. Whenever a key repeats, a node's pipeline waits for the
-/// other replicas. So the first op of every key goes first, then the second, and a busy key's ops share transactions.
+/// Ops that share a group keep their order on one connection. Whenever a key repeats, a node's pipeline waits for the
+/// other replicas. So the first op of every group goes first, then the second, and a busy group's ops share transactions.
 pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> Vec<Vec<Unit>> {
-    let mut places: HashMap<&Name, Place> = HashMap::with_capacity(ops.len());
+    let mut places: HashMap<Group, Place> = HashMap::with_capacity(ops.len());
     for (op, name) in ops.iter().flat_map(|op| op.keys.iter().map(move |name| (op, name))) {
-        let place = places.entry(name).or_default();
+        let place = places.entry(group(name)).or_default();
         place.ops += 1;
-        place.lane = place.lane.or((op.keys.len() > 1).then_some(0));
+        place.lane = place.lane.or(other_groups(op).next().map(|_| 0));
     }
     let mut planned: Vec<Vec<(usize, Unit)>> = vec![Vec::new(); lanes];
     for (at, op) in ops.iter().enumerate() {
-        let others = op.keys[1..].iter().map(|name| places[name].wave).max().unwrap_or(0);
-        let place = places.entry(&op.keys[0]).or_default();
+        let others = other_groups(op).map(|other| places[&other].wave).max();
+        let place = places.entry(group(&op.keys[0])).or_default();
         let lane = &mut planned[*place.lane.get_or_insert_with(|| lane_of(&op.keys[0]))];
-        let joins = place.ops >= BUSY && op.keys.len() == 1 && !op.replaces && op.value_file.is_none();
+        let joins = place.ops >= BUSY && others.is_none() && !op.replaces && op.value_file.is_none();
         if let Some(open) = place.open.filter(|open| joins && lane[*open].1.len() < LONGEST_UNIT) {
             lane[open].1.push(at);
             continue;
         }
-        let wave = place.wave.max(others) + 1;
+        let wave = place.wave.max(others.unwrap_or(0)) + 1;
         (place.wave, place.open) = (wave, joins.then_some(lane.len()));
-        for name in &op.keys[1..] {
-            places.entry(name).and_modify(|other| (other.wave, other.open) = (wave, None));
+        for other in other_groups(op) {
+            places.entry(other).and_modify(|other| (other.wave, other.open) = (wave, None));
         }
         lane.push((wave, smallvec![at]));
     }
@@ -149,6 +162,6 @@ mod tests {
         };
         let planned = |line: &str| format!("{:?}", schedule(&line.split(' ').map(op).collect::<Vec<_>>(), 2, |_| 1));
         assert_eq!(planned("a a ab b c c d ef"), "[[[0], [7], [1], [2], [3]], [[4], [6], [5]]]");
-        assert_eq!(planned("a a c a ba a a a a"), "[[[0, 1, 3], [4], [5, 6, 7, 8]], [[2]]]");
+        assert_eq!(planned("a a c a ba aaaa aaaa aaaa a"), "[[[0, 1, 3], [4], [5, 6, 7, 8]], [[2]]]");
     }
 }

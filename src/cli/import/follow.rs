@@ -141,10 +141,12 @@ impl Copier<'_> {
                 break;
             }
             if Instant::now() >= round_due {
+                let began = Instant::now();
                 if rounds.run(self, primary, spool)? {
                     return Ok(End::Finished);
                 }
-                round_due = Instant::now() + ROUND_EVERY;
+                // Rounds leave at least half of the time to the changes.
+                round_due = Instant::now() + ROUND_EVERY.max(began.elapsed());
             }
             sleep(GATHER);
         }
@@ -180,6 +182,7 @@ impl Rounds {
 
     fn attempt(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
         let finishing = copier.job.finishing.load(Ordering::Relaxed);
+        let (_, lag) = spool.lag();
         primary.locate()?;
         let offset = primary.offset(&spool.history())?;
         if finishing {
@@ -191,7 +194,7 @@ impl Rounds {
         let has_reached = |offset: Option<u64>| offset.is_some_and(|offset| copier.at.applied >= offset);
         let mut progress = copier.progress.lock();
         progress.has_suspects = !copier.state.is_empty(Table::Suspect)?;
-        if has_reached(self.reported.replace(offset)) && spool.lag().1 <= CAUGHT_UP {
+        if has_reached(self.reported.replace(offset)) && lag <= CAUGHT_UP {
             progress.stage = Stage::CaughtUp;
         }
         Ok(has_reached(self.goal))
