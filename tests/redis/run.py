@@ -30,7 +30,7 @@ import nodes  # noqa: E402
 
 REASONS = ROOT / "tests" / "redis" / "failures.md"
 RESULTS = ROOT / "target" / "redis-suite"
-# Those of which something can be said of a foreign server; client-side caching and DUMP are not there yet.
+# Those of which something can be said of a foreign server; client-side caching is not there yet.
 UNITS = """
     unit/protocol unit/keyspace unit/scan unit/info-command unit/type/string unit/type/incr unit/type/list unit/type/list-2
     unit/type/list-3 unit/type/set unit/type/zset unit/type/hash unit/type/stream unit/type/stream-cgroups unit/sort unit/expire
@@ -39,7 +39,12 @@ UNITS = """
     unit/networking unit/replybufsize integration/redis-cli
 """.split()
 # These start servers of their own, with their own settings.
-STARTING = ["unit/auth", "unit/acl", "unit/acl-v2", "unit/tls"]
+STARTING = ["unit/auth", "unit/acl", "unit/acl-v2", "unit/tls", "unit/dump"]
+# These start them with an RDB file, which preload.py imports for a node.
+LOADING = ["integration/rdb", *(f"integration/convert-{form}-on-load" for form in ("zipmap-hash", "ziplist-hash", "ziplist-zset"))]
+STARTING += LOADING
+# The other tests of integration/rdb are about Redis' own persistence: forks, DEBUG RELOAD, its start.
+RDB_TESTS = ["test old version rdb file", "RDB encoding loading test"]
 DENIED = "-needs:debug -needs:pfdebug -needs:repl -needs:save -needs:config-maxmemory -needs:config-resetstat -needs:latency"
 OPTIONS = ["--durable", "--ignore-encoding", "--ignore-digest", "--no-latency", "--tags", DENIED, "--clients", "1"]
 UNREACHED = "was not reached"
@@ -151,11 +156,21 @@ def run_starting(redis, unit, binary, log=None):
         (copy / "src").mkdir()
         server = copy / "src" / "redis-server"
         program = shlex.quote(str(pathlib.Path(shutil.which(binary)).resolve()))
+        preloads = unit in LOADING and log is not None
+        preload = f'{shlex.quote(str(HERE / "preload.py"))} {program} "$1"\n' if preloads else ""
         # The suite waits for this line of a Redis.
-        server.write_text(f'#!/bin/sh\necho " PID: $$ Server initialized"\nexec {program} "$@" --pidfile ""\n')
+        server.write_text(f'#!/bin/sh\n{preload}echo " PID: $$ Server initialized"\nexec {program} "$@" --pidfile ""\n')
         server.chmod(0o755)
         command = ["tclsh", "tests/test_helper.tcl", "--single", unit, "--durable", "--clients", "1"]
         command += ["--baseport", str(nodes.free_base(100)), "--portcount", "100"]
+        if unit in LOADING:
+            command += ["--ignore-encoding"]
+        if unit == "integration/rdb":
+            command += [word for test in RDB_TESTS for word in ("--only", test)]
+        if unit == "unit/dump":
+            # One test names the default port, where somebody else's server may be.
+            tests = copy / "tests" / "unit" / "dump.tcl"
+            tests.write_text(tests.read_text().replace("127.0.0.1 6379", "[srv 0 host] [srv 0 port]"))
         if unit == "unit/tls":
             (copy / "tests" / "tls").mkdir(exist_ok=True)
             # A known group, since making one takes minutes.
