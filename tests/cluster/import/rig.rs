@@ -143,12 +143,14 @@ impl Importer {
 
     pub fn until(mut self, wanted: &str) -> Importer {
         let deadline = Instant::now() + PATIENCE + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
-        while !self.said().0.contains(wanted) {
+        loop {
             let runs = self.child.try_wait().unwrap().is_none();
+            if self.said().0.contains(wanted) {
+                return self;
+            }
             assert!(runs && Instant::now() < deadline, "no {wanted:?} in {:?}", self.said());
             sleep(Duration::from_millis(20));
         }
-        self
     }
 
     pub fn caught_up(self) -> Importer {
@@ -170,9 +172,7 @@ impl Importer {
     pub fn switch(self) -> String {
         let importer = self.caught_up();
         importer.signal("INT");
-        let said = importer.succeeds();
-        assert!(said.lines().last().unwrap().starts_with("Safe to switch"), "{said}");
-        said
+        importer.until("Safe to switch:").succeeds()
     }
 
     /// Its error, which must be one line.
