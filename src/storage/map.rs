@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Bound;
 use std::path::Path;
 
+use ::fjall::config::PartitioningPolicy;
 use ::fjall::{Database, Error, Keyspace, KeyspaceCreateOptions, PersistMode};
 use bytes::Bytes;
 
@@ -22,7 +23,14 @@ impl DiskMap {
     pub fn open(dir: &Path) -> io::Result<DiskMap> {
         let builder = Database::builder(dir).cache_size(MEMORY).worker_threads(1).manual_journal_persist(true);
         let db = builder.open().map_err(failed)?;
-        let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMORY).manual_journal_persist(true);
+        // The whole filter or index of a large table does not fit the cache, and would be read for every lookup.
+        let options = || {
+            KeyspaceCreateOptions::default()
+                .filter_block_partitioning_policy(PartitioningPolicy::all(true))
+                .index_block_partitioning_policy(PartitioningPolicy::all(true))
+                .max_memtable_size(MEMORY)
+                .manual_journal_persist(true)
+        };
         Ok(DiskMap { rows: db.keyspace("map", options).map_err(failed)?, db })
     }
 
