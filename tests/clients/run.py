@@ -29,7 +29,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
 # They start nodes of their own.
-BY_THEMSELVES = ["readme", "restarts", "tls"]
+BY_THEMSELVES = ["ordinary", "readme", "restarts", "tls"]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
 # Longer than any script takes on a busy machine.
@@ -77,6 +77,7 @@ def all_suites():
         "redis-rb": ["ruby", "redis_rb.rb"],
         "redis-cli": [sys.executable, "redis_cli.py"],
         "redis-benchmark": [sys.executable, "redis_benchmark.py"],
+        "ordinary": [sys.executable, "ordinary.py"],
         "readme": [sys.executable, "readme.py"],
         "restarts": [python, "restarts.py"],
         "tls": [python, "tls.py", node],
