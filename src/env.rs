@@ -2,6 +2,9 @@
 //!
 //! There are two: one of sockets and threads (runtime) and one of a seed (sim). Waiting is done with the runtime's own
 //! timers, which a simulation pauses and moves on by itself.
+//!
+//! `Env` and `Store` are trait objects: the call costs nanoseconds before a message or a disk access, and spares all
+//! other types a parameter.
 
 use std::sync::Arc;
 

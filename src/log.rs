@@ -343,6 +343,8 @@ mod tests {
         }
     }
 
+    /// The quota cannot be a filter: `tracing-subscriber` remembers a filter's refusal, and would drop the next line of
+    /// another kind.
     #[test]
     fn a_place_that_says_too_much_is_cut_short_unless_details_were_asked_for() {
         let lines = logged(LogFormat::Plain, LogLevel::Verbose, |_| {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 pub struct NodeId(pub u64);
 
 /// Who gives dots: a random id made with a data directory and replaced whenever that directory may have lost something
-/// (rule 6 of the causality rules). Never used by two lives of a node.
+/// (see rule 6 (amnesia)). Never used by two lives of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActorId(pub u64);
 
@@ -39,8 +39,8 @@ pub struct Region {
     pub partition: Partition,
 }
 
-/// Who coordinates a partition, as its owners have granted it. A later term deposes an earlier one (rule 7 of the
-/// causality rules); numbers may be claimed by two nodes at once, so the node decides between equals.
+/// Who coordinates a partition, as its owners have granted it. A later term deposes an earlier one (see
+/// rule 7 (terms)); numbers may be claimed by two nodes at once, so the node decides between equals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term {
     /// How-manieth.

@@ -1,4 +1,31 @@
 //! Every limit that is not a setting, named, with its reason.
+//!
+//! Every queue has a bound: here, in a setting, or beside its code.
+//!
+//! | queue | bound | at the bound |
+//! |---|---|---|
+//! | client connections, blocked ones included | `maxclients` | an error; the connection closes |
+//! | connections without a login | `maxclients-unauthenticated`, `login-timeout` | the oldest close |
+//! | a partial request, waiting requests, a MULTI | `client-query-buffer-limit` | the connection closes |
+//! | one connection's requests in flight | a thousand, and one that is larger | later ones wait |
+//! | unread replies and messages | `client-output-buffer-limit` | the connection closes |
+//! | unread replies without that limit | 16 MiB | requests are read, and wait |
+//! | a reply of over 4,096 elements | 256 KiB at a time | waits a minute for the client, then closes |
+//! | commands coordinated or forwarded | 65,536, or 512 MiB | `NOREPLICAS not done` |
+//! | deltas replicated after their reply | 65,536, or 128 MiB | dropped; anti-entropy repairs |
+//! | changes waiting for the store | 64 MiB | clients and peers are not read |
+//! | requests to one peer | 64 MiB unsent, 65,536 unanswered | fail at once, as not sent |
+//! | answers to one peer | 16 MiB | its requests are not read |
+//! | peer handshakes; scrapes of metrics | 64, of 5 s each | the listener's backlog |
+//! | rows to fetch after a missed update | 256 at once, 65,536 noted | not acknowledged; anti-entropy repairs |
+//! | stored hints | `hint-limit` | no hint; the whole region is handed off |
+//! | hints in flight to one owner | 256 KiB | the next window waits |
+//! | pages of a sync with one peer | 4 regions, 16 in a catch-up; one page each | the next waits |
+//! | blocking work | 32 threads | waits; each caller has one piece at a time |
+//! | expired keys; purged rows | 200; 1,000 per turn and region | the next turn, 0.1 s later |
+//! | log lines of one kind | 50 in 10 s | counted and left out |
+//! | traces for a collector | 1,000 per batch | not sent |
+//! | slow log; error codes | `slowlog-max-len`; 128 | the oldest goes; counted together |
 
 use std::time::Duration;
 

@@ -205,8 +205,8 @@ impl Cell {
         self.versions.retain(|version| keep(version));
     }
 
-    /// Applies a change that came from elsewhere: idempotent, in any order. `clear` hides what a clear superseded
-    /// (rule 2). Says whether the cell changed.
+    /// Applies a change that came from elsewhere: idempotent, in any order. `clear` hides what a clear superseded (see
+    /// rule 2 (range tombstones)). Says whether the cell changed.
     pub fn apply(&mut self, clock: &mut Clock, clear: Option<&Clock>, change: &RowChange) -> bool {
         let mut changed = false;
         for dot in &change.superseded {
@@ -225,7 +225,7 @@ impl Cell {
 
     /// Merges a peer's cell, given all that the peer knows: keep what both have, what is mine and unknown to the peer,
     /// what is the peer's and unknown to me. What a clear hides at the peer counts as gone there, swept or not. Joining the
-    /// clocks is for whoever has compared the whole region (rule 1).
+    /// clocks is for whoever has compared the whole region (see rule 1 (clock join)).
     pub fn merge(&mut self, clock: &mut Clock, clear: Option<&Clock>, theirs: &Cell, peer: Known<'_>) {
         self.versions.retain(|mine| theirs.shows(mine.dot, peer) || !peer.contains(mine.dot));
         for version in &theirs.versions {

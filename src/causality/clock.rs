@@ -240,8 +240,8 @@ fn insert(intervals: &mut Intervals, low: u64, high: u64) -> bool {
 }
 
 /// What a replica knows of a row: its clock, and the context of a clear that it keeps until the clock covers it and the
-/// rows that it hides are gone (rule 2): let go earlier, rows not swept yet would show again. Every question "have I seen
-/// this dot" goes through here.
+/// rows that it hides are gone (see rule 2 (range tombstones)): let go earlier, rows not swept yet would show again.
+/// Every question "have I seen this dot" goes through here.
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
     /// The region's clock.
@@ -264,7 +264,7 @@ impl Known<'_> {
 
 /// Whether a clear with context `clear` hides every version of its key that a replica with `clock` (as it was before
 /// the clear and what came with it) can hold. Only then may digest and count of the key be set to zero unread; else some
-/// version may outlive the clear, and the key must be scanned before either is used (rule 9).
+/// version may outlive the clear, and the key must be scanned before either is used (see rule 9 (digests)).
 pub fn clear_hides_all(clock: &Clock, clear: &Clock) -> bool {
     clear.covers(clock)
 }

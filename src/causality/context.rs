@@ -1,8 +1,8 @@
 //! A context: the dots that a client has seen, as text that it gives back with PUT or DEL.
 //!
-//! Authenticated (rule 8), because a forged dot with a huge counter would swallow all later writes of its actor: the one
-//! attack peculiar to this design. The tag covers cluster, database, key and dots; a context of another key, database
-//! or cluster is refused.
+//! Authenticated (see rule 8 (client contexts)), because a forged dot with a huge counter would swallow all later
+//! writes of its actor: the one attack peculiar to this design. The tag covers cluster, database, key and dots; a
+//! context of another key, database or cluster is refused.
 
 use bytes::Bytes;
 

@@ -1,10 +1,13 @@
-//! Counters (rule 3): every increment counts once, also against a concurrent SET or DEL.
+//! Rule 3 (counters): every increment counts once, also against a concurrent SET or DEL.
 //!
 //! An actor's increments form a *run*: a version whose sum it raises while it holds that version live. SET, DEL and PUT
 //! note the sums they replace, so that a run which went on elsewhere counts only for what came after.
 //!
 //! `value = base + Σ over runs (sum − latest seen sum)`, where of several live versions of a run the highest dot
 //! counts, and a version that the seen dot covers counts nothing.
+//!
+//! With one coordinator per key, SET and DEL leave nothing behind. What they record of other actors' runs (a void, or a
+//! value's `seen`) is never collected.
 
 use bytes::BufMut;
 use smallvec::SmallVec;

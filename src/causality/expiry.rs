@@ -1,4 +1,4 @@
-//! Expiry (rule 10): clocks decide nothing but on which side of a deadline a write fell.
+//! Rule 10 (expiry): clocks decide nothing but on which side of a deadline a write fell.
 //!
 //! A SET's deadline is part of its own version. EXPIRE and PERSIST write a version of their own that names the
 //! generations it saw and binds to those only; of several the longest wins and "none" beats all. An expiry hides only

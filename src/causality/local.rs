@@ -1,6 +1,10 @@
 //! Local facts: what this replica knows of a key's collections without looking at their rows. They ride with the head row
 //! in memory and in the store, are made at the one door through which rows change, and are neither sent nor merged nor
 //! digested: two replicas with the same rows may well differ in the bounds.
+//!
+//! They make HLEN and SCARD one lookup, and an absent element as cheap as an absent key. A key's digest is the XOR of
+//! its rows' hashes, so the Merkle tree is updated from the head row alone. Checks that replicas are equal must leave
+//! local facts out.
 
 use std::sync::Arc;
 

@@ -18,13 +18,13 @@ pub enum Payload {
     Value(Value),
     /// One actor's part of a counter.
     Run(Run),
-    /// What remains of a deleted counter: the sums its deletion had seen (rule 3).
+    /// What remains of a deleted counter: the sums its deletion had seen (see rule 3 (counters)).
     Void(Seen),
-    /// A deadline, or the word "none", that binds to what it names (rule 10).
+    /// A deadline, or the word "none", that binds to what it names (see rule 10 (expiry)).
     Expiry(Expiry),
-    /// The end of a collection (rule 2): all versions of the key's elements that this clock contains are superseded. It
-    /// stays in the head row until every owner's clock has what it names, and only another that names as much, or who
-    /// knows that, supersedes it.
+    /// The end of a collection (see rule 2 (range tombstones)): all versions of the key's elements that this clock
+    /// contains are superseded. It stays in the head row until every owner's clock has what it names, and only another
+    /// that names as much, or who knows that, supersedes it.
     Cleared(Clock),
 }
 

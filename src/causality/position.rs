@@ -229,6 +229,8 @@ mod tests {
         }
     }
 
+    /// Positions are part of row keys, whose length is limited. Inserting alternately before and after the last element
+    /// is the worst case.
     #[test]
     fn positions_do_not_grow_with_what_is_pushed_nor_with_what_is_put_at_one_place() {
         const MANY: usize = 3_000;

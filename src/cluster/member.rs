@@ -3,6 +3,9 @@
 //! Two nodes' sets merge member by member: of two descriptions the later incarnation counts, of two decisions about a
 //! member the later one, and a removal is for ever. Whatever the order in which nodes hear of each other, they come to the
 //! same set (the laws are tested below).
+//!
+//! That a member leaves is part of the one decision about it. As a separate fact it could merge with a concurrent
+//! change of weight into a member that never finishes leaving.
 
 use std::collections::BTreeMap;
 

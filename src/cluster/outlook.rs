@@ -1,5 +1,8 @@
 //! What nodes tell each other with every ping, and what follows from it: whom others reach that this node does not, and what
 //! their clocks show.
+//!
+//! When one link is broken, all nodes keep the same coordinator, and reach it through a third node if they must. Two
+//! coordinators would keep deposing each other.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,9 @@
 //! `CLUSTER` and its kin. On the plain face: a Redis without cluster support, of any size, where only KEYSLOT, which needs
 //! no cluster, answers. On the cluster face (`cluster-port`): one node for each slot, no replicas, the same from every
 //! node. Members come and go by this store's own ways; who asks for Redis' is told them.
+//!
+//! Cluster mode has its own port because clients change their behaviour when they see `cluster_enabled:1`, and plain
+//! ones must not.
 
 use std::fmt::Write;
 

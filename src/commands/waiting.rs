@@ -3,6 +3,9 @@
 //! Such a command is an ordinary one that answers nothing (`Nil` or `NilArray`) when there is nothing for it; inside a
 //! transaction that is all there is to it. Elsewhere its declaration says how it waits, and the connection has it waiting:
 //! see `replication/waiting.rs`.
+//!
+//! A command whose meaning depends on when it was called (`$` of XREAD) answers `Reply::NotYet`, with the arguments to
+//! use from then on.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! What lives in a row beside what a command wrote: whether another command, of which it knew nothing, wrote there too
-//! (rule 7 of the causality rules).
+//! (see rule 7 (terms)).
 
 use super::delta::{Delta, adds_runs};
 use super::visible::Visible;

@@ -12,7 +12,7 @@ use crate::causality::{Clock, Dot, Payload, RowChange, Version};
 pub struct Delta {
     /// Where.
     pub region: Region,
-    /// Everything that this clock contains goes first (FLUSHDB): rule 2.
+    /// Everything that this clock contains goes first (FLUSHDB): rule 2 (range tombstones).
     pub clear: Option<Clock>,
     /// Encoded row key and its change; no row is there twice.
     pub rows: Vec<(Bytes, RowChange)>,

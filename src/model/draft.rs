@@ -46,7 +46,8 @@ pub struct DraftContext {
     pub actor: ActorId,
     /// The last counter given in the region: its first dot is the next one.
     pub counter: u64,
-    /// Runs that began at or before this counter are not to be extended: the region was dropped since (rule 3).
+    /// Runs that began at or before this counter are not to be extended: the region was dropped since (see
+    /// rule 3 (counters)).
     pub forgot: u64,
 }
 
@@ -159,7 +160,7 @@ impl<'a> Draft<'a> {
         self.looked
     }
 
-    /// Whether a client's context named a dot of this actor that it has not given yet: rule 6 of the causality rules.
+    /// Whether a client's context named a dot of this actor that it has not given yet: rule 6 (amnesia).
     pub fn names_unborn(&self) -> bool {
         self.names_unborn
     }

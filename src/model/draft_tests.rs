@@ -173,6 +173,7 @@ fn an_increment_refuses_words_and_what_does_not_fit() {
     });
 }
 
+/// After an unclean stop the stored sum may be lower than the one that peers have, so the run must not be extended.
 #[test]
 fn an_actor_extends_its_own_run_and_begins_one_after_it_forgot() {
     let mut rows = Rows::new(1);
@@ -242,6 +243,7 @@ fn keeping_the_time_to_live_of_a_counter_moves_it_into_the_value() {
     assert_eq!(rows.payloads("k").len(), 1);
 }
 
+/// The value that APPEND reads may be unacknowledged; replacing its siblings too would lose acknowledged data.
 #[test]
 fn what_is_amended_leaves_its_siblings_and_stays_in_front_of_them() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));

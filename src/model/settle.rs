@@ -1,5 +1,8 @@
 //! What a change of rows makes of the local facts of their key, and of its index rows. The one door calls it; a replica
 //! in a test does likewise.
+//!
+//! An element has at most one index row. It carries the dots and stamps of the element's versions, so a tombstone or
+//! deadline that hides those hides it too.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Rows of which an earlier change did not arrive (rule 11).
+//! Rows of which an earlier change did not arrive (see rule 11 (missed updates)).
 //!
 //! Whoever gets a delta that replaces what it never had does not know what that had replaced: an old value may still lie
 //! there, and hide the new one if its clock ran ahead. So the row is fetched from whoever sent the delta, and the delta is

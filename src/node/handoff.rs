@@ -1,5 +1,5 @@
 //! What a stand-in took for others, and how they get it: hints are delivered to the owners they name, and regions that
-//! this node holds without owning them are given back and then forgotten (rule 4 of the causality rules).
+//! this node holds without owning them are given back and then forgotten (see rule 4 (handoff)).
 //!
 //! Hints are the fast path for short absences, and losing all of them loses nothing: what makes sure is that owners pull
 //! the whole region before it is forgotten.

@@ -1,4 +1,8 @@
 //! Members and views: learning of others, admitting newcomers, and swapping the view when something changed.
+//!
+//! Pings carry a digest of members and layout; the full set travels only if that differs. An id belongs to one node at
+//! a time: a second claimant is dismissed while the first is live, and the first once a later incarnation has started.
+//! A node without its directory gets the id of its name back if no node reaches that member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Settling: before this node coordinates a partition on its own word, it pulls what enough other owners have; and before
 //! it counts in quorums and gives dots after it may have forgotten something, it pulls from enough of them to know
-//! everything that it ever acknowledged (rule 6 of the causality rules).
+//! everything that it ever acknowledged (see rule 6 (amnesia)).
 //!
 //! With N − W others heard, at least one of them is in every write's quorum, so nothing that was acknowledged is missing.
-//! Who coordinates claims a term from those others before it pulls (rule 7). Until it is settled, a coordinator claims and
-//! asks for each key before it evaluates (see the write path), and a node that has just started leaves coordinating to
-//! others if it can: it catches up, which claims nothing, and takes its place then.
+//! Who coordinates claims a term from those others before it pulls (see rule 7 (terms)). Until it is settled, a
+//! coordinator claims and asks for each key before it evaluates (see the write path), and a node that has just started
+//! leaves coordinating to others if it can: it catches up, which claims nothing, and takes its place then.
 //!
 //! What this node itself acknowledged and has forgotten, W − 1 others have: among N − W + 1 others there is one of them.
 //! They must count themselves. Where all others have been heard there is nothing more to be known, whether they count or

@@ -2,6 +2,9 @@
 //!
 //! Every node pings every other one. Membership is a small set that people decide on, and liveness must be whether *this*
 //! node reaches a peer, so nothing is gained by asking a few at random and passing rumours on.
+//!
+//! Libraries such as foca and chitchat do that for clusters of thousands. The full mesh costs four small messages a
+//! second per pair, tests the links that carry the data, and runs unchanged in the simulator.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -12,6 +12,8 @@
 //! proofs cover the session too, so that the holder of some other certificate cannot pass them on between two nodes.
 //!
 //! Without a secret the proofs are over an empty one: that is for loopback, where the configuration allows it.
+//!
+//! Proofs cover the bytes as sent, not as parsed, so that a later version can append fields which an earlier one skips.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

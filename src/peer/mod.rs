@@ -2,6 +2,9 @@
 //! them. Numbers are explicit and only ever appended.
 //!
 //! Deliberately absent: sockets (runtime), and what a node does about a message (node).
+//!
+//! A link writes each request for the features that both ends have. `tests/frozen` keeps the frames of each version,
+//! and `tests/cluster/upgrade.rs` plays both neighbouring versions.
 
 mod awaited;
 mod encoding;

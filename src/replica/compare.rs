@@ -1,4 +1,5 @@
-//! What two replicas need of each other to find where they differ, and to become equal (rules 1 and 9).
+//! What two replicas need of each other to find where they differ, and to become equal (see rule 1 (clock join) and
+//! rule 9 (digests)).
 //!
 //! The order is the rule: the peer's clock is read first (a [`Snapshot`]), then trees are compared and rows read, and only
 //! when every differing row of the whole region has been merged is that first clock joined. What a snapshot's clock

@@ -2,6 +2,8 @@
 //! clock, hash tree, counts, the cache of heads.
 //!
 //! Changes are submitted first and taken into memory only when the committer has them: a refused change leaves no trace.
+//!
+//! A dot is searched in its own row only, never in the whole change, which may have a million rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -186,7 +188,8 @@ impl Replica {
         Ok(Some((ticket, tell(Delta { clear: Some(clear), ..Delta::new(region) }))))
     }
 
-    /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (rule 9).
+    /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (see
+    /// rule 9 (digests)).
     pub(super) fn receive_clear(&self, state: &mut RegionState, region: Region, clear: &Clock) -> Result<(), Fault> {
         if state.clear.as_ref().is_some_and(|known| known.covers(clear)) {
             return Ok(());

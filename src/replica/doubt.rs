@@ -1,6 +1,6 @@
-//! Rule 6 at run time: whether this node is still who it was. A dot of its own actor that it has not given, named by
-//! anybody in anything, proves that its disk is behind or that it has a twin. What names one is refused, the actor is
-//! doubted and gives no dots any more; whoever runs the node takes a new one and catches up.
+//! Rule 6 (amnesia) at run time: whether this node is still who it was. A dot of its own actor that it has not given,
+//! named by anybody in anything, proves that its disk is behind or that it has a twin. What names one is refused, the
+//! actor is doubted and gives no dots any more; whoever runs the node takes a new one and catches up.
 //!
 //! No false alarms: a region's counter advances under its lock before anybody is told of a dot, after an unclean stop it
 //! goes on above all that was ever allowed, and what a former actor gave is somebody else's.

@@ -1,4 +1,4 @@
-//! A stand-in forgets a region (rule 4): all of it together, or nothing.
+//! A stand-in forgets a region (see rule 4 (handoff)): all of it together, or nothing.
 //!
 //! Rows, clock and clear go in one submission, and with them goes a note that voids all earlier notes of the region: the
 //! log is replayed on top of records, and would bring the clock back without the rows. What stays is who counted there and

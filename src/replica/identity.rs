@@ -6,15 +6,18 @@
 //! above is chance: a disk that was set back knows nothing of the lives that began where it begins now, and whoever it asks
 //! may not have heard yet of a dot that is still on its way. Whoever names one that was skipped so knows such a life.
 //!
-//! What may have lost something says so (rule 6). A directory whose mark does not fit (none beside rows, none where the
-//! cluster knows the node, another machine's fingerprint) gets a new actor, and the node is *amnesiac*: it counts in no
-//! quorum until it has caught up. So does one whose machine went down while not all was synced, though it keeps its
-//! actor: its rows may end too early. An actor of a former life is *unproven* until others were asked whether they know
-//! more of it; and whenever anybody names a dot of it that was not given here, it is *doubted*: its disk is behind, or it
-//! has a twin. An actor that is unproven or doubted gives no dots. A new one may be taken at any time.
+//! What may have lost something says so (see rule 6 (amnesia)). A directory whose mark does not fit (none beside rows,
+//! none where the cluster knows the node, another machine's fingerprint) gets a new actor, and the node is *amnesiac*:
+//! it counts in no quorum until it has caught up. So does one whose machine went down while not all was synced, though
+//! it keeps its actor: its rows may end too early. An actor of a former life is *unproven* until others were asked
+//! whether they know more of it; and whenever anybody names a dot of it that was not given here, it is *doubted*: its
+//! disk is behind, or it has a twin. An actor that is unproven or doubted gives no dots. A new one may be taken at any
+//! time.
 //!
 //! A node that stops in order writes a last row, then the mark that names it. So an end of the database that was lost
 //! while nobody looked (a damaged journal reads like one that a crash tore) is noticed at the next start.
+//!
+//! One ceiling for all regions is one small file in place of thousands of leases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -426,6 +429,8 @@ mod tests {
         assert!(next.life().floor >= LEASE);
     }
 
+    /// A dot of the forgotten life may still be in flight, unknown to all peers. So counters resume at a random
+    /// distance.
     #[test]
     fn lives_that_begin_from_one_state_of_the_disk_give_no_dot_twice() {
         let store = MemoryStore::default();

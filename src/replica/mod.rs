@@ -140,9 +140,9 @@ pub struct Applied {
     /// Wait for it with [`Committer::wait`], also where all was known already.
     pub ticket: Ticket,
     /// Rows whose earlier change has not arrived, and that still hold what it may have replaced: to be fetched from the sender
-    /// at once (rule 11).
+    /// at once (see rule 11 (missed updates)).
     pub gaps: Vec<bytes::Bytes>,
-    /// Some row of a conditional delta shows something that its command had not seen (rule 7).
+    /// Some row of a conditional delta shows something that its command had not seen (see rule 7 (terms)).
     pub conflict: bool,
 }
 

@@ -1,9 +1,9 @@
 //! What others bring while a region is pulled from a peer.
 //!
-//! A pull ends with joining what the peer knew when it began (rule 1): every row was compared, so whatever the peer had seen
-//! and does not hold is gone here, too. But a former owner that gives back what it has, or a hint, may bring a version after
-//! its row was compared. If the peer had seen that, and it was replaced since, it would stay here from then on as if it were
-//! wanted. So its row is noted, and compared once more before anything is joined.
+//! A pull ends with joining what the peer knew when it began (see rule 1 (clock join)): every row was compared, so
+//! whatever the peer had seen and does not hold is gone here, too. But a former owner that gives back what it has, or a
+//! hint, may bring a version after its row was compared. If the peer had seen that, and it was replaced since, it would
+//! stay here from then on as if it were wanted. So its row is noted, and compared once more before anything is joined.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //! Kept in memory, for large collections that were asked by rank, from the first time on; the one door keeps them right. That
 //! first time all rows are counted, if need be in turns between which the region's lock is let go.
 //! Losing them costs a walk, so that whatever is not simple forgets them.
+//!
+//! An answer reads at most 64 rows and adds at most 512 counts, plus one per 18,000 rows. A write (LSET,
+//! ZREMRANGEBYRANK) keeps the lock for all of the first count. Storing the counts would cost every write another row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

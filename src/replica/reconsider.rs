@@ -1,4 +1,5 @@
-//! What a deposed coordinator, or one that heard of a conflict, asks of its replica before it answers (rule 7).
+//! What a deposed coordinator, or one that heard of a conflict, asks of its replica before it answers (see
+//! rule 7 (terms)).
 
 use super::{Commit, Replica};
 use crate::base::id::Region;

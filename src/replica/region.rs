@@ -1,4 +1,7 @@
 //! The state of a region: what it knows (clock, clear), what of it is handed on to no one (counts, tree).
+//!
+//! Clocks, trees and locks are per database and partition, so that FLUSHDB is one small message per region and a
+//! database can have its own N. The price is a clock for each region in use.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -30,7 +33,8 @@ use crate::storage::{HashTree, Ticket};
 pub struct RegionState {
     /// Dots whose effects are here.
     pub clock: Clock,
-    /// What a clear superseded; kept until the clock covers it and no hidden row is left (rule 2).
+    /// What a clear superseded; kept until the clock covers it and no hidden row is left (see
+    /// rule 2 (range tombstones)).
     pub clear: Option<Clock>,
     /// Rows that the clear hides may still be stored; the ticket after which all of them can be found.
     pub hidden_until: Option<Ticket>,
@@ -40,13 +44,13 @@ pub struct RegionState {
     pub counter: u64,
     /// That counter when something was last learned here that others did, see [`RegionState::has_learned_since`].
     pub learned: u64,
-    /// Runs that began at or before it are not extended (rule 3): a former life may have extended them further than is
-    /// stored here, or they were forgotten here, and others have those sums.
+    /// Runs that began at or before it are not extended (see rule 3 (counters)): a former life may have extended them
+    /// further than is stored here, or they were forgotten here, and others have those sums.
     pub forgot: u64,
     /// Counters that this life of the node has left out, see [`Life::skipped`].
     skipped: (u64, u64),
-    /// Changes when the region is forgotten, wiped, rolled back or opened again: syncs that span a change are void
-    /// (rule 1).
+    /// Changes when the region is forgotten, wiped, rolled back or opened again: syncs that span a change are void (see
+    /// rule 1 (clock join)).
     pub incarnation: u64,
     /// Digest of the visible rows.
     pub tree: HashTree,
@@ -165,7 +169,8 @@ impl RegionState {
         Dot::new(self.actor.unwrap_or(ActorId(0)), counter)
     }
 
-    /// Whether `dot` is one of this node's that it has not given: somebody knows more of it than it does (rule 6).
+    /// Whether `dot` is one of this node's that it has not given: somebody knows more of it than it does (see
+    /// rule 6 (amnesia)).
     pub fn is_unborn(&self, dot: Dot) -> bool {
         let (first, last) = self.skipped;
         Some(dot.actor) == self.actor && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
@@ -210,7 +215,7 @@ impl RegionState {
         }
     }
 
-    /// What is left when the region is forgotten: who counts here and how far (rule 4).
+    /// What is left when the region is forgotten: who counts here and how far (see rule 4 (handoff)).
     pub fn forgotten(&self) -> RegionState {
         let incarnation = self.incarnation.wrapping_add(1);
         let (skipped, forgot) = (self.skipped, self.counter);

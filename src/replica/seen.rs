@@ -1,4 +1,4 @@
-//! What clearings hide of others' counters (rule 3 of the causality rules).
+//! What clearings hide of others' counters (see rule 3 (counters)).
 //!
 //! Whoever removes a counter notes the sums that others had reached, for runs that go on elsewhere at that moment. A collection
 //! of any size is ended by one version, without a look at its rows. So the replica that ends it keeps these sums to itself, in

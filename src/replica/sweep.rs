@@ -128,8 +128,8 @@ impl Replica {
 
     /// Takes rows that the region's clear hides out of the store, `from` on, at most `limit` of them; answers where to go
     /// on, or none when there is nothing left to do. Neither counts nor digest change: they left those when they were
-    /// hidden (rule 9). `found` is what [`Replica::hidden_until`] said before the first of these looks: a clear that came
-    /// since hides rows that they may have missed.
+    /// hidden (see rule 9 (digests)). `found` is what [`Replica::hidden_until`] said before the first of these looks: a
+    /// clear that came since hides rows that they may have missed.
     pub fn purge(&self, region: Region, found: Ticket, from: &Bytes, limit: usize) -> Result<Option<Bytes>, Fault> {
         self.check_takes(Intake::Removals)?;
         let first = if from.is_empty() { RowKey::bound(region.db, self.first_token(region)) } else { from.clone() };

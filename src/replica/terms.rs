@@ -1,5 +1,6 @@
-//! Terms: who coordinates each partition, as far as this replica has granted it or been told (rule 7). They never go back,
-//! not even over a restart: a replica that forgot a grant would acknowledge a deposed coordinator's writes.
+//! Terms: who coordinates each partition, as far as this replica has granted it or been told (see rule 7 (terms)). They
+//! never go back, not even over a restart: a replica that forgot a grant would acknowledge a deposed coordinator's
+//! writes.
 
 use std::ops::ControlFlow;
 

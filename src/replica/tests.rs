@@ -98,6 +98,7 @@ fn clock(replica: &Replica) -> Clock {
 
 // --- clears
 
+/// Dropping the second range tombstone with the first would make the rows that it hides visible again.
 #[test]
 fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     let (_, replica) = new(1);
@@ -140,6 +141,7 @@ fn looking_ahead_waits_for_no_lock_and_changes_nothing() {
 
 // --- hints
 
+/// The duplicate changes nothing, but the first copy may still wait for its commit, and a crash would lose it.
 #[test]
 fn what_is_told_twice_is_acknowledged_no_earlier_than_it_is_stored() {
     let (_, writer) = new(1);
@@ -390,6 +392,7 @@ fn what_a_life_that_was_lost_had_counted_comes_back_without_what_the_end_of_its_
     assert_eq!(run(&mine, |draft| count(draft, 3, 0)).unwrap().0, 1);
 }
 
+/// A stand-in that dropped the pulled rows before it evaluated FLUSHDB would answer OK and leave the keys.
 #[test]
 fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided() {
     let replica = Arc::new(new(1).1);
@@ -401,6 +404,7 @@ fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided(
     assert!(replica.forget_region(REGION, replica.digest(REGION), || false).unwrap().is_some());
 }
 
+/// The next layout may already count on the region, so the decision to drop it is checked under the region's lock.
 #[test]
 fn what_came_since_is_not_forgotten() {
     let (_, replica) = new(1);
@@ -516,6 +520,8 @@ fn a_hint_of_an_earlier_program_is_read() {
     assert_eq!(open(&store, 3).hints_after(OWNER, None, usize::MAX).unwrap(), [(1, 5, delta)]);
 }
 
+/// A delta names the dots that it both made and superseded, or SET and EXPIRE in one transaction would have every
+/// replica fetch the row.
 #[test]
 fn a_gap_is_what_came_between_a_change_and_what_is_still_there() {
     let (_, here) = new(1);

@@ -9,6 +9,8 @@ fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
     pulling.missing(&held.rows).unwrap()
 }
 
+/// Concurrent pulls share what they conclude. Otherwise the check of one would restore a row that the other has just
+/// deleted.
 #[test]
 fn what_another_peer_says_to_be_gone_is_not_missing() {
     let [me, holds, deleted] = [1, 2, 3].map(|actor| Arc::new(new(actor).1));

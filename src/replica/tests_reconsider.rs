@@ -119,6 +119,8 @@ fn what_lives_alone_stands_and_what_lives_beside_another_is_contested() {
     assert_eq!(one.fate(REGION, &removal, 0), Ok(Fate::Stands), "what is gone is gone");
 }
 
+/// A value names the one that it continues. Otherwise a deposed coordinator would withdraw its APPEND and apply it
+/// twice.
 #[test]
 fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_between_has_not_arrived() {
     let (one, other) = (new(1).1, new(2).1);

@@ -10,6 +10,10 @@
 //! However slow the foreground is, there is a floor, so that everything ends. And as long as clients do not really suffer, a
 //! quarter of the processors is background work's whatever the limit says: of a machine that idles most commands take so
 //! little that anything at all doubles it.
+//!
+//! The slice changes in proportion to the headroom, which converges where halving and adding oscillates. The baseline
+//! is a recent median because a pooled one would take an earlier bulk load for normal. Both ends of a sync ask for
+//! admission, since either may have the clients.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

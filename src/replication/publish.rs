@@ -3,6 +3,10 @@
 //! A link carries requests in their order and a node takes them in as they arrive, so what one publisher says arrives in
 //! its order, and once. Nothing is sent again and nothing is kept: who is not reached has missed it, as in Redis. It goes
 //! to every member, also one that is taken for dead: whoever still has a link hears it.
+//!
+//! Nodes without subscribers get messages too: a table of subscriptions would lose what is published right after a
+//! SUBSCRIBE. PUBLISH counts local subscribers only, so that it need not wait for the slowest node. PUBSUB asks all,
+//! since libraries such as socket.io count servers by it.
 
 use std::sync::Arc;
 

@@ -3,6 +3,9 @@
 //! One round trip: the question carries this replica's dots of the row, which for a head row are its digest; the answer
 //! says what is missing here, what of it is gone, and what the peer has not seen. Who is slow is not waited for: the next
 //! replica is asked as well.
+//!
+//! The answer for a head row includes the digest of the key's elements. If that differs, they are compared by range
+//! digests and merged, without joining clocks.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Deleting what has expired, for all replicas: done by its region's coordinator (rule 10 of the causality rules).
+//! Deleting what has expired, for all replicas: done by its region's coordinator (see rule 10 (expiry)).
 //!
 //! A deadline that has passed hides a key at once, at every reader. To delete it is more: a node that was cut off from here, or
 //! that slept, may have given the key more time, and told its client so. Therefore others are heard first, until nothing that was

@@ -1,6 +1,6 @@
-//! A write whose coordinator was deposed, or that met versions which it had not seen, is not answered yet (rule 7 of the
-//! causality rules). The coordinator takes a new term if it needs one, hears of the rows again, and looks at what became of
-//! what it wrote:
+//! A write whose coordinator was deposed, or that met versions which it had not seen, is not answered yet (see
+//! rule 7 (terms)). The coordinator takes a new term if it needs one, hears of the rows again, and looks at what became
+//! of what it wrote:
 //!
 //! - nothing lives beside it that it did not know of: the reply stands, and the same delta is told again; unless it tells of
 //!   what it replaced, and that may have been replaced and removed before;
@@ -9,6 +9,10 @@
 //!
 //! What a conditional command wrote and somebody replaced meanwhile cannot be judged any more: the outcome is unknown. Nor
 //! can what a removal took away be given back: see [`Coordinator::judge_taken`].
+//!
+//! After its timeout a command is never evaluated again. Its write is still followed for a while, and withdrawn if
+//! another coordinator wrote beside it. Terms are compared before and after the rows are read, because a conflict may
+//! be reported before the later term is.
 
 use std::sync::Arc;
 

@@ -4,6 +4,9 @@
 //! The texts of scripts are rows as any others, in a database that no client can choose: so they are on as many disks, are
 //! compared and repaired, and whoever was away gets them back. A node keeps those that it has met in memory. What came with
 //! an EVAL is kept there only, and found there by others: as in Redis it is forgotten in the end, and clients send it again.
+//!
+//! A script's keys are not known in advance. So after a failover it waits until the coordinator has pulled the whole
+//! partition, where other commands fetch only their own rows.
 
 use std::sync::Arc;
 

@@ -1,5 +1,8 @@
 //! The asking side of a comparison by stretches of rows: asks a peer what [`Comparison`] wants to know, and merges what
 //! that answers.
+//!
+//! A comparison that a command waits for must not queue behind repairs, or writes to large collections time out after a
+//! failover.
 
 use std::sync::Arc;
 

@@ -6,6 +6,9 @@
 //!                    ├─▶ failed, refused, or late: the next stand-in keeps it for that owner
 //!                    └─▶ deposed, or a conflict: the coordinator must think again
 //! ```
+//!
+//! A slow owner and its stand-in may both get the delta, which is harmless: W counts distinct nodes. If the nodes that
+//! have it are in fewer than `write-zones` zones, a stand-in of a missing zone gets it too.
 
 use std::sync::Arc;
 use std::time::Duration;

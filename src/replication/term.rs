@@ -1,4 +1,4 @@
-//! Terms: who coordinates a partition (rule 7 of the causality rules).
+//! Terms: who coordinates a partition (see rule 7 (terms)).
 //!
 //! A coordinator claims a term at N − W other owners, then reads from those very owners, then evaluates under that term.
 //! Every write that was acknowledged before has one of them in its quorum, so it is seen by the read; every write of an
@@ -11,6 +11,12 @@
 //!
 //! Only who takes itself for the coordinator may claim: every claim deposes whoever coordinates now. A node that just
 //! wants to hold what it should pulls, and claims nothing.
+//!
+//! Owners and the coordinator check the term after they apply a delta. If they checked first, a grant in between would
+//! hide the write from the read that follows the grant.
+//!
+//! Only grants of current owners count: a former owner may have dropped the partition, and waiting for it would never
+//! end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

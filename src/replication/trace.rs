@@ -3,6 +3,8 @@
 //! A trace belongs to the task that a command runs in, so that nobody on its way has to hand it on; where none is kept a
 //! step costs a look at the thread's own memory. A coordinator on another node keeps its own, which comes back with its
 //! reply. Deliberately absent: what happens behind the reply.
+//!
+//! Requests have no `tracing` spans: those would cost every request, and record the same steps twice.
 
 use std::sync::Arc;
 use std::time::Duration;

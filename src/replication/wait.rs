@@ -1,5 +1,7 @@
 //! WAIT and WAITAOF: how many replicas have a connection's last write. Asked of the owners themselves, so that the answer
 //! is true also for those that acknowledged after the reply, or healed since.
+//!
+//! Nodes are counted, not seats: during a layout change one node may hold two.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -16,6 +16,10 @@
 //! back from its turn loses its place, and looks at once when it asks for it; and twice a second each coordinator compares
 //! keys that are awaited with what they were when turns were last given. A client that waits costs a place in memory, no
 //! thread and no messages.
+//!
+//! Popping at the coordinator would save a message, and lose the element if either node died meanwhile. A write to an
+//! awaited key is answered after the waiting clients' turns (250 ms at most), so the writer then sees the list as it
+//! would in Redis.
 
 use std::future::poll_fn;
 use std::pin::pin;

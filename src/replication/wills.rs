@@ -12,6 +12,8 @@
 //! may have been done. So writes are errands, and the heir asks whether anybody has heard of them.
 //!
 //! Deliberately absent: heirs of heirs. Who finishes a script makes no will.
+//!
+//! This costs one round trip per script and one message per write: about a tenth of a job queue's throughput.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -6,6 +6,12 @@
 //!                    ▲                  └─▶ deposed, or a conflict: see reconsider
 //!                    └──────────────────────────┘
 //! ```
+//!
+//! A strict command that changed nothing is answered only after the owners have confirmed the term and W of them have
+//! what it found, which may come from an unacknowledged write. If they knew more, it is evaluated again.
+//!
+//! Right after the view has changed, a write that finds too few replicas waits for the next view, a quarter of
+//! `peer-timeout-ms` at most. At other times it is refused at once.
 
 use std::cell::Cell;
 use std::fmt::Display;

@@ -1,5 +1,5 @@
-//! Under which terms strict writes were made, and which of two values stays that did not see each other (rule 7 of the
-//! causality rules).
+//! Under which terms strict writes were made, and which of two values stays that did not see each other (see
+//! rule 7 (terms)).
 //!
 //! A strict write is acknowledged when W owners have it that know of no later term. Who makes one under a later term has heard
 //! enough owners since they granted it to have seen all that was acknowledged. So of two such values beside each other the one of
@@ -7,6 +7,9 @@
 //! would show it in place of the other.
 //!
 //! Nothing of this is stored. A node that may have forgotten says so, and then both stay, as siblings.
+//!
+//! A strict coordinator that finds two values, and cannot ask enough owners for their terms, asks again and finally
+//! refuses: continuing from the wrong value would lose an acknowledged APPEND.
 
 use std::cmp::max;
 use std::collections::BTreeMap;

@@ -7,6 +7,9 @@
 //!
 //! Deliberately absent: every RESP type but an array of bulk strings. Redis takes nothing else from a client, and so
 //! there is nothing to nest.
+//!
+//! The redis-protocol crate has no inline commands or limits, and overflows its stack on nested arrays, so it is only
+//! an oracle in tests.
 
 use super::inline;
 use crate::base::limits::{MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES};

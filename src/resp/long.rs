@@ -4,6 +4,9 @@
 //! there is room to write them. Who needs all of it at once (a transaction, a script) asks for the [`whole`](Long::whole).
 //! Elements that lie elsewhere come in [parts](Long::elsewhere). Deliberately absent: what the elements are, which threads
 //! read them, and sockets.
+//!
+//! A collection is read from a snapshot, without its region's lock. Since the count is sent first, a failed read must
+//! close the connection. XREADGROUP is never streamed: it writes a row for each entry.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,6 +2,16 @@
 //!
 //! Owners of a partition are listed once, as many as the largest N asks for. A database with a smaller N has the first of
 //! them: any beginning of the list is as good a list for a smaller N (see [`super::Layout::owners`]).
+//!
+//! So terms and coordinators stay per partition, and changing one database's N moves no other. A layout for each N
+//! would need its own terms, and several nodes per slot on the cluster port. The price: when members change, a database
+//! with a small N moves up to twice the minimum. Such a layout is refused while a member runs a version that cannot
+//! read it.
+//!
+//! The rest of the list are that database's first stand-ins. One of them coordinates, as a *proxy*, while no owner of
+//! the region is ready. A proxy is never authoritative: it asks the live owners before each command, and only they
+//! count. A change of order alone can change a region's owners, and while N changes each side of the change uses its
+//! own.
 
 use std::collections::BTreeMap;
 

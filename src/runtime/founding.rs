@@ -6,6 +6,8 @@
 //! itself and hears its own name from another cluster does not serve a second truth: if nothing was written here it begins anew
 //! and joins that cluster, else it ends and says what can be done. The same happens to one that founded a cluster and is told
 //! later to join another.
+//!
+//! Asking before founding would not do, since the nodes to ask may be down too.
 
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::process::CommandExt;

@@ -11,6 +11,9 @@
 //! after a kill: above its old ceiling, settling with the others before it coordinates. Little room is no failure: less is
 //! taken in, and all of it again when there is room. What cannot be mended here ends the process, for a supervisor to start
 //! it again.
+//!
+//! Client connections and peer links survive the swap. If the reopened store ends before the last commit, as the number
+//! of its last note shows, the disk has dropped writes and rule 6 (amnesia) applies.
 
 use std::path::PathBuf;
 use std::sync::Arc;

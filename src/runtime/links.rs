@@ -428,6 +428,8 @@ pub(super) fn invalid(error: crate::base::codec::DecodeError) -> std::io::Error 
 mod tests {
     use super::*;
 
+    /// A cluster client may notice a death before this node does. A forward still in the buffer must then be safe to
+    /// retry, not UNKNOWN.
     #[tokio::test]
     async fn what_is_asked_of_a_peer_that_has_just_ended_and_did_not_leave_is_not_done() {
         let link = Link::default();

@@ -1,5 +1,9 @@
 //! What the keeper concludes from what it sees: whether commits stand still, and how much may be taken in for the room
 //! that is left. No clock, no disk: time and numbers are arguments.
+//!
+//! There are two bounds because deletions need space before they free any. A node that is short of space stops
+//! coordinating but still counts for reads, which would otherwise end when all disks fill together. It resumes with a
+//! quarter more than the bound.
 
 use std::time::Duration;
 

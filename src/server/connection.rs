@@ -3,6 +3,10 @@
 //! Requests of a pipeline that this node can evaluate take effect at once, in order; their replies wait together for the
 //! one commit that has them all. Those that need other nodes run side by side, unless they touch a key that one before
 //! them touches. How replies leave, and what becomes of a client that does not read them, is in [`exchange`].
+//!
+//! A request's path is plain functions, and only steps that wait are futures: awaiting moves a future, which is as
+//! large as its largest step. No `arc_swap` guard is held while waiting, since a thread has eight and further loads
+//! take the slow path.
 
 mod exchange;
 mod moving;

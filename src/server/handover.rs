@@ -4,6 +4,8 @@
 //! node when they next ask for something, and are given a moment for that.
 //!
 //! Whoever waits in a command, or listens to messages, is not waited for: such connections do not move.
+//!
+//! Notices are numbered by the time, because redis-py ignores a number that it has already had from another node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

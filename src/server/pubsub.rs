@@ -4,6 +4,9 @@
 //! everywhere in one order. The connection writes what is in its inbox whenever it waits for requests. An inbox is
 //! bounded by `client-output-buffer-limit pubsub`: over the hard limit, or over the soft one for too long, its client is
 //! disconnected, as in Redis. What monitors are shown goes the same way, under the same limit: Redis has none for them.
+//!
+//! A SUBSCRIBE is confirmed after the messages received before it, an UNSUBSCRIBE after the last message of its
+//! channel.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

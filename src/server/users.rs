@@ -6,6 +6,9 @@
 //!
 //! Files are one more way to make a change: at its start a node applies what was edited in its files since it last read
 //! them. So an old file undoes nothing that was changed in the cluster meanwhile.
+//!
+//! Users are not rows, because a node needs all of them before its first command, even without a quorum. Rights are
+//! checked at the client's node; a script carries its user's name to the node that runs it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

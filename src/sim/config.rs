@@ -313,8 +313,8 @@ impl Config {
         self.is_calm() || (self.is_strict(client) && self.quorums_meet())
     }
 
-    /// Whether writes of a client follow each other, wherever it sends them: where only owners count, and W > N/2 (rule
-    /// 7).
+    /// Whether writes of a client follow each other, wherever it sends them: where only owners count, and W > N/2 (see
+    /// rule 7 (terms)).
     pub fn writes_follow(&self, client: usize) -> bool {
         self.is_calm() || (self.is_strict(client) && self.writes_meet())
     }

@@ -12,6 +12,8 @@
 //! | `e` | SET PX, PEXPIRE | nothing is left |
 //! | `f` | SET, GET in a database that is flushed | as `s` |
 //! | `m` | SET, RENAME, COPY of one client | a value is where it was put |
+//!
+//! Clients move on to new keys after some seconds, since overwriting a key would hide a lost write.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -23,6 +23,9 @@
 //! No time is read and no thread made here: [`Committer::run`] and [`Committer::run_sync`] are bodies for threads that
 //! the caller lends; a simulator calls [`Committer::commit_pending`] and [`Committer::sync`] from tasks instead, and lets
 //! nobody lead.
+//!
+//! Handing all commits above 32 KB to the thread does not pay: pipelined SETs gain 20 %, pushes lose, and the tail
+//! latency of both grows.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};

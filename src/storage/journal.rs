@@ -17,6 +17,9 @@
 //! kernel has in memory may come back then: once a sync has failed Linux takes those pages for written, and the next sync
 //! succeeds without them. So all that was read is written once more before it is synced, unless the machine has been started
 //! since: then it came from the disk.
+//!
+//! This write-ahead log replaces fjall's write path, which costs 2.5 to 5 µs a row, syncs under the lock that all
+//! writes need, sleeps in the caller under back-pressure, and silently truncates its log at the first bad frame.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};

@@ -237,7 +237,7 @@ pub trait Store: Send + Sync + 'static {
     /// Replaces the mark, atomically and synced.
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError>;
 
-    /// Which disk of which machine this is: rule 6 of the causality rules.
+    /// Which disk of which machine this is: rule 6 (amnesia).
     fn fingerprint(&self) -> Fingerprint;
 
     /// Which boot of the machine this is: what was written and not synced outlives a process only within one. 0 if it is

@@ -6,6 +6,9 @@
 //! choose rows that cancel out.
 //!
 //! Lives in memory, at most 17 KiB a region and nothing for an empty one; rebuilt from a scan of the rows.
+//!
+//! A row's hash covers its key and dots, not its payload: the payload of a dot never changes, and the engine checksums
+//! its own blocks.
 
 /// Leaves of a tree: how finely it tells where two replicas differ.
 pub const LEAVES: usize = 1024;

@@ -1,4 +1,5 @@
-//! Rule 2: a whole key is deleted with a clock as context; the context is kept, carried, and goes before what is new.
+//! Rule 2 (range tombstones): a whole key is deleted with a clock as context; the context is kept, carried, and goes
+//! before what is new.
 
 use redynamo::base::rng::Rng;
 

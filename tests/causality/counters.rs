@@ -1,5 +1,5 @@
-//! Rule 3: every increment counts once, whatever SET, DEL and PUT do beside it. Ghosts are sets of increments: each
-//! version of a run knows which it holds, so what a reset took away is known exactly.
+//! Rule 3 (counters): every increment counts once, whatever SET, DEL and PUT do beside it. Ghosts are sets of
+//! increments: each version of a run knows which it holds, so what a reset took away is known exactly.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Rule 9: a key's digest and count describe visible versions, also when a clear hides them before they are swept.
+//! Rule 9 (digests): a key's digest and count describe visible versions, also when a clear hides them before they are
+//! swept.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -1,5 +1,5 @@
-//! Rule 6 on the real replica: disks that lose their end, go back to an older state, or are empty; and nodes that come
-//! back by what their own mark and the others tell them.
+//! Rule 6 (amnesia) on the real replica: disks that lose their end, go back to an older state, or are empty; and nodes
+//! that come back by what their own mark and the others tell them.
 
 use redynamo::base::rng::Rng;
 use redynamo::model::Fault;

@@ -1,5 +1,5 @@
-//! Rule 10: what two sides did to a key and its time to live must be what some order of their commands would have done;
-//! clocks decide nothing but on which side of a deadline a write fell.
+//! Rule 10 (expiry): what two sides did to a key and its time to live must be what some order of their commands would
+//! have done; clocks decide nothing but on which side of a deadline a write fell.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Rule 4 on the real replica: a stand-in gives a region back and forgets all of it together, while deltas are lost and
-//! delayed, syncs are under way, and processes end.
+//! Rule 4 (handoff) on the real replica: a stand-in gives a region back and forgets all of it together, while deltas
+//! are lost and delayed, syncs are under way, and processes end.
 
 use redynamo::base::rng::Rng;
 use redynamo::storage::{Change, Durability, Space, Store};

@@ -1,4 +1,5 @@
-//! Rules 1, 4 and 8: when a peer's clock may be joined, what a stand-in may let go, what a client's context may name.
+//! Rule 1 (clock join), rule 4 (handoff) and rule 8 (client contexts): when a peer's clock may be joined, what a
+//! stand-in may let go, what a client's context may name.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Rule 5: a new owner takes the place of an old one while coordinators that know only the old layout go on writing.
+//! Rule 5 (ownership change): a new owner takes the place of an old one while coordinators that know only the old
+//! layout go on writing.
 
 use redynamo::base::rng::Rng;
 

@@ -1,4 +1,5 @@
-//! Rule 7 on the real replica: coordinators that take terms, and what becomes of commands that two of them ran at once.
+//! Rule 7 (terms) on the real replica: coordinators that take terms, and what becomes of commands that two of them ran
+//! at once.
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::base::rng::Rng;

@@ -39,7 +39,7 @@ pub enum Keeping {
     Forget,
     /// Kept until the own clock covers it, but syncs do not carry it: wrong.
     Keep,
-    /// Kept, and carried by syncs: rule 2.
+    /// Kept, and carried by syncs: rule 2 (range tombstones).
     #[default]
     KeepAndSync,
 }

@@ -20,6 +20,7 @@ const WORK: &str = "local id = redis.call('RPOPLPUSH', 'jobs:wait', 'jobs:active
 
 /// Scripts of many slots are a queue's whole life: each of their commands goes to a coordinator of its own, all to the same
 /// collections.
+/// Under constant writes digests always differ, which must not fail a quorum read.
 #[test]
 fn a_queue_that_many_work_on_turns_nobody_away() {
     let cluster = Cluster::of(3, &[]);

@@ -280,6 +280,7 @@ fn calm() -> Duration {
     Duration::from_secs(1 + keys() / 50_000)
 }
 
+/// A leaving node may hear of its own removal before it exits, which must not be an error.
 #[test]
 fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
     let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());

@@ -15,6 +15,7 @@ fn library(answer: &str) -> String {
     format!("#!lua name=mine\nredis.register_function('answer', function(keys, args) return '{answer}' end)")
 }
 
+/// A node that has heard of a replaced function must reload it before the next call.
 #[test]
 fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
     let mut cluster = Cluster::of(2, &[]);
@@ -242,6 +243,8 @@ fn a_script_whose_node_stands_still_is_finished_once() {
 
 /// One that does not end keeps only those waiting who need its keys, and can be ended from any node; one that has written
 /// cannot, and ends by itself, leaving nothing.
+/// The script must hold up neither its thread's other tasks nor a peer's connection, or pings stop and the node is
+/// taken for dead.
 #[test]
 fn a_script_that_does_not_end_is_ended() {
     let cluster = Cluster::of(3, &["--busy-reply-threshold", "100", "--script-timeout-ms", "4000"]);

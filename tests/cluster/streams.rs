@@ -83,6 +83,7 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
     assert_eq!(numbers, (0..ENTRIES).collect::<Vec<_>>());
 }
 
+/// A queue that was never served has no earlier state to compare with, so it must count as changed after FLUSHDB.
 #[test]
 fn who_waits_in_a_group_that_goes_is_told_so() {
     let cluster = Cluster::of(3, &[]);

@@ -210,6 +210,7 @@ fn pipelines_around_transactions_are_answered_in_order() {
     }
 }
 
+/// FLUSHALL names no key, so ordering by keys alone would let a later SET overtake it and be lost.
 #[test]
 fn a_flush_and_what_follows_it_in_a_pipeline_keep_their_order() {
     let cluster = Cluster::of(3, &[]);

@@ -75,6 +75,7 @@ fn wait_until_equal(cluster: &Cluster) {
     }
 }
 
+/// Only a fresh answer proves the member live: it may just have restarted at another address.
 #[test]
 fn the_place_of_a_live_member_is_not_given_away() {
     let mut cluster = Cluster::of(3, &[]);

@@ -45,6 +45,7 @@ async fn push_while_it_ends(world: &Arc<World>, insists: bool, after_us: u64) ->
     (unknown, lengths)
 }
 
+/// Half of a job queue's script leaves a job that exists and is in no queue, and adding it again does nothing.
 #[test]
 fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
     let (mut unknown, mut lost) = (0, 0);

@@ -100,6 +100,7 @@ async fn all_is_well(world: &World) {
     }
 }
 
+/// A new node asks for its share only once all members know it; before that, writes would find too few new owners.
 #[test]
 fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() {
     simulate(async {
@@ -273,6 +274,7 @@ fn whoever_was_removed_while_it_slept_is_not_listened_to() {
     assert_eq!([None, Some(Plant::RemovedHeard)].map(hears_that_it_was_removed), [true, false]);
 }
 
+/// No node is ready while all wait for the lost one, so a node that is not ready must accept the removal.
 #[test]
 fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
     simulate(async {
@@ -460,6 +462,7 @@ fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
     });
 }
 
+/// A silent member may hold data, so the first layout must no longer be recomputed without a transfer.
 #[test]
 fn whoever_comes_takes_no_places_from_one_that_took_the_first_writes_and_is_away() {
     simulate(async {

@@ -99,6 +99,7 @@ fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
 }
 
 /// Those of an earlier program tell nobody under which term they write.
+/// Their silence is no proof that no later coordinator counted an increment.
 #[test]
 fn no_number_is_given_twice_where_nodes_run_two_programs() {
     for earlier in [1, 2] {

@@ -64,6 +64,7 @@ fn seeds_keep_every_promise() {
 }
 
 /// Strict clients notice a broken link by refusals and unknown outcomes, and by nothing else.
+/// An increment that a later coordinator has already counted must be UNKNOWN, or two clients get one number.
 #[test]
 fn strict_databases_are_exact_whatever_links_break() {
     let summary =

@@ -44,6 +44,7 @@ fn what_one_owner_has_replaced_another_does_not_bring_back() {
 }
 
 /// It has told the others which version it has; its disk has not got it, and never will.
+/// Peers leave that version out of their answers, so the read must be refused.
 #[test]
 fn a_read_does_not_miss_what_the_store_lost_while_others_were_heard() {
     let mut refused = 0;

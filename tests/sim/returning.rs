@@ -21,6 +21,8 @@ fn terms_of_others(world: &Arc<World>) -> Vec<(Partition, Term)> {
     others.map(|at| (at, node.replica().term(at))).collect()
 }
 
+/// A node that sees no peer yet takes itself for every partition's coordinator. It claims nothing until each member has
+/// answered or failed to.
 #[test]
 fn who_starts_again_deposes_nobody_before_it_has_seen_them() {
     for seed in 0..20 {

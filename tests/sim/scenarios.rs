@@ -143,6 +143,8 @@ fn a_flush_that_one_node_did_not_hear_of_is_not_said_to_be_not_done() {
     });
 }
 
+/// A row must occur once in a repair: a second copy would remove what the first brought, and syncs would spread the
+/// loss.
 #[test]
 fn a_key_that_a_command_names_twice_survives_the_repair_of_who_missed_a_write() {
     simulate(async {
@@ -214,6 +216,7 @@ fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
     });
 }
 
+/// A deadline hides only versions stamped at or before it, so a version must never be stamped after its own deadline.
 #[test]
 fn what_ends_is_hidden_although_its_stamp_ran_ahead_of_the_clock() {
     simulate(async {
@@ -236,6 +239,7 @@ fn what_ends_is_hidden_although_its_stamp_ran_ahead_of_the_clock() {
     });
 }
 
+/// Readers and the reaper must agree that a deadline passes at the end of its millisecond, as in Redis.
 #[test]
 fn whatever_ends_is_reaped_also_what_ends_in_the_millisecond_of_a_look() {
     simulate(async {
@@ -256,6 +260,7 @@ fn whatever_ends_is_reaped_also_what_ends_in_the_millisecond_of_a_look() {
     });
 }
 
+/// Otherwise GETDEL takes less than the counter holds, and the rest comes back doubled.
 #[test]
 fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_of_them() {
     for seed in 0..10 {
@@ -278,6 +283,7 @@ fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_
     }
 }
 
+/// FLUSHDB, DBSIZE, KEYS and SCAN name no rows to fetch, so the coordinator must first pull from N − W other owners.
 #[test]
 fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_clears() {
     for (seed, words, expected) in [

@@ -41,6 +41,7 @@ fn coordinated(world: &World, at: usize) -> Vec<Partition> {
     view.ring.partitions().iter().filter(|partition| view.coordinator(*partition) == Some(node.me)).collect()
 }
 
+/// Commands pay a round trip until the catch-up ends, so it must not wait for the throttle of repairs.
 #[test]
 fn who_takes_over_settles_in_many_partitions_side_by_side_whatever_is_left_to_repairs() {
     simulate(async {
@@ -75,6 +76,7 @@ fn who_takes_over_settles_in_many_partitions_side_by_side_whatever_is_left_to_re
     });
 }
 
+/// W must be capped at the number of owners, or N − W + 1 comes to no owner at all.
 #[test]
 fn who_coordinates_for_the_only_owner_hears_it_whatever_w_is() {
     simulate(async {
@@ -108,6 +110,7 @@ async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
     }
 }
 
+/// W must be capped at the number of owners, or the empty node would count without hearing from any.
 #[test]
 fn an_emptied_node_counts_only_when_it_has_heard_the_other_owner_whatever_w_is() {
     simulate(async {

@@ -1,5 +1,5 @@
-//! Takeover: coordinators that die, return, or are slow and do not know that they were deposed (rule 7 of the causality
-//! rules), and stand-ins that take their place.
+//! Takeover: coordinators that die, return, or are slow and do not know that they were deposed (see rule 7 (terms)),
+//! and stand-ins that take their place.
 
 use std::time::Duration;
 
@@ -96,6 +96,8 @@ async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, R
     (cluster, deleting.await.unwrap(), taken)
 }
 
+/// The first attempt has taken effect; a second would remove a lock taken since. Under strict quorums the outcome is
+/// unknown.
 #[test]
 fn a_removal_by_a_coordinator_that_was_deposed_takes_no_lock_that_was_free_because_of_it() {
     for seed in 0..10 {
@@ -339,6 +341,7 @@ fn what_a_flush_hid_stays_hidden_on_an_owner_that_was_away() {
     });
 }
 
+/// No version is left to conflict with, so under strict quorums the outcome must be unknown.
 #[test]
 fn a_deposed_coordinator_does_not_answer_with_what_was_replaced_and_removed_meanwhile() {
     for seed in 0..5 {
@@ -360,6 +363,8 @@ fn a_deposed_coordinator_does_not_answer_with_what_was_replaced_and_removed_mean
     }
 }
 
+/// With W = N a claim needs no grant. Learning of the later term only from the write would mean UNKNOWN in a healthy
+/// cluster.
 #[test]
 fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_one() {
     for seed in 0..10 {
@@ -377,6 +382,8 @@ fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_
     }
 }
 
+/// A returning owner may know a later term. The coordinator has it grant the terms again, or the next strict write
+/// would be UNKNOWN.
 #[test]
 fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_something_is_written() {
     for seed in 0..10 {
@@ -417,6 +424,8 @@ fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
     cluster.node(by).coordinator.view.load().counts(cluster.world.id(cluster.order[other]))
 }
 
+/// The returning owner may have coordinated briefly; hearing of its term only from a write would make that write
+/// UNKNOWN.
 #[test]
 fn who_came_up_a_moment_ago_is_asked_for_its_terms_before_anything_strict_is_evaluated() {
     for seed in 0..10 {
@@ -492,6 +501,8 @@ fn whoever_was_away_for_a_moment_deposes_nobody_once_something_is_written() {
     }
 }
 
+/// A strict command that changes nothing may rest on a write that only its coordinator has. W owners must have that
+/// before the reply.
 #[test]
 fn what_is_found_gone_and_acknowledged_as_gone_is_gone_for_all() {
     for seed in 0..10 {
@@ -513,6 +524,7 @@ fn what_is_found_gone_and_acknowledged_as_gone_is_gone_for_all() {
     }
 }
 
+/// A strict FLUSHDB with nothing to clear sends no delta, so it must have its term confirmed separately.
 #[test]
 fn a_deposed_coordinator_that_holds_nothing_does_not_say_that_it_has_cleared_what_others_took_meanwhile() {
     for seed in 0..5 {
@@ -534,6 +546,7 @@ fn a_deposed_coordinator_that_holds_nothing_does_not_say_that_it_has_cleared_wha
 }
 
 /// A coordinator told one owner of an APPEND, and nobody else, and died; its client knows nothing.
+/// Withdrawing the next APPEND would lose the acknowledged value that it replaced, so both stay as siblings.
 #[test]
 fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
     for seed in 0..5 {

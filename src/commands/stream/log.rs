@@ -2,6 +2,9 @@
 //!
 //! So two sides that did not see each other leave two versions of it, and these say behind which id either may have
 //! entries that the other did not know. From there groups look again.
+//!
+//! The next write moves the groups back to that id, and notes how far each side had delivered, so a group misses
+//! nothing and repeats little. The row also names the first entry, so that reads do not start among trimmed rows.
 
 use smallvec::SmallVec;
 

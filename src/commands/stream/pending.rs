@@ -1,4 +1,6 @@
 //! What was delivered and not acknowledged: XACK, XPENDING, XCLAIM, XAUTOCLAIM.
+//!
+//! Pending entries are counted on demand: a stored count that two sides of a network partition wrote would stay wrong.
 
 use bytes::Bytes;
 

@@ -2,6 +2,17 @@
 //!
 //! What adds begins with [`Draft::begin`], which refuses a key of another kind and sweeps away what is left of one that
 //! has expired. What removes needs nothing else: an empty collection is absent.
+//!
+//! A large collection is deleted by a range tombstone, `Cleared`, in its head row. That is an ordinary version, so
+//! replication, hints and repair need nothing special for it. Only a later `Cleared`, which includes it, or
+//! `replication::clears` supersedes it; no SET, PUT or withdrawal does. Local facts remember it until the hidden rows
+//! are purged. Counter tombstones outlive the deletion; a key that holds nothing else is absent.
+//!
+//! Adding an element that exists still makes a new dot. Otherwise a concurrent removal would take it, against
+//! promise 3 (no lost writes).
+//!
+//! Of two kinds under one key, plain commands see the one with the higher number. Choosing by stamp would need a
+//! version in the head row that every creation writes and every removal races with.
 
 use super::*;
 use crate::base::kind::{Role, Tag};

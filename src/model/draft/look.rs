@@ -1,5 +1,8 @@
 //! Looking at rows as a draft has them: what is stored, with the draft's own changes laid over. Index rows are made when
 //! changes pass the door; here they follow from the elements that were changed.
+//!
+//! Only the changes of the key in question are laid over a range. Going through all of them would make RENAME of a
+//! large collection quadratic.
 
 use std::collections::BTreeMap;
 

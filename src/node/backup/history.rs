@@ -1,4 +1,7 @@
 //! A backup taken in with its history: siblings, counters and deletions as they were.
+//!
+//! A cluster with more partitions copies a region's clock into each of its parts. One with fewer is refused: dots count
+//! per region, so those of two regions would collide in one clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

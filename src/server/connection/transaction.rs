@@ -3,6 +3,9 @@
 //! Where all keys lie in one region, what reads and writes them goes to their coordinator as one command; what concerns
 //! only the connection or this node (PING, SELECT, PUBLISH) is done here once that is done, so that who is told of the
 //! change finds it. Otherwise everything runs in order, as a pipeline does.
+//!
+//! Commands that share no key then wait for other nodes concurrently, because many clients wrap every pipeline in
+//! MULTI.
 
 use std::collections::HashSet;
 use std::sync::Arc;

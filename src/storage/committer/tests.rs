@@ -176,6 +176,7 @@ fn a_checkpoint_drops_the_notes_before_it_and_no_others() {
     assert_eq!(logged(&*store), expected);
 }
 
+/// A minute at full load leaves a million notes, and a batch is filled under the lock that every write needs.
 #[test]
 fn a_checkpoint_of_very_many_notes_holds_nobody_up_and_drops_all_of_them_in_the_end() {
     let (store, committer) = setup(SyncPolicy::No);
