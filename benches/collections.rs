@@ -51,26 +51,43 @@ const KINDS: &[Kind] = &[
         fill: |key, range| vec![many("SADD", key, range, |n| vec![member(n)])],
         measured: &[
             ("SADD", |key, n| request(&["SADD", key, &member(n)])),
-            ("SISMEMBER", |key, n| request(&["SISMEMBER", key, &member(n)])),
+            ("SISMEMBER", |key, n| {
+                request(&["SISMEMBER", key, &member(n)])
+            }),
         ],
     },
     Kind {
         key: "hash",
         fill: |key, range| vec![many("HSET", key, range, |n| vec![member(n), n.to_string()])],
         measured: &[
-            ("HSET", |key, n| request(&["HSET", key, &member(n), "value"])),
+            ("HSET", |key, n| {
+                request(&["HSET", key, &member(n), "value"])
+            }),
             ("HGET", |key, n| request(&["HGET", key, &member(n)])),
         ],
     },
     Kind {
         key: "zset",
-        fill: |key, range| vec![many("ZADD", key, range, |n| vec![scattered(n).to_string(), member(n)])],
+        fill: |key, range| {
+            vec![many("ZADD", key, range, |n| {
+                vec![scattered(n).to_string(), member(n)]
+            })]
+        },
         measured: &[
-            ("ZADD", |key, n| request(&["ZADD", key, &scattered(n).to_string(), &member(n)])),
+            ("ZADD", |key, n| {
+                request(&["ZADD", key, &scattered(n).to_string(), &member(n)])
+            }),
             ("ZSCORE", |key, n| request(&["ZSCORE", key, &member(n)])),
             ("ZRANK", |key, n| request(&["ZRANK", key, &member(n)])),
             // Ten from anywhere in the lower half.
-            ("ZRANGE", |key, n| request(&["ZRANGE", key, &(n / 2).to_string(), &(n / 2 + 9).to_string()])),
+            ("ZRANGE", |key, n| {
+                request(&[
+                    "ZRANGE",
+                    key,
+                    &(n / 2).to_string(),
+                    &(n / 2 + 9).to_string(),
+                ])
+            }),
         ],
     },
     Kind {
@@ -81,13 +98,21 @@ const KINDS: &[Kind] = &[
             ("LPUSH", |key, n| request(&["LPUSH", key, &member(n)])),
             ("LPOP", |key, _| request(&["LPOP", key])),
             // From anywhere in the lower half.
-            ("LINDEX", |key, n| request(&["LINDEX", key, &(n / 2).to_string()])),
+            ("LINDEX", |key, n| {
+                request(&["LINDEX", key, &(n / 2).to_string()])
+            }),
         ],
     },
     Kind {
         key: "stream",
-        fill: |key, range| range.map(|n| request(&["XADD", key, "*", "field", &member(n)])).collect(),
-        measured: &[("XADD", |key, n| request(&["XADD", key, "*", "field", &member(n)]))],
+        fill: |key, range| {
+            range
+                .map(|n| request(&["XADD", key, "*", "field", &member(n)]))
+                .collect()
+        },
+        measured: &[("XADD", |key, n| {
+            request(&["XADD", key, "*", "field", &member(n)])
+        })],
     },
 ];
 
@@ -100,8 +125,16 @@ fn scattered(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32
 }
 
-fn many(name: &str, key: &str, range: std::ops::Range<u64>, element: fn(u64) -> Vec<String>) -> Vec<u8> {
-    let words: Vec<String> = [name.to_owned(), key.to_owned()].into_iter().chain(range.flat_map(element)).collect();
+fn many(
+    name: &str,
+    key: &str,
+    range: std::ops::Range<u64>,
+    element: fn(u64) -> Vec<String>,
+) -> Vec<u8> {
+    let words: Vec<String> = [name.to_owned(), key.to_owned()]
+        .into_iter()
+        .chain(range.flat_map(element))
+        .collect();
     request(&words)
 }
 
@@ -115,23 +148,48 @@ struct Node {
 
 impl Node {
     fn start(words: &[String]) -> Node {
-        let binary = std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
+        let binary =
+            std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
         let (home, port, peer_port) = (tempfile::tempdir().unwrap(), free_port(), free_port());
         let mut command = Command::new(binary);
-        command.args(["--port", &port.to_string(), "--peer-port", &peer_port.to_string(), "--admin-port", "off"]);
-        command.arg("--dir").arg(home.path()).args(["--loglevel", "warning"]).args(words);
+        command.args([
+            "--port",
+            &port.to_string(),
+            "--peer-port",
+            &peer_port.to_string(),
+            "--admin-port",
+            "off",
+        ]);
+        command
+            .arg("--dir")
+            .arg(home.path())
+            .args(["--loglevel", "warning"])
+            .args(words);
         let process = command.stdin(Stdio::null()).spawn().unwrap();
         while Wire::open(port).is_err() {
             std::thread::sleep(Duration::from_millis(20));
         }
-        Node { process, port, peer_port, _home: home }
+        Node {
+            process,
+            port,
+            peer_port,
+            _home: home,
+        }
     }
 
     /// Most memory that it has had so far, in MiB.
     fn peak(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or("0 kB");
-        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or(0) / 1024
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))
+            .unwrap_or_default();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .unwrap_or("0 kB");
+        line.trim()
+            .trim_end_matches(" kB")
+            .parse::<u64>()
+            .unwrap_or(0)
+            / 1024
     }
 }
 
@@ -143,7 +201,11 @@ impl Drop for Node {
 }
 
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }
 
 struct Options {
@@ -153,8 +215,15 @@ struct Options {
 }
 
 fn options() -> Options {
-    let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    let mut options = Options { most: 10_000_000, read: 1_000_000, only: None };
+    let words: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|word| word != "--bench")
+        .collect();
+    let mut options = Options {
+        most: 10_000_000,
+        read: 1_000_000,
+        only: None,
+    };
     for pair in words.chunks(2) {
         match (pair[0].as_str(), pair.get(1)) {
             ("--most", Some(value)) => options.most = value.parse().unwrap(),
@@ -168,21 +237,42 @@ fn options() -> Options {
 
 fn main() {
     let options = options();
-    let sizes: Vec<u64> = (1..=10).map(|power| 10u64.pow(power)).take_while(|size| *size <= options.most).collect();
+    let sizes: Vec<u64> = (1..=10)
+        .map(|power| 10u64.pow(power))
+        .take_while(|size| *size <= options.most)
+        .collect();
     let heads: Vec<String> = sizes.iter().map(|size| format!("{size:>10}")).collect();
     println!("{:<10}{}        last / first", "elements", heads.concat());
-    let wanted = |name: &str| options.only.as_ref().is_none_or(|only| only.split(',').any(|word| word == name));
-    for kind in KINDS.iter().filter(|kind| kind.measured.iter().any(|(name, _)| wanted(name))) {
+    let wanted = |name: &str| {
+        options
+            .only
+            .as_ref()
+            .is_none_or(|only| only.split(',').any(|word| word == name))
+    };
+    for kind in KINDS
+        .iter()
+        .filter(|kind| kind.measured.iter().any(|(name, _)| wanted(name)))
+    {
         let node = Node::start(&[]);
         let mut wire = Wire::to(node.port);
         if wire.pipeline(&[kind.measured[0].1("probe", 0)])[0].is_error() {
             println!("{:<10} does not exist", kind.measured[0].0);
             continue;
         }
-        let mut lines: Vec<(&str, Vec<[f64; 2]>)> = kind.measured.iter().map(|(name, _)| (*name, Vec::new())).collect();
-        let smallest = Sized { keys: keys_of(&mut wire, kind, sizes[0]), size: sizes[0] };
+        let mut lines: Vec<(&str, Vec<[f64; 2]>)> = kind
+            .measured
+            .iter()
+            .map(|(name, _)| (*name, Vec::new()))
+            .collect();
+        let smallest = Sized {
+            keys: keys_of(&mut wire, kind, sizes[0]),
+            size: sizes[0],
+        };
         for size in &sizes {
-            let sized = Sized { keys: keys_of(&mut wire, kind, *size), size: *size };
+            let sized = Sized {
+                keys: keys_of(&mut wire, kind, *size),
+                size: *size,
+            };
             for ((_, call), (_, took)) in kind.measured.iter().zip(&mut lines) {
                 took.push(measure(&mut wire, [&sized, &smallest], *call));
             }
@@ -209,11 +299,16 @@ struct Sized {
 /// Collections of `size` elements, enough of them that measuring does not make them much larger.
 fn keys_of(wire: &mut Wire, kind: &Kind, size: u64) -> Vec<String> {
     let count = ((ROUND * ROUNDS * 2) as u64).div_ceil(size);
-    let keys: Vec<String> =
-        (0..count).map(|at| format!("{}:{}", kind.key, if count == 1 { 0 } else { size + at })).collect();
+    let keys: Vec<String> = (0..count)
+        .map(|at| format!("{}:{}", kind.key, if count == 1 { 0 } else { size + at }))
+        .collect();
     for key in &keys {
         // The largest goes on growing.
-        let from = if wire.call(&["EXISTS", key]).int() == 1 { size / 10 } else { 0 };
+        let from = if wire.call(&["EXISTS", key]).int() == 1 {
+            size / 10
+        } else {
+            0
+        };
         fill(wire, kind, key, from..size);
     }
     keys
@@ -224,8 +319,13 @@ fn fill(wire: &mut Wire, kind: &Kind, key: &str, range: std::ops::Range<u64>) {
     while from < range.end {
         let until = range.end.min(from + FILL * FILLS);
         let parts = (from..until).step_by(FILL as usize);
-        let requests: Vec<Vec<u8>> = parts.flat_map(|first| (kind.fill)(key, first..until.min(first + FILL))).collect();
-        for replies in requests.chunks(FILL as usize).map(|some| wire.pipeline(some)) {
+        let requests: Vec<Vec<u8>> = parts
+            .flat_map(|first| (kind.fill)(key, first..until.min(first + FILL)))
+            .collect();
+        for replies in requests
+            .chunks(FILL as usize)
+            .map(|some| wire.pipeline(some))
+        {
             assert!(!replies.iter().any(Value::is_error), "{replies:?}");
         }
         from = until;
@@ -246,12 +346,24 @@ fn measure(wire: &mut Wire, both: [&Sized; 2], call: fn(&str, u64) -> Vec<u8>) -
     })
 }
 
-fn time_round(wire: &mut Wire, Sized { keys, size }: &Sized, round: usize, call: fn(&str, u64) -> Vec<u8>) -> Duration {
+fn time_round(
+    wire: &mut Wire,
+    Sized { keys, size }: &Sized,
+    round: usize,
+    call: fn(&str, u64) -> Vec<u8>,
+) -> Duration {
     let number = |at: usize| (round * ROUND + at) as u64;
     // Half of the elements are there already.
-    let element = |n: u64| if n.is_multiple_of(2) { scattered(n) % size } else { size + n };
-    let requests: Vec<Vec<u8>> =
-        (0..ROUND).map(|at| call(&keys[number(at) as usize % keys.len()], element(number(at)))).collect();
+    let element = |n: u64| {
+        if n.is_multiple_of(2) {
+            scattered(n) % size
+        } else {
+            size + n
+        }
+    };
+    let requests: Vec<Vec<u8>> = (0..ROUND)
+        .map(|at| call(&keys[number(at) as usize % keys.len()], element(number(at))))
+        .collect();
     let began = Instant::now();
     let replies = wire.pipeline(&requests);
     let took = began.elapsed();
@@ -262,18 +374,27 @@ fn time_round(wire: &mut Wire, Sized { keys, size }: &Sized, round: usize, call:
 fn delete(wire: &mut Wire, key: &str, size: u64) {
     let began = Instant::now();
     assert_eq!(wire.call(&["DEL", key]), Value::Int(1));
-    println!("{:<10}{:.2} ms for a set of {size}", "DEL", began.elapsed().as_secs_f64() * 1e3);
+    println!(
+        "{:<10}{:.2} ms for a set of {size}",
+        "DEL",
+        began.elapsed().as_secs_f64() * 1e3
+    );
     assert_eq!(wire.call(&["SCARD", key]), Value::Int(0));
 }
 
 /// Reads a whole set through each of two nodes, of which one coordinates it.
 fn read_through_both(size: u64) {
     let first = Node::start(&[]);
-    let second = Node::start(&["--join".to_owned(), format!("127.0.0.1:{}", first.peer_port)]);
+    let second = Node::start(&[
+        "--join".to_owned(),
+        format!("127.0.0.1:{}", first.peer_port),
+    ]);
     let coordinator = || {
-        let places =
-            [&first, &second].map(|node| coordinator(&Wire::to(node.port).call(&["DYNAMO.WHERE", "whole"])).ok());
-        places[0].clone().filter(|place| Some(place) == places[1].as_ref())
+        let places = [&first, &second]
+            .map(|node| coordinator(&Wire::to(node.port).call(&["DYNAMO.WHERE", "whole"])).ok());
+        places[0]
+            .clone()
+            .filter(|place| Some(place) == places[1].as_ref())
     };
     let mut known = coordinator();
     while known.is_none() {
@@ -285,8 +406,15 @@ fn read_through_both(size: u64) {
     for node in nodes {
         let before = nodes.map(Node::peak);
         let read = read_whole(node, size);
-        let grown: Vec<u64> = nodes.iter().zip(before).map(|(node, before)| node.peak() - before).collect();
-        println!("{:<10}{size} members, {read}; the memory of the two nodes grew by {grown:?} MiB", "SMEMBERS");
+        let grown: Vec<u64> = nodes
+            .iter()
+            .zip(before)
+            .map(|(node, before)| node.peak() - before)
+            .collect();
+        println!(
+            "{:<10}{size} members, {read}; the memory of the two nodes grew by {grown:?} MiB",
+            "SMEMBERS"
+        );
     }
 }
 
@@ -306,5 +434,9 @@ fn read_whole(node: &Node, size: u64) -> String {
     }
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let first = ms(first.unwrap_or_default());
-    format!("{} MiB: the first after {first:.0} ms, the last after {:.0}", bytes >> 20, ms(began.elapsed()))
+    format!(
+        "{} MiB: the first after {first:.0} ms, the last after {:.0}",
+        bytes >> 20,
+        ms(began.elapsed())
+    )
 }

@@ -13,33 +13,42 @@ fn main() {
 }
 
 fn set() -> Vec<u8> {
-    [b"*3\r\n$3\r\nSET\r\n$16\r\nkey:000000012345\r\n$100\r\n".as_slice(), &VALUE, b"\r\n"].concat()
+    [
+        b"*3\r\n$3\r\nSET\r\n$16\r\nkey:000000012345\r\n$100\r\n".as_slice(),
+        &VALUE,
+        b"\r\n",
+    ]
+    .concat()
 }
 
 /// Decodes `requests` of `wire` as a connection does: the bytes are read into one buffer that is used again.
 fn decode(bencher: Bencher, wire: &[u8], requests: usize) {
     let mut decoder = Decoder::new(Limits::default());
     let mut buffer = BytesMut::with_capacity(16 * 1024);
-    bencher.counter(divan::counter::ItemsCount::new(requests)).bench_local(|| {
-        buffer.reserve(wire.len());
-        buffer.extend_from_slice(wire);
-        for _ in 0..requests {
-            let request = decoder.decode(&mut buffer);
-            black_box(&request);
-        }
-    });
+    bencher
+        .counter(divan::counter::ItemsCount::new(requests))
+        .bench_local(|| {
+            buffer.reserve(wire.len());
+            buffer.extend_from_slice(wire);
+            for _ in 0..requests {
+                let request = decoder.decode(&mut buffer);
+                black_box(&request);
+            }
+        });
 }
 
 fn decode_by_peer(bencher: Bencher, wire: &[u8], requests: usize) {
     let mut buffer = BytesMut::with_capacity(16 * 1024);
-    bencher.counter(divan::counter::ItemsCount::new(requests)).bench_local(|| {
-        buffer.reserve(wire.len());
-        buffer.extend_from_slice(wire);
-        for _ in 0..requests {
-            let request = resp2::decode::decode_bytes_mut(&mut buffer);
-            black_box(&request);
-        }
-    });
+    bencher
+        .counter(divan::counter::ItemsCount::new(requests))
+        .bench_local(|| {
+            buffer.reserve(wire.len());
+            buffer.extend_from_slice(wire);
+            for _ in 0..requests {
+                let request = resp2::decode::decode_bytes_mut(&mut buffer);
+                black_box(&request);
+            }
+        });
 }
 
 #[divan::bench]
@@ -97,7 +106,10 @@ fn encode_bulk(bencher: Bencher) {
 
 #[divan::bench]
 fn encode_bulk_by_peer(bencher: Bencher) {
-    encode_by_peer(bencher, &resp2::types::BytesFrame::BulkString(Bytes::from_static(&VALUE)));
+    encode_by_peer(
+        bencher,
+        &resp2::types::BytesFrame::BulkString(Bytes::from_static(&VALUE)),
+    );
 }
 
 #[divan::bench]
@@ -117,5 +129,8 @@ fn encode_ok(bencher: Bencher) {
 
 #[divan::bench]
 fn encode_array_of_100_bulks(bencher: Bencher) {
-    encode_again(bencher, &Reply::array((0..100).map(|_| Reply::bulk(Bytes::from_static(&VALUE[..16])))));
+    encode_again(
+        bencher,
+        &Reply::array((0..100).map(|_| Reply::bulk(Bytes::from_static(&VALUE[..16])))),
+    );
 }

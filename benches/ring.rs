@@ -22,15 +22,23 @@ fn main() {
     println!("|---|---|---|---|---|");
     for parts in [64u16, 128, 256, 512, 1024, 2048, 4096] {
         let mean = |efficiency: &dyn Fn(&mut Rng) -> f64| {
-            (0..RINGS).map(|seed| efficiency(&mut Rng::new(seed))).sum::<f64>() / RINGS as f64
+            (0..RINGS)
+                .map(|seed| efficiency(&mut Rng::new(seed)))
+                .sum::<f64>()
+                / RINGS as f64
         };
         let tokens = usize::from(parts) / NODES;
         let by_tokens = mean(&|rng| cut_by_tokens(&some_tokens(rng, tokens)));
         let equal = mean(&|rng| equal_parts(&some_tokens(rng, tokens), parts.into()));
         let dealt = mean(&|rng| dealt_parts(rng, parts.into()));
-        println!("| {parts} | {by_tokens:.3} | {equal:.3} | {dealt:.3} | {:.3} |", planned(parts));
+        println!(
+            "| {parts} | {by_tokens:.3} | {equal:.3} | {dealt:.3} | {:.3} |",
+            planned(parts)
+        );
     }
-    println!("\nPartitions that change hands (Q = 1024, N = {REPLICAS}), and the least possible:\n");
+    println!(
+        "\nPartitions that change hands (Q = 1024, N = {REPLICAS}), and the least possible:\n"
+    );
     grow();
     large();
 }
@@ -38,8 +46,10 @@ fn main() {
 /// Tokens of all nodes on a ring of length 1, in order.
 fn some_tokens(rng: &mut Rng, each: usize) -> Vec<(f64, usize)> {
     let mut place = || rng.next_u64() as f64 / u64::MAX as f64;
-    let mut tokens: Vec<(f64, usize)> =
-        (0..NODES).flat_map(|node| vec![node; each.max(1)]).map(|node| (place(), node)).collect();
+    let mut tokens: Vec<(f64, usize)> = (0..NODES)
+        .flat_map(|node| vec![node; each.max(1)])
+        .map(|node| (place(), node))
+        .collect();
     tokens.sort_by(|one, other| one.0.total_cmp(&other.0));
     tokens
 }
@@ -64,8 +74,14 @@ fn efficiency(loads: &[f64]) -> f64 {
 fn cut_by_tokens(tokens: &[(f64, usize)]) -> f64 {
     let mut loads = vec![0.0; NODES];
     for (at, (end, _)) in tokens.iter().enumerate() {
-        let start = if at == 0 { tokens[tokens.len() - 1].0 - 1.0 } else { tokens[at - 1].0 };
-        owners(tokens, at).into_iter().for_each(|node| loads[node] += end - start);
+        let start = if at == 0 {
+            tokens[tokens.len() - 1].0 - 1.0
+        } else {
+            tokens[at - 1].0
+        };
+        owners(tokens, at)
+            .into_iter()
+            .for_each(|node| loads[node] += end - start);
     }
     efficiency(&loads)
 }
@@ -76,7 +92,9 @@ fn equal_parts(tokens: &[(f64, usize)], parts: usize) -> f64 {
     for part in 0..parts {
         let end = (part + 1) as f64 / parts as f64;
         let from = tokens.partition_point(|(token, _)| *token < end) % tokens.len();
-        owners(tokens, from).into_iter().for_each(|node| loads[node] += 1.0);
+        owners(tokens, from)
+            .into_iter()
+            .for_each(|node| loads[node] += 1.0);
     }
     efficiency(&loads)
 }
@@ -87,12 +105,22 @@ fn dealt_parts(rng: &mut Rng, parts: usize) -> f64 {
     rng.shuffle(&mut dealt);
     let tokens: Vec<(f64, usize)> = dealt.into_iter().map(|node| (0.0, node)).collect();
     let mut loads = vec![0.0; NODES];
-    (0..parts).for_each(|part| owners(&tokens, part).into_iter().for_each(|node| loads[node] += 1.0));
+    (0..parts).for_each(|part| {
+        owners(&tokens, part)
+            .into_iter()
+            .for_each(|node| loads[node] += 1.0)
+    });
     efficiency(&loads)
 }
 
 fn even(count: usize) -> Vec<LayoutMember> {
-    (0..count).map(|id| LayoutMember { id: NodeId(id as u64), weight: 1, zone: String::new() }).collect()
+    (0..count)
+        .map(|id| LayoutMember {
+            id: NodeId(id as u64),
+            weight: 1,
+            zone: String::new(),
+        })
+        .collect()
 }
 
 fn cut(parts: u16) -> Partitions {
@@ -102,7 +130,11 @@ fn cut(parts: u16) -> Partitions {
 /// The planner of this project.
 fn planned(parts: u16) -> f64 {
     let layout = plan(&even(NODES), cut(parts), REPLICAS as u8, None);
-    let loads: Vec<f64> = layout.members().iter().map(|member| layout.share(member.id).owned as f64).collect();
+    let loads: Vec<f64> = layout
+        .members()
+        .iter()
+        .map(|member| layout.share(member.id).owned as f64)
+        .collect();
     efficiency(&loads)
 }
 
@@ -111,7 +143,12 @@ fn grow() {
     let mut last = plan(&even(1), cut(1024), REPLICAS as u8, None);
     for count in [2, 3, 5, 8, 3, 30, 31, 30] {
         let next = plan(&even(count), cut(1024), REPLICAS as u8, Some(&last));
-        println!("| {} to {count} | {} | {} |", last.members().len(), last.moves(&next).len(), next.least_moves(&last));
+        println!(
+            "| {} to {count} | {} | {} |",
+            last.members().len(),
+            last.moves(&next).len(),
+            next.least_moves(&last)
+        );
         last = next;
     }
 }
@@ -119,15 +156,22 @@ fn grow() {
 /// A hundred nodes of mixed weights in five zones: planned anew, and when one more comes.
 fn large() {
     let mut rng = Rng::new(7);
-    let mut member =
-        |id: u64| LayoutMember { id: NodeId(id), weight: 1 + rng.below(8) as u32, zone: format!("zone-{}", id % 5) };
+    let mut member = |id: u64| LayoutMember {
+        id: NodeId(id),
+        weight: 1 + rng.below(8) as u32,
+        zone: format!("zone-{}", id % 5),
+    };
     let mut members: Vec<LayoutMember> = (0..100).map(&mut member).collect();
     println!("\n100 nodes of weights 1 to 8 in 5 zones:\n");
     for parts in [256, 1024, 4096] {
         let timed = |members: &[LayoutMember], last: Option<&Layout>| {
             let began = Instant::now();
             let layout = plan(members, cut(parts), REPLICAS as u8, last);
-            assert_eq!(layout.check(), Ok(()), "load follows weight within one partition");
+            assert_eq!(
+                layout.check(),
+                Ok(()),
+                "load follows weight within one partition"
+            );
             (layout, began.elapsed().as_secs_f64())
         };
         let (first, fresh) = timed(&members, None);
@@ -135,6 +179,8 @@ fn large() {
         let (next, more) = timed(&members, Some(&first));
         members.pop();
         let (moved, least) = (first.moves(&next).len(), next.least_moves(&first));
-        println!("- Q = {parts}: planned in {fresh:.2} s; one more in {more:.2} s, {moved} moved, {least} at least");
+        println!(
+            "- Q = {parts}: planned in {fresh:.2} s; one more in {more:.2} s, {moved} moved, {least} at least"
+        );
     }
 }

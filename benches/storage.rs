@@ -14,7 +14,8 @@ use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
 use redynamo::base::rng::Rng;
 use redynamo::storage::{
-    Change, Committer, DiskOptions, DiskStore, Durability, HashTree, MemoryStore, Space, Store, SyncPolicy,
+    Change, Committer, DiskOptions, DiskStore, Durability, HashTree, MemoryStore, Space, Store,
+    SyncPolicy,
 };
 
 const ROWS: u64 = 1_000_000;
@@ -48,14 +49,18 @@ fn write_one_row_synced(bencher: Bencher) {
 fn get_a_row(bencher: Bencher) {
     let store = million();
     let mut rng = Rng::new(3);
-    bencher.with_inputs(|| key(rng.below(ROWS))).bench_local_refs(|key| store.get(Space::Data, key).unwrap());
+    bencher
+        .with_inputs(|| key(rng.below(ROWS)))
+        .bench_local_refs(|key| store.get(Space::Data, key).unwrap());
 }
 
 #[divan::bench]
 fn get_a_row_that_is_not_there(bencher: Bencher) {
     let store = million();
     let mut rng = Rng::new(4);
-    bencher.with_inputs(|| key(ROWS + rng.below(ROWS))).bench_local_refs(|key| store.get(Space::Data, key).unwrap());
+    bencher
+        .with_inputs(|| key(ROWS + rng.below(ROWS)))
+        .bench_local_refs(|key| store.get(Space::Data, key).unwrap());
 }
 
 #[divan::bench(sample_count = 5)]
@@ -101,17 +106,25 @@ fn group_commit(bencher: Bencher, store: Arc<dyn Store>, policy: SyncPolicy) {
         let committer = committer.clone();
         thread::spawn(move || body(&committer))
     });
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
-    bencher.counter(ItemsCount::new(TASKS * ROUNDS)).bench_local(|| {
-        runtime.block_on(async {
-            let tasks = (0..TASKS).map(|task| tokio::spawn(submit_and_wait(committer.clone(), task)));
-            for task in tasks.collect::<Vec<_>>() {
-                task.await.unwrap();
-            }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .build()
+        .unwrap();
+    bencher
+        .counter(ItemsCount::new(TASKS * ROUNDS))
+        .bench_local(|| {
+            runtime.block_on(async {
+                let tasks =
+                    (0..TASKS).map(|task| tokio::spawn(submit_and_wait(committer.clone(), task)));
+                for task in tasks.collect::<Vec<_>>() {
+                    task.await.unwrap();
+                }
+            });
         });
-    });
     committer.stop();
-    threads.into_iter().for_each(|thread| thread.join().unwrap());
+    threads
+        .into_iter()
+        .for_each(|thread| thread.join().unwrap());
 }
 
 async fn submit_and_wait(committer: Committer, task: u64) {
@@ -138,7 +151,10 @@ fn filled(dir: &Path) -> Arc<DiskStore> {
     let mut numbers: Vec<u64> = (0..ROWS).collect();
     rng.shuffle(&mut numbers);
     for chunk in numbers.chunks(1000) {
-        let batch = chunk.iter().map(|n| Change::put(Space::Data, key(*n), value(&mut rng))).collect();
+        let batch = chunk
+            .iter()
+            .map(|n| Change::put(Space::Data, key(*n), value(&mut rng)))
+            .collect();
         store.write(batch, Durability::Buffered).unwrap();
     }
     Arc::new(store)
@@ -156,5 +172,7 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 fn value(rng: &mut Rng) -> Vec<u8> {
-    (0..130).map(|i| if i % 8 < 4 { rng.next_u64() as u8 } else { 0 }).collect()
+    (0..130)
+        .map(|i| if i % 8 < 4 { rng.next_u64() as u8 } else { 0 })
+        .collect()
 }

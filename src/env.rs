@@ -48,13 +48,21 @@ pub trait Env: Send + Sync + 'static {
 
     /// Asks a peer. The request leaves, in the order of calls, before this returns; dropping the answer drops nothing
     /// else. Never waits for ever: a link that is lost is an error; how long to wait otherwise is the caller's.
-    fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Result<Response, CallError>>;
+    fn call(
+        &self,
+        to: NodeId,
+        request: &Request,
+    ) -> BoxFuture<'static, Result<Response, CallError>>;
 }
 
 /// Runs blocking work through `env` and brings back what it made; none if the node ended meanwhile.
-pub async fn blocking<T: Send + 'static>(env: &dyn Env, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub async fn blocking<T: Send + 'static>(
+    env: &dyn Env,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
     let made = Arc::new(Mutex::new(None));
     let slot = made.clone();
-    env.block(Box::new(move || *slot.lock() = Some(work()))).await;
+    env.block(Box::new(move || *slot.lock() = Some(work())))
+        .await;
     made.lock().take()
 }

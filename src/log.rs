@@ -52,27 +52,44 @@ pub fn start(config: &Config) -> io::Result<LogHandle> {
             fs::create_dir_all(&config.dir)?;
         }
         append(path).map_err(|error| {
-            io::Error::new(error.kind(), format!("Can't open the log file: {}: {error}", path.display()))
+            io::Error::new(
+                error.kind(),
+                format!("Can't open the log file: {}: {error}", path.display()),
+            )
         })?;
     }
-    let (subscriber, handle) = subscriber(Output(config.log_file.clone()), config.log_format, config.log_level);
+    let (subscriber, handle) = subscriber(
+        Output(config.log_file.clone()),
+        config.log_format,
+        config.log_level,
+    );
     tracing::subscriber::set_global_default(subscriber).map_err(io::Error::other)?;
     Ok(handle)
 }
 
-fn subscriber<W>(output: W, format: LogFormat, level: LogLevel) -> (impl Subscriber + Send + Sync, LogHandle)
+fn subscriber<W>(
+    output: W,
+    format: LogFormat,
+    level: LogLevel,
+) -> (impl Subscriber + Send + Sync, LogHandle)
 where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
     let (filter, handle) = reload::Layer::new(targets(level));
     // Errors of writing are not reported: the report would go to a standard error that may be as closed as the output.
-    let layer = lines::layer().with_writer(Quota::new(output)).with_ansi(false).log_internal_errors(false);
+    let layer = lines::layer()
+        .with_writer(Quota::new(output))
+        .with_ansi(false)
+        .log_internal_errors(false);
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Plain => Box::new(layer.event_format(RedisLine).with_filter(filter)),
         LogFormat::Logfmt => Box::new(layer.event_format(LogfmtLine).with_filter(filter)),
         LogFormat::Json => Box::new(layer.json().flatten_event(true).with_filter(filter)),
     };
-    (tracing_subscriber::registry().with(layer), LogHandle(handle))
+    (
+        tracing_subscriber::registry().with(layer),
+        LogHandle(handle),
+    )
 }
 
 fn targets(level: LogLevel) -> Targets {
@@ -83,7 +100,9 @@ fn targets(level: LogLevel) -> Targets {
         LogLevel::Warning => LevelFilter::WARN,
         LogLevel::Nothing => LevelFilter::OFF,
     };
-    Targets::new().with_default(ours.min(LevelFilter::WARN)).with_target(env!("CARGO_CRATE_NAME"), ours)
+    Targets::new()
+        .with_default(ours.min(LevelFilter::WARN))
+        .with_target(env!("CARGO_CRATE_NAME"), ours)
 }
 
 /// Standard output, or a file by its name.
@@ -138,15 +157,27 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut line: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut line: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let since = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         let mark = match *event.metadata().level() {
             Level::TRACE => '.',
             Level::DEBUG => '-',
             Level::INFO => '*',
             Level::WARN | Level::ERROR => '#',
         };
-        write!(line, "{}:M {} {mark} ", std::process::id(), timestamp(since))?;
+        write!(
+            line,
+            "{}:M {} {mark} ",
+            std::process::id(),
+            timestamp(since)
+        )?;
         let mut text = Text::default();
         event.record(&mut text);
         writeln!(line, "{}{}", text.message, text.fields)
@@ -161,8 +192,15 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut line: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut line: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let since = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         let level = match *event.metadata().level() {
             Level::TRACE => "debug",
             Level::DEBUG => "info",
@@ -173,7 +211,10 @@ where
         event.record(&mut text);
         let said = format!("{}{}", text.message, text.fields).replace('"', "'");
         let (pid, time) = (std::process::id(), timestamp(since));
-        writeln!(line, "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{said}\"")
+        writeln!(
+            line,
+            "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{said}\""
+        )
     }
 }
 
@@ -202,19 +243,28 @@ impl Visit for Text {
             }
         };
         for c in format!("{value:?}").chars() {
-            if c.is_control() { into.extend(c.escape_default()) } else { into.push(c) }
+            if c.is_control() {
+                into.extend(c.escape_default())
+            } else {
+                into.push(c)
+            }
         }
     }
 }
 
 /// `20 Nov 2026 11:20:00.123`, UTC, of a time since 1970.
 fn timestamp(since: Duration) -> String {
-    const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+    const MONTHS: [&str; 12] = [
+        "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+    ];
     let seconds = since.as_secs();
     let (year, month, day) = civil(seconds / 86_400);
     let month = MONTHS.get(month.saturating_sub(1)).copied().unwrap_or("?");
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{day:02} {month} {year:04} {hour:02}:{minute:02}:{second:02}.{:03}", since.subsec_millis())
+    format!(
+        "{day:02} {month} {year:04} {hour:02}:{minute:02}:{second:02}.{:03}",
+        since.subsec_millis()
+    )
 }
 
 /// Year, month from 1 and day from 1 of a day since 1970, in the Gregorian calendar. Years are counted from March, so
@@ -224,12 +274,22 @@ fn civil(days: u64) -> (u64, usize, u64) {
     // Rounds of 400 years begin on 1 March: 1970-01-01 is day 719,468 of the one that began in year 0.
     let days = days.saturating_add(719_468);
     let day_of_round = days % DAYS_OF_400_YEARS;
-    let year_of_round = (day_of_round - day_of_round / 1460 + day_of_round / 36_524 - day_of_round / 146_096) / 365;
-    let day_of_year = day_of_round - (365 * year_of_round + year_of_round / 4 - year_of_round / 100);
+    let year_of_round =
+        (day_of_round - day_of_round / 1460 + day_of_round / 36_524 - day_of_round / 146_096) / 365;
+    let day_of_year =
+        day_of_round - (365 * year_of_round + year_of_round / 4 - year_of_round / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let (month, next_year) = if month_from_march < 10 { (month_from_march + 3, 0) } else { (month_from_march - 9, 1) };
-    (days / DAYS_OF_400_YEARS * 400 + year_of_round + next_year, usize::try_from(month).unwrap_or(0), day)
+    let (month, next_year) = if month_from_march < 10 {
+        (month_from_march + 3, 0)
+    } else {
+        (month_from_march - 9, 1)
+    };
+    (
+        days / DAYS_OF_400_YEARS * 400 + year_of_round + next_year,
+        usize::try_from(month).unwrap_or(0),
+        day,
+    )
 }
 
 #[cfg(test)]
@@ -254,7 +314,11 @@ mod tests {
 
     impl Memory {
         fn lines(&self) -> Vec<String> {
-            String::from_utf8(self.0.lock().clone()).unwrap().lines().map(str::to_owned).collect()
+            String::from_utf8(self.0.lock().clone())
+                .unwrap()
+                .lines()
+                .map(str::to_owned)
+                .collect()
         }
     }
 
@@ -274,31 +338,68 @@ mod tests {
             tracing::debug!("details");
             tracing::trace!("more");
         });
-        let marks: Vec<&str> = lines.iter().map(|line| line.split(' ').nth(5).unwrap()).collect();
+        let marks: Vec<&str> = lines
+            .iter()
+            .map(|line| line.split(' ').nth(5).unwrap())
+            .collect();
         assert_eq!(marks, ["*", "#", "-", "."]);
-        assert!(lines[0].starts_with(&format!("{}:M ", std::process::id())), "{}", lines[0]);
-        assert!(lines[0].ends_with(" * Ready to accept connections"), "{}", lines[0]);
-        assert!(lines[1].ends_with(" # cannot reach peer=a:1 attempt=3"), "{}", lines[1]);
+        assert!(
+            lines[0].starts_with(&format!("{}:M ", std::process::id())),
+            "{}",
+            lines[0]
+        );
+        assert!(
+            lines[0].ends_with(" * Ready to accept connections"),
+            "{}",
+            lines[0]
+        );
+        assert!(
+            lines[1].ends_with(" # cannot reach peer=a:1 attempt=3"),
+            "{}",
+            lines[1]
+        );
     }
 
     #[test]
     fn a_line_may_be_names_and_values() {
-        let lines = logged(LogFormat::Logfmt, LogLevel::Notice, |_| tracing::warn!(attempt = 3, "cannot \"reach\""));
-        let [line] = &lines[..] else { panic!("{lines:?}") };
-        assert!(line.starts_with(&format!("pid={} role=master timestamp=\"", std::process::id())), "{line}");
-        assert!(line.ends_with("\" level=warning message=\"cannot 'reach' attempt=3\""), "{line}");
+        let lines = logged(LogFormat::Logfmt, LogLevel::Notice, |_| {
+            tracing::warn!(attempt = 3, "cannot \"reach\"")
+        });
+        let [line] = &lines[..] else {
+            panic!("{lines:?}")
+        };
+        assert!(
+            line.starts_with(&format!(
+                "pid={} role=master timestamp=\"",
+                std::process::id()
+            )),
+            "{line}"
+        );
+        assert!(
+            line.ends_with("\" level=warning message=\"cannot 'reach' attempt=3\""),
+            "{line}"
+        );
     }
 
     #[test]
     fn a_setting_that_does_not_do_what_it_does_in_redis_is_doubted_once_when_it_is_made() {
         let settings = crate::config::Sources::default().load().unwrap();
         let lines = logged(LogFormat::Plain, LogLevel::Notice, |_| {
-            settings.set(&[("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")]).unwrap();
-            settings.set(&[("maxmemory", "200mb"), ("timeout", "5")]).unwrap();
+            settings
+                .set(&[("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")])
+                .unwrap();
+            settings
+                .set(&[("maxmemory", "200mb"), ("timeout", "5")])
+                .unwrap();
         });
-        let doubts: Vec<&String> =
-            lines.iter().filter(|line| line.contains(" # maxmemory-policy allkeys-lru: ")).collect();
-        assert!(matches!(doubts[..], [doubt] if doubt.contains("nothing is ever evicted")), "{lines:?}");
+        let doubts: Vec<&String> = lines
+            .iter()
+            .filter(|line| line.contains(" # maxmemory-policy allkeys-lru: "))
+            .collect();
+        assert!(
+            matches!(doubts[..], [doubt] if doubt.contains("nothing is ever evicted")),
+            "{lines:?}"
+        );
     }
 
     #[test]
@@ -331,14 +432,25 @@ mod tests {
             tracing::info!(name = "b\nc", "a\r\n1:M forged \x1b[2J");
         });
         assert_eq!(lines.len(), 1);
-        assert!(lines[0].ends_with(r"a\r\n1:M forged \u{1b}[2J name=b\nc"), "{}", lines[0]);
+        assert!(
+            lines[0].ends_with(r"a\r\n1:M forged \u{1b}[2J name=b\nc"),
+            "{}",
+            lines[0]
+        );
     }
 
     #[test]
     fn json_lines_are_objects_with_message_level_and_fields() {
-        let lines = logged(LogFormat::Json, LogLevel::Notice, |_| tracing::info!(peer = "a:1", "joined"));
+        let lines = logged(LogFormat::Json, LogLevel::Notice, |_| {
+            tracing::info!(peer = "a:1", "joined")
+        });
         assert_eq!(lines.len(), 1);
-        for part in [r#""level":"INFO""#, r#""message":"joined""#, r#""peer":"a:1""#, r#""timestamp":""#] {
+        for part in [
+            r#""level":"INFO""#,
+            r#""message":"joined""#,
+            r#""peer":"a:1""#,
+            r#""timestamp":""#,
+        ] {
             assert!(lines[0].contains(part), "{part} in {}", lines[0]);
         }
     }
@@ -353,7 +465,10 @@ mod tests {
             tracing::info!("something else");
         });
         let said = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
-        assert_eq!((said("again"), said("detail"), said("something else")), (50, 1000, 1));
+        assert_eq!(
+            (said("again"), said("detail"), said("something else")),
+            (50, 1000, 1)
+        );
     }
 
     #[test]
@@ -367,7 +482,11 @@ mod tests {
             std::fs::rename(&path, &moved).unwrap();
             tracing::info!("after");
         });
-        assert!(std::fs::read_to_string(&moved).unwrap().ends_with("before\n"));
+        assert!(
+            std::fs::read_to_string(&moved)
+                .unwrap()
+                .ends_with("before\n")
+        );
         assert!(std::fs::read_to_string(&path).unwrap().ends_with("after\n"));
     }
 
@@ -384,6 +503,9 @@ mod tests {
         for (seconds, text) in cases {
             assert_eq!(timestamp(Duration::from_secs(seconds)), text);
         }
-        assert_eq!(timestamp(Duration::from_millis(1_795_173_600_123)), "20 Nov 2026 11:20:00.123");
+        assert_eq!(
+            timestamp(Duration::from_millis(1_795_173_600_123)),
+            "20 Nov 2026 11:20:00.123"
+        );
     }
 }

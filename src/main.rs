@@ -27,7 +27,13 @@ fn main() -> ExitCode {
         stdin().read_to_end(&mut bytes)?;
         Ok(said.get_or_init(|| config::decode(&bytes)).clone())
     };
-    match cli::read(std::env::args_os(), Surroundings { environment, stdin: &from_stdin }) {
+    match cli::read(
+        std::env::args_os(),
+        Surroundings {
+            environment,
+            stdin: &from_stdin,
+        },
+    ) {
         Ok(Invocation::Serve(settings)) => serve(settings, said.get().map_or("", String::as_str)),
         Ok(Invocation::Check(settings)) => check(&settings),
         Ok(Invocation::Local(plan)) => ended(cli::local::run_until_signal(&plan)),
@@ -70,7 +76,12 @@ fn check(settings: &Settings) -> ExitCode {
         return ended(Err(format!("Failed to configure TLS: {why}")));
     }
     settings.notes().iter().for_each(|note| println!("{note}"));
-    settings.config().facts().iter().chain(&settings.config().doubts).for_each(|line| println!("{line}"));
+    settings
+        .config()
+        .facts()
+        .iter()
+        .chain(&settings.config().doubts)
+        .for_each(|line| println!("{line}"));
     println!("The configuration is sound");
     ExitCode::SUCCESS
 }
@@ -79,9 +90,16 @@ fn ping(entrance: &Entrance) -> ExitCode {
     match cli::ping::ping(entrance, Duration::from_secs(2)) {
         Ok(answer) => {
             println!("{answer}");
-            if cli::ping::is_serving(&answer) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            if cli::ping::is_serving(&answer) {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            }
         }
-        Err(error) => ended(Err(format!("{} does not answer: {error}", entrance.address))),
+        Err(error) => ended(Err(format!(
+            "{} does not answer: {error}",
+            entrance.address
+        ))),
     }
 }
 

@@ -1,5 +1,8 @@
 //! The program as people run it: exit codes, what is printed where, and a cluster on one machine.
-#![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on ends the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a helper of a test that cannot go on ends the test"
+)]
 
 mod support {
     use std::io::Write;
@@ -13,7 +16,11 @@ mod support {
                 command.env_remove(name);
             }
         }
-        command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .args(words)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         // A program that does not read its input may have closed it.
         let _ = child.stdin.take().unwrap().write_all(stdin.as_bytes());
@@ -31,10 +38,19 @@ use support::{redynamo, text};
 fn version_and_help_go_to_standard_output() {
     let output = redynamo(&["--version"], "");
     assert_eq!(output.status.code(), Some(0));
-    assert!(text(&output.stdout).starts_with("redynamo v=0.1.0 redis_version=7.2."), "{}", text(&output.stdout));
+    assert!(
+        text(&output.stdout).starts_with("redynamo v=0.1.0 redis_version=7.2."),
+        "{}",
+        text(&output.stdout)
+    );
     let output = redynamo(&["--help"], "");
     assert_eq!(output.status.code(), Some(0));
-    for part in ["redynamo [CONFIG-FILE]", "redynamo local 3", "--port 6379", "redynamo.conf"] {
+    for part in [
+        "redynamo [CONFIG-FILE]",
+        "redynamo local 3",
+        "--port 6379",
+        "redynamo.conf",
+    ] {
         assert!(text(&output.stdout).contains(part), "{part}");
     }
 }
@@ -44,7 +60,10 @@ fn an_unknown_directive_ends_the_program_with_code_1_and_a_suggestion() {
     let output = redynamo(&["--maxmemry", "1gb"], "");
     assert_eq!(output.status.code(), Some(1));
     let said = text(&output.stderr);
-    assert!(said.contains("FATAL CONFIG FILE ERROR") && said.contains(">>> '--maxmemry 1gb'"), "{said}");
+    assert!(
+        said.contains("FATAL CONFIG FILE ERROR") && said.contains(">>> '--maxmemry 1gb'"),
+        "{said}"
+    );
     assert!(said.contains("Did you mean 'maxmemory'?"), "{said}");
 }
 
@@ -56,7 +75,10 @@ fn an_error_in_a_file_is_shown_with_file_line_and_text() {
     let output = redynamo(&[file.to_str().unwrap()], "");
     assert_eq!(output.status.code(), Some(1));
     let said = text(&output.stderr);
-    assert!(said.contains(&format!("{}:3\n>>> 'read-qorum 2'", file.display())), "{said}");
+    assert!(
+        said.contains(&format!("{}:3\n>>> 'read-qorum 2'", file.display())),
+        "{said}"
+    );
     assert!(said.contains("Did you mean 'read-quorum'?"), "{said}");
     let output = redynamo(&["/no/such/file.conf"], "");
     assert_eq!(output.status.code(), Some(1));
@@ -70,40 +92,98 @@ fn a_container_starts_with_whatever_those_of_redis_start_with() {
     for name in ["redynamo", "redis-server", "redis-cli"] {
         let path = dir.path().join(name);
         std::fs::write(&path, "#!/bin/sh\necho $(basename $0) $@\n").unwrap();
-        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .unwrap();
     }
     let entrypoint = concat!(env!("CARGO_MANIFEST_DIR"), "/docker-entrypoint.sh");
-    let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").unwrap());
+    let path = format!(
+        "{}:{}",
+        dir.path().display(),
+        std::env::var("PATH").unwrap()
+    );
     let cases: [(&[&str], &str); 7] = [
         (&[], "redynamo"),
         (&["--port", "7000"], "redynamo --port 7000"),
-        (&["/etc/redis.conf", "--port", "7000"], "redynamo /etc/redis.conf --port 7000"),
+        (
+            &["/etc/redis.conf", "--port", "7000"],
+            "redynamo /etc/redis.conf --port 7000",
+        ),
         (&["join", "node-4"], "redynamo join node-4"),
-        (&["redis-server", "--appendonly", "yes"], "redis-server --appendonly yes"),
+        (
+            &["redis-server", "--appendonly", "yes"],
+            "redis-server --appendonly yes",
+        ),
         (&["redis-cli", "ping"], "redis-cli ping"),
-        (&["sh", "-c", "exec redis-server --requirepass x"], "redis-server --requirepass x"),
+        (
+            &["sh", "-c", "exec redis-server --requirepass x"],
+            "redis-server --requirepass x",
+        ),
     ];
     for (words, run) in cases {
-        let output = std::process::Command::new(entrypoint).args(words).env("PATH", &path).output().unwrap();
-        assert_eq!(text(&output.stdout).trim_end(), run, "{words:?}: {}", text(&output.stderr));
+        let output = std::process::Command::new(entrypoint)
+            .args(words)
+            .env("PATH", &path)
+            .output()
+            .unwrap();
+        assert_eq!(
+            text(&output.stdout).trim_end(),
+            run,
+            "{words:?}: {}",
+            text(&output.stderr)
+        );
     }
 }
 
 #[test]
 fn a_configuration_can_be_checked_without_starting_a_node() {
-    let output = redynamo(&["--check-config", "--appendonly", "yes", "--daemonize", "no", "-"], "port 7000\n");
+    let output = redynamo(
+        &[
+            "--check-config",
+            "--appendonly",
+            "yes",
+            "--daemonize",
+            "no",
+            "-",
+        ],
+        "port 7000\n",
+    );
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let said = text(&output.stdout);
-    assert!(said.contains("ignored: appendonly") && said.contains("127.0.0.1:7000"), "{said}");
-    assert_eq!(redynamo(&["--check-config", "-"], "port x\n").status.code(), Some(1));
+    assert!(
+        said.contains("ignored: appendonly") && said.contains("127.0.0.1:7000"),
+        "{said}"
+    );
+    assert_eq!(
+        redynamo(&["--check-config", "-"], "port x\n").status.code(),
+        Some(1)
+    );
 }
 
 #[test]
 fn pinging_nobody_fails() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let output = redynamo(&["ping", "--port", &free.to_string(), "--peer-port", "1", "--admin-port", "off"], "");
+    let free = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
+    let output = redynamo(
+        &[
+            "ping",
+            "--port",
+            &free.to_string(),
+            "--peer-port",
+            "1",
+            "--admin-port",
+            "off",
+        ],
+        "",
+    );
     assert_eq!(output.status.code(), Some(1));
-    assert!(text(&output.stderr).contains("does not answer"), "{}", text(&output.stderr));
+    assert!(
+        text(&output.stderr).contains("does not answer"),
+        "{}",
+        text(&output.stderr)
+    );
 }
 
 /// A node in the background, ended with the test however that ends.
@@ -111,29 +191,48 @@ struct Background(String);
 
 impl Drop for Background {
     fn drop(&mut self) {
-        let _ = std::process::Command::new("kill").args(["-9", &self.0]).status();
+        let _ = std::process::Command::new("kill")
+            .args(["-9", &self.0])
+            .status();
     }
 }
 
 /// As Debian's redis.conf has it; and where Sentinel has the port that metrics would have.
 #[test]
-fn a_node_goes_into_the_background_and_the_command_ends_when_it_serves_or_with_what_kept_it_from_that() {
+fn a_node_goes_into_the_background_and_the_command_ends_when_it_serves_or_with_what_kept_it_from_that()
+ {
     let dir = tempfile::tempdir().unwrap();
     let port = local::free_ports(2_000);
     let _sentinel = std::net::TcpListener::bind(("127.0.0.1", port + 20_000));
     let settings = |name: &str| {
         let dir = dir.path().join(name);
-        format!("port {port}\ndaemonize yes\ndir {}\npidfile redis.pid\nlogfile redis.log\n", dir.display())
+        format!(
+            "port {port}\ndaemonize yes\ndir {}\npidfile redis.pid\nlogfile redis.log\n",
+            dir.display()
+        )
     };
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
     let output = redynamo(&["redis-server", "-"], &settings("one"));
     let mut node = Background(read("one/redis.pid").trim().to_owned());
-    assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stderr), read("one/redis.log"));
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{}{}",
+        text(&output.stderr),
+        read("one/redis.log")
+    );
     let port_text = port.to_string();
     let output = redynamo(&["wait", "0", "--port", &port_text], "");
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-    let nothing = format!("There is nothing at http://127.0.0.1:{}/metrics", port + 20_000);
-    assert!(read("one/redis.log").contains(&nothing), "{}", read("one/redis.log"));
+    let nothing = format!(
+        "There is nothing at http://127.0.0.1:{}/metrics",
+        port + 20_000
+    );
+    assert!(
+        read("one/redis.log").contains(&nothing),
+        "{}",
+        read("one/redis.log")
+    );
 
     let output = redynamo(&["-"], &settings("two"));
     assert_eq!(output.status.code(), Some(1));
@@ -142,18 +241,36 @@ fn a_node_goes_into_the_background_and_the_command_ends_when_it_serves_or_with_w
         "{}",
         text(&output.stderr)
     );
-    assert!(read("two/redis.log").contains("Could not listen on"), "{}", read("two/redis.log"));
+    assert!(
+        read("two/redis.log").contains("Could not listen on"),
+        "{}",
+        read("two/redis.log")
+    );
 
-    assert!(std::process::Command::new("kill").arg(&node.0).status().unwrap().success());
+    assert!(
+        std::process::Command::new("kill")
+            .arg(&node.0)
+            .status()
+            .unwrap()
+            .success()
+    );
     let began = std::time::Instant::now();
     while !read("one/redis.pid").is_empty() {
-        assert!(began.elapsed().as_secs() < 60, "it does not end:\n{}", read("one/redis.log"));
+        assert!(
+            began.elapsed().as_secs() < 60,
+            "it does not end:\n{}",
+            read("one/redis.log")
+        );
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     node.0.clear();
     let output = redynamo(&["wait", "0", "--port", &port_text], "");
     assert_eq!(output.status.code(), Some(1));
-    assert!(text(&output.stderr).contains("is not ready"), "{}", text(&output.stderr));
+    assert!(
+        text(&output.stderr).contains("is not ready"),
+        "{}",
+        text(&output.stderr)
+    );
 }
 
 /// `redynamo local`, over a stand-in for a node: this test program, told by its words to be one.
@@ -176,8 +293,18 @@ mod local {
 
     /// The words that make this test program a node.
     fn program() -> Vec<String> {
-        let this = std::env::current_exe().unwrap().to_str().unwrap().to_owned();
-        let words = [this.as_str(), "--exact", "local::stand_in_for_a_node", "--nocapture", "--"];
+        let this = std::env::current_exe()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .to_owned();
+        let words = [
+            this.as_str(),
+            "--exact",
+            "local::stand_in_for_a_node",
+            "--nocapture",
+            "--",
+        ];
         words.map(str::to_owned).to_vec()
     }
 
@@ -186,10 +313,23 @@ mod local {
     #[test]
     fn stand_in_for_a_node() {
         let words: Vec<String> = std::env::args().collect();
-        let Some(port) = words.iter().rposition(|word| word == "--port").and_then(|at| words.get(at + 1)) else {
-            let [this, _, name, ..] = &program()[..] else { panic!() };
-            let listed = std::process::Command::new(this).arg("--list").output().unwrap();
-            assert!(String::from_utf8(listed.stdout).unwrap().contains(&format!("{name}: test")));
+        let Some(port) = words
+            .iter()
+            .rposition(|word| word == "--port")
+            .and_then(|at| words.get(at + 1))
+        else {
+            let [this, _, name, ..] = &program()[..] else {
+                panic!()
+            };
+            let listed = std::process::Command::new(this)
+                .arg("--list")
+                .output()
+                .unwrap();
+            assert!(
+                String::from_utf8(listed.stdout)
+                    .unwrap()
+                    .contains(&format!("{name}: test"))
+            );
             return;
         };
         if words.iter().any(|word| word == "broken") {
@@ -214,16 +354,28 @@ mod local {
     pub fn free_ports(place: u16) -> u16 {
         let first = 10_000 + u16::try_from(std::process::id() % 5_000).unwrap() + place;
         let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        let ports =
-            (first..20_000).step_by(7).find(|start| (0..3).all(|i| free(start + i) && free(start + i + 10_000)));
+        let ports = (first..20_000)
+            .step_by(7)
+            .find(|start| (0..3).all(|i| free(start + i) && free(start + i + 10_000)));
         ports.expect("no free ports")
     }
 
     fn plan(nodes: u16, words: &[&str]) -> (Plan, u16) {
         let port = free_ports(nodes * 100);
         let port_text = port.to_string();
-        let common = ["--port", &port_text, "--dir", "/no/such", "--admin-port", "off"];
-        let words = common.iter().chain(words).map(|word| (*word).to_owned()).collect();
+        let common = [
+            "--port",
+            &port_text,
+            "--dir",
+            "/no/such",
+            "--admin-port",
+            "off",
+        ];
+        let words = common
+            .iter()
+            .chain(words)
+            .map(|word| (*word).to_owned())
+            .collect();
         (Plan::new(nodes, words, Vec::new()).unwrap(), port)
     }
 
@@ -244,7 +396,9 @@ mod local {
 
     fn pid_of(said: &Said, node: &str) -> String {
         let text = text(said);
-        let (_, after) = text.split_once(&format!("{node} is starting, pid ")).unwrap();
+        let (_, after) = text
+            .split_once(&format!("{node} is starting, pid "))
+            .unwrap();
         after.lines().next().unwrap().to_owned()
     }
 
@@ -268,18 +422,45 @@ mod local {
             .status()
             .unwrap();
         assert!(status.success());
-        until(&said, "node-2 is dead: signal: 9 (SIGKILL); 2 nodes are left. To bring it back:").await;
-        until(&said, &format!("--node-name node-2 --dir /no/such/node-2 --port {} --join 127.0.0.1:", port + 1)).await;
+        until(
+            &said,
+            "node-2 is dead: signal: 9 (SIGKILL); 2 nodes are left. To bring it back:",
+        )
+        .await;
+        until(
+            &said,
+            &format!(
+                "--node-name node-2 --dir /no/such/node-2 --port {} --join 127.0.0.1:",
+                port + 1
+            ),
+        )
+        .await;
 
         stop.send(()).unwrap();
-        assert_eq!(tokio::time::timeout(PATIENCE, running).await.unwrap().unwrap(), Ok(()));
+        assert_eq!(
+            tokio::time::timeout(PATIENCE, running)
+                .await
+                .unwrap()
+                .unwrap(),
+            Ok(())
+        );
         for node in ["node-1", "node-3"] {
-            assert!(text(&said).contains(&format!("{node} | the lifeline is cut")), "{}", text(&said));
+            assert!(
+                text(&said).contains(&format!("{node} | the lifeline is cut")),
+                "{}",
+                text(&said)
+            );
         }
         for node in 0..3 {
             assert!(
-                ping(&Entrance { address: format!("127.0.0.1:{}", port + node), ..Entrance::default() }, PATIENCE)
-                    .is_err(),
+                ping(
+                    &Entrance {
+                        address: format!("127.0.0.1:{}", port + node),
+                        ..Entrance::default()
+                    },
+                    PATIENCE
+                )
+                .is_err(),
                 "node {node} still answers"
             );
         }
@@ -290,10 +471,18 @@ mod local {
         let (plan, _) = plan(2, &["--zone", "broken"]);
         let said = Said::default();
         let output = Arc::clone(&said);
-        let result = tokio::time::timeout(PATIENCE, run(&plan, &program(), std::future::pending(), output)).await;
+        let result = tokio::time::timeout(
+            PATIENCE,
+            run(&plan, &program(), std::future::pending(), output),
+        )
+        .await;
         let error = result.unwrap().unwrap_err();
         assert!(error.contains("failed to start: exit status: 3"), "{error}");
-        assert!(text(&said).contains("node-1 | the stand-in is broken"), "{}", text(&said));
+        assert!(
+            text(&said).contains("node-1 | the stand-in is broken"),
+            "{}",
+            text(&said)
+        );
     }
 }
 
@@ -322,10 +511,27 @@ mod real_local {
             let port = super::local::free_ports(place);
             let said = tempfile::NamedTempFile::new().unwrap();
             let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
-            command.args(["local", "3", "--port", &port.to_string(), "--admin-port", "off", "--dir"]).arg(dir);
+            command
+                .args([
+                    "local",
+                    "3",
+                    "--port",
+                    &port.to_string(),
+                    "--admin-port",
+                    "off",
+                    "--dir",
+                ])
+                .arg(dir);
             let log = File::create(said.path()).unwrap();
-            command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-            Local { child: command.spawn().unwrap(), said, port }
+            command
+                .stdin(Stdio::null())
+                .stdout(log.try_clone().unwrap())
+                .stderr(log);
+            Local {
+                child: command.spawn().unwrap(),
+                said,
+                port,
+            }
         }
 
         fn text(&self) -> String {
@@ -335,13 +541,23 @@ mod real_local {
         fn until(&self, wanted: &str) {
             let began = Instant::now();
             while !self.text().contains(wanted) {
-                assert!(began.elapsed() < PATIENCE, "'{wanted}' was not said in:\n{}", self.text());
+                assert!(
+                    began.elapsed() < PATIENCE,
+                    "'{wanted}' was not said in:\n{}",
+                    self.text()
+                );
                 sleep(Duration::from_millis(10));
             }
         }
 
         fn signal(&self, pid: &str, name: &str) {
-            assert!(Command::new("kill").args([&format!("-{name}"), pid]).status().unwrap().success());
+            assert!(
+                Command::new("kill")
+                    .args([&format!("-{name}"), pid])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
         }
 
         fn ended(&mut self) -> ExitStatus {
@@ -350,7 +566,11 @@ mod real_local {
                 if let Some(status) = self.child.try_wait().unwrap() {
                     return status;
                 }
-                assert!(began.elapsed() < PATIENCE, "it does not end:\n{}", self.text());
+                assert!(
+                    began.elapsed() < PATIENCE,
+                    "it does not end:\n{}",
+                    self.text()
+                );
                 sleep(Duration::from_millis(10));
             }
         }
@@ -359,7 +579,10 @@ mod real_local {
             let began = Instant::now();
             for node in 0..3 {
                 while ping(
-                    &Entrance { address: format!("127.0.0.1:{}", self.port + node), ..Entrance::default() },
+                    &Entrance {
+                        address: format!("127.0.0.1:{}", self.port + node),
+                        ..Entrance::default()
+                    },
                     PATIENCE,
                 )
                 .is_ok()
@@ -379,7 +602,9 @@ mod real_local {
     }
 
     fn pid_of(text: &str, node: &str) -> String {
-        let (_, after) = text.split_once(&format!("{node} is starting, pid ")).unwrap();
+        let (_, after) = text
+            .split_once(&format!("{node} is starting, pid "))
+            .unwrap();
         after.lines().next().unwrap().to_owned()
     }
 
@@ -390,21 +615,44 @@ mod real_local {
         local.until("3 nodes are ready");
         for node in 1..=3 {
             local.until(&format!("node-{node} | "));
-            assert!(local.text().contains(&format!("redis-cli -p {}", local.port + node - 1)));
+            assert!(
+                local
+                    .text()
+                    .contains(&format!("redis-cli -p {}", local.port + node - 1))
+            );
         }
-        assert_eq!(local.text().matches("Ready to accept connections").count(), 3, "{}", local.text());
+        assert_eq!(
+            local.text().matches("Ready to accept connections").count(),
+            3,
+            "{}",
+            local.text()
+        );
 
         let victim = pid_of(&local.text(), "node-2");
         local.signal(&victim, "KILL");
         local.until("node-2 is dead: signal: 9 (SIGKILL); 2 nodes are left. To bring it back:");
         // The command that is printed does bring it back.
         let text = local.text();
-        let command = text.lines().find(|line| line.contains("--node-name node-2 --dir")).unwrap().trim().to_owned();
-        let returned = Command::new("sh").args(["-c", &format!("exec {command}")]).stdout(Stdio::null()).spawn();
+        let command = text
+            .lines()
+            .find(|line| line.contains("--node-name node-2 --dir"))
+            .unwrap()
+            .trim()
+            .to_owned();
+        let returned = Command::new("sh")
+            .args(["-c", &format!("exec {command}")])
+            .stdout(Stdio::null())
+            .spawn();
         let mut returned = Ended(returned.unwrap());
         let began = Instant::now();
-        while ping(&Entrance { address: format!("127.0.0.1:{}", local.port + 1), ..Entrance::default() }, PATIENCE)
-            .is_err()
+        while ping(
+            &Entrance {
+                address: format!("127.0.0.1:{}", local.port + 1),
+                ..Entrance::default()
+            },
+            PATIENCE,
+        )
+        .is_err()
         {
             assert!(began.elapsed() < PATIENCE, "it does not return: {command}");
             sleep(Duration::from_millis(10));
@@ -412,7 +660,11 @@ mod real_local {
         let pid = local.child.id().to_string();
         local.signal(&pid, "INT");
         assert_eq!(local.ended().code(), Some(0), "{}", local.text());
-        assert!(local.text().contains("All nodes have stopped."), "{}", local.text());
+        assert!(
+            local.text().contains("All nodes have stopped."),
+            "{}",
+            local.text()
+        );
         returned.0.kill().unwrap();
         returned.0.wait().unwrap();
         local.until_silent();

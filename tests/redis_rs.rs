@@ -1,5 +1,8 @@
 //! redis-rs against real nodes: one by itself, each of three by `redynamo local`, and all of them in cluster mode.
-#![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on ends the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a helper of a test that cannot go on ends the test"
+)]
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader};
@@ -8,7 +11,10 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use redis::{AsyncCommands, Client, Commands, Connection, ErrorKind, ProtocolVersion, RedisResult, ServerErrorKind};
+use redis::{
+    AsyncCommands, Client, Commands, Connection, ErrorKind, ProtocolVersion, RedisResult,
+    ServerErrorKind,
+};
 use tempfile::TempDir;
 
 /// More than any step takes on a busy machine.
@@ -33,7 +39,9 @@ struct Nodes {
 
 impl Nodes {
     fn one(words: &[&str]) -> Nodes {
-        Nodes::start(1, |command| command.args(["--exit-with-stdin", "yes"]).args(words))
+        Nodes::start(1, |command| {
+            command.args(["--exit-with-stdin", "yes"]).args(words)
+        })
     }
 
     fn three() -> Nodes {
@@ -42,22 +50,41 @@ impl Nodes {
 
     /// Addresses that a cluster client begins with.
     fn cluster(&self) -> Vec<String> {
-        self.faces.iter().map(|port| format!("redis://127.0.0.1:{port}/")).collect()
+        self.faces
+            .iter()
+            .map(|port| format!("redis://127.0.0.1:{port}/"))
+            .collect()
     }
 
     /// Ends a node as if its machine had gone.
     fn kill(&self, node: usize) {
         let mut connection = connect(self.ports[node], ProtocolVersion::RESP2);
-        let info: redis::InfoDict = redis::cmd("INFO").arg("server").query(&mut connection).unwrap();
+        let info: redis::InfoDict = redis::cmd("INFO")
+            .arg("server")
+            .query(&mut connection)
+            .unwrap();
         let id: String = info.get("process_id").unwrap();
-        assert!(Command::new("kill").args(["-KILL", &id]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args(["-KILL", &id])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     /// One node more, which owns its part when this returns.
     fn join(&self) -> Nodes {
         let peer = format!("127.0.0.1:{}", self.ports[0] + 10_000);
         let face = free_ports(1).to_string();
-        let words = ["--join", &peer, "--cluster-port", &face, "--node-name", JOINED];
+        let words = [
+            "--join",
+            &peer,
+            "--cluster-port",
+            &face,
+            "--node-name",
+            JOINED,
+        ];
         let mut joined = None;
         self.change_layout(|| joined = Some(Nodes::one(&words)));
         joined.unwrap()
@@ -83,16 +110,27 @@ impl Nodes {
     /// The version of the layout that is in force, and whether nothing is about to change it.
     fn layout(&self) -> (i64, bool) {
         let mut connection = connect(self.ports[0], ProtocolVersion::RESP3);
-        let layout: HashMap<String, redis::Value> = redis::cmd("DYNAMO.LAYOUT").query(&mut connection).unwrap();
-        (redis::from_redis_value_ref(&layout["version"]).unwrap(), layout["change"] == redis::Value::Nil)
+        let layout: HashMap<String, redis::Value> =
+            redis::cmd("DYNAMO.LAYOUT").query(&mut connection).unwrap();
+        (
+            redis::from_redis_value_ref(&layout["version"]).unwrap(),
+            layout["change"] == redis::Value::Nil,
+        )
     }
 
     /// Which slots belong to which node, once all of them have some.
     fn slots(&self, connection: &mut Connection) -> Vec<Run> {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let slots: Vec<Run> = redis::cmd("CLUSTER").arg("SLOTS").query(connection).unwrap();
-            if self.faces.iter().all(|face| slots.iter().any(|(.., (_, port, ..))| port == face)) {
+            let slots: Vec<Run> = redis::cmd("CLUSTER")
+                .arg("SLOTS")
+                .query(connection)
+                .unwrap();
+            if self
+                .faces
+                .iter()
+                .all(|face| slots.iter().any(|(.., (_, port, ..))| port == face))
+            {
                 return slots;
             }
             assert!(Instant::now() < deadline, "a node answers for no slot");
@@ -101,23 +139,58 @@ impl Nodes {
     }
 
     fn start(count: u16, words: impl FnOnce(&mut Command) -> &mut Command) -> Nodes {
-        let (base, faces, dir) = (free_ports(count), free_ports(count), tempfile::tempdir().unwrap());
+        let (base, faces, dir) = (
+            free_ports(count),
+            free_ports(count),
+            tempfile::tempdir().unwrap(),
+        );
         let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
         if count > 1 {
-            command.args(["local", &count.to_string(), "--cluster-port", &faces.to_string()]);
+            command.args([
+                "local",
+                &count.to_string(),
+                "--cluster-port",
+                &faces.to_string(),
+            ]);
         }
-        command.args(["--port", &base.to_string(), "--dir", dir.path().to_str().unwrap(), "--admin-port", "off"]);
-        words(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args([
+            "--port",
+            &base.to_string(),
+            "--dir",
+            dir.path().to_str().unwrap(),
+            "--admin-port",
+            "off",
+        ]);
+        words(&mut command)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let lifeline = process.stdin.take();
         let said = BufReader::new(process.stdout.take().unwrap());
-        let ready = if count > 1 { "nodes are ready" } else { "Ready to accept connections" };
+        let ready = if count > 1 {
+            "nodes are ready"
+        } else {
+            "Ready to accept connections"
+        };
         let mut lines = said.lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.contains(ready)), "the nodes ended before they were ready");
+        assert!(
+            lines.any(|line| line.contains(ready)),
+            "the nodes ended before they were ready"
+        );
         // Somebody has to read on, or they block.
         std::thread::spawn(move || lines.for_each(drop));
-        let faces = if count > 1 { (faces..faces + count).collect() } else { Vec::new() };
-        let nodes = Nodes { process, _lifeline: lifeline, ports: (base..base + count).collect(), faces, _dir: dir };
+        let faces = if count > 1 {
+            (faces..faces + count).collect()
+        } else {
+            Vec::new()
+        };
+        let nodes = Nodes {
+            process,
+            _lifeline: lifeline,
+            ports: (base..base + count).collect(),
+            faces,
+            _dir: dir,
+        };
         nodes.await_each_other();
         nodes
     }
@@ -128,14 +201,22 @@ impl Nodes {
         let all = i64::try_from(self.ports.len()).unwrap();
         for port in &self.ports {
             while !written_by_all(*port, all).unwrap_or(true) {
-                assert!(Instant::now() < deadline, "the nodes do not find each other");
+                assert!(
+                    Instant::now() < deadline,
+                    "the nodes do not find each other"
+                );
                 std::thread::sleep(Duration::from_millis(20));
             }
         }
     }
 
     fn connections(&self) -> Vec<Connection> {
-        let both = |port: &u16| [connect(*port, ProtocolVersion::RESP2), connect(*port, ProtocolVersion::RESP3)];
+        let both = |port: &u16| {
+            [
+                connect(*port, ProtocolVersion::RESP2),
+                connect(*port, ProtocolVersion::RESP3),
+            ]
+        };
         self.ports.iter().flat_map(both).collect()
     }
 }
@@ -143,7 +224,9 @@ impl Nodes {
 impl Drop for Nodes {
     fn drop(&mut self) {
         // `local` stops its nodes when it is told to; a node by itself likewise.
-        let told = Command::new("kill").args(["-TERM", &self.process.id().to_string()]).status();
+        let told = Command::new("kill")
+            .args(["-TERM", &self.process.id().to_string()])
+            .status();
         if told.is_err() {
             let _ = self.process.kill();
         }
@@ -172,7 +255,11 @@ fn connect(port: u16, protocol: ProtocolVersion) -> Connection {
 }
 
 fn client(port: u16, protocol: ProtocolVersion, user: &str) -> Client {
-    let version = if protocol == ProtocolVersion::RESP3 { "?protocol=resp3" } else { "" };
+    let version = if protocol == ProtocolVersion::RESP3 {
+        "?protocol=resp3"
+    } else {
+        ""
+    };
     Client::open(format!("redis://{user}127.0.0.1:{port}/{version}")).unwrap()
 }
 
@@ -183,7 +270,11 @@ fn free_ports(count: u16) -> u16 {
     let mut next = NEXT.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     loop {
         let first = 10_000 + (std::process::id() % 1_000) as u16 * 12;
-        let base = if (first..22_000).contains(&*next) { *next } else { first };
+        let base = if (first..22_000).contains(&*next) {
+            *next
+        } else {
+            first
+        };
         *next = base + count;
         let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
         if (base..base + count).all(|port| is_free(port) && is_free(port + 10_000)) {
@@ -203,38 +294,70 @@ fn battery(connection: &mut Connection) -> RedisResult<()> {
     assert_eq!(connection.decr::<_, _, i64>("n", 1)?, 40);
     assert_eq!(connection.incr::<_, _, f64>("f", 2.5)?, 2.5);
     let _: () = connection.mset(&[("a", 1), ("b", 2)])?;
-    assert_eq!(connection.mget::<_, Vec<Option<i64>>>(&["a", "absent", "b"])?, [Some(1), None, Some(2)]);
+    assert_eq!(
+        connection.mget::<_, Vec<Option<i64>>>(&["a", "absent", "b"])?,
+        [Some(1), None, Some(2)]
+    );
     assert!(connection.expire::<_, bool>("a", 100)?);
     assert!((1..=100).contains(&connection.ttl::<_, i64>("a")?));
     let bytes: Vec<u8> = (0..=255).chain(*b"\r\n").collect();
     let _: () = connection.set(&bytes, &bytes)?;
     assert_eq!(connection.get::<_, Vec<u8>>(&bytes)?, bytes);
-    let (first, second): (i64, String) = redis::pipe().incr("piped", 1).get("piped").query(connection)?;
+    let (first, second): (i64, String) = redis::pipe()
+        .incr("piped", 1)
+        .get("piped")
+        .query(connection)?;
     assert_eq!((first, second.as_str()), (1, "1"));
-    assert_eq!(connection.scan_match::<_, String>("[abn]")?.filter_map(Result::ok).count(), 3);
+    assert_eq!(
+        connection
+            .scan_match::<_, String>("[abn]")?
+            .filter_map(Result::ok)
+            .count(),
+        3
+    );
     let _: () = connection.set("text", "abc")?;
     let error = connection.incr::<_, _, i64>("text", 1).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Server(ServerErrorKind::ResponseError));
-    assert!(error.to_string().contains("value is not an integer or out of range"), "{error}");
-    let settings: HashMap<String, String> =
-        redis::cmd("CONFIG").arg("GET").arg("maxmemory-policy").query(connection)?;
+    assert_eq!(
+        error.kind(),
+        ErrorKind::Server(ServerErrorKind::ResponseError)
+    );
+    assert!(
+        error
+            .to_string()
+            .contains("value is not an integer or out of range"),
+        "{error}"
+    );
+    let settings: HashMap<String, String> = redis::cmd("CONFIG")
+        .arg("GET")
+        .arg("maxmemory-policy")
+        .query(connection)?;
     assert_eq!(settings["maxmemory-policy"], "noeviction");
     let info: redis::InfoDict = redis::cmd("INFO").query(connection)?;
-    assert_eq!(info.get::<String>("redis_mode").as_deref(), Some("standalone"));
-    connection.del::<_, i64>(&["key", "absent", "text"]).map(|deleted| assert_eq!(deleted, 2))
+    assert_eq!(
+        info.get::<String>("redis_mode").as_deref(),
+        Some("standalone")
+    );
+    connection
+        .del::<_, i64>(&["key", "absent", "text"])
+        .map(|deleted| assert_eq!(deleted, 2))
 }
 
 #[test]
 fn one_node_serves_redis_rs() {
     let nodes = Nodes::one(&[]);
-    nodes.connections().iter_mut().for_each(|connection| battery(connection).unwrap());
+    nodes
+        .connections()
+        .iter_mut()
+        .for_each(|connection| battery(connection).unwrap());
 }
 
 #[test]
 fn every_node_of_three_serves_redis_rs_and_knows_what_the_others_were_told() {
     let nodes = Nodes::three();
     let mut connections = nodes.connections();
-    connections.iter_mut().for_each(|connection| battery(connection).unwrap());
+    connections
+        .iter_mut()
+        .for_each(|connection| battery(connection).unwrap());
     let count = connections.len();
     for n in 0..120 {
         let _: () = connections[n % count].set(format!("seen:{n}"), n).unwrap();
@@ -243,7 +366,10 @@ fn every_node_of_three_serves_redis_rs_and_knows_what_the_others_were_told() {
     for connection in &mut connections {
         assert_eq!(connection.get::<_, i64>("counted").unwrap(), 120);
         let keys: Vec<String> = (0..120).map(|n| format!("seen:{n}")).collect();
-        assert_eq!(connection.mget::<_, Vec<usize>>(&keys).unwrap(), (0..120).collect::<Vec<_>>());
+        assert_eq!(
+            connection.mget::<_, Vec<usize>>(&keys).unwrap(),
+            (0..120).collect::<Vec<_>>()
+        );
     }
 }
 
@@ -251,8 +377,14 @@ fn every_node_of_three_serves_redis_rs_and_knows_what_the_others_were_told() {
 fn a_password_is_needed_refused_and_accepted() {
     let nodes = Nodes::one(&["--requirepass", "correct"]);
     for protocol in [ProtocolVersion::RESP2, ProtocolVersion::RESP3] {
-        assert!(client(nodes.ports[0], protocol, ":wrong@").get_connection().is_err());
-        let mut connection = client(nodes.ports[0], protocol, ":correct@").get_connection().unwrap();
+        assert!(
+            client(nodes.ports[0], protocol, ":wrong@")
+                .get_connection()
+                .is_err()
+        );
+        let mut connection = client(nodes.ports[0], protocol, ":correct@")
+            .get_connection()
+            .unwrap();
         let _: () = connection.set("k", "v").unwrap();
     }
 }
@@ -260,8 +392,10 @@ fn a_password_is_needed_refused_and_accepted() {
 #[tokio::test]
 async fn many_tasks_share_one_connection() {
     let nodes = Nodes::one(&[]);
-    let connection =
-        client(nodes.ports[0], ProtocolVersion::RESP3, "").get_multiplexed_async_connection().await.unwrap();
+    let connection = client(nodes.ports[0], ProtocolVersion::RESP3, "")
+        .get_multiplexed_async_connection()
+        .await
+        .unwrap();
     let tasks = (0..200).map(|n: i64| {
         let mut connection = connection.clone();
         tokio::spawn(async move {
@@ -273,7 +407,10 @@ async fn many_tasks_share_one_connection() {
     for (n, task) in tasks.collect::<Vec<_>>().into_iter().enumerate() {
         assert_eq!(task.await.unwrap(), i64::try_from(n).unwrap());
     }
-    assert_eq!(connection.clone().get::<_, i64>("tasks").await.unwrap(), 200);
+    assert_eq!(
+        connection.clone().get::<_, i64>("tasks").await.unwrap(),
+        200
+    );
 }
 
 /// What a client saw while it wrote.
@@ -293,15 +430,27 @@ impl Seen {
         let mut connection = connect(nodes.faces[0], ProtocolVersion::RESP2);
         let slots = nodes.slots(&mut connection);
         let mut face_of = |key: &String| {
-            let slot: u16 = redis::cmd("CLUSTER").arg("KEYSLOT").arg(key).query(&mut connection).unwrap();
-            slots.iter().find(|(first, last, _)| (*first..=*last).contains(&slot)).unwrap().2.1
+            let slot: u16 = redis::cmd("CLUSTER")
+                .arg("KEYSLOT")
+                .arg(key)
+                .query(&mut connection)
+                .unwrap();
+            slots
+                .iter()
+                .find(|(first, last, _)| (*first..=*last).contains(&slot))
+                .unwrap()
+                .2
+                .1
         };
         let mut keys: Vec<Vec<String>> = vec![Vec::new(); nodes.faces.len()];
         for key in (0..1_000).map(|n| format!("cluster:{n}")) {
             let face = face_of(&key);
             keys[nodes.faces.iter().position(|known| *known == face).unwrap()].push(key);
         }
-        Seen { keys: (0..KEYS).map(|n| keys[n % 3][n / 3].clone()).collect(), ..Seen::default() }
+        Seen {
+            keys: (0..KEYS).map(|n| keys[n % 3][n / 3].clone()).collect(),
+            ..Seen::default()
+        }
     }
 
     fn key(&self, n: usize) -> String {
@@ -322,10 +471,23 @@ impl Seen {
     }
 
     fn is_harmless(&self, most_errors: usize) {
-        let Seen { errors, longest, .. } = self;
-        eprintln!("{} writes, {} errors, the longest took {longest:?}", self.writes, errors.len());
-        assert!(errors.len() <= most_errors, "{} errors: {errors:?}", errors.len());
-        assert!(*longest < Duration::from_secs(4), "a write took {longest:?}");
+        let Seen {
+            errors, longest, ..
+        } = self;
+        eprintln!(
+            "{} writes, {} errors, the longest took {longest:?}",
+            self.writes,
+            errors.len()
+        );
+        assert!(
+            errors.len() <= most_errors,
+            "{} errors: {errors:?}",
+            errors.len()
+        );
+        assert!(
+            *longest < Duration::from_secs(4),
+            "a write took {longest:?}"
+        );
         assert!(self.written.len() >= 90, "{}", self.written.len());
     }
 }
@@ -348,17 +510,30 @@ fn nodes_that_start_together_own_their_parts_at_once() {
     let nodes = Nodes::three();
     let mut connection = connect(nodes.ports[0], ProtocolVersion::RESP3);
     for key in (0..30).map(|n| format!("key:{n}")) {
-        let place: HashMap<String, redis::Value> = redis::cmd("DYNAMO.WHERE").arg(&key).query(&mut connection).unwrap();
-        let nodes: Vec<HashMap<String, redis::Value>> = redis::from_redis_value_ref(&place["nodes"]).unwrap();
-        let role = |node: &HashMap<String, redis::Value>| redis::from_redis_value_ref::<String>(&node["role"]).unwrap();
-        assert_eq!(nodes.iter().map(role).collect::<Vec<_>>(), ["owner"; 3], "{key}");
+        let place: HashMap<String, redis::Value> = redis::cmd("DYNAMO.WHERE")
+            .arg(&key)
+            .query(&mut connection)
+            .unwrap();
+        let nodes: Vec<HashMap<String, redis::Value>> =
+            redis::from_redis_value_ref(&place["nodes"]).unwrap();
+        let role = |node: &HashMap<String, redis::Value>| {
+            redis::from_redis_value_ref::<String>(&node["role"]).unwrap()
+        };
+        assert_eq!(
+            nodes.iter().map(role).collect::<Vec<_>>(),
+            ["owner"; 3],
+            "{key}"
+        );
     }
 }
 
 #[test]
 fn a_cluster_client_goes_on_when_a_node_dies() {
     let nodes = Nodes::three();
-    let mut connection = redis::cluster::ClusterClient::new(nodes.cluster()).unwrap().get_connection().unwrap();
+    let mut connection = redis::cluster::ClusterClient::new(nodes.cluster())
+        .unwrap()
+        .get_connection()
+        .unwrap();
     let (mut seen, began, mut killed) = (Seen::nothing(&nodes), Instant::now(), false);
     for n in 0.. {
         if !killed && began.elapsed() > BEFORE {
@@ -381,7 +556,10 @@ fn a_cluster_client_goes_on_when_a_node_dies() {
 #[test]
 fn a_cluster_client_goes_on_while_a_node_joins_is_drained_and_leaves() {
     let nodes = Nodes::three();
-    let mut connection = redis::cluster::ClusterClient::new(nodes.cluster()).unwrap().get_connection().unwrap();
+    let mut connection = redis::cluster::ClusterClient::new(nodes.cluster())
+        .unwrap()
+        .get_connection()
+        .unwrap();
     let mut seen = Seen::nothing(&nodes);
     std::thread::scope(|scope| {
         let changes = scope.spawn(|| {

@@ -40,7 +40,10 @@ fn kill_and_check(policy: &str, rounds: u64) {
         run_until_killed(dir.path(), policy, lines, &mut acknowledged);
         let found = check(dir.path());
         for (task, (found, said)) in found.iter().zip(&acknowledged).enumerate() {
-            assert!(found >= said, "round {round}, task {task}: {found} found of {said} acknowledged");
+            assert!(
+                found >= said,
+                "round {round}, task {task}: {found} found of {said} acknowledged"
+            );
         }
         acknowledged = found;
     }
@@ -49,12 +52,22 @@ fn kill_and_check(policy: &str, rounds: u64) {
 /// Lets the child acknowledge `lines` commits, kills it, and takes down everything that it said.
 fn run_until_killed(dir: &Path, policy: &str, lines: usize, acknowledged: &mut [u64]) {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "the_child_commits_until_killed", "--nocapture"]).env(DIR, dir).env(POLICY, policy);
+    command
+        .args(["--exact", "the_child_commits_until_killed", "--nocapture"])
+        .env(DIR, dir)
+        .env(POLICY, policy);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-    let said = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let said = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
     let mut seen = 0;
     for line in said {
-        let Some((task, number)) = line.strip_prefix("ack ").and_then(|rest| rest.split_once(' ')) else { continue };
+        let Some((task, number)) = line
+            .strip_prefix("ack ")
+            .and_then(|rest| rest.split_once(' '))
+        else {
+            continue;
+        };
         acknowledged[task.parse::<usize>().unwrap()] = number.parse().unwrap();
         seen += 1;
         if seen == lines {
@@ -62,19 +75,37 @@ fn run_until_killed(dir: &Path, policy: &str, lines: usize, acknowledged: &mut [
         }
     }
     child.wait().unwrap();
-    assert!(seen >= lines, "the child ended by itself after {seen} commits");
+    assert!(
+        seen >= lines,
+        "the child ended by itself after {seen} commits"
+    );
 }
 
 /// Opens what the child left; how many commits of each task are there, without a gap and each whole.
 fn check(dir: &Path) -> [u64; TASKS as usize] {
     let store = DiskStore::open(dir, DiskOptions::default()).unwrap();
     let mut noted = [0u64; TASKS as usize];
-    replay_notes(&store, |_, notes| notes.iter().for_each(|task| noted[usize::from(*task)] += 1)).unwrap();
+    replay_notes(&store, |_, notes| {
+        notes.iter().for_each(|task| noted[usize::from(*task)] += 1)
+    })
+    .unwrap();
     for (task, noted) in noted.iter().enumerate() {
         for space in [Space::Data, Space::Hints] {
-            let rows = store.range(space, &key(task as u64, 0), &key(task as u64 + 1, 0), usize::MAX).unwrap();
+            let rows = store
+                .range(
+                    space,
+                    &key(task as u64, 0),
+                    &key(task as u64 + 1, 0),
+                    usize::MAX,
+                )
+                .unwrap();
             let expected: Vec<_> = (1..=*noted).map(|n| key(task as u64, n)).collect();
-            assert!(rows.iter().map(|(key, _)| &key[..]).eq(expected.iter().map(|k| &k[..])), "a gap or a torn batch");
+            assert!(
+                rows.iter()
+                    .map(|(key, _)| &key[..])
+                    .eq(expected.iter().map(|k| &k[..])),
+                "a gap or a torn batch"
+            );
         }
     }
     noted
@@ -82,8 +113,14 @@ fn check(dir: &Path) -> [u64; TASKS as usize] {
 
 #[test]
 fn the_child_commits_until_killed() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
-    let policy = if std::env::var(POLICY).unwrap() == "always" { SyncPolicy::Always } else { SyncPolicy::No };
+    let Some(dir) = std::env::var_os(DIR) else {
+        return;
+    };
+    let policy = if std::env::var(POLICY).unwrap() == "always" {
+        SyncPolicy::Always
+    } else {
+        SyncPolicy::No
+    };
     let from = check(Path::new(&dir));
     let store = DiskStore::open(Path::new(&dir), DiskOptions::default()).unwrap();
     let committer = Committer::new(Arc::new(store), policy).unwrap();
@@ -91,9 +128,13 @@ fn the_child_commits_until_killed() {
         let committer = committer.clone();
         move || committer.run()
     });
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .build()
+        .unwrap();
     runtime.block_on(async {
-        let tasks = (0..TASKS).map(|task| tokio::spawn(commit_forever(committer.clone(), task, from[task as usize])));
+        let tasks = (0..TASKS)
+            .map(|task| tokio::spawn(commit_forever(committer.clone(), task, from[task as usize])));
         for task in tasks.collect::<Vec<_>>() {
             task.await.unwrap();
         }
@@ -103,7 +144,8 @@ fn the_child_commits_until_killed() {
 
 async fn commit_forever(committer: Committer, task: u64, from: u64) {
     for number in from + 1.. {
-        let rows = [Space::Data, Space::Hints].map(|space| Change::put(space, key(task, number), vec![7; 200]));
+        let rows = [Space::Data, Space::Hints]
+            .map(|space| Change::put(space, key(task, number), vec![7; 200]));
         let ticket = committer.submit(rows, &[task as u8]).unwrap();
         committer.wait(ticket).await.unwrap();
         // A broken pipe means the parent is gone.
@@ -126,12 +168,16 @@ fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed(
     let (mut rng, mut batches) = (Rng::new(11), 0);
     for round in 0..8 {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "the_child_rewrites_until_killed", "--nocapture"]).env(DIR, dir.path());
+        command
+            .args(["--exact", "the_child_rewrites_until_killed", "--nocapture"])
+            .env(DIR, dir.path());
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let said = child.stdout.take().unwrap();
         let reader = thread::spawn(move || {
             let lines = BufReader::new(said).lines().map_while(Result::ok);
-            lines.filter_map(|line| line.strip_prefix("batch ")?.parse::<u64>().ok()).last()
+            lines
+                .filter_map(|line| line.strip_prefix("batch ")?.parse::<u64>().ok())
+                .last()
         });
         // Tables are looked after twice a second.
         thread::sleep(Duration::from_millis(700 + rng.below(600)));
@@ -140,19 +186,40 @@ fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed(
         let acknowledged = reader.join().unwrap().expect("it wrote something");
         let store = open_small(dir.path());
         let found = count_of(&store);
-        assert!(found >= acknowledged && found > batches, "round {round}: {found} of {acknowledged} batches");
+        assert!(
+            found >= acknowledged && found > batches,
+            "round {round}: {found} of {acknowledged} batches"
+        );
         batches = found;
-        let rows = store.range(Space::Data, &0u64.to_be_bytes(), &REWRITTEN.to_be_bytes(), usize::MAX).unwrap();
-        let rows: Vec<(Vec<u8>, Vec<u8>)> = rows.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
-        let expected: Vec<_> =
-            (0..REWRITTEN).filter_map(|row| Some((row.to_be_bytes().to_vec(), value_after(row, batches)?))).collect();
-        assert!(rows == expected, "round {round}: {} rows, not {}", rows.len(), expected.len());
+        let rows = store
+            .range(
+                Space::Data,
+                &0u64.to_be_bytes(),
+                &REWRITTEN.to_be_bytes(),
+                usize::MAX,
+            )
+            .unwrap();
+        let rows: Vec<(Vec<u8>, Vec<u8>)> = rows
+            .iter()
+            .map(|(key, value)| (key.to_vec(), value.to_vec()))
+            .collect();
+        let expected: Vec<_> = (0..REWRITTEN)
+            .filter_map(|row| Some((row.to_be_bytes().to_vec(), value_after(row, batches)?)))
+            .collect();
+        assert!(
+            rows == expected,
+            "round {round}: {} rows, not {}",
+            rows.len(),
+            expected.len()
+        );
     }
 }
 
 #[test]
 fn the_child_rewrites_until_killed() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
+    let Some(dir) = std::env::var_os(DIR) else {
+        return;
+    };
     let store = open_small(Path::new(&dir));
     for batch in count_of(&store) + 1.. {
         let row = row_of(batch);
@@ -161,13 +228,19 @@ fn the_child_rewrites_until_killed() {
             None => Change::remove(Space::Data, row.to_be_bytes().to_vec()),
         };
         let count = Change::put(Space::Node, COUNT.to_vec(), batch.to_be_bytes().to_vec());
-        store.write(vec![change, count], Durability::Buffered).unwrap();
+        store
+            .write(vec![change, count], Durability::Buffered)
+            .unwrap();
         writeln!(std::io::stdout().lock(), "batch {batch}").unwrap();
     }
 }
 
 fn open_small(dir: &Path) -> DiskStore {
-    let options = DiskOptions { segment_bytes: 512 << 10, table_bytes: 256 << 10, ..DiskOptions::default() };
+    let options = DiskOptions {
+        segment_bytes: 512 << 10,
+        table_bytes: 256 << 10,
+        ..DiskOptions::default()
+    };
     DiskStore::open(dir, options).unwrap()
 }
 
@@ -183,7 +256,8 @@ fn row_of(batch: u64) -> u64 {
 
 /// What a row is after so many batches: every third change removes it.
 fn value_after(row: u64, batches: u64) -> Option<Vec<u8>> {
-    let last = (batches.saturating_sub(REWRITTEN - 1).max(1)..=batches).find(|batch| row_of(*batch) == row)?;
+    let last = (batches.saturating_sub(REWRITTEN - 1).max(1)..=batches)
+        .find(|batch| row_of(*batch) == row)?;
     let cycle = last / REWRITTEN;
     (!(cycle + row).is_multiple_of(3)).then(|| last.to_be_bytes().repeat(100 + row as usize))
 }

@@ -41,23 +41,63 @@ const ROOMS: &[&str] = &[
 
 /// Imports that the order of the rooms would allow: from, of, why not.
 const FORBIDDEN: &[(&str, &str, &str)] = &[
-    ("server", "sim", "the program holds nothing of the test world"),
-    ("runtime", "sim", "the program holds nothing of the test world"),
+    (
+        "server",
+        "sim",
+        "the program holds nothing of the test world",
+    ),
+    (
+        "runtime",
+        "sim",
+        "the program holds nothing of the test world",
+    ),
     ("cli", "sim", "the program holds nothing of the test world"),
-    ("causality", "ring", "causality knows nothing of where data lies"),
-    ("replica", "commands", "what is stored and shipped is rows, never a command"),
-    ("storage", "commands", "what is stored and shipped is rows, never a command"),
-    ("storage", "resp", "what is stored and shipped is rows, never a command"),
+    (
+        "causality",
+        "ring",
+        "causality knows nothing of where data lies",
+    ),
+    (
+        "replica",
+        "commands",
+        "what is stored and shipped is rows, never a command",
+    ),
+    (
+        "storage",
+        "commands",
+        "what is stored and shipped is rows, never a command",
+    ),
+    (
+        "storage",
+        "resp",
+        "what is stored and shipped is rows, never a command",
+    ),
 ];
 
 /// Words that only these rooms say, outside of tests.
 const RESERVED: &[(&str, &[&str], &str)] = &[
-    ("tokio::net", &["runtime", "server", "tls"], "sockets end where the node begins"),
-    ("std::net::Tcp", &["cli", "runtime", "server"], "sockets end where the node begins"),
-    ("socket2::", &["runtime", "server"], "sockets end where the node begins"),
+    (
+        "tokio::net",
+        &["runtime", "server", "tls"],
+        "sockets end where the node begins",
+    ),
+    (
+        "std::net::Tcp",
+        &["cli", "runtime", "server"],
+        "sockets end where the node begins",
+    ),
+    (
+        "socket2::",
+        &["runtime", "server"],
+        "sockets end where the node begins",
+    ),
     ("fjall::", &["storage"], "other rooms know a Store"),
     ("redis_protocol::", &[], "it is what tests compare with"),
-    ("SystemTime", &["log", "runtime", "server"], "time comes through Env, so that the simulator rules it"),
+    (
+        "SystemTime",
+        &["log", "runtime", "server"],
+        "time comes through Env, so that the simulator rules it",
+    ),
     (
         "std::time::Instant",
         &["cli", "log", "runtime", "server", "storage"],
@@ -78,13 +118,33 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
         &["cli", "runtime", "server", "storage"],
         "tasks begin through Env, so that the simulator orders them",
     ),
-    ("getrandom::", &["runtime", "server"], "chance comes through Env, so that a seed is a run"),
-    ("dashmap::", &["runtime", "server"], "its order is another one in each run"),
-    ("tokio::fs", &[], "files belong to the store, which has threads of its own"),
+    (
+        "getrandom::",
+        &["runtime", "server"],
+        "chance comes through Env, so that a seed is a run",
+    ),
+    (
+        "dashmap::",
+        &["runtime", "server"],
+        "its order is another one in each run",
+    ),
+    (
+        "tokio::fs",
+        &[],
+        "files belong to the store, which has threads of its own",
+    ),
 ];
 
 /// Words that belong into no file.
-const BANNED: &[&str] = &["todo!", "unimplemented!", "dbg!", "for now,", "for now.", "FIXME", "#[ignore"];
+const BANNED: &[&str] = &[
+    "todo!",
+    "unimplemented!",
+    "dbg!",
+    "for now,",
+    "for now.",
+    "FIXME",
+    "#[ignore",
+];
 
 /// Lines that a file should not, and must not exceed.
 const LONG: usize = 600;
@@ -98,7 +158,10 @@ struct Source {
 
 impl Source {
     fn new(path: &str, text: &str) -> Source {
-        Source { path: path.to_owned(), text: text.to_owned() }
+        Source {
+            path: path.to_owned(),
+            text: text.to_owned(),
+        }
     }
 
     /// The room that a file of `src/` belongs to: its first directory, or its own name.
@@ -113,13 +176,21 @@ impl Source {
         let name = self.path.rsplit('/').next().unwrap_or_default();
         !self.path.starts_with("src/")
             || name.starts_with("test")
-            || ["_tests.rs", "suite.rs", "harness.rs"].iter().any(|end| name.ends_with(end))
+            || ["_tests.rs", "suite.rs", "harness.rs"]
+                .iter()
+                .any(|end| name.ends_with(end))
     }
 
     /// Numbered lines of code without comments and without what is compiled for tests only.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
-        let lines = self.text.lines().enumerate().map(|(at, line)| (at + 1, line));
-        lines.take_while(|(_, line)| !line.starts_with("#[cfg(test)]")).map(|(at, line)| (at, without_comment(line)))
+        let lines = self
+            .text
+            .lines()
+            .enumerate()
+            .map(|(at, line)| (at + 1, line));
+        lines
+            .take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
+            .map(|(at, line)| (at, without_comment(line)))
     }
 
     fn report(&self, line: usize, what: &str) -> String {
@@ -141,7 +212,12 @@ fn sources() -> Vec<Source> {
     }
     files.sort();
     let read = |file: PathBuf| Source {
-        path: file.strip_prefix(root).unwrap().to_str().unwrap().to_owned(),
+        path: file
+            .strip_prefix(root)
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .to_owned(),
         text: fs::read_to_string(&file).unwrap(),
     };
     files.into_iter().map(read).collect()
@@ -152,7 +228,10 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
         let path = entry.unwrap().path();
         if path.is_dir() {
             collect(&path, files);
-        } else if path.extension().is_some_and(|extension| ["rs", "py"].iter().any(|known| extension == *known)) {
+        } else if path
+            .extension()
+            .is_some_and(|extension| ["rs", "py"].iter().any(|known| extension == *known))
+        {
             files.push(path);
         }
     }
@@ -160,25 +239,49 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
 
 /// Imports of rooms that lie above, or that are forbidden.
 fn imports(source: &Source) -> Vec<String> {
-    let Some(room) = source.room() else { return Vec::new() };
+    let Some(room) = source.room() else {
+        return Vec::new();
+    };
     if ["lib", "main"].contains(&room) {
         return Vec::new();
     }
     let Some(height) = ROOMS.iter().position(|known| *known == room) else {
-        return vec![source.report(1, &format!("the room '{room}' has no place in the order of rooms"))];
+        return vec![source.report(
+            1,
+            &format!("the room '{room}' has no place in the order of rooms"),
+        )];
     };
     let mut found = Vec::new();
     for (line, code) in source.code() {
         for rest in code.split("crate::").skip(1) {
-            let other: String = rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+            let other: String = rest
+                .chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '_')
+                .collect();
             if other.is_empty() {
-                found.push(source.report(line, "rooms are imported one by one, so that this test sees them"));
+                found.push(source.report(
+                    line,
+                    "rooms are imported one by one, so that this test sees them",
+                ));
             }
-            if ROOMS.iter().position(|known| *known == other).is_some_and(|of| of > height) {
-                found.push(source.report(line, &format!("'{room}' lies below '{other}' and may not know of it")));
+            if ROOMS
+                .iter()
+                .position(|known| *known == other)
+                .is_some_and(|of| of > height)
+            {
+                found.push(source.report(
+                    line,
+                    &format!("'{room}' lies below '{other}' and may not know of it"),
+                ));
             }
-            let forbidden = FORBIDDEN.iter().find(|(from, of, _)| *from == room && *of == other);
-            found.extend(forbidden.map(|(.., why)| source.report(line, &format!("'{room}' and '{other}': {why}"))));
+            let forbidden = FORBIDDEN
+                .iter()
+                .find(|(from, of, _)| *from == room && *of == other);
+            found.extend(
+                forbidden.map(|(.., why)| {
+                    source.report(line, &format!("'{room}' and '{other}': {why}"))
+                }),
+            );
         }
     }
     found
@@ -186,7 +289,9 @@ fn imports(source: &Source) -> Vec<String> {
 
 /// Words that another room keeps for itself.
 fn reserved_words(source: &Source) -> Vec<String> {
-    let Some(room) = source.room().filter(|_| !source.is_test()) else { return Vec::new() };
+    let Some(room) = source.room().filter(|_| !source.is_test()) else {
+        return Vec::new();
+    };
     let mut found = Vec::new();
     for (line, code) in source.code() {
         for (word, rooms, why) in RESERVED {
@@ -203,7 +308,9 @@ fn says(code: &str, word: &str) -> bool {
     let in_braces = || {
         let (path, name) = word.rsplit_once("::")?;
         let list = code.split(&format!("{path}::{{")).nth(1)?;
-        list.split(['{', '}', ',']).any(|item| !name.is_empty() && item.trim() == name).then_some(())
+        list.split(['{', '}', ','])
+            .any(|item| !name.is_empty() && item.trim() == name)
+            .then_some(())
     };
     code.contains(word) || in_braces().is_some()
 }
@@ -216,7 +323,9 @@ fn banned_words(source: &Source) -> Vec<String> {
     let lines = source.text.lines().enumerate();
     let of_line = |(at, line): (usize, &str)| {
         let found = BANNED.iter().filter(|word| line.contains(**word));
-        found.map(|word| source.report(at + 1, &format!("'{word}'"))).collect::<Vec<_>>()
+        found
+            .map(|word| source.report(at + 1, &format!("'{word}'")))
+            .collect::<Vec<_>>()
     };
     lines.flat_map(of_line).collect()
 }
@@ -224,8 +333,16 @@ fn banned_words(source: &Source) -> Vec<String> {
 /// A file without a first line that says what it is for, or too long to be about one thing.
 fn shape(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
-    let first = source.text.lines().find(|line| !line.starts_with("#!/")).unwrap_or_default();
-    let documented = if source.path.ends_with(".py") { first.starts_with("\"\"\"") } else { first.starts_with("//!") };
+    let first = source
+        .text
+        .lines()
+        .find(|line| !line.starts_with("#!/"))
+        .unwrap_or_default();
+    let documented = if source.path.ends_with(".py") {
+        first.starts_with("\"\"\"")
+    } else {
+        first.starts_with("//!")
+    };
     if !documented && source.path != "src/lib.rs" {
         found.push(source.report(1, "the first line does not say what the file is for"));
     }
@@ -252,14 +369,26 @@ fn citations(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for (at, &(line, word)) in words.iter().enumerate() {
         let kind = word.trim_start_matches(['(', '"', '*']);
-        let numbered = words.get(at + 1).is_some_and(|next| next.1.starts_with(|c: char| c.is_ascii_digit()));
+        let numbered = words
+            .get(at + 1)
+            .is_some_and(|next| next.1.starts_with(|c: char| c.is_ascii_digit()));
         if !numbered || !matches!(kind, "rule" | "rules" | "promise" | "promises") {
             continue;
         }
-        let rest = words[at + 1..].iter().take(6).map(|next| next.1).collect::<Vec<_>>().join(" ");
-        let known = rest.split_once(')').is_some_and(|(cited, _)| defined.contains(&format!("**{kind} {cited}).**")));
+        let rest = words[at + 1..]
+            .iter()
+            .take(6)
+            .map(|next| next.1)
+            .collect::<Vec<_>>()
+            .join(" ");
+        let known = rest
+            .split_once(')')
+            .is_some_and(|(cited, _)| defined.contains(&format!("**{kind} {cited}).**")));
         if !known {
-            found.push(source.report(line, "cite number and name as in docs/causality.md: 'rule 6 (amnesia)'"));
+            found.push(source.report(
+                line,
+                "cite number and name as in docs/causality.md: 'rule 6 (amnesia)'",
+            ));
         }
     }
     found
@@ -267,7 +396,12 @@ fn citations(source: &Source) -> Vec<String> {
 
 fn check(rule: fn(&Source) -> Vec<String>) {
     let found: Vec<String> = sources().iter().flat_map(rule).collect();
-    assert!(found.is_empty(), "{} of them:\n{}", found.len(), found.join("\n"));
+    assert!(
+        found.is_empty(),
+        "{} of them:\n{}",
+        found.len(),
+        found.join("\n")
+    );
 }
 
 #[test]
@@ -279,7 +413,10 @@ fn rooms_know_only_of_rooms_below_them() {
 fn every_room_has_its_place_and_every_place_its_room() {
     let sources = sources();
     for room in ROOMS {
-        assert!(sources.iter().any(|source| source.room() == Some(room)), "there is no room '{room}'");
+        assert!(
+            sources.iter().any(|source| source.room() == Some(room)),
+            "there is no room '{room}'"
+        );
     }
 }
 
@@ -296,7 +433,10 @@ fn nothing_unfinished_is_left_lying_about() {
 #[test]
 fn files_say_what_they_are_for_and_are_no_longer_than_one_can_read() {
     check(shape);
-    for source in sources().iter().filter(|source| source.text.lines().count() > LONG) {
+    for source in sources()
+        .iter()
+        .filter(|source| source.text.lines().count() > LONG)
+    {
         println!("{} has more than {LONG} lines", source.path);
     }
 }
@@ -305,11 +445,23 @@ fn files_say_what_they_are_for_and_are_no_longer_than_one_can_read() {
 fn metrics_are_named_as_prometheus_wants_and_explained() {
     use redynamo::metrics::Kind;
     for metric in redynamo::metrics::declared() {
-        let known = ["redynamo_", "process_"].iter().any(|prefix| metric.name.starts_with(prefix));
+        let known = ["redynamo_", "process_"]
+            .iter()
+            .any(|prefix| metric.name.starts_with(prefix));
         assert!(known, "{}", metric.name);
         let counts = matches!(metric.kind, Kind::Counter | Kind::Fractions);
-        assert_eq!(counts, metric.name.ends_with("_total"), "{}: only counters end so", metric.name);
-        assert!(metric.help.ends_with('.') && metric.help.len() > 10, "{}: {}", metric.name, metric.help);
+        assert_eq!(
+            counts,
+            metric.name.ends_with("_total"),
+            "{}: only counters end so",
+            metric.name
+        );
+        assert!(
+            metric.help.ends_with('.') && metric.help.len() > 10,
+            "{}: {}",
+            metric.name,
+            metric.help
+        );
     }
 }
 
@@ -331,43 +483,114 @@ fn planted_citations_are_found() {
         ("//! By rule\n//! 6.", 1),
         ("// Rules 1 and 9.", 1),
     ] {
-        assert_eq!(citations(&Source::new("src/a.rs", text)).len(), violations, "{text}");
+        assert_eq!(
+            citations(&Source::new("src/a.rs", text)).len(),
+            violations,
+            "{text}"
+        );
     }
 }
 
 #[test]
 fn what_is_planted_is_found() {
-    let found = |rule: fn(&Source) -> Vec<String>, path: &str, text: &str| rule(&Source::new(path, text));
+    let found =
+        |rule: fn(&Source) -> Vec<String>, path: &str, text: &str| rule(&Source::new(path, text));
     let import = |path, text| found(imports, path, text);
     assert_eq!(
-        import("src/ring/mod.rs", "//! x\nuse crate::base::num;\nuse crate::node::Node;\n"),
+        import(
+            "src/ring/mod.rs",
+            "//! x\nuse crate::base::num;\nuse crate::node::Node;\n"
+        ),
         ["src/ring/mod.rs:3: 'ring' lies below 'node' and may not know of it"]
     );
-    assert_eq!(import("src/env.rs", "fn f(x: &crate::server::Server) {}").len(), 1);
-    assert_eq!(import("src/ring/a.rs", "use crate::{node::Node, base::num};").len(), 1);
-    assert_eq!(import("src/cupboard.rs", "").len(), 1);
-    assert_eq!(import("src/commands/get.rs", "use crate::metrics;").len(), 1, "who runs a command counts");
-    assert_eq!(import("src/runtime/a.rs", "use crate::sim::World;").len(), 1);
-    assert!(
-        import("src/node/a.rs", "use crate::node::b;\nuse crate::base::id;\n// crate::runtime is above\n").is_empty()
+    assert_eq!(
+        import("src/env.rs", "fn f(x: &crate::server::Server) {}").len(),
+        1
     );
-    assert!(import("src/node/a.rs", "#[cfg(test)]\nmod tests { use crate::runtime::x; }").is_empty());
+    assert_eq!(
+        import("src/ring/a.rs", "use crate::{node::Node, base::num};").len(),
+        1
+    );
+    assert_eq!(import("src/cupboard.rs", "").len(), 1);
+    assert_eq!(
+        import("src/commands/get.rs", "use crate::metrics;").len(),
+        1,
+        "who runs a command counts"
+    );
+    assert_eq!(
+        import("src/runtime/a.rs", "use crate::sim::World;").len(),
+        1
+    );
+    assert!(
+        import(
+            "src/node/a.rs",
+            "use crate::node::b;\nuse crate::base::id;\n// crate::runtime is above\n"
+        )
+        .is_empty()
+    );
+    assert!(
+        import(
+            "src/node/a.rs",
+            "#[cfg(test)]\nmod tests { use crate::runtime::x; }"
+        )
+        .is_empty()
+    );
 
     let word = |path, text| found(reserved_words, path, text);
     assert_eq!(word("src/node/a.rs", "use tokio::net::TcpStream;").len(), 1);
-    assert_eq!(word("src/node/a.rs", "use std::time::{Duration, Instant};").len(), 1);
-    assert_eq!(word("src/replica/a.rs", "let now = SystemTime::now();").len(), 1);
+    assert_eq!(
+        word("src/node/a.rs", "use std::time::{Duration, Instant};").len(),
+        1
+    );
+    assert_eq!(
+        word("src/replica/a.rs", "let now = SystemTime::now();").len(),
+        1
+    );
     assert_eq!(word("src/replica/a.rs", "use ::fjall::Database;").len(), 1);
-    assert!(word("src/node/a.rs", "use tokio::time::Instant;\nuse std::time::Duration;").is_empty());
+    assert!(
+        word(
+            "src/node/a.rs",
+            "use tokio::time::Instant;\nuse std::time::Duration;"
+        )
+        .is_empty()
+    );
     assert!(word("src/storage/fjall.rs", "use ::fjall::Database;").is_empty());
-    assert!(word("src/resp/encode.rs", "#[cfg(test)]\nmod tests { use redis_protocol::resp2; }").is_empty());
+    assert!(
+        word(
+            "src/resp/encode.rs",
+            "#[cfg(test)]\nmod tests { use redis_protocol::resp2; }"
+        )
+        .is_empty()
+    );
 
-    assert_eq!(found(banned_words, "src/a.rs", "fn f() {\n    todo!()\n}"), ["src/a.rs:2: 'todo!'"]);
-    assert_eq!(found(banned_words, "src/a.rs", "// Good enough for now.").len(), 1);
+    assert_eq!(
+        found(banned_words, "src/a.rs", "fn f() {\n    todo!()\n}"),
+        ["src/a.rs:2: 'todo!'"]
+    );
+    assert_eq!(
+        found(banned_words, "src/a.rs", "// Good enough for now.").len(),
+        1
+    );
     assert!(found(banned_words, "src/a.rs", "for now in 1..2 {}").is_empty());
 
     assert_eq!(found(shape, "src/a.rs", "use x;\n//! Late.").len(), 1);
-    assert_eq!(found(shape, "tests/clients/a.py", "#!/usr/bin/env python3\nimport os").len(), 1);
-    assert_eq!(found(shape, "src/a.rs", &format!("//! Long.\n{}", "x\n".repeat(800))).len(), 1);
+    assert_eq!(
+        found(
+            shape,
+            "tests/clients/a.py",
+            "#!/usr/bin/env python3\nimport os"
+        )
+        .len(),
+        1
+    );
+    assert_eq!(
+        found(
+            shape,
+            "src/a.rs",
+            &format!("//! Long.\n{}", "x\n".repeat(800))
+        )
+        .len(),
+        1
+    );
     assert!(found(shape, "src/a.rs", "//! Short.").is_empty());
 }

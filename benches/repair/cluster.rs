@@ -36,8 +36,12 @@ impl Cluster {
     pub async fn start(settings: &[&str]) -> Cluster {
         let settings = settings.iter().map(|word| (*word).to_owned()).collect();
         let ports = (0..3).map(|_| free_ports()).collect();
-        let mut cluster =
-            Cluster { home: tempfile::tempdir().unwrap(), ports, nodes: vec![None, None, None], settings };
+        let mut cluster = Cluster {
+            home: tempfile::tempdir().unwrap(),
+            ports,
+            nodes: vec![None, None, None],
+            settings,
+        };
         for at in 0..3 {
             cluster.start_node(at).await;
         }
@@ -47,16 +51,33 @@ impl Cluster {
 
     /// Starts a node with what is in its directory.
     pub async fn start_node(&mut self, at: usize) {
-        let binary = std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
+        let binary =
+            std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
         let [port, peer_port, admin_port] = self.ports[at];
         let mut command = Command::new(binary);
-        command.args(["--port", &port.to_string(), "--peer-port", &peer_port.to_string()]);
-        command.args(["--admin-port", &admin_port.to_string(), "--dir", self.dir(at).to_str().unwrap()]);
+        command.args([
+            "--port",
+            &port.to_string(),
+            "--peer-port",
+            &peer_port.to_string(),
+        ]);
+        command.args([
+            "--admin-port",
+            &admin_port.to_string(),
+            "--dir",
+            self.dir(at).to_str().unwrap(),
+        ]);
         command.args(["--loglevel", "warning"]).args(&self.settings);
         if at > 0 {
             command.args(["--join", &format!("127.0.0.1:{}", self.ports[0][1])]);
         }
-        self.nodes[at] = Some(command.stdin(Stdio::null()).stdout(Stdio::inherit()).spawn().unwrap());
+        self.nodes[at] = Some(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::inherit())
+                .spawn()
+                .unwrap(),
+        );
         answers(port).await;
     }
 
@@ -71,7 +92,10 @@ impl Cluster {
     /// Stops a node where it is, or lets it go on.
     pub fn pause(&self, at: usize, yes: bool) {
         let id = self.nodes[at].as_ref().unwrap().id().to_string();
-        let done = Command::new("kill").args([if yes { "-STOP" } else { "-CONT" }, &id]).status().unwrap();
+        let done = Command::new("kill")
+            .args([if yes { "-STOP" } else { "-CONT" }, &id])
+            .status()
+            .unwrap();
         assert!(done.success());
     }
 
@@ -88,12 +112,22 @@ impl Cluster {
 
     /// Waits until a node sees so many live ones, itself among them.
     pub async fn until_it_sees(&self, at: usize, live: usize) {
-        until(async || says(&info(self.ports[at][0]).await, "nodes_live", &live.to_string())).await;
+        until(async || {
+            says(
+                &info(self.ports[at][0]).await,
+                "nodes_live",
+                &live.to_string(),
+            )
+        })
+        .await;
     }
 
     /// What a node says at /metrics, summed over the labels.
     pub fn metric(&self, at: usize, name: &str) -> f64 {
-        page(self.ports[at][2]).lines().filter_map(|line| value_of(line, name)).sum()
+        page(self.ports[at][2])
+            .lines()
+            .filter_map(|line| value_of(line, name))
+            .sum()
     }
 
     fn dir(&self, at: usize) -> std::path::PathBuf {
@@ -115,14 +149,21 @@ fn end(node: Option<Child>) {
 }
 
 fn free_ports() -> [u16; 3] {
-    let held: Vec<TcpListener> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let ports: Vec<u16> = held.iter().map(|listener| listener.local_addr().unwrap().port()).collect();
+    let held: Vec<TcpListener> = (0..3)
+        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
+        .collect();
+    let ports: Vec<u16> = held
+        .iter()
+        .map(|listener| listener.local_addr().unwrap().port())
+        .collect();
     ports.try_into().unwrap()
 }
 
 fn page(port: u16) -> String {
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
+    stream
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        .unwrap();
     let mut page = String::new();
     stream.read_to_string(&mut page).unwrap();
     page
@@ -130,7 +171,11 @@ fn page(port: u16) -> String {
 
 fn value_of(line: &str, name: &str) -> Option<f64> {
     let rest = line.strip_prefix(name)?;
-    let value = if rest.starts_with('{') { rest.split_once('}')?.1 } else { rest };
+    let value = if rest.starts_with('{') {
+        rest.split_once('}')?.1
+    } else {
+        rest
+    };
     value.strip_prefix(' ')?.trim().parse().ok()
 }
 
@@ -145,7 +190,10 @@ impl Wire {
         let stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
         stream.set_nodelay(true).unwrap();
         let (reading, writing) = stream.into_split();
-        Some(Wire { reading: BufReader::new(reading), writing })
+        Some(Wire {
+            reading: BufReader::new(reading),
+            writing,
+        })
     }
 
     async fn say(&mut self, words: &[&[u8]]) -> Option<Vec<u8>> {
@@ -171,7 +219,10 @@ pub async fn reply(reading: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<u8>>
         return None;
     }
     if line.first() == Some(&b'$')
-        && let Ok(len) = std::str::from_utf8(&line[1..]).unwrap_or("-1").trim().parse::<usize>()
+        && let Ok(len) = std::str::from_utf8(&line[1..])
+            .unwrap_or("-1")
+            .trim()
+            .parse::<usize>()
     {
         line = vec![0; len + 2];
         reading.read_exact(&mut line).await.ok()?;
@@ -181,7 +232,10 @@ pub async fn reply(reading: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<u8>>
 
 async fn answers(port: u16) {
     until(async || match Wire::open(port).await {
-        Some(mut wire) => wire.say(&[b"PING"]).await.is_some_and(|pong| pong.starts_with(b"+PONG")),
+        Some(mut wire) => wire
+            .say(&[b"PING"])
+            .await
+            .is_some_and(|pong| pong.starts_with(b"+PONG")),
         None => false,
     })
     .await;
@@ -189,11 +243,15 @@ async fn answers(port: u16) {
 
 /// What a node says of itself. Asked for rarely and without what other nodes must be asked for: it takes time from clients.
 pub async fn info(port: u16) -> BTreeMap<String, String> {
-    let Some(mut wire) = Wire::open(port).await else { return BTreeMap::new() };
+    let Some(mut wire) = Wire::open(port).await else {
+        return BTreeMap::new();
+    };
     let text = wire.say(&[b"INFO", b"redynamo"]).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text).into_owned();
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
-    pairs.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect()
+    pairs
+        .map(|(name, value)| (name.to_owned(), value.trim().to_owned()))
+        .collect()
 }
 
 pub fn says(info: &BTreeMap<String, String>, name: &str, value: &str) -> bool {
@@ -222,11 +280,18 @@ pub async fn fill(keys: impl Iterator<Item = u64>, value: &[u8], ports: &[u16]) 
         tokio::spawn(async move {
             let mut wire = Wire::open(port).await.unwrap();
             for chunk in mine.chunks(PIPELINE) {
-                let all: Vec<u8> = chunk.iter().flat_map(|at| request(&[b"SET", &key_of(*at), &value])).collect();
+                let all: Vec<u8> = chunk
+                    .iter()
+                    .flat_map(|at| request(&[b"SET", &key_of(*at), &value]))
+                    .collect();
                 wire.writing.write_all(&all).await.unwrap();
                 for _ in chunk {
                     let told = reply(&mut wire.reading).await.unwrap();
-                    assert!(told.starts_with(b"+OK"), "{}", String::from_utf8_lossy(&told));
+                    assert!(
+                        told.starts_with(b"+OK"),
+                        "{}",
+                        String::from_utf8_lossy(&told)
+                    );
                 }
                 written.fetch_add(chunk.len() as u64, Ordering::Relaxed);
             }

@@ -9,11 +9,25 @@ use super::cluster::{Cluster, fill, info, says, until};
 use super::load::{Load, Seen, middle};
 
 pub async fn run(options: &Options) {
-    let Options { rows, bytes, rate, rounds, .. } = options;
+    let Options {
+        rows,
+        bytes,
+        rate,
+        rounds,
+        ..
+    } = options;
     println!("{rows} rows of {bytes} bytes, {rate} requests a second, {rounds} rounds");
     println!(
         "{:<9} {:<12} {:>8} {:>9} {:>9} {:>9} {:>7} {:>7} {:>11}",
-        "throttle", "", "requests", "p50 ms", "p99 ms", "p99.9 ms", "errors", "took s", "p99 of a s"
+        "throttle",
+        "",
+        "requests",
+        "p50 ms",
+        "p99 ms",
+        "p99.9 ms",
+        "errors",
+        "took s",
+        "p99 of a s"
     );
     for throttle in &options.throttle {
         measure(options, throttle).await;
@@ -31,7 +45,10 @@ async fn measure(options: &Options, throttle: &str) {
         let (during, took) = repair(&mut cluster, options).await;
         show(throttle, "with repair", &during, took);
         sleep(Duration::from_secs(3)).await;
-        let (calm, seconds) = (Load::begin(options, &cluster.ports), Duration::from_secs(options.seconds));
+        let (calm, seconds) = (
+            Load::begin(options, &cluster.ports),
+            Duration::from_secs(options.seconds),
+        );
         sleep(seconds).await;
         let calm = calm.end().await;
         show("", "without", &calm, seconds);
@@ -76,7 +93,8 @@ fn watch(port: u16, rows: u64) -> tokio::task::JoinHandle<()> {
                 "ready",
             ];
             let info = info(port).await;
-            let shown = known.map(|name| format!("{name} {}", info.get(name).map_or("", |value| value)));
+            let shown =
+                known.map(|name| format!("{name} {}", info.get(name).map_or("", |value| value)));
             eprintln!("  of {rows} rows: {}", shown.join(", "));
         }
     })
@@ -93,15 +111,26 @@ fn show(throttle: &str, what: &str, seen: &Seen, took: Duration) {
         took.as_secs_f64(),
         seen.middle_second()
     );
-    let stalls: Vec<String> = seen.stalls().iter().map(|(second, ms)| format!("{second} s: {ms:.0} ms")).collect();
+    let stalls: Vec<String> = seen
+        .stalls()
+        .iter()
+        .map(|(second, ms)| format!("{second} s: {ms:.0} ms"))
+        .collect();
     if !stalls.is_empty() {
-        println!("{:<9} {:<12} the worst of seconds with a stall: {}", "", "", stalls.join(", "));
+        println!(
+            "{:<9} {:<12} the worst of seconds with a stall: {}",
+            "",
+            "",
+            stalls.join(", ")
+        );
     }
 }
 
 /// Of each figure the middle one of all rounds, with the repair as a part of what it is without.
 fn show_ratio(with: &[Seen], without: &[Seen]) {
-    let ratio = |figure: &dyn Fn(&Seen) -> f64| middle(with.iter().map(figure)) / middle(without.iter().map(figure));
+    let ratio = |figure: &dyn Fn(&Seen) -> f64| {
+        middle(with.iter().map(figure)) / middle(without.iter().map(figure))
+    };
     println!(
         "{:<9} {:<12} {:>8} {:>9.2} {:>9.2} {:>9.2} {:>7} {:>7} {:>11.2}",
         "",

@@ -22,16 +22,36 @@ const SAMPLE: usize = 97;
 const PATIENCE: Duration = Duration::from_secs(600);
 
 pub async fn run(options: &Options) {
-    let cluster = Cluster::start(&["--read-quorum", "1", "--write-quorum", "1", "--hint-limit", "0"]).await;
+    let cluster = Cluster::start(&[
+        "--read-quorum",
+        "1",
+        "--write-quorum",
+        "1",
+        "--hint-limit",
+        "0",
+    ])
+    .await;
     let all: Vec<u16> = cluster.ports.iter().map(|ports| ports[0]).collect();
-    println!("{} rows of {} bytes, of which {} diverge", options.rows, options.bytes, options.diverged);
+    println!(
+        "{} rows of {} bytes, of which {} diverge",
+        options.rows, options.bytes, options.diverged
+    );
     let began = Instant::now();
     fill(0..options.rows, &vec![b'v'; options.bytes], &all).await;
     let step = (options.rows / options.diverged.max(1)).max(1) as usize;
-    let diverging: Vec<u64> = (0..options.rows).step_by(step).take(options.diverged as usize).collect();
-    let looked_at: Vec<u64> = (0..options.rows).step_by(SAMPLE).chain(diverging.iter().copied()).collect();
+    let diverging: Vec<u64> = (0..options.rows)
+        .step_by(step)
+        .take(options.diverged as usize)
+        .collect();
+    let looked_at: Vec<u64> = (0..options.rows)
+        .step_by(SAMPLE)
+        .chain(diverging.iter().copied())
+        .collect();
     until_equal(&cluster, &looked_at).await;
-    println!("loaded and equal after {:.1} s", began.elapsed().as_secs_f64());
+    println!(
+        "loaded and equal after {:.1} s",
+        began.elapsed().as_secs_f64()
+    );
     let idle = idle_bytes(&cluster).await;
 
     let before = diverge(&cluster, &diverging, options.bytes).await;
@@ -40,7 +60,8 @@ pub async fn run(options: &Options) {
     let (took, looks) = until_equal(&cluster, &diverging).await;
     let now = Counted::of(&cluster, &[0, 1, 2]);
     let (moved, repaired) = (now.sent - before.sent, now.repaired - before.repaired);
-    let beside = idle * began.elapsed().as_secs_f64() + looks as f64 * bytes_of_a_look(&cluster, &diverging).await;
+    let beside = idle * began.elapsed().as_secs_f64()
+        + looks as f64 * bytes_of_a_look(&cluster, &diverging).await;
     let moved = moved - beside;
     until_equal(&cluster, &looked_at).await;
     println!(
@@ -51,7 +72,10 @@ pub async fn run(options: &Options) {
         moved / diverging.len() as f64,
         diverging.len(),
     );
-    println!("without anything that differs, {:.1} KB move in a second", idle / 1e3);
+    println!(
+        "without anything that differs, {:.1} KB move in a second",
+        idle / 1e3
+    );
 }
 
 /// What nodes say that they have done.
@@ -66,7 +90,10 @@ struct Counted {
 impl Counted {
     fn of(cluster: &Cluster, nodes: &[usize]) -> Counted {
         let sum = |name| nodes.iter().map(|at| cluster.metric(*at, name)).sum();
-        Counted { sent: sum("redynamo_peer_output_bytes_total"), repaired: sum("redynamo_repaired_rows_total") }
+        Counted {
+            sent: sum("redynamo_peer_output_bytes_total"),
+            repaired: sum("redynamo_repaired_rows_total"),
+        }
     }
 }
 
@@ -76,16 +103,29 @@ async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
     cluster.pause(2, true);
     cluster.until_it_sees(0, 2).await;
     cluster.until_it_sees(1, 2).await;
-    fill(one.iter().copied(), &vec![b'a'; bytes], &[cluster.ports[0][0], cluster.ports[1][0]]).await;
+    fill(
+        one.iter().copied(),
+        &vec![b'a'; bytes],
+        &[cluster.ports[0][0], cluster.ports[1][0]],
+    )
+    .await;
     // What they tell each other of these is no repair.
     sleep(Duration::from_secs(2)).await;
     let before = Counted::of(cluster, &[0, 1]);
     [0, 1].iter().for_each(|at| cluster.pause(*at, true));
     cluster.pause(2, false);
     cluster.until_it_sees(2, 1).await;
-    fill(other.iter().copied(), &vec![b'b'; bytes], &[cluster.ports[2][0]]).await;
+    fill(
+        other.iter().copied(),
+        &vec![b'b'; bytes],
+        &[cluster.ports[2][0]],
+    )
+    .await;
     let third = Counted::of(cluster, &[2]);
-    Counted { sent: before.sent + third.sent, repaired: before.repaired + third.repaired }
+    Counted {
+        sent: before.sent + third.sent,
+        repaired: before.repaired + third.repaired,
+    }
 }
 
 /// Bytes that move in a second while nothing differs.
@@ -113,7 +153,11 @@ async fn until_equal(cluster: &Cluster, keys: &[u64]) -> (Duration, usize) {
         if left.is_empty() {
             return (began.elapsed(), looks);
         }
-        assert!(began.elapsed() < PATIENCE, "replicas differ after {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < PATIENCE,
+            "replicas differ after {:?}",
+            began.elapsed()
+        );
         sleep(LOOK).await;
     }
 }
@@ -122,9 +166,16 @@ async fn until_equal(cluster: &Cluster, keys: &[u64]) -> (Duration, usize) {
 fn equal_ones(port: u16, keys: &[u64], looks: &mut usize) -> usize {
     let mut wire = Wire::to(port);
     for (turn, some) in keys.chunks(AT_ONCE).enumerate() {
-        let asked: Vec<Vec<u8>> = some.iter().map(|key| request(&[b"DYNAMO.WHERE", &key_of(*key)[..]])).collect();
+        let asked: Vec<Vec<u8>> = some
+            .iter()
+            .map(|key| request(&[b"DYNAMO.WHERE", &key_of(*key)[..]]))
+            .collect();
         *looks += some.len();
-        if let Some(at) = wire.pipeline(&asked).iter().position(|place| !is_equal(place)) {
+        if let Some(at) = wire
+            .pipeline(&asked)
+            .iter()
+            .position(|place| !is_equal(place))
+        {
             return turn * AT_ONCE + at;
         }
     }
@@ -134,6 +185,14 @@ fn equal_ones(port: u16, keys: &[u64], looks: &mut usize) -> usize {
 /// Whether all owners answered, and hold the same.
 fn is_equal(place: &Value) -> bool {
     let Value::Many(_) = place else { return false };
-    let held: Vec<&Value> = place.field("nodes").items().iter().map(|node| node.field("holds")).collect();
-    held.len() == 3 && held.iter().all(|dots| **dots != Value::Nil && *dots == held[0])
+    let held: Vec<&Value> = place
+        .field("nodes")
+        .items()
+        .iter()
+        .map(|node| node.field("holds"))
+        .collect();
+    held.len() == 3
+        && held
+            .iter()
+            .all(|dots| **dots != Value::Nil && *dots == held[0])
 }

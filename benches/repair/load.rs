@@ -37,15 +37,30 @@ pub struct Seen {
 
 impl Load {
     pub fn begin(options: &Options, ports: &[[u16; 3]]) -> Load {
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Seen::default())));
+        let (stop, seen) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(Mutex::new(Seen::default())),
+        );
         let connections = CONNECTIONS * ports.len() as u64;
         let pause = Duration::from_nanos(1_000_000_000 * connections / options.rate);
         let tasks = (0..connections).map(|at| {
             let port = ports[at as usize % ports.len()][0];
             let offset = pause.mul_f64(at as f64 / connections as f64);
-            tokio::spawn(connection(port, offset, pause, at, options.clone(), stop.clone(), seen.clone()))
+            tokio::spawn(connection(
+                port,
+                offset,
+                pause,
+                at,
+                options.clone(),
+                stop.clone(),
+                seen.clone(),
+            ))
         });
-        Load { tasks: tasks.collect(), stop, seen }
+        Load {
+            tasks: tasks.collect(),
+            stop,
+            seen,
+        }
     }
 
     pub async fn end(self) -> Seen {
@@ -55,7 +70,9 @@ impl Load {
         }
         let mut seen = std::mem::take(&mut *self.seen.lock());
         seen.micros.sort_unstable();
-        seen.seconds.values_mut().for_each(|micros| micros.sort_unstable());
+        seen.seconds
+            .values_mut()
+            .for_each(|micros| micros.sort_unstable());
         seen
     }
 }
@@ -70,7 +87,10 @@ async fn connection(
     stop: Arc<AtomicBool>,
     seen: Arc<Mutex<Seen>>,
 ) {
-    let Wire { mut reading, mut writing } = Wire::open(port).await.unwrap();
+    let Wire {
+        mut reading,
+        mut writing,
+    } = Wire::open(port).await.unwrap();
     let (sent, mut due) = tokio::sync::mpsc::unbounded_channel::<Instant>();
     let sending = async move {
         let (mut rng, value) = (Rng::new(number + 1), vec![b'y'; options.bytes]);
@@ -78,7 +98,11 @@ async fn connection(
         while !stop.load(Ordering::Relaxed) {
             sleep(at.saturating_duration_since(Instant::now())).await;
             let key = key_of(rng.below(options.rows));
-            let request = if rng.chance(0.5) { request(&[b"GET", &key]) } else { request(&[b"SET", &key, &value]) };
+            let request = if rng.chance(0.5) {
+                request(&[b"GET", &key])
+            } else {
+                request(&[b"SET", &key, &value])
+            };
             sent.send(at).unwrap();
             writing.write_all(&request).await.unwrap();
             at += pause;
@@ -92,7 +116,10 @@ async fn connection(
             let took = at.elapsed().as_micros() as u64;
             let mut seen = seen.lock();
             seen.micros.push(took);
-            seen.seconds.entry(at.duration_since(began).as_secs()).or_default().push(took);
+            seen.seconds
+                .entry(at.duration_since(began).as_secs())
+                .or_default()
+                .push(took);
             seen.errors += u64::from(told.starts_with(b"-"));
         }
     };
@@ -117,7 +144,10 @@ impl Seen {
     /// Seconds in which requests stalled, each with the worst of them in milliseconds.
     pub fn stalls(&self) -> Vec<(u64, f64)> {
         let least = (self.part(0.5) * STALL.0).max(STALL.1);
-        let worst = self.seconds.iter().map(|(second, micros)| (*second, of_sorted(micros, 1.0)));
+        let worst = self
+            .seconds
+            .iter()
+            .map(|(second, micros)| (*second, of_sorted(micros, 1.0)));
         worst.filter(|(_, worst)| *worst >= least).collect()
     }
 }

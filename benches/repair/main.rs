@@ -40,12 +40,24 @@ struct Options {
 }
 
 fn options() -> Options {
-    let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
+    let words: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|word| word != "--bench")
+        .collect();
     let both = vec!["yes", "no"];
-    let mut options =
-        Options { rows: 1_000_000, rate: 2_000, seconds: 20, rounds: 5, bytes: 100, throttle: both, diverged: 0 };
+    let mut options = Options {
+        rows: 1_000_000,
+        rate: 2_000,
+        seconds: 20,
+        rounds: 5,
+        bytes: 100,
+        throttle: both,
+        diverged: 0,
+    };
     for pair in words.chunks(2) {
-        let value = pair.get(1).unwrap_or_else(|| panic!("{} needs a value", pair[0]));
+        let value = pair
+            .get(1)
+            .unwrap_or_else(|| panic!("{} needs a value", pair[0]));
         match pair[0].as_str() {
             "--rows" => options.rows = value.parse().unwrap(),
             "--rate" => options.rate = value.parse().unwrap(),

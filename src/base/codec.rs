@@ -134,7 +134,11 @@ impl Reader {
     /// A count of things that take at least one byte each: so never more than the bytes that are left.
     pub fn count(&mut self) -> Decoded<usize> {
         let count = self.varint()?;
-        if count > self.0.len() as u64 { Err(DecodeError::Truncated) } else { Ok(count as usize) }
+        if count > self.0.len() as u64 {
+            Err(DecodeError::Truncated)
+        } else {
+            Ok(count as usize)
+        }
     }
 
     /// Length-prefixed bytes, as a slice of the buffer.
@@ -161,11 +165,19 @@ impl Reader {
 
     /// Says that all has been read.
     pub fn finish(self) -> Decoded<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(DecodeError::Trailing) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError::Trailing)
+        }
     }
 
     fn need(&self, len: usize) -> Decoded<()> {
-        if self.0.len() < len { Err(DecodeError::Truncated) } else { Ok(()) }
+        if self.0.len() < len {
+            Err(DecodeError::Truncated)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -210,6 +222,9 @@ mod tests {
 
     #[test]
     fn an_overlong_varint_is_refused() {
-        assert_eq!(Reader::new(vec![0xff; 11].into()).varint(), Err(DecodeError::Invalid("varint")));
+        assert_eq!(
+            Reader::new(vec![0xff; 11].into()).varint(),
+            Err(DecodeError::Invalid("varint"))
+        );
     }
 }

@@ -8,7 +8,11 @@ const fn table() -> [u64; 256] {
     while at < 256 {
         let (mut value, mut bit) = (at as u64, 0);
         while bit < 8 {
-            value = if value & 1 == 1 { value >> 1 ^ 0x95AC_9329_AC4B_C9B5 } else { value >> 1 };
+            value = if value & 1 == 1 {
+                value >> 1 ^ 0x95AC_9329_AC4B_C9B5
+            } else {
+                value >> 1
+            };
             bit += 1;
         }
         table[at] = value;
@@ -24,7 +28,9 @@ pub fn crc64(text: &[u8]) -> u64 {
 
 /// The checksum of the bytes that gave `sum`, followed by `text`.
 pub fn extend(sum: u64, text: &[u8]) -> u64 {
-    text.iter().fold(sum, |sum, byte| sum >> 8 ^ TABLE[usize::from(sum as u8 ^ byte)])
+    text.iter().fold(sum, |sum, byte| {
+        sum >> 8 ^ TABLE[usize::from(sum as u8 ^ byte)]
+    })
 }
 
 #[cfg(test)]

@@ -43,8 +43,17 @@ impl Extended {
     /// spaces, or is finite and does not fit the range.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let (negative, mantissa, exponent) = match Literal::parse(text)? {
-            Literal::Infinity { negative } => return Some(Extended { negative, magnitude: Magnitude::Infinite }),
-            Literal::Hexadecimal { negative, mantissa, exponent } => (negative, mantissa, exponent),
+            Literal::Infinity { negative } => {
+                return Some(Extended {
+                    negative,
+                    magnitude: Magnitude::Infinite,
+                });
+            }
+            Literal::Hexadecimal {
+                negative,
+                mantissa,
+                exponent,
+            } => (negative, mantissa, exponent),
             Literal::Decimal { negative, number } => {
                 let (mantissa, exponent) = number.binary()?;
                 (negative, mantissa, exponent)
@@ -60,7 +69,10 @@ impl Extended {
     }
 
     /// The sum, rounded to the nearest, ties to even; `None` for infinities of both signs.
-    #[allow(clippy::should_implement_trait, reason = "not total: there is no not-a-number to answer")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "not total: there is no not-a-number to answer"
+    )]
     pub fn add(self, other: Self) -> Option<Self> {
         use Magnitude::{Finite, Infinite};
         match (self.magnitude, other.magnitude) {
@@ -69,7 +81,16 @@ impl Extended {
             (_, Infinite) => Some(other),
             (Finite { mantissa: 0, .. }, _) => Some(other),
             (_, Finite { mantissa: 0, .. }) => Some(self),
-            (Finite { mantissa: a, exponent: x }, Finite { mantissa: b, exponent: y }) => {
+            (
+                Finite {
+                    mantissa: a,
+                    exponent: x,
+                },
+                Finite {
+                    mantissa: b,
+                    exponent: y,
+                },
+            ) => {
                 if (x, a) >= (y, b) {
                     Some(self.plus_smaller(a, x, other, b, y))
                 } else {
@@ -85,14 +106,28 @@ impl Extended {
 
     /// 62 bits below the larger mantissa hold what of the smaller one can decide the rounding; whatever lies below
     /// those is remembered in the last bit.
-    fn plus_smaller(self, large: u64, exponent: i64, other: Self, small: u64, small_exponent: i64) -> Self {
+    fn plus_smaller(
+        self,
+        large: u64,
+        exponent: i64,
+        other: Self,
+        small: u64,
+        small_exponent: i64,
+    ) -> Self {
         const GUARD: u32 = 62;
         let large = u128::from(large) << GUARD;
         let distance = u32::try_from(exponent.saturating_sub(small_exponent)).unwrap_or(u32::MAX);
         let small = shift_right_sticky(u128::from(small) << GUARD, distance);
-        let sum =
-            if self.negative == other.negative { large.saturating_add(small) } else { large.saturating_sub(small) };
-        Self::rounded(self.negative, sum, exponent.saturating_sub(i64::from(GUARD)))
+        let sum = if self.negative == other.negative {
+            large.saturating_add(small)
+        } else {
+            large.saturating_sub(small)
+        };
+        Self::rounded(
+            self.negative,
+            sum,
+            exponent.saturating_sub(i64::from(GUARD)),
+        )
     }
 
     fn rounded(negative: bool, mantissa: u128, exponent: i64) -> Self {
@@ -100,7 +135,11 @@ impl Extended {
         let infinite = exponent > GREATEST_EXPONENT;
         Extended {
             negative,
-            magnitude: if infinite { Magnitude::Infinite } else { Magnitude::Finite { mantissa, exponent } },
+            magnitude: if infinite {
+                Magnitude::Infinite
+            } else {
+                Magnitude::Finite { mantissa, exponent }
+            },
         }
     }
 }
@@ -113,16 +152,23 @@ impl fmt::Display for Extended {
         match self.magnitude {
             Magnitude::Infinite => write!(f, "{sign}inf"),
             Magnitude::Finite { mantissa, exponent } if exponent >= 0 => {
-                write!(f, "{}{}", if mantissa == 0 { "" } else { sign }, Natural::shifted(mantissa, exponent).decimal())
+                write!(
+                    f,
+                    "{}{}",
+                    if mantissa == 0 { "" } else { sign },
+                    Natural::shifted(mantissa, exponent).decimal()
+                )
             }
-            Magnitude::Finite { mantissa, exponent } => match whole_and_fraction(mantissa, exponent.unsigned_abs()) {
-                (0, 0) => f.write_str("0"),
-                (whole, 0) => write!(f, "{sign}{whole}"),
-                (whole, fraction) => {
-                    let digits = format!("{fraction:017}");
-                    write!(f, "{sign}{whole}.{}", digits.trim_end_matches('0'))
+            Magnitude::Finite { mantissa, exponent } => {
+                match whole_and_fraction(mantissa, exponent.unsigned_abs()) {
+                    (0, 0) => f.write_str("0"),
+                    (whole, 0) => write!(f, "{sign}{whole}"),
+                    (whole, fraction) => {
+                        let digits = format!("{fraction:017}");
+                        write!(f, "{sign}{whole}.{}", digits.trim_end_matches('0'))
+                    }
                 }
-            },
+            }
         }
     }
 }
@@ -135,9 +181,17 @@ fn whole_and_fraction(mantissa: u64, places: u64) -> (u64, u64) {
         return (0, 0);
     }
     let whole = if places < 64 { mantissa >> places } else { 0 };
-    let fraction = if places < 64 { mantissa & ((1 << places) - 1) } else { mantissa };
+    let fraction = if places < 64 {
+        mantissa & ((1 << places) - 1)
+    } else {
+        mantissa
+    };
     let (digits, _) = round_shift(u128::from(fraction) * UNIT, places as u32);
-    if digits == UNIT { (whole.saturating_add(1), 0) } else { (whole, digits as u64) }
+    if digits == UNIT {
+        (whole.saturating_add(1), 0)
+    } else {
+        (whole, digits as u64)
+    }
 }
 
 /// `mantissa · 2^exponent` with the mantissa rounded to `bits` bits, ties to even, or to fewer where the exponent would
@@ -147,7 +201,9 @@ pub(super) fn round(mantissa: u128, exponent: i64, bits: u32, least: i64) -> (u6
     if mantissa == 0 {
         return (0, least);
     }
-    let shift = width.saturating_sub(i64::from(bits)).max(least.saturating_sub(exponent));
+    let shift = width
+        .saturating_sub(i64::from(bits))
+        .max(least.saturating_sub(exponent));
     let exponent = exponent.saturating_add(shift);
     if shift <= 0 {
         return ((mantissa << shift.unsigned_abs().min(127)) as u64, exponent);
@@ -204,9 +260,16 @@ impl<'a> Literal<'a> {
         }
         if let [b'0', b'x' | b'X', digits @ ..] = rest {
             let (mantissa, exponent) = hexadecimal(digits)?;
-            return Some(Literal::Hexadecimal { negative, mantissa, exponent });
+            return Some(Literal::Hexadecimal {
+                negative,
+                mantissa,
+                exponent,
+            });
         }
-        Some(Literal::Decimal { negative, number: Decimal::parse(rest)? })
+        Some(Literal::Decimal {
+            negative,
+            number: Decimal::parse(rest)?,
+        })
     }
 }
 
@@ -220,7 +283,11 @@ pub(super) struct Decimal<'a> {
 impl<'a> Decimal<'a> {
     fn parse(text: &'a [u8]) -> Option<Self> {
         let number = Number::split(text, u8::is_ascii_digit, b'e')?;
-        Some(Decimal { whole: number.whole, fraction: number.fraction, exponent: number.exponent })
+        Some(Decimal {
+            whole: number.whole,
+            fraction: number.fraction,
+            exponent: number.exponent,
+        })
     }
 
     pub(super) fn is_zero(&self) -> bool {
@@ -241,7 +308,8 @@ impl<'a> Decimal<'a> {
             return Some(self.short(scale.unsigned_abs() as u32));
         }
         let mut digits = Natural::default();
-        self.digits().for_each(|digit| digits.multiply_add(10, u32::from(digit - b'0')));
+        self.digits()
+            .for_each(|digit| digits.multiply_add(10, u32::from(digit - b'0')));
         let power = scale.unsigned_abs();
         if scale >= 0 {
             digits.times_power_of_ten(power);
@@ -254,10 +322,15 @@ impl<'a> Decimal<'a> {
 
     /// The usual case in machine words: digits below 2^64 over a power of ten below 2^60 leave 68 bits or more.
     fn short(&self, power: u32) -> (u128, i64) {
-        let digits = self.digits().fold(0u128, |value, digit| value * 10 + u128::from(digit - b'0'));
+        let digits = self
+            .digits()
+            .fold(0u128, |value, digit| value * 10 + u128::from(digit - b'0'));
         let (shift, divisor) = (digits.leading_zeros(), 10u128.pow(power));
         let digits = digits << shift;
-        ((digits / divisor) | u128::from(digits % divisor != 0), -i64::from(shift))
+        (
+            (digits / divisor) | u128::from(digits % divisor != 0),
+            -i64::from(shift),
+        )
     }
 
     fn digits(&self) -> impl Iterator<Item = u8> {
@@ -287,7 +360,11 @@ impl<'a> Number<'a> {
             [found, rest @ ..] if found.eq_ignore_ascii_case(&mark) => parse_exponent(rest)?,
             _ => return None,
         };
-        Some(Number { whole, fraction, exponent })
+        Some(Number {
+            whole,
+            fraction,
+            exponent,
+        })
     }
 }
 
@@ -310,15 +387,24 @@ fn parse_exponent(text: &[u8]) -> Option<i64> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
-    let value = digits.iter().fold(0i64, |value, &digit| (value * 10 + i64::from(digit - b'0')).min(1_000_000_000));
+    let value = digits.iter().fold(0i64, |value, &digit| {
+        (value * 10 + i64::from(digit - b'0')).min(1_000_000_000)
+    });
     Some(if negative { -value } else { value })
 }
 
 fn hexadecimal(text: &[u8]) -> Option<(u128, i64)> {
     let number = Number::split(text, u8::is_ascii_hexdigit, b'p')?;
     let mut mantissa = 0u128;
-    let mut exponent = number.exponent.saturating_sub(4 * number.fraction.len() as i64);
-    for digit in number.whole.iter().chain(number.fraction).filter_map(|&digit| char::from(digit).to_digit(16)) {
+    let mut exponent = number
+        .exponent
+        .saturating_sub(4 * number.fraction.len() as i64);
+    for digit in number
+        .whole
+        .iter()
+        .chain(number.fraction)
+        .filter_map(|&digit| char::from(digit).to_digit(16))
+    {
         if mantissa >> 120 == 0 {
             mantissa = mantissa << 4 | u128::from(digit);
         } else {
@@ -359,14 +445,24 @@ impl Natural {
 
     fn shift_left(&mut self, places: u64) {
         self.multiply_add(1 << (places % 32), 0);
-        self.0.splice(0..0, std::iter::repeat_n(0, (places / 32) as usize));
+        self.0
+            .splice(0..0, std::iter::repeat_n(0, (places / 32) as usize));
     }
 
     fn bit_length(&self) -> u64 {
         let zeros = self.0.iter().rev().take_while(|&&limb| limb == 0).count();
         let limbs = self.0.len() - zeros;
-        let highest = limbs.checked_sub(1).and_then(|last| self.0.get(last)).copied().unwrap_or(0);
-        limbs as u64 * 32 - u64::from(if limbs == 0 { 0 } else { highest.leading_zeros() })
+        let highest = limbs
+            .checked_sub(1)
+            .and_then(|last| self.0.get(last))
+            .copied()
+            .unwrap_or(0);
+        limbs as u64 * 32
+            - u64::from(if limbs == 0 {
+                0
+            } else {
+                highest.leading_zeros()
+            })
     }
 
     /// The highest 97 bits or more, the rest remembered in the lowest of them, and the exponent of that one.
@@ -374,8 +470,14 @@ impl Natural {
         let limbs = self.bit_length().div_ceil(32) as usize;
         let below = limbs.saturating_sub(4);
         let (rest, leading) = self.0.split_at(below.min(self.0.len()));
-        let bits = leading.iter().rev().fold(0u128, |bits, &limb| bits << 32 | u128::from(limb));
-        (bits | u128::from(rest.iter().any(|&limb| limb != 0)), below as i64 * 32)
+        let bits = leading
+            .iter()
+            .rev()
+            .fold(0u128, |bits, &limb| bits << 32 | u128::from(limb));
+        (
+            bits | u128::from(rest.iter().any(|&limb| limb != 0)),
+            below as i64 * 32,
+        )
     }
 
     /// The quotient's first 68 bits, the rest remembered in the lowest of them, and the exponent of that one.
@@ -383,7 +485,12 @@ impl Natural {
     fn divided_by(mut self, mut divisor: Natural) -> (u128, i64) {
         const STEPS: i64 = 68;
         let difference = self.bit_length() as i64 - divisor.bit_length() as i64;
-        if difference < 0 { &mut self } else { &mut divisor }.shift_left(difference.unsigned_abs());
+        if difference < 0 {
+            &mut self
+        } else {
+            &mut divisor
+        }
+        .shift_left(difference.unsigned_abs());
         let mut quotient = 0u128;
         for _ in 0..STEPS {
             let fits = self.at_least(&divisor);
@@ -393,7 +500,10 @@ impl Natural {
             quotient = quotient << 1 | u128::from(fits);
             self.multiply_add(2, 0);
         }
-        (quotient | u128::from(self.bit_length() != 0), difference - (STEPS - 1))
+        (
+            quotient | u128::from(self.bit_length() != 0),
+            difference - (STEPS - 1),
+        )
     }
 
     fn at_least(&self, other: &Natural) -> bool {
@@ -409,7 +519,11 @@ impl Natural {
     /// Of a number that is at least `other`.
     fn subtract(&mut self, other: &Natural) {
         let mut borrow = false;
-        for (limb, less) in self.0.iter_mut().zip(other.0.iter().copied().chain(std::iter::repeat(0))) {
+        for (limb, less) in self
+            .0
+            .iter_mut()
+            .zip(other.0.iter().copied().chain(std::iter::repeat(0)))
+        {
             let (once, first) = limb.overflowing_sub(less);
             let (twice, second) = once.overflowing_sub(u32::from(borrow));
             *limb = twice;
@@ -433,7 +547,10 @@ impl Natural {
             groups.push(self.divide_small(1_000_000_000));
         }
         let leading = groups.pop().unwrap_or(0).to_string();
-        groups.iter().rev().fold(leading, |text, group| text + &format!("{group:09}"))
+        groups
+            .iter()
+            .rev()
+            .fold(leading, |text, group| text + &format!("{group:09}"))
     }
 }
 
@@ -451,7 +568,11 @@ mod tests {
         let bits = value.to_bits();
         let (raised, fraction) = (bits >> 52 & 0x7ff, bits & ((1 << 52) - 1));
         let sign = if value.is_sign_negative() { "-" } else { "" };
-        let (whole, exponent) = if raised == 0 { (0, -1022) } else { (1, raised as i64 - 1023) };
+        let (whole, exponent) = if raised == 0 {
+            (0, -1022)
+        } else {
+            (1, raised as i64 - 1023)
+        };
         format!("{sign}0x{whole}.{fraction:013x}p{exponent}")
     }
 
@@ -492,18 +613,33 @@ mod tests {
     #[test]
     fn ties_go_to_the_even_neighbour() {
         let half = parse("0x1p-1");
-        assert_eq!(parse("18446744073709551615").add(half).unwrap(), parse("18446744073709551616"));
-        assert_eq!(parse("18446744073709551614").add(half).unwrap(), parse("18446744073709551614"));
+        assert_eq!(
+            parse("18446744073709551615").add(half).unwrap(),
+            parse("18446744073709551616")
+        );
+        assert_eq!(
+            parse("18446744073709551614").add(half).unwrap(),
+            parse("18446744073709551614")
+        );
         assert_eq!(parse("36893488147419103233"), parse("36893488147419103232"));
         assert_eq!(parse("36893488147419103235"), parse("36893488147419103236"));
-        assert_eq!(parse("36893488147419103233.0000001"), parse("36893488147419103234"));
+        assert_eq!(
+            parse("36893488147419103233.0000001"),
+            parse("36893488147419103234")
+        );
     }
 
     #[test]
     fn infinities_add_up_unless_they_oppose_each_other() {
         let (up, down, one) = (parse("inf"), parse("-inf"), parse("1"));
-        assert_eq!((up.add(up), up.add(one), one.add(down)), (Some(up), Some(up), Some(down)));
+        assert_eq!(
+            (up.add(up), up.add(one), one.add(down)),
+            (Some(up), Some(up), Some(down))
+        );
         assert_eq!(up.add(down), None);
-        assert_eq!((up.to_string(), down.to_string()), ("inf".into(), "-inf".into()));
+        assert_eq!(
+            (up.to_string(), down.to_string()),
+            ("inf".into(), "-inf".into())
+        );
     }
 }

@@ -31,7 +31,11 @@ enum Case {
 
 impl Case {
     fn fold(self, byte: u8) -> u8 {
-        if self == Case::Ignored { byte.to_ascii_lowercase() } else { byte }
+        if self == Case::Ignored {
+            byte.to_ascii_lowercase()
+        } else {
+            byte
+        }
     }
 }
 
@@ -48,7 +52,9 @@ fn search(pattern: &[u8], text: &[u8], case: Case) -> bool {
             pattern = after;
             continue;
         }
-        let Some((&byte, after)) = text.split_first() else { return pattern.is_empty() };
+        let Some((&byte, after)) = text.split_first() else {
+            return pattern.is_empty();
+        };
         if let Some(rest) = one(pattern, byte, case) {
             (pattern, text) = (rest, after);
         } else if let Some((resume, [_, skipped @ ..])) = last_star {
@@ -67,7 +73,9 @@ fn one(pattern: &[u8], byte: u8, case: Case) -> Option<&[u8]> {
         [b'?', rest @ ..] => Some(rest),
         [b'[', b'^', class @ ..] => in_class(class, byte, case, false),
         [b'[', class @ ..] => in_class(class, byte, case, true),
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (case.fold(*literal) == case.fold(byte)).then_some(rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => {
+            (case.fold(*literal) == case.fold(byte)).then_some(rest)
+        }
     }
 }
 
@@ -96,7 +104,11 @@ fn in_class(mut rest: &[u8], byte: u8, case: Case, wanted: bool) -> Option<&[u8]
 
 /// Both ends may come in any order. They are put in order before their case is folded, as in Redis.
 fn in_range(from: u8, to: u8, byte: u8, case: Case) -> bool {
-    let (from, to) = if from as i8 > to as i8 { (to, from) } else { (from, to) };
+    let (from, to) = if from as i8 > to as i8 {
+        (to, from)
+    } else {
+        (from, to)
+    };
     (case.fold(from) as i8..=case.fold(to) as i8).contains(&(case.fold(byte) as i8))
 }
 
@@ -109,7 +121,9 @@ mod tests {
     fn slow(pattern: &[u8], text: &[u8], case: Case) -> bool {
         match (pattern, text) {
             ([], []) => true,
-            ([b'*', rest @ ..], _) => (0..=text.len()).any(|taken| slow(rest, &text[taken..], case)),
+            ([b'*', rest @ ..], _) => {
+                (0..=text.len()).any(|taken| slow(rest, &text[taken..], case))
+            }
             (_, []) | ([], _) => false,
             (_, [byte, after @ ..]) => {
                 let (taken, accepted) = slow_element(pattern, case);
@@ -120,7 +134,15 @@ mod tests {
 
     /// Length of the first element and every byte that it accepts.
     fn slow_element(pattern: &[u8], case: Case) -> (usize, Vec<u8>) {
-        let same = |a: u8| move |b: &u8| if case == Case::Kept { a == *b } else { a.eq_ignore_ascii_case(b) };
+        let same = |a: u8| {
+            move |b: &u8| {
+                if case == Case::Kept {
+                    a == *b
+                } else {
+                    a.eq_ignore_ascii_case(b)
+                }
+            }
+        };
         let all = || 0..=255u8;
         match pattern {
             [b'?', ..] => (1, all().collect()),
@@ -132,7 +154,13 @@ mod tests {
     }
 
     fn slow_class(pattern: &[u8], case: Case) -> (usize, Vec<u8>) {
-        let lower = |c: i32| if (65..=90).contains(&c) && case == Case::Ignored { c + 32 } else { c };
+        let lower = |c: i32| {
+            if (65..=90).contains(&c) && case == Case::Ignored {
+                c + 32
+            } else {
+                c
+            }
+        };
         let signed = |byte: u8| i32::from(byte as i8);
         let negated = pattern.get(1) == Some(&b'^');
         let mut at = if negated { 2 } else { 1 };
@@ -150,19 +178,32 @@ mod tests {
                 at += 3;
             } else {
                 let literal = lower(signed(pattern[at]));
-                (0..=255u8).filter(|&byte| lower(signed(byte)) == literal).for_each(|b| set[usize::from(b)] = true);
+                (0..=255u8)
+                    .filter(|&byte| lower(signed(byte)) == literal)
+                    .for_each(|b| set[usize::from(b)] = true);
                 at += 1;
             }
         }
-        ((at + 1).min(pattern.len()), (0..=255u8).filter(|&byte| set[usize::from(byte)] != negated).collect())
+        (
+            (at + 1).min(pattern.len()),
+            (0..=255u8)
+                .filter(|&byte| set[usize::from(byte)] != negated)
+                .collect(),
+        )
     }
 
     fn pattern() -> impl Strategy<Value = Vec<u8>> {
-        prop::collection::vec(prop::sample::select(b"**??[[]]^^--\\\\abAB\xff\x80".to_vec()), 0..12)
+        prop::collection::vec(
+            prop::sample::select(b"**??[[]]^^--\\\\abAB\xff\x80".to_vec()),
+            0..12,
+        )
     }
 
     fn text() -> impl Strategy<Value = Vec<u8>> {
-        prop::collection::vec(prop::sample::select(b"aabbABc-]^\\[\xff\x81".to_vec()), 1..9)
+        prop::collection::vec(
+            prop::sample::select(b"aabbABc-]^\\[\xff\x81".to_vec()),
+            1..9,
+        )
     }
 
     proptest! {
@@ -214,7 +255,11 @@ mod tests {
             ("[[]", "[", true),
         ];
         for (pattern, text, expected) in cases {
-            assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
+            assert_eq!(
+                matches(pattern.as_bytes(), text.as_bytes()),
+                expected,
+                "{pattern} {text}"
+            );
         }
     }
 
@@ -228,9 +273,15 @@ mod tests {
     #[test]
     fn hostile_patterns_end_and_do_not_recurse() {
         let text = vec![b'a'; 10_000];
-        assert!(!matches(&[b"a*".repeat(1_000), b"b".to_vec()].concat(), &text));
+        assert!(!matches(
+            &[b"a*".repeat(1_000), b"b".to_vec()].concat(),
+            &text
+        ));
         assert!(!matches(&b"*a".repeat(100_000), &text));
-        assert!(!matches(&[b"*".to_vec(), vec![b'?'; 1_000], b"b".to_vec()].concat(), &text));
+        assert!(!matches(
+            &[b"*".to_vec(), vec![b'?'; 1_000], b"b".to_vec()].concat(),
+            &text
+        ));
         assert!(!matches(&vec![b'['; 100_000], &text));
     }
 }

@@ -51,11 +51,17 @@ pub struct Term {
 
 impl Term {
     /// Before any was claimed.
-    pub const NONE: Term = Term { number: 0, node: NodeId(0) };
+    pub const NONE: Term = Term {
+        number: 0,
+        node: NodeId(0),
+    };
 
     /// The first term of `node` after this one.
     pub fn next(self, node: NodeId) -> Term {
-        Term { number: self.number.saturating_add(1), node }
+        Term {
+            number: self.number.saturating_add(1),
+            node,
+        }
     }
 }
 

@@ -40,7 +40,8 @@ const INDEX: u8 = 0x80;
 
 impl Kind {
     /// Every kind of collection.
-    pub const COLLECTIONS: [Kind; 5] = [Kind::Hash, Kind::Set, Kind::Zset, Kind::List, Kind::Stream];
+    pub const COLLECTIONS: [Kind; 5] =
+        [Kind::Hash, Kind::Set, Kind::Zset, Kind::List, Kind::Stream];
 
     /// Redis' name for it.
     pub const fn name(self) -> &'static str {
@@ -57,12 +58,16 @@ impl Kind {
     /// The kind of this name, in any case.
     pub fn named(name: &[u8]) -> Option<Kind> {
         let all = [Kind::Text].into_iter().chain(Kind::COLLECTIONS);
-        all.into_iter().find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
+        all.into_iter()
+            .find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// The kind of this number.
     pub fn of_number(number: u8) -> Option<Kind> {
-        [Kind::Text].into_iter().chain(Kind::COLLECTIONS).find(|kind| *kind as u8 == number)
+        [Kind::Text]
+            .into_iter()
+            .chain(Kind::COLLECTIONS)
+            .find(|kind| *kind as u8 == number)
     }
 
     /// The tag of its elements.
@@ -123,10 +128,20 @@ mod tests {
 
     #[test]
     fn numbers_and_names_are_those_that_are_on_disk() {
-        let all = [(0, "string"), (1, "hash"), (2, "set"), (3, "zset"), (4, "list"), (5, "stream")];
+        let all = [
+            (0, "string"),
+            (1, "hash"),
+            (2, "set"),
+            (3, "zset"),
+            (4, "list"),
+            (5, "stream"),
+        ];
         for (number, name) in all {
             let kind = Kind::of_number(number).unwrap();
-            assert_eq!((kind.name(), kind.tag().byte(), kind.tag().kind()), (name, number, Some(kind)));
+            assert_eq!(
+                (kind.name(), kind.tag().byte(), kind.tag().kind()),
+                (name, number, Some(kind))
+            );
             assert_eq!(Kind::named(name.to_uppercase().as_bytes()), Some(kind));
         }
         assert_eq!((Kind::of_number(6), Kind::named(b"sets")), (None, None));

@@ -67,8 +67,14 @@ mod tests {
                 });
             }
         });
-        let each: Vec<u64> = counts.all().map(|count| count.load(Ordering::Relaxed)).collect();
+        let each: Vec<u64> = counts
+            .all()
+            .map(|count| count.load(Ordering::Relaxed))
+            .collect();
         assert_eq!(each.iter().sum::<u64>(), 100 * 2 * LANES as u64);
-        assert!(each.iter().filter(|count| **count > 0).count() > 1, "{each:?}");
+        assert!(
+            each.iter().filter(|count| **count > 0).count() > 1,
+            "{each:?}"
+        );
     }
 }

@@ -52,7 +52,12 @@ impl Latencies {
     /// Takes what has been counted since the last time.
     pub fn take(&self) -> Counts {
         let mut counts = Counts::default();
-        for (bucket, count) in self.0.iter().enumerate().filter(|(_, count)| count.load(Ordering::Relaxed) > 0) {
+        for (bucket, count) in self
+            .0
+            .iter()
+            .enumerate()
+            .filter(|(_, count)| count.load(Ordering::Relaxed) > 0)
+        {
             counts.add(bucket, count.swap(0, Ordering::Relaxed));
         }
         counts
@@ -107,7 +112,10 @@ pub struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Window { weights: Box::new([0.0; BUCKETS]), total: 0.0 }
+        Window {
+            weights: Box::new([0.0; BUCKETS]),
+            total: 0.0,
+        }
     }
 }
 
@@ -186,7 +194,10 @@ mod tests {
         window.add(&(1..=1000).map(micros).collect());
         let near = |part: f32, us: u64| {
             let found = window.quantile(part).unwrap();
-            assert!(found >= micros(us) && found <= micros(us + us / 7 + 1), "{part}: {found:?}");
+            assert!(
+                found >= micros(us) && found <= micros(us + us / 7 + 1),
+                "{part}: {found:?}"
+            );
         };
         near(0.5, 500);
         near(0.99, 990);

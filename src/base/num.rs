@@ -39,13 +39,21 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 /// The unsigned integer that `text` is: digits, of which the first may be zeros. (Redis' `string2ull`, as it reads the
 /// ids of stream entries, also takes spaces and signs and wraps what is negative around: an accident nobody relies on.)
 pub fn parse_u64(text: &[u8]) -> Option<u64> {
-    if text.is_empty() { None } else { magnitude(text) }
+    if text.is_empty() {
+        None
+    } else {
+        magnitude(text)
+    }
 }
 
 fn magnitude(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0u64, |value, &byte| {
         let digit = byte.wrapping_sub(b'0');
-        if digit > 9 { None } else { value.checked_mul(10)?.checked_add(u64::from(digit)) }
+        if digit > 9 {
+            None
+        } else {
+            value.checked_mul(10)?.checked_add(u64::from(digit))
+        }
     })
 }
 
@@ -58,7 +66,11 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     }
     let (negative, value) = match Literal::parse(text)? {
         Literal::Infinity { negative } => (negative, f64::INFINITY),
-        Literal::Hexadecimal { negative, mantissa, exponent } => (negative, hexadecimal(mantissa, exponent)?),
+        Literal::Hexadecimal {
+            negative,
+            mantissa,
+            exponent,
+        } => (negative, hexadecimal(mantissa, exponent)?),
         Literal::Decimal { negative, number } => (negative, decimal(text, number.is_zero())?),
     };
     Some(if negative { -value } else { value })
@@ -66,7 +78,11 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
 
 /// Most scores are small integers: these are exact, so no care is needed.
 fn small_integer(text: &[u8]) -> Option<f64> {
-    if text.len() > 15 { None } else { parse_i64(text).map(|value| value as f64) }
+    if text.len() > 15 {
+        None
+    } else {
+        parse_i64(text).map(|value| value as f64)
+    }
 }
 
 /// `text` without its sign, known to be a decimal literal.
@@ -88,9 +104,16 @@ pub fn parse_loose_f64(text: &[u8]) -> Option<f64> {
             let value = str::from_utf8(text).ok()?.parse::<f64>().ok()?.abs();
             Some(if negative { -value } else { value })
         }
-        Literal::Hexadecimal { negative, mantissa, exponent } => {
-            let size =
-                if exponent + i64::from(u128::BITS - mantissa.leading_zeros()) > 0 { f64::INFINITY } else { 0.0 };
+        Literal::Hexadecimal {
+            negative,
+            mantissa,
+            exponent,
+        } => {
+            let size = if exponent + i64::from(u128::BITS - mantissa.leading_zeros()) > 0 {
+                f64::INFINITY
+            } else {
+                0.0
+            };
             Some(if negative { -size } else { size })
         }
         Literal::Infinity { .. } => None,
@@ -106,7 +129,11 @@ fn hexadecimal(mantissa: u128, exponent: i64) -> Option<f64> {
         return None;
     }
     // Without its highest bit a mantissa of 53 bits is the fraction; a shorter one is that of a subnormal.
-    let raised = if mantissa >> 52 == 0 { 0 } else { (exponent + 1074) as u64 };
+    let raised = if mantissa >> 52 == 0 {
+        0
+    } else {
+        (exponent + 1074) as u64
+    };
     Some(f64::from_bits((raised << 52).wrapping_add(mantissa)))
 }
 
@@ -140,13 +167,20 @@ impl FloatText {
 /// same double; whole numbers up to 2⁶² in full; an exponent (`1e+100`, `1.5e-10`) only where it is shorter by much.
 /// (Redis' algorithm, Grisu2, misses the fewest digits for about one double in a thousand; that is not imitated.)
 pub fn format_f64(value: f64) -> FloatText {
-    let mut text = FloatText { bytes: [0; 32], len: 0 };
+    let mut text = FloatText {
+        bytes: [0; 32],
+        len: 0,
+    };
     if value.is_nan() {
         text.push(b"nan");
     } else if value.is_infinite() {
         text.push(if value > 0.0 { b"inf" } else { b"-inf" });
     } else if value == 0.0 {
-        text.push(if value.is_sign_negative() { b"-0" } else { b"0" });
+        text.push(if value.is_sign_negative() {
+            b"-0"
+        } else {
+            b"0"
+        });
     } else if value.abs() <= (1u64 << 62) as f64 && value.trunc() == value {
         text.push(itoa::Buffer::new().format(value as i64).as_bytes());
     } else {
@@ -158,7 +192,10 @@ pub fn format_f64(value: f64) -> FloatText {
 fn shortest(value: f64, text: &mut FloatText) {
     let mut buffer = ryu::Buffer::new();
     let printed = buffer.format_finite(value.abs()).as_bytes();
-    let mut digits = FloatText { bytes: [0; 32], len: 0 };
+    let mut digits = FloatText {
+        bytes: [0; 32],
+        len: 0,
+    };
     let scale = significant(printed, &mut digits);
     if value < 0.0 {
         text.push(b"-");
@@ -168,13 +205,30 @@ fn shortest(value: f64, text: &mut FloatText) {
 
 /// Puts down the digits without point and without zeros at either end; answers the power of ten of the last one.
 fn significant(printed: &[u8], digits: &mut FloatText) -> i32 {
-    let mark = printed.iter().position(|&byte| byte == b'e').unwrap_or(printed.len());
+    let mark = printed
+        .iter()
+        .position(|&byte| byte == b'e')
+        .unwrap_or(printed.len());
     let (mantissa, exponent) = printed.split_at(mark);
-    let point = mantissa.iter().position(|&byte| byte == b'.').unwrap_or(mantissa.len());
+    let point = mantissa
+        .iter()
+        .position(|&byte| byte == b'.')
+        .unwrap_or(mantissa.len());
     let exponent = exponent.get(1..).and_then(parse_i64).unwrap_or(0) as i32;
-    let last = mantissa.iter().rposition(|byte| matches!(byte, b'1'..=b'9')).unwrap_or(0);
-    let first = mantissa.iter().position(|byte| matches!(byte, b'1'..=b'9')).unwrap_or(0);
-    for (at, &byte) in mantissa.iter().enumerate().take(last.saturating_add(1)).skip(first) {
+    let last = mantissa
+        .iter()
+        .rposition(|byte| matches!(byte, b'1'..=b'9'))
+        .unwrap_or(0);
+    let first = mantissa
+        .iter()
+        .position(|byte| matches!(byte, b'1'..=b'9'))
+        .unwrap_or(0);
+    for (at, &byte) in mantissa
+        .iter()
+        .enumerate()
+        .take(last.saturating_add(1))
+        .skip(first)
+    {
         if at != point {
             digits.push(&[byte]);
         }
@@ -220,7 +274,10 @@ pub fn format_17(value: f64) -> String {
     let (digits, power) = printed.split_once('e').unwrap_or((&printed, "0"));
     let power: i32 = power.parse().unwrap_or(0);
     if (-4..17).contains(&power) {
-        return trimmed(&format!("{value:.*}", usize::try_from(16 - power).unwrap_or(0)));
+        return trimmed(&format!(
+            "{value:.*}",
+            usize::try_from(16 - power).unwrap_or(0)
+        ));
     }
     let sign = if power < 0 { '-' } else { '+' };
     format!("{}e{sign}{:02}", trimmed(digits), power.unsigned_abs())
@@ -234,7 +291,11 @@ pub fn format_17_places(value: f64) -> String {
 
 /// Without zeros at the end, if there is a point.
 fn trimmed(text: &str) -> String {
-    let cut = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text };
+    let cut = if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        text
+    };
     cut.to_owned()
 }
 
@@ -245,13 +306,23 @@ fn trimmed(text: &str) -> String {
 /// [`FloatError`]; its text is the error reply.
 pub fn add_decimal(current: &[u8], increment: &[u8]) -> Result<Vec<u8>, FloatError> {
     let read = |text| parse_long_double(text).ok_or(FloatError::NotAFloat);
-    let sum = read(current)?.add(read(increment)?).ok_or(FloatError::NotFinite)?;
-    if sum.is_finite() { Ok(format_long_double(sum)) } else { Err(FloatError::NotFinite) }
+    let sum = read(current)?
+        .add(read(increment)?)
+        .ok_or(FloatError::NotFinite)?;
+    if sum.is_finite() {
+        Ok(format_long_double(sum))
+    } else {
+        Err(FloatError::NotFinite)
+    }
 }
 
 /// The extended-precision number that `text` is, under the rules of [`parse_f64`] with a wider range.
 pub fn parse_long_double(text: &[u8]) -> Option<Extended> {
-    if text.len() > MAX_FLOAT_TEXT { None } else { Extended::parse(text) }
+    if text.len() > MAX_FLOAT_TEXT {
+        None
+    } else {
+        Extended::parse(text)
+    }
 }
 
 /// As Redis prints for people: 17 digits after the point, less the zeros at the end; never an exponent, never `-0`.
@@ -265,7 +336,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn sum(current: &str, increment: &str) -> Result<String, FloatError> {
-        add_decimal(current.as_bytes(), increment.as_bytes()).map(|text| String::from_utf8(text).unwrap())
+        add_decimal(current.as_bytes(), increment.as_bytes())
+            .map(|text| String::from_utf8(text).unwrap())
     }
 
     fn printed(value: f64) -> String {
@@ -378,10 +450,17 @@ mod tests {
             (1e17, "1e+17", "100000000000000000"),
             (0.0001, "0.0001", "0.0001"),
             (0.00001, "1.0000000000000001e-05", "0.00001"),
-            (13.361389338970184, "13.361389338970184", "13.36138933897018433"),
+            (
+                13.361389338970184,
+                "13.361389338970184",
+                "13.36138933897018433",
+            ),
             (-0.0, "-0", "0"),
         ] {
-            assert_eq!((format_17(value).as_str(), format_17_places(value).as_str()), (digits, places));
+            assert_eq!(
+                (format_17(value).as_str(), format_17_places(value).as_str()),
+                (digits, places)
+            );
         }
     }
 
@@ -418,8 +497,7 @@ mod tests {
 
     #[test]
     fn what_redis_refuses_as_a_float_is_refused() {
-        let refused =
-            "nan|-nan|nan(1)|| 1|1 |1e|1e+|.|e5|0x|0x1p|1_0|infinit|--1|1e400|-1e400|1e-400|2e-324|0x1p1024|0x1p-1075";
+        let refused = "nan|-nan|nan(1)|| 1|1 |1e|1e+|.|e5|0x|0x1p|1_0|infinit|--1|1e400|-1e400|1e-400|2e-324|0x1p1024|0x1p-1075";
         for text in refused.split('|') {
             assert_eq!(parse_f64(text.as_bytes()), None, "{text:?}");
         }
@@ -473,7 +551,11 @@ mod tests {
             ("1e30", "1", "1000000000000000000024696061952"),
             ("0x1p4", "0x.8", "16.5"),
         ] {
-            assert_eq!(sum(current, increment).as_deref(), Ok(expected), "{current} + {increment}");
+            assert_eq!(
+                sum(current, increment).as_deref(),
+                Ok(expected),
+                "{current} + {increment}"
+            );
         }
     }
 
@@ -486,7 +568,11 @@ mod tests {
             ("1", "1e-5000", "ERR value is not a valid float"),
             ("inf", "1", "ERR increment would produce NaN or Infinity"),
             ("inf", "-inf", "ERR increment would produce NaN or Infinity"),
-            ("1e4932", "1e4932", "ERR increment would produce NaN or Infinity"),
+            (
+                "1e4932",
+                "1e4932",
+                "ERR increment would produce NaN or Infinity",
+            ),
         ] {
             assert_eq!(sum(current, increment).unwrap_err().to_string(), expected);
         }
@@ -499,7 +585,10 @@ mod tests {
         assert!(digits("1e4932").starts_with("1000000000000000000"));
         assert_eq!(digits("1e4932").len(), 4933);
         assert_eq!(digits("1.18973149535723176502e4932").len(), 4933);
-        assert_eq!(sum("1.1897314953572317651e4932", "0"), Err(FloatError::NotAFloat));
+        assert_eq!(
+            sum("1.1897314953572317651e4932", "0"),
+            Err(FloatError::NotAFloat)
+        );
         assert_eq!(digits("0x1p-16445"), "0");
         assert_eq!(sum("0x1p-16446", "0"), Err(FloatError::NotAFloat));
     }

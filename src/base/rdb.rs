@@ -34,9 +34,15 @@ fn read_length(dump: &[u8], at: usize) -> Option<(usize, usize)> {
     let (first, rest) = (*dump.get(at)?, dump.get(at + 1..)?);
     match first {
         0..0x40 => Some((first.into(), at + 1)),
-        0x40..0x80 => Some((usize::from(first & 63) << 8 | usize::from(*rest.first()?), at + 2)),
+        0x40..0x80 => Some((
+            usize::from(first & 63) << 8 | usize::from(*rest.first()?),
+            at + 2,
+        )),
         0x80 => Some((u32::from_be_bytes(*rest.first_chunk()?) as usize, at + 5)),
-        0x81 => Some((usize::try_from(u64::from_be_bytes(*rest.first_chunk()?)).ok()?, at + 9)),
+        0x81 => Some((
+            usize::try_from(u64::from_be_bytes(*rest.first_chunk()?)).ok()?,
+            at + 9,
+        )),
         _ => None,
     }
 }
@@ -55,7 +61,11 @@ fn unpack(packed: &[u8], length: usize) -> Option<Bytes> {
             }
             continue;
         }
-        let more = if control >> 5 == 7 { usize::from(bytes.next()?) } else { 0 };
+        let more = if control >> 5 == 7 {
+            usize::from(bytes.next()?)
+        } else {
+            0
+        };
         let back = (control & 31) << 8 | usize::from(bytes.next()?);
         let from = out.len().checked_sub(back + 1)?;
         for step in 0..(control >> 5) + more + 2 {
@@ -84,7 +94,11 @@ mod tests {
             // "a", then eleven bytes copied from one back.
             (b"\xc3\x05\x0c\x00a\xe0\x02\x00", "aaaaaaaaaaaa"),
         ] {
-            assert_eq!(read_string(dump, 0), Some((text.into(), dump.len())), "{text}");
+            assert_eq!(
+                read_string(dump, 0),
+                Some((text.into(), dump.len())),
+                "{text}"
+            );
             assert_eq!(read_string(&dump[..dump.len() - 1], 0), None, "{text}");
         }
     }

@@ -43,12 +43,16 @@ mod tests {
 
     #[test]
     fn pieces_are_what_was_written_whatever_was_expected() {
-        let pieces: Vec<Bytes> =
-            (0..5_000usize).map(|n| carve(n % 7 * 10, |out| out.put_bytes(n as u8, n % 300))).collect();
+        let pieces: Vec<Bytes> = (0..5_000usize)
+            .map(|n| carve(n % 7 * 10, |out| out.put_bytes(n as u8, n % 300)))
+            .collect();
         for (n, piece) in pieces.iter().enumerate() {
             assert_eq!(piece.len(), n % 300);
             assert!(piece.iter().all(|byte| *byte == n as u8));
         }
-        assert_eq!(carve(1 << 20, |out| out.put_bytes(1, 1 << 20)).len(), 1 << 20);
+        assert_eq!(
+            carve(1 << 20, |out| out.put_bytes(1, 1 << 20)).len(),
+            1 << 20
+        );
     }
 }

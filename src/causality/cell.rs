@@ -32,7 +32,11 @@ impl Version {
     }
 
     fn read(reader: &mut Reader) -> Decoded<Version> {
-        Ok(Version { dot: Dot::read(reader)?, stamp: Stamp(reader.u64()?), payload: Payload::read(reader)? })
+        Ok(Version {
+            dot: Dot::read(reader)?,
+            stamp: Stamp(reader.u64()?),
+            payload: Payload::read(reader)?,
+        })
     }
 }
 
@@ -44,7 +48,9 @@ pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
 
 /// Reads what [`put_versions`] wrote.
 pub fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C> {
-    (0..reader.count()?).map(|_| Version::read(reader)).collect()
+    (0..reader.count()?)
+        .map(|_| Version::read(reader))
+        .collect()
 }
 
 /// The live versions of a row, ascending by dot. With a head row ride the local facts of its key.
@@ -77,7 +83,10 @@ impl RowChange {
 
     /// Reads what [`RowChange::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<RowChange> {
-        Ok(RowChange { new: read_versions(reader)?, superseded: read_dots(reader)? })
+        Ok(RowChange {
+            new: read_versions(reader)?,
+            superseded: read_dots(reader)?,
+        })
     }
 }
 
@@ -96,7 +105,9 @@ impl Cell {
     /// A cell of these versions.
     pub fn of(versions: impl IntoIterator<Item = Version>) -> Cell {
         let mut cell = Cell::default();
-        versions.into_iter().for_each(|version| cell.insert(version));
+        versions
+            .into_iter()
+            .for_each(|version| cell.insert(version));
         cell
     }
 
@@ -104,9 +115,17 @@ impl Cell {
     /// go.
     pub fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
         let stays = |version: &&Version| {
-            copies.iter().all(|(cell, known)| cell.shows(version.dot, *known) || !known.contains(version.dot))
+            copies.iter().all(|(cell, known)| {
+                cell.shows(version.dot, *known) || !known.contains(version.dot)
+            })
         };
-        Cell::of(copies.iter().flat_map(|(cell, _)| &cell.versions).filter(stays).cloned())
+        Cell::of(
+            copies
+                .iter()
+                .flat_map(|(cell, _)| &cell.versions)
+                .filter(stays)
+                .cloned(),
+        )
     }
 
     /// True when no version is left: to other replicas the row is not there.
@@ -126,7 +145,10 @@ impl Cell {
 
     /// The same versions with other local facts.
     pub fn with_local(&self, local: Local) -> Cell {
-        let mut cell = Cell { versions: self.versions.clone(), local: None };
+        let mut cell = Cell {
+            versions: self.versions.clone(),
+            local: None,
+        };
         cell.set_local(Some(Box::new(local)));
         cell
     }
@@ -138,16 +160,20 @@ impl Cell {
 
     /// The contexts of what ended the key's collections and is not forgotten yet.
     pub fn cleared(&self) -> impl Iterator<Item = (Dot, &Clock)> {
-        self.versions.iter().filter_map(|version| match &version.payload {
-            Payload::Cleared(clock) => Some((version.dot, clock)),
-            _ => None,
-        })
+        self.versions
+            .iter()
+            .filter_map(|version| match &version.payload {
+                Payload::Cleared(clock) => Some((version.dot, clock)),
+                _ => None,
+            })
     }
 
     /// Of a head row: all that it hides of the key's other rows, which nearly always is nothing.
     pub fn hides(&self) -> Option<Cow<'_, Clock>> {
         let hidden = self.local.as_ref().and_then(|local| local.hidden.as_ref());
-        let mut all = hidden.into_iter().chain(self.cleared().map(|(_, clock)| clock));
+        let mut all = hidden
+            .into_iter()
+            .chain(self.cleared().map(|(_, clock)| clock));
         let first = all.next()?;
         Some(all.fold(Cow::Borrowed(first), |mut hides, more| {
             hides.to_mut().join(more);
@@ -167,7 +193,9 @@ impl Cell {
 
     /// Those that are whole values: of a string several lie beside each other where none replaced the others.
     pub fn values(&self) -> impl Iterator<Item = &Version> {
-        self.versions.iter().filter(|version| matches!(version.payload, Payload::Value(_)))
+        self.versions
+            .iter()
+            .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
     /// Their dots, ascending.
@@ -188,7 +216,10 @@ impl Cell {
     /// Adds a version; one with the same dot is the same version.
     pub fn insert(&mut self, version: Version) {
         // Nearly always the only one: no search.
-        match self.versions.binary_search_by_key(&version.dot, |held| held.dot) {
+        match self
+            .versions
+            .binary_search_by_key(&version.dot, |held| held.dot)
+        {
             Ok(_) => {}
             Err(at) => self.versions.insert(at, version),
         }
@@ -196,7 +227,10 @@ impl Cell {
 
     /// Takes a version out.
     pub fn remove(&mut self, dot: Dot) -> Option<Version> {
-        let at = self.versions.iter().position(|version| version.dot == dot)?;
+        let at = self
+            .versions
+            .iter()
+            .position(|version| version.dot == dot)?;
         Some(self.versions.remove(at))
     }
 
@@ -226,8 +260,15 @@ impl Cell {
     /// Merges a peer's cell, given all that the peer knows: keep what both have, what is mine and unknown to the peer,
     /// what is the peer's and unknown to me. What a clear hides at the peer counts as gone there, swept or not. Joining the
     /// clocks is for whoever has compared the whole region (see rule 1 (clock join)).
-    pub fn merge(&mut self, clock: &mut Clock, clear: Option<&Clock>, theirs: &Cell, peer: Known<'_>) {
-        self.versions.retain(|mine| theirs.shows(mine.dot, peer) || !peer.contains(mine.dot));
+    pub fn merge(
+        &mut self,
+        clock: &mut Clock,
+        clear: Option<&Clock>,
+        theirs: &Cell,
+        peer: Known<'_>,
+    ) {
+        self.versions
+            .retain(|mine| theirs.shows(mine.dot, peer) || !peer.contains(mine.dot));
         for version in &theirs.versions {
             if !peer.clears(version.dot) && !(Known { clock, clear }).contains(version.dot) {
                 self.insert(version.clone());
@@ -241,9 +282,14 @@ impl Cell {
     /// is gone, swept or not.
     pub fn answer(&self, known: Known<'_>, theirs: &[Dot]) -> RowAnswer {
         let lacking = |mine: &&Version| !theirs.contains(&mine.dot) && !known.clears(mine.dot);
-        let mut answer =
-            RowAnswer { digest: self.local.as_ref().map_or(0, |local| local.digest()), ..RowAnswer::default() };
-        answer.change.new.extend(self.versions.iter().filter(lacking).cloned());
+        let mut answer = RowAnswer {
+            digest: self.local.as_ref().map_or(0, |local| local.digest()),
+            ..RowAnswer::default()
+        };
+        answer
+            .change
+            .new
+            .extend(self.versions.iter().filter(lacking).cloned());
         for dot in theirs.iter().filter(|dot| !self.shows(**dot, known)) {
             if known.contains(*dot) {
                 answer.change.superseded.push(*dot);
@@ -262,7 +308,9 @@ impl Cell {
         let unseen = |mine: &&Version| answer.unseen.contains(&mine.dot) && !known.clears(mine.dot);
         RowChange {
             new: self.versions.iter().filter(unseen).cloned().collect(),
-            superseded: named.filter(|dot| known.contains(*dot) && !self.shows(*dot, known)).collect(),
+            superseded: named
+                .filter(|dot| known.contains(*dot) && !self.shows(*dot, known))
+                .collect(),
         }
     }
 
@@ -314,7 +362,11 @@ mod tests {
     }
 
     fn version(counter: u64) -> Version {
-        Version { dot: dot(counter), stamp: Stamp::at(counter), payload: Payload::Value(Value::plain("v".into())) }
+        Version {
+            dot: dot(counter),
+            stamp: Stamp::at(counter),
+            payload: Payload::Value(Value::plain("v".into())),
+        }
     }
 
     fn cell(counters: impl IntoIterator<Item = u64>) -> Cell {
@@ -357,8 +409,15 @@ mod tests {
         let (mut cell, mut clock) = (cell([1, 2]), clock([1, 2]));
         assert!(cell.apply(&mut clock, None, &change(&[4], &[1, 3])));
         assert_eq!(cell.dots().collect::<Vec<_>>(), [dot(2), dot(4)]);
-        assert!([1, 2, 3, 4].iter().all(|counter| clock.contains(dot(*counter))));
-        assert!(!cell.apply(&mut clock, None, &change(&[4], &[1, 3])), "twice is once");
+        assert!(
+            [1, 2, 3, 4]
+                .iter()
+                .all(|counter| clock.contains(dot(*counter)))
+        );
+        assert!(
+            !cell.apply(&mut clock, None, &change(&[4], &[1, 3])),
+            "twice is once"
+        );
     }
 
     #[test]
@@ -380,7 +439,15 @@ mod tests {
     fn a_merge_keeps_what_both_have_and_what_the_other_has_not_seen() {
         let (mut mine, mut known) = (cell([1, 2, 3]), clock([1, 2, 3, 4]));
         let (theirs, peer) = (cell([1, 4, 5]), clock([1, 2, 4, 5]));
-        mine.merge(&mut known, None, &theirs, Known { clock: &peer, clear: None });
+        mine.merge(
+            &mut known,
+            None,
+            &theirs,
+            Known {
+                clock: &peer,
+                clear: None,
+            },
+        );
         // 2 is gone there, 4 is gone here, 3 is unknown there, 5 is new here.
         assert_eq!(mine.dots().collect::<Vec<_>>(), [dot(1), dot(3), dot(5)]);
         assert!(known.contains(dot(5)));
@@ -389,17 +456,35 @@ mod tests {
     #[test]
     fn an_answer_says_what_is_lacking_what_is_gone_and_what_is_unseen() {
         let (held, known) = (cell([1, 4, 5]), clock([1, 2, 4, 5]));
-        let answer = held.answer(Known { clock: &known, clear: None }, &[dot(1), dot(2), dot(3)]);
+        let answer = held.answer(
+            Known {
+                clock: &known,
+                clear: None,
+            },
+            &[dot(1), dot(2), dot(3)],
+        );
         assert_eq!(answer.change, change(&[4, 5], &[2]));
         assert_eq!(answer.unseen.as_slice(), [dot(3)]);
         let (asking, clock) = (cell([1, 2, 3]), clock([1, 2, 3, 4]));
-        assert_eq!(asking.reply(Known { clock: &clock, clear: None }, &answer), change(&[3], &[4]));
+        assert_eq!(
+            asking.reply(
+                Known {
+                    clock: &clock,
+                    clear: None
+                },
+                &answer
+            ),
+            change(&[3], &[4])
+        );
     }
 
     #[test]
     fn what_a_clear_hides_is_neither_answered_nor_merged() {
         let (held, known, hidden) = (cell([1, 2]), clock([1, 2]), clock([1]));
-        let peer = Known { clock: &known, clear: Some(&hidden) };
+        let peer = Known {
+            clock: &known,
+            clear: Some(&hidden),
+        };
         assert_eq!(held.answer(peer, &[]).change, change(&[2], &[]));
         assert_eq!(held.answer(peer, &[dot(1)]).change, change(&[2], &[1]));
         let (mut mine, mut seen) = (cell([1]), clock([1]));
@@ -415,10 +500,30 @@ mod tests {
     fn what_an_own_clear_hides_is_neither_taken_over_nor_replied() {
         let (held, known, hidden) = (cell([1, 2]), clock([1, 2]), clock([1]));
         let (mut mine, mut seen) = (Cell::default(), Clock::new());
-        mine.merge(&mut seen, Some(&hidden), &held, Known { clock: &known, clear: None });
+        mine.merge(
+            &mut seen,
+            Some(&hidden),
+            &held,
+            Known {
+                clock: &known,
+                clear: None,
+            },
+        );
         assert_eq!(mine, cell([2]));
-        let unseen = RowAnswer { unseen: [dot(1), dot(2)].into_iter().collect(), ..RowAnswer::default() };
-        assert_eq!(held.reply(Known { clock: &known, clear: Some(&hidden) }, &unseen), change(&[2], &[1]));
+        let unseen = RowAnswer {
+            unseen: [dot(1), dot(2)].into_iter().collect(),
+            ..RowAnswer::default()
+        };
+        assert_eq!(
+            held.reply(
+                Known {
+                    clock: &known,
+                    clear: Some(&hidden)
+                },
+                &unseen
+            ),
+            change(&[2], &[1])
+        );
     }
 
     fn any_version() -> impl Strategy<Value = Version> {
@@ -464,7 +569,10 @@ mod tests {
     #[test]
     fn one_dot_is_one_version_whatever_comes_under_its_name() {
         let mut cell = cell([1]);
-        cell.insert(Version { payload: Payload::Run(Run::of(None, 1)), ..version(1) });
+        cell.insert(Version {
+            payload: Payload::Run(Run::of(None, 1)),
+            ..version(1)
+        });
         assert_eq!(cell.versions(), [version(1)]);
         assert_eq!(cell.remove(dot(1)), Some(version(1)));
         assert_eq!(cell.remove(dot(1)), None);

@@ -30,7 +30,8 @@ impl Clock {
 
     /// Whether `dot` is in.
     pub fn contains(&self, dot: Dot) -> bool {
-        self.intervals(dot.actor).is_some_and(|intervals| holds(intervals, dot.counter, dot.counter))
+        self.intervals(dot.actor)
+            .is_some_and(|intervals| holds(intervals, dot.counter, dot.counter))
     }
 
     /// Adds a dot; says whether it was new.
@@ -58,7 +59,9 @@ impl Clock {
         for (actor, intervals) in &other.actors {
             match self.actors.iter_mut().find(|(id, _)| id == actor) {
                 Some((_, mine)) if intervals.len() > FEW => *mine = merged(mine, intervals),
-                _ => intervals.iter().for_each(|(low, high)| _ = self.add_interval(*actor, *low, *high)),
+                _ => intervals
+                    .iter()
+                    .for_each(|(low, high)| _ = self.add_interval(*actor, *low, *high)),
             }
         }
     }
@@ -67,11 +70,17 @@ impl Clock {
     pub fn without(&self, other: &Clock) -> Clock {
         let mut left = Clock::new();
         for (actor, intervals) in &self.actors {
-            let taken = other.intervals(*actor).map_or(&[][..], |taken| taken.as_slice());
+            let taken = other
+                .intervals(*actor)
+                .map_or(&[][..], |taken| taken.as_slice());
             for (low, high) in intervals {
                 let mut from = *low;
                 let begin = taken.partition_point(|(_, last)| last < low);
-                for (first, last) in taken.iter().skip(begin).take_while(|(first, _)| first <= high) {
+                for (first, last) in taken
+                    .iter()
+                    .skip(begin)
+                    .take_while(|(first, _)| first <= high)
+                {
                     left.add_interval(*actor, from, first.saturating_sub(1));
                     from = last.saturating_add(1);
                 }
@@ -84,14 +93,20 @@ impl Clock {
     /// Whether every dot of `other` is in.
     pub fn covers(&self, other: &Clock) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
-            let Some(mine) = self.intervals(*actor) else { return theirs.is_empty() };
+            let Some(mine) = self.intervals(*actor) else {
+                return theirs.is_empty();
+            };
             theirs.iter().all(|(low, high)| holds(mine, *low, *high))
         })
     }
 
     /// Whether every dot of `other` that `actor` gave up to `counter` is in.
     pub fn covers_until(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
-        let theirs = other.intervals(actor).into_iter().flatten().filter(|(low, _)| *low <= counter);
+        let theirs = other
+            .intervals(actor)
+            .into_iter()
+            .flatten()
+            .filter(|(low, _)| *low <= counter);
         let mine = self.intervals(actor);
         theirs
             .map(|(low, high)| (*low, counter.min(*high)))
@@ -100,28 +115,41 @@ impl Clock {
 
     /// The highest counter of `actor` that is in; 0 if none is.
     pub fn highest(&self, actor: ActorId) -> u64 {
-        self.intervals(actor).and_then(|intervals| intervals.last()).map_or(0, |(_, high)| *high)
+        self.intervals(actor)
+            .and_then(|intervals| intervals.last())
+            .map_or(0, |(_, high)| *high)
     }
 
     /// Whether any counter of `actor` from `first` to `last` is in.
     pub fn touches(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
         let meets = |(low, high): &(u64, u64)| *low <= last && first <= *high;
-        first <= last && self.intervals(actor).is_some_and(|intervals| intervals.iter().any(meets))
+        first <= last
+            && self
+                .intervals(actor)
+                .is_some_and(|intervals| intervals.iter().any(meets))
     }
 
     /// Every actor with its intervals, ascending.
     pub fn iter(&self) -> impl Iterator<Item = (ActorId, &[(u64, u64)])> {
-        self.actors.iter().map(|(actor, intervals)| (*actor, intervals.as_slice()))
+        self.actors
+            .iter()
+            .map(|(actor, intervals)| (*actor, intervals.as_slice()))
     }
 
     /// How many intervals there are: the size of the clock.
     pub fn len_intervals(&self) -> usize {
-        self.actors.iter().map(|(_, intervals)| intervals.len()).sum()
+        self.actors
+            .iter()
+            .map(|(_, intervals)| intervals.len())
+            .sum()
     }
 
     fn intervals(&self, actor: ActorId) -> Option<&Intervals> {
         // Clocks name a handful of actors: a walk beats a search.
-        self.actors.iter().find(|(id, _)| *id == actor).map(|(_, intervals)| intervals)
+        self.actors
+            .iter()
+            .find(|(id, _)| *id == actor)
+            .map(|(_, intervals)| intervals)
     }
 
     /// Appends the clock: per actor its id and its intervals as differences.
@@ -157,14 +185,23 @@ fn read_intervals(reader: &mut Reader) -> Decoded<Intervals> {
     let mut intervals = Intervals::new();
     for _ in 0..reader.count()? {
         let last: Option<u64> = intervals.last().map(|(_, high)| *high);
-        let low = last.unwrap_or(0).checked_add(reader.varint()?).ok_or(DecodeError::Invalid("clock"))?;
-        let high = low.checked_add(reader.varint()?).ok_or(DecodeError::Invalid("clock"))?;
+        let low = last
+            .unwrap_or(0)
+            .checked_add(reader.varint()?)
+            .ok_or(DecodeError::Invalid("clock"))?;
+        let high = low
+            .checked_add(reader.varint()?)
+            .ok_or(DecodeError::Invalid("clock"))?;
         if last.is_some_and(|last| low - last < 2) {
             return Err(DecodeError::Invalid("clock"));
         }
         intervals.push((low, high));
     }
-    if intervals.is_empty() { Err(DecodeError::Invalid("clock")) } else { Ok(intervals) }
+    if intervals.is_empty() {
+        Err(DecodeError::Invalid("clock"))
+    } else {
+        Ok(intervals)
+    }
 }
 
 impl FromIterator<Dot> for Clock {
@@ -185,13 +222,23 @@ const FEW: usize = 8;
 fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
     // The last interval is where nearly every question ends.
     let last = intervals.last().filter(|(from, _)| *from <= low);
-    let holding = last.or_else(|| intervals.get(intervals.partition_point(|(from, _)| *from <= low).checked_sub(1)?));
+    let holding = last.or_else(|| {
+        intervals.get(
+            intervals
+                .partition_point(|(from, _)| *from <= low)
+                .checked_sub(1)?,
+        )
+    });
     holding.is_some_and(|(_, to)| high <= *to)
 }
 
 /// All of two lists of intervals.
 fn merged(one: &Intervals, other: &Intervals) -> Intervals {
-    let (mut all, mut one, mut other) = (Intervals::new(), one.iter().peekable(), other.iter().peekable());
+    let (mut all, mut one, mut other) = (
+        Intervals::new(),
+        one.iter().peekable(),
+        other.iter().peekable(),
+    );
     loop {
         let next = match (one.peek(), other.peek()) {
             (Some(mine), Some(theirs)) if theirs < mine => other.next(),
@@ -289,8 +336,13 @@ mod tests {
     fn model(parts: &[(u64, u64, u64)]) -> (Clock, BTreeSet<Dot>) {
         let (mut clock, mut set) = (Clock::new(), BTreeSet::new());
         for (actor, low, more) in parts {
-            let fresh = (*low..=low + more).filter(|n| set.insert(dot(*actor, *n))).count();
-            assert_eq!(clock.add_interval(ActorId(*actor), *low, low + more), fresh > 0);
+            let fresh = (*low..=low + more)
+                .filter(|n| set.insert(dot(*actor, *n)))
+                .count();
+            assert_eq!(
+                clock.add_interval(ActorId(*actor), *low, low + more),
+                fresh > 0
+            );
         }
         (clock, set)
     }
@@ -361,8 +413,14 @@ mod tests {
     fn a_clear_hides_all_only_where_it_covers_everything_known() {
         let clear: Clock = [dot(1, 1), dot(1, 2), dot(2, 1)].into_iter().collect();
         assert!(clear_hides_all(&Clock::new(), &clear));
-        assert!(clear_hides_all(&[dot(1, 2), dot(2, 1)].into_iter().collect(), &clear));
-        assert!(!clear_hides_all(&[dot(1, 2), dot(2, 2)].into_iter().collect(), &clear));
+        assert!(clear_hides_all(
+            &[dot(1, 2), dot(2, 1)].into_iter().collect(),
+            &clear
+        ));
+        assert!(!clear_hides_all(
+            &[dot(1, 2), dot(2, 2)].into_iter().collect(),
+            &clear
+        ));
         assert!(!clear_hides_all(&[dot(3, 1)].into_iter().collect(), &clear));
     }
 
@@ -376,14 +434,22 @@ mod tests {
         assert!(odd.covers(&odd.clone()) && !odd.covers(&even));
         assert_eq!(odd.without(&even), odd);
         even.join(&odd);
-        assert_eq!(even.iter().next(), Some((ActorId(1), &[(1, 2 * ROWS - 1)][..])));
+        assert_eq!(
+            even.iter().next(),
+            Some((ActorId(1), &[(1, 2 * ROWS - 1)][..]))
+        );
         assert!(even.without(&odd).len_intervals() as u64 == ROWS - 1);
     }
 
     #[test]
     fn the_largest_counter_has_its_place() {
-        let mut clock: Clock = [dot(1, u64::MAX), dot(1, u64::MAX - 2), dot(1, 0)].into_iter().collect();
+        let mut clock: Clock = [dot(1, u64::MAX), dot(1, u64::MAX - 2), dot(1, 0)]
+            .into_iter()
+            .collect();
         assert!(clock.add(dot(1, u64::MAX - 1)) && !clock.add(dot(1, u64::MAX)));
-        assert_eq!(clock.iter().next(), Some((ActorId(1), &[(0, 0), (u64::MAX - 2, u64::MAX)][..])));
+        assert_eq!(
+            clock.iter().next(),
+            Some((ActorId(1), &[(0, 0), (u64::MAX - 2, u64::MAX)][..]))
+        );
     }
 }

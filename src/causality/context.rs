@@ -25,7 +25,10 @@ pub struct ContextKey([u8; 32]);
 impl ContextKey {
     /// Derives it from the cluster's secret.
     pub fn derive(secret: &[u8]) -> Self {
-        ContextKey(blake3::derive_key("redynamo 2026-11 client context", secret))
+        ContextKey(blake3::derive_key(
+            "redynamo 2026-11 client context",
+            secret,
+        ))
     }
 }
 
@@ -69,8 +72,14 @@ impl Context {
                 seen.note(run, version.dot.counter, state.sum);
             }
         }
-        let named = versions.iter().filter(|version| !matches!(version.payload, Payload::Cleared(_)));
-        Context { dots: named.map(|version| version.dot).collect(), seen, clear: None }
+        let named = versions
+            .iter()
+            .filter(|version| !matches!(version.payload, Payload::Cleared(_)));
+        Context {
+            dots: named.map(|version| version.dot).collect(),
+            seen,
+            clear: None,
+        }
     }
 
     /// As text for a client: lower-case hex.
@@ -82,9 +91,18 @@ impl Context {
     }
 
     /// What a client gave back, if it is ours and was given for this key.
-    pub fn open(text: &[u8], sealer: &Sealer, db: Db, name: &[u8]) -> Result<Context, ContextError> {
+    pub fn open(
+        text: &[u8],
+        sealer: &Sealer,
+        db: Db,
+        name: &[u8],
+    ) -> Result<Context, ContextError> {
         let raw = from_hex(text).ok_or(ContextError::Malformed)?;
-        let split = raw.len().checked_sub(TAG_BYTES).filter(|at| *at > 0).ok_or(ContextError::Malformed)?;
+        let split = raw
+            .len()
+            .checked_sub(TAG_BYTES)
+            .filter(|at| *at > 0)
+            .ok_or(ContextError::Malformed)?;
         let (body, given) = raw.split_at(split);
         // blake3's own comparison takes the same time wherever the first difference lies.
         let expected = blake3::Hash::from_bytes(padded(&tag(sealer, db, name, body)));
@@ -96,7 +114,11 @@ impl Context {
 
     /// What a seal covers.
     pub fn body(&self) -> Vec<u8> {
-        let mut out = vec![if self.clear.is_some() { FORMAT_OF_COLLECTION } else { FORMAT }];
+        let mut out = vec![if self.clear.is_some() {
+            FORMAT_OF_COLLECTION
+        } else {
+            FORMAT
+        }];
         put_dots(&mut out, &self.dots);
         self.seen.put(&mut out);
         self.clear.iter().for_each(|clear| clear.put(&mut out));
@@ -108,7 +130,9 @@ impl Context {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;
         let (dots, seen) = (read_dots(&mut reader)?, Seen::read(&mut reader)?);
-        let clear = of_collection.then(|| Clock::read(&mut reader)).transpose()?;
+        let clear = of_collection
+            .then(|| Clock::read(&mut reader))
+            .transpose()?;
         let context = Context { dots, seen, clear };
         reader.finish()?;
         Ok(context)
@@ -137,7 +161,12 @@ fn to_hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     bytes
         .iter()
-        .flat_map(|byte| [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]])
+        .flat_map(|byte| {
+            [
+                DIGITS[usize::from(byte >> 4)],
+                DIGITS[usize::from(byte & 15)],
+            ]
+        })
         .map(char::from)
         .collect()
 }
@@ -147,7 +176,9 @@ fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(2) {
         return None;
     }
-    text.chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
+    text.chunks_exact(2)
+        .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
+        .collect()
 }
 
 #[cfg(test)]
@@ -159,28 +190,45 @@ mod tests {
         let mut seen = Seen::default();
         seen.note(Dot::new(ActorId(7), 3), 9, -4);
         let clear = Some([Dot::new(ActorId(7), 8)].into_iter().collect());
-        Context { dots: vec![Dot::new(ActorId(7), 9), Dot::new(ActorId(8), 1)], seen, clear }
+        Context {
+            dots: vec![Dot::new(ActorId(7), 9), Dot::new(ActorId(8), 1)],
+            seen,
+            clear,
+        }
     }
 
     fn sealer(cluster: u64, secret: &[u8]) -> Sealer {
-        Sealer { cluster: ClusterId(cluster), key: ContextKey::derive(secret) }
+        Sealer {
+            cluster: ClusterId(cluster),
+            key: ContextKey::derive(secret),
+        }
     }
 
     #[test]
     fn a_context_comes_back_as_it_was_given() {
         let text = sample().seal(&sealer(5, b"secret"), Db(0), b"k");
-        assert_eq!(Context::open(text.as_bytes(), &sealer(5, b"secret"), Db(0), b"k"), Ok(sample()));
+        assert_eq!(
+            Context::open(text.as_bytes(), &sealer(5, b"secret"), Db(0), b"k"),
+            Ok(sample())
+        );
     }
 
     #[test]
     fn a_context_of_another_key_database_cluster_or_secret_is_foreign() {
         let ours = sealer(5, b"secret");
         let text = sample().seal(&ours, Db(0), b"k");
-        let open = |sealer: &Sealer, db, name: &[u8]| Context::open(text.as_bytes(), sealer, db, name);
+        let open =
+            |sealer: &Sealer, db, name: &[u8]| Context::open(text.as_bytes(), sealer, db, name);
         assert_eq!(open(&ours, Db(0), b"l"), Err(ContextError::Foreign));
         assert_eq!(open(&ours, Db(1), b"k"), Err(ContextError::Foreign));
-        assert_eq!(open(&sealer(6, b"secret"), Db(0), b"k"), Err(ContextError::Foreign));
-        assert_eq!(open(&sealer(5, b"other"), Db(0), b"k"), Err(ContextError::Foreign));
+        assert_eq!(
+            open(&sealer(6, b"secret"), Db(0), b"k"),
+            Err(ContextError::Foreign)
+        );
+        assert_eq!(
+            open(&sealer(5, b"other"), Db(0), b"k"),
+            Err(ContextError::Foreign)
+        );
     }
 
     #[test]

@@ -21,7 +21,10 @@ use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
 /// dot that began them, whose actor gave every later dot of the run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
-    #[expect(clippy::box_collection, reason = "nearly every value has seen no run, and values are many")]
+    #[expect(
+        clippy::box_collection,
+        reason = "nearly every value has seen no run, and values are many"
+    )]
     runs: Option<Box<Vec<(Dot, u64, i128)>>>,
 }
 
@@ -49,12 +52,16 @@ impl Seen {
 
     /// Merges what another version has seen.
     pub fn merge(&mut self, other: &Seen) {
-        other.iter().for_each(|(run, counter, sum)| self.note(*run, *counter, *sum));
+        other
+            .iter()
+            .for_each(|(run, counter, sum)| self.note(*run, *counter, *sum));
     }
 
     /// What was seen of `run`: counter and sum.
     pub fn of(&self, run: Dot) -> Option<(u64, i128)> {
-        self.iter().find(|(name, ..)| *name == run).map(|(_, counter, sum)| (*counter, *sum))
+        self.iter()
+            .find(|(name, ..)| *name == run)
+            .map(|(_, counter, sum)| (*counter, *sum))
     }
 
     /// Lets go of what `keep` does not ask for.
@@ -119,7 +126,9 @@ pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone
 /// What the values and voids among `versions` have seen, together.
 pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     let mut seen = Seen::default();
-    versions.filter_map(seen_in).for_each(|more| seen.merge(more));
+    versions
+        .filter_map(seen_in)
+        .for_each(|more| seen.merge(more));
     seen
 }
 
@@ -136,20 +145,28 @@ pub fn total<'a>(runs: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option
 }
 
 /// The runs that count, in the order of their dots: what each has added up to, and what of that had been replaced.
-pub fn counted<'a>(runs: impl Iterator<Item = &'a Version>, seen: &Seen) -> impl Iterator<Item = (i128, Option<i128>)> {
+pub fn counted<'a>(
+    runs: impl Iterator<Item = &'a Version>,
+    seen: &Seen,
+) -> impl Iterator<Item = (i128, Option<i128>)> {
     let mut live: SmallVec<[(Dot, u64, i128); 4]> = SmallVec::new();
     for version in runs {
-        let Some((run, Run { sum, .. })) = run_of(version) else { continue };
+        let Some((run, Run { sum, .. })) = run_of(version) else {
+            continue;
+        };
         match live.iter_mut().find(|(name, ..)| *name == run) {
-            Some(known) if known.1 < version.dot.counter => *known = (run, version.dot.counter, *sum),
+            Some(known) if known.1 < version.dot.counter => {
+                *known = (run, version.dot.counter, *sum)
+            }
             Some(_) => {}
             None => live.push((run, version.dot.counter, *sum)),
         }
     }
-    live.into_iter().filter_map(move |(run, counter, sum)| match seen.of(run) {
-        Some((covered, _)) if counter <= covered => None,
-        replaced => Some((sum, replaced.map(|(_, sum)| sum))),
-    })
+    live.into_iter()
+        .filter_map(move |(run, counter, sum)| match seen.of(run) {
+            Some((covered, _)) if counter <= covered => None,
+            replaced => Some((sum, replaced.map(|(_, sum)| sum))),
+        })
 }
 
 #[cfg(test)]
@@ -168,7 +185,11 @@ mod tests {
     }
 
     fn version(dot: Dot, payload: Payload) -> Version {
-        Version { dot, stamp: Stamp::default(), payload }
+        Version {
+            dot,
+            stamp: Stamp::default(),
+            payload,
+        }
     }
 
     fn run(counter: u64, first: Option<u64>, sum: i128) -> Version {
@@ -177,12 +198,19 @@ mod tests {
 
     fn seen(runs: &[(u64, u64, i128)]) -> Seen {
         let mut seen = Seen::default();
-        runs.iter().for_each(|(run, counter, sum)| seen.note(dot(*run), *counter, *sum));
+        runs.iter()
+            .for_each(|(run, counter, sum)| seen.note(dot(*run), *counter, *sum));
         seen
     }
 
     fn value(counter: u64, seen: Seen) -> Version {
-        version(dot(counter), Payload::Value(Value { seen, ..Value::plain(Bytes::new()) }))
+        version(
+            dot(counter),
+            Payload::Value(Value {
+                seen,
+                ..Value::plain(Bytes::new())
+            }),
+        )
     }
 
     #[test]
@@ -190,7 +218,10 @@ mod tests {
         let none = Seen::default();
         assert_eq!(total([].iter(), &none), None);
         assert_eq!(total([run(1, None, 0)].iter(), &none), Some(0));
-        assert_eq!(total([run(1, None, 5), run(7, Some(2), -2)].iter(), &none), Some(3));
+        assert_eq!(
+            total([run(1, None, 5), run(7, Some(2), -2)].iter(), &none),
+            Some(3)
+        );
         assert_eq!(total([value(1, Seen::default())].iter(), &none), None);
     }
 
@@ -203,17 +234,35 @@ mod tests {
 
     #[test]
     fn what_was_seen_counts_no_more_and_what_came_after_does() {
-        assert_eq!(total([run(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])), Some(5));
-        assert_eq!(total([run(3, Some(1), 4)].iter(), &seen(&[(1, 3, 4)])), None, "covered");
-        assert_eq!(total([run(2, Some(1), 3)].iter(), &seen(&[(1, 3, 4)])), None, "covered by a later one");
-        assert_eq!(total([run(5, Some(1), 9)].iter(), &seen(&[(2, 3, 4)])), Some(9), "another run");
+        assert_eq!(
+            total([run(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])),
+            Some(5)
+        );
+        assert_eq!(
+            total([run(3, Some(1), 4)].iter(), &seen(&[(1, 3, 4)])),
+            None,
+            "covered"
+        );
+        assert_eq!(
+            total([run(2, Some(1), 3)].iter(), &seen(&[(1, 3, 4)])),
+            None,
+            "covered by a later one"
+        );
+        assert_eq!(
+            total([run(5, Some(1), 9)].iter(), &seen(&[(2, 3, 4)])),
+            Some(9),
+            "another run"
+        );
     }
 
     #[test]
     fn of_two_sums_the_later_is_remembered_not_the_larger() {
         let mut one = seen(&[(1, 3, 9)]);
         one.merge(&seen(&[(1, 4, 2), (6, 6, 1)]));
-        assert_eq!((one.of(dot(1)), one.of(dot(6)), one.of(dot(7))), (Some((4, 2)), Some((6, 1)), None));
+        assert_eq!(
+            (one.of(dot(1)), one.of(dot(6)), one.of(dot(7))),
+            (Some((4, 2)), Some((6, 1)), None)
+        );
         one.merge(&seen(&[(1, 3, 9)]));
         assert_eq!(one.of(dot(1)), Some((4, 2)));
     }
@@ -227,20 +276,29 @@ mod tests {
             run(9, None, 1),
         ];
         assert_eq!(seen_over(versions.iter()), seen(&[(1, 3, 4), (2, 2, 1)]));
-        assert_eq!(seen_by_replacing(versions.iter()), seen(&[(1, 8, 7), (2, 2, 1), (9, 9, 1)]));
+        assert_eq!(
+            seen_by_replacing(versions.iter()),
+            seen(&[(1, 8, 7), (2, 2, 1), (9, 9, 1)])
+        );
     }
 
     #[test]
     fn a_run_is_named_by_its_first_dot() {
         assert_eq!(run_of(&run(4, None, 1)).map(|(name, _)| name), Some(dot(4)));
-        assert_eq!(run_of(&run(4, Some(2), 1)).map(|(name, _)| name), Some(dot(2)));
+        assert_eq!(
+            run_of(&run(4, Some(2), 1)).map(|(name, _)| name),
+            Some(dot(2))
+        );
         assert_eq!(run_of(&value(4, Seen::default())), None);
     }
 
     #[test]
     fn sums_from_untrusted_bytes_saturate() {
         let row = [run(2, None, i128::MAX), run(4, Some(3), i128::MAX)];
-        assert_eq!(total(row.iter(), &seen(&[(3, 3, i128::MIN)])), Some(i128::MAX));
+        assert_eq!(
+            total(row.iter(), &seen(&[(3, 3, i128::MIN)])),
+            Some(i128::MAX)
+        );
     }
 
     #[test]
@@ -260,7 +318,9 @@ mod tests {
     /// A run has one sum at each of its dots.
     fn noted(notes: &[(Dot, u64)]) -> Seen {
         let mut seen = Seen::default();
-        notes.iter().for_each(|(run, counter)| seen.note(*run, *counter, i128::from(*counter * 7 % 5) - 2));
+        notes
+            .iter()
+            .for_each(|(run, counter)| seen.note(*run, *counter, i128::from(*counter * 7 % 5) - 2));
         seen
     }
 

@@ -30,7 +30,10 @@ impl Dot {
 
     /// Reads what [`Dot::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Dot> {
-        Ok(Dot { actor: ActorId(reader.u64()?), counter: reader.varint()? })
+        Ok(Dot {
+            actor: ActorId(reader.u64()?),
+            counter: reader.varint()?,
+        })
     }
 }
 

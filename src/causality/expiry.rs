@@ -42,12 +42,20 @@ impl Deadline {
 }
 
 /// Stands among an expiry's generations for the key as a whole.
-pub const WHOLE: Dot = Dot { actor: ActorId(0), counter: 0 };
+pub const WHOLE: Dot = Dot {
+    actor: ActorId(0),
+    counter: 0,
+};
 
 /// The deadline of what has no generations of its own: a collection, a counter without a base.
 pub fn of_whole(row: &[Version]) -> Deadline {
-    let binds = |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE);
-    expiries(row).filter(binds).map(|expiry| Deadline::from(expiry.deadline)).max().unwrap_or(Deadline::Never)
+    let binds =
+        |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE);
+    expiries(row)
+        .filter(binds)
+        .map(|expiry| Deadline::from(expiry.deadline))
+        .max()
+        .unwrap_or(Deadline::Never)
 }
 
 /// The generation of a value: the write that last reset its time to live.
@@ -91,16 +99,33 @@ mod tests {
     }
 
     fn version(counter: u64, payload: Payload) -> Version {
-        Version { dot: dot(counter), stamp: Stamp::at(counter), payload }
+        Version {
+            dot: dot(counter),
+            stamp: Stamp::at(counter),
+            payload,
+        }
     }
 
     fn value(counter: u64, deadline: Option<u64>, generation: Option<Dot>) -> Version {
-        version(counter, Payload::Value(Value { deadline, generation, ..Value::plain("v".into()) }))
+        version(
+            counter,
+            Payload::Value(Value {
+                deadline,
+                generation,
+                ..Value::plain("v".into())
+            }),
+        )
     }
 
     fn expiry(counter: u64, deadline: Option<u64>, generations: &[u64]) -> Version {
         let generations = generations.iter().map(|counter| dot(*counter)).collect();
-        version(counter, Payload::Expiry(Expiry { deadline, generations }))
+        version(
+            counter,
+            Payload::Expiry(Expiry {
+                deadline,
+                generations,
+            }),
+        )
     }
 
     /// The deadline of the value that comes first in its row.
@@ -114,27 +139,60 @@ mod tests {
     #[test]
     fn a_value_ends_when_it_says_unless_an_expiry_names_its_generation() {
         assert_eq!(of_first(&[value(1, Some(50), None)]), Deadline::At(50));
-        assert_eq!(of_first(&[value(1, Some(50), None), expiry(2, Some(20), &[1])]), Deadline::At(20));
-        assert_eq!(of_first(&[value(1, Some(50), None), expiry(2, None, &[1])]), Deadline::Never);
-        assert_eq!(of_first(&[value(3, Some(50), None), expiry(2, Some(20), &[1])]), Deadline::At(50));
-        assert_eq!(of_first(&[value(3, Some(50), Some(dot(1))), expiry(2, Some(20), &[1])]), Deadline::At(20));
-        assert_eq!(of_first(&[value(1, None, None), expiry(2, Some(20), &[])]), Deadline::Never);
+        assert_eq!(
+            of_first(&[value(1, Some(50), None), expiry(2, Some(20), &[1])]),
+            Deadline::At(20)
+        );
+        assert_eq!(
+            of_first(&[value(1, Some(50), None), expiry(2, None, &[1])]),
+            Deadline::Never
+        );
+        assert_eq!(
+            of_first(&[value(3, Some(50), None), expiry(2, Some(20), &[1])]),
+            Deadline::At(50)
+        );
+        assert_eq!(
+            of_first(&[value(3, Some(50), Some(dot(1))), expiry(2, Some(20), &[1])]),
+            Deadline::At(20)
+        );
+        assert_eq!(
+            of_first(&[value(1, None, None), expiry(2, Some(20), &[])]),
+            Deadline::Never
+        );
     }
 
     #[test]
     fn of_several_expiries_the_longest_wins_and_none_beats_all() {
-        let row = [value(1, None, None), expiry(2, Some(20), &[1]), expiry(3, Some(30), &[1, 9])];
+        let row = [
+            value(1, None, None),
+            expiry(2, Some(20), &[1]),
+            expiry(3, Some(30), &[1, 9]),
+        ];
         assert_eq!(of_first(&row), Deadline::At(30));
-        let row = [value(1, None, None), expiry(2, None, &[1]), expiry(3, Some(u64::MAX), &[1])];
+        let row = [
+            value(1, None, None),
+            expiry(2, None, &[1]),
+            expiry(3, Some(u64::MAX), &[1]),
+        ];
         assert_eq!(of_first(&row), Deadline::Never);
     }
 
     #[test]
     fn a_key_lives_as_long_as_its_longest_lived_value_else_as_its_own_expiry_says() {
-        assert_eq!(of_key(&[value(1, Some(50), None), value(2, Some(20), None)]), Deadline::At(50));
-        assert_eq!(of_key(&[value(1, Some(50), None), expiry(2, Some(90), &[])]), Deadline::At(50));
         assert_eq!(
-            of_key(&[expiry(2, Some(20), &[]), expiry(3, Some(90), &[]), expiry(4, None, &[7])]),
+            of_key(&[value(1, Some(50), None), value(2, Some(20), None)]),
+            Deadline::At(50)
+        );
+        assert_eq!(
+            of_key(&[value(1, Some(50), None), expiry(2, Some(90), &[])]),
+            Deadline::At(50)
+        );
+        assert_eq!(
+            of_key(&[
+                expiry(2, Some(20), &[]),
+                expiry(3, Some(90), &[]),
+                expiry(4, None, &[7])
+            ]),
             Deadline::At(90)
         );
         assert_eq!(of_key(&[]), Deadline::Never);

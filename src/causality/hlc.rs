@@ -62,8 +62,16 @@ impl Hlc {
         let mut last = self.0.load(Ordering::Relaxed);
         loop {
             let next = floor.max(last.saturating_add(1));
-            match self.0.compare_exchange_weak(last, next, Ordering::Relaxed, Ordering::Relaxed) {
-                Ok(_) => return Moment { now, stamp: Stamp(next) },
+            match self
+                .0
+                .compare_exchange_weak(last, next, Ordering::Relaxed, Ordering::Relaxed)
+            {
+                Ok(_) => {
+                    return Moment {
+                        now,
+                        stamp: Stamp(next),
+                    };
+                }
                 Err(seen) => last = seen,
             }
         }
@@ -105,7 +113,10 @@ mod tests {
         hlc.tick(1_000);
         assert_eq!(hlc.observe(Stamp::at(1_400), 1_000, 500), Ok(()));
         assert!(hlc.tick(1_000).stamp > Stamp::at(1_400));
-        assert_eq!(hlc.observe(Stamp::at(9_000), 1_000, 500), Err(TooFarAhead { ahead_ms: 8_000 }));
+        assert_eq!(
+            hlc.observe(Stamp::at(9_000), 1_000, 500),
+            Err(TooFarAhead { ahead_ms: 8_000 })
+        );
         assert!(hlc.last() < Stamp::at(9_000));
     }
 

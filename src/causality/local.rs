@@ -79,7 +79,11 @@ impl Local {
 
     /// The same, made if there is nothing yet.
     pub fn part_mut(&mut self, kind: Kind) -> &mut Part {
-        let at = self.parts.iter().position(|part| part.kind >= kind).unwrap_or(self.parts.len());
+        let at = self
+            .parts
+            .iter()
+            .position(|part| part.kind >= kind)
+            .unwrap_or(self.parts.len());
         if self.parts.get(at).is_none_or(|part| part.kind != kind) {
             self.parts.insert(at, Part::new(kind));
         }
@@ -93,7 +97,9 @@ impl Local {
 
     /// The digest of all rows of the key but the head.
     pub fn digest(&self) -> u128 {
-        self.parts.iter().fold(0, |digest, part| digest ^ part.digest)
+        self.parts
+            .iter()
+            .fold(0, |digest, part| digest ^ part.digest)
     }
 
     /// Appends the facts.
@@ -112,9 +118,20 @@ impl Local {
     pub fn read(reader: &mut Reader) -> Decoded<Local> {
         let under = reader.varint()?;
         let is = reader.u8()?;
-        let hidden = if is & HIDDEN == 0 { None } else { Some(Clock::read(reader)?) };
-        let parts = (0..reader.count()?).map(|_| Part::read(reader)).collect::<Decoded<_>>()?;
-        Ok(Local { parts, hidden, remembers: is & REMEMBERS != 0, under })
+        let hidden = if is & HIDDEN == 0 {
+            None
+        } else {
+            Some(Clock::read(reader)?)
+        };
+        let parts = (0..reader.count()?)
+            .map(|_| Part::read(reader))
+            .collect::<Decoded<_>>()?;
+        Ok(Local {
+            parts,
+            hidden,
+            remembers: is & REMEMBERS != 0,
+            under,
+        })
     }
 }
 
@@ -155,7 +172,11 @@ impl Part {
     /// A version with this dot was written at this time.
     pub fn note(&mut self, dot: Dot, ms: u64) {
         self.latest = self.latest.max(ms);
-        match self.highest.iter_mut().find(|(actor, _)| *actor == dot.actor) {
+        match self
+            .highest
+            .iter_mut()
+            .find(|(actor, _)| *actor == dot.actor)
+        {
             Some((_, highest)) => *highest = dot.counter.max(*highest),
             None => self.highest.push((dot.actor, dot.counter)),
         }
@@ -165,7 +186,10 @@ impl Part {
     pub fn reach(&mut self, name: &[u8]) {
         let Some(bounds) = &mut self.bounds else {
             let name = Bytes::copy_from_slice(name);
-            self.bounds = Some(Arc::new(Bounds { first: name.clone(), last: name }));
+            self.bounds = Some(Arc::new(Bounds {
+                first: name.clone(),
+                last: name,
+            }));
             return;
         };
         if name >= &bounds.first[..] && name <= &bounds.last[..] {
@@ -181,12 +205,21 @@ impl Part {
 
     /// Whether `clear` names all that may be there, given all that is known here.
     pub fn lies_within(&self, clear: &Clock, clock: &Clock) -> bool {
-        self.highest.iter().all(|(actor, highest)| clear.covers_until(clock, *actor, *highest))
+        self.highest
+            .iter()
+            .all(|(actor, highest)| clear.covers_until(clock, *actor, *highest))
     }
 
     fn put(&self, out: &mut impl BufMut) {
         out.put_u8(self.kind as u8);
-        for number in [self.rows, self.count, self.side, self.runs, self.ending, self.latest] {
+        for number in [
+            self.rows,
+            self.count,
+            self.side,
+            self.runs,
+            self.ending,
+            self.latest,
+        ] {
             put_varint(out, number);
         }
         if self.ending > 0 {
@@ -219,10 +252,14 @@ impl Part {
         }
         part.digest = reader.u128()?;
         for _ in 0..reader.count()? {
-            part.highest.push((ActorId(reader.u64()?), reader.varint()?));
+            part.highest
+                .push((ActorId(reader.u64()?), reader.varint()?));
         }
         if kind == Kind::List {
-            let bounds = Bounds { first: reader.bytes()?, last: reader.bytes()? };
+            let bounds = Bounds {
+                first: reader.bytes()?,
+                last: reader.bytes()?,
+            };
             part.bounds = (bounds != Bounds::NONE).then(|| Arc::new(bounds));
         }
         Ok(part)
@@ -231,7 +268,10 @@ impl Part {
 
 impl Bounds {
     /// How it is written that there are none: no element has an empty name.
-    const NONE: Bounds = Bounds { first: Bytes::new(), last: Bytes::new() };
+    const NONE: Bounds = Bounds {
+        first: Bytes::new(),
+        last: Bytes::new(),
+    };
 }
 
 #[cfg(test)]
@@ -243,16 +283,39 @@ mod tests {
     fn any_part() -> impl Strategy<Value = Part> {
         let numbers = proptest::array::uniform6(0u64..1 << 40);
         let dots = proptest::collection::vec((0u64..9, 0u64..99), 0..3);
-        (numbers, any::<u128>(), 1u64..99, dots, proptest::collection::vec(1u8.., 0..4)).prop_map(
-            |([rows, count, side, runs, ending, latest], digest, end, dots, names)| {
-                let next_end = if ending > 0 { end } else { u64::MAX };
-                let kind = if names.is_empty() { Kind::Hash } else { Kind::List };
-                let mut part = Part { rows, count, side, runs, ending, next_end, latest, digest, ..Part::new(kind) };
-                dots.into_iter().for_each(|(actor, counter)| part.note(Dot::new(ActorId(actor), counter), 0));
-                names.into_iter().for_each(|name| part.reach(&[name]));
-                part
-            },
+        (
+            numbers,
+            any::<u128>(),
+            1u64..99,
+            dots,
+            proptest::collection::vec(1u8.., 0..4),
         )
+            .prop_map(
+                |([rows, count, side, runs, ending, latest], digest, end, dots, names)| {
+                    let next_end = if ending > 0 { end } else { u64::MAX };
+                    let kind = if names.is_empty() {
+                        Kind::Hash
+                    } else {
+                        Kind::List
+                    };
+                    let mut part = Part {
+                        rows,
+                        count,
+                        side,
+                        runs,
+                        ending,
+                        next_end,
+                        latest,
+                        digest,
+                        ..Part::new(kind)
+                    };
+                    dots.into_iter().for_each(|(actor, counter)| {
+                        part.note(Dot::new(ActorId(actor), counter), 0)
+                    });
+                    names.into_iter().for_each(|name| part.reach(&[name]));
+                    part
+                },
+            )
     }
 
     proptest! {
@@ -279,7 +342,11 @@ mod tests {
         for kind in [Kind::Set, Kind::Stream, Kind::Hash, Kind::Set] {
             local.part_mut(kind).rows += 1;
         }
-        let kinds: Vec<_> = local.parts.iter().map(|part| (part.kind, part.rows)).collect();
+        let kinds: Vec<_> = local
+            .parts
+            .iter()
+            .map(|part| (part.kind, part.rows))
+            .collect();
         assert_eq!(kinds, [(Kind::Hash, 1), (Kind::Set, 2), (Kind::Stream, 1)]);
     }
 }

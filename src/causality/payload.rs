@@ -9,7 +9,9 @@ use super::clock::Clock;
 use super::counter::Seen;
 use super::dot::{Dot, put_dots, read_dots};
 use super::score::Reached;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_i128, put_signed, put_varint};
+use crate::base::codec::{
+    DecodeError, Decoded, Reader, put_bytes, put_i128, put_signed, put_varint,
+};
 
 /// The content of one version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +56,12 @@ pub struct Value {
 impl Value {
     /// A value without deadline that has seen no counter.
     pub fn plain(data: Bytes) -> Self {
-        Value { data, deadline: None, generation: None, seen: Seen::default() }
+        Value {
+            data,
+            deadline: None,
+            generation: None,
+            seen: Seen::default(),
+        }
     }
 }
 
@@ -72,7 +79,11 @@ pub struct Run {
 impl Run {
     /// A run of integers.
     pub fn of(first: Option<Dot>, sum: i128) -> Self {
-        Run { first, sum, reached: None }
+        Run {
+            first,
+            sum,
+            reached: None,
+        }
     }
 }
 
@@ -133,11 +144,21 @@ impl Payload {
             RUN_WIDE => Payload::Run(Run::of(read_optional_dot(reader)?, reader.i128()?)),
             RUN_OF_SCORE => {
                 let (first, sum) = (read_optional_dot(reader)?, reader.u64()?.into());
-                let reached = Some(Reached { score: reader.u64()?, beside: reader.u64()? });
-                Payload::Run(Run { first, sum, reached })
+                let reached = Some(Reached {
+                    score: reader.u64()?,
+                    beside: reader.u64()?,
+                });
+                Payload::Run(Run {
+                    first,
+                    sum,
+                    reached,
+                })
             }
             VOID => Payload::Void(Seen::read(reader)?),
-            EXPIRY => Payload::Expiry(Expiry { deadline: read_deadline(reader)?, generations: read_dots(reader)? }),
+            EXPIRY => Payload::Expiry(Expiry {
+                deadline: read_deadline(reader)?,
+                generations: read_dots(reader)?,
+            }),
             CLEARED => Payload::Cleared(Clock::read(reader)?),
             _ => return Err(DecodeError::Unknown("payload")),
         })
@@ -159,7 +180,9 @@ fn put_run(run: &Run, out: &mut impl BufMut) {
     if let Some(Reached { score, beside }) = run.reached {
         out.put_u8(RUN_OF_SCORE);
         put_optional_dot(run.first, out);
-        [run.sum as u64, score, beside].into_iter().for_each(|bits| out.put_u64(bits));
+        [run.sum as u64, score, beside]
+            .into_iter()
+            .for_each(|bits| out.put_u64(bits));
         return;
     }
     match (i64::try_from(run.sum), run.first) {
@@ -219,29 +242,48 @@ pub(crate) mod tests {
         let seen = || {
             proptest::collection::vec((any_dot(), 1u64..50, -5i128..5), 0..3).prop_map(|all| {
                 let mut seen = Seen::default();
-                all.into_iter().for_each(|(run, counter, sum)| seen.note(run, counter, sum));
+                all.into_iter()
+                    .for_each(|(run, counter, sum)| seen.note(run, counter, sum));
                 seen
             })
         };
         prop_oneof![
-            (any::<Vec<u8>>(), proptest::option::of(0u64..99), proptest::option::of(any_dot()), seen()).prop_map(
-                |(data, deadline, generation, seen)| Payload::Value(Value {
+            (
+                any::<Vec<u8>>(),
+                proptest::option::of(0u64..99),
+                proptest::option::of(any_dot()),
+                seen()
+            )
+                .prop_map(|(data, deadline, generation, seen)| Payload::Value(Value {
                     data: data.into(),
                     deadline,
                     generation,
                     seen
-                })
-            ),
-            (proptest::option::of(any_dot()), any::<i128>()).prop_map(|(first, sum)| Payload::Run(Run::of(first, sum))),
+                })),
+            (proptest::option::of(any_dot()), any::<i128>())
+                .prop_map(|(first, sum)| Payload::Run(Run::of(first, sum))),
             (proptest::option::of(any_dot()), any::<i64>())
                 .prop_map(|(first, sum)| Payload::Run(Run::of(first, sum.into()))),
-            (proptest::option::of(any_dot()), any::<[u64; 3]>()).prop_map(|(first, [sum, score, beside])| {
-                Payload::Run(Run { first, sum: sum.into(), reached: Some(Reached { score, beside }) })
-            }),
+            (proptest::option::of(any_dot()), any::<[u64; 3]>()).prop_map(
+                |(first, [sum, score, beside])| {
+                    Payload::Run(Run {
+                        first,
+                        sum: sum.into(),
+                        reached: Some(Reached { score, beside }),
+                    })
+                }
+            ),
             seen().prop_map(Payload::Void),
-            (proptest::option::of(0u64..99), proptest::collection::vec(any_dot(), 0..3))
-                .prop_map(|(deadline, generations)| Payload::Expiry(Expiry { deadline, generations })),
-            proptest::collection::vec(any_dot(), 0..6).prop_map(|dots| Payload::Cleared(dots.into_iter().collect())),
+            (
+                proptest::option::of(0u64..99),
+                proptest::collection::vec(any_dot(), 0..3)
+            )
+                .prop_map(|(deadline, generations)| Payload::Expiry(Expiry {
+                    deadline,
+                    generations
+                })),
+            proptest::collection::vec(any_dot(), 0..6)
+                .prop_map(|dots| Payload::Cleared(dots.into_iter().collect())),
         ]
     }
 

@@ -36,10 +36,12 @@ impl Position {
     pub fn between(left: Option<&Position>, right: Option<&Position>, dot: Dot) -> Position {
         match (left, right) {
             (None, None) => Position::default().below(dot),
-            (Some(left), None) => left.beside(0, |step| step.behind(dot)).unwrap_or_else(|| left.below(dot)),
-            (None, Some(right)) => {
-                right.beside(0, |step| step.before(dot)).unwrap_or_else(|| Position::default().below(dot))
-            }
+            (Some(left), None) => left
+                .beside(0, |step| step.behind(dot))
+                .unwrap_or_else(|| left.below(dot)),
+            (None, Some(right)) => right
+                .beside(0, |step| step.before(dot))
+                .unwrap_or_else(|| Position::default().below(dot)),
             (Some(left), Some(right)) => Position::inside(left, right, dot),
         }
     }
@@ -47,23 +49,46 @@ impl Position {
     fn inside(left: &Position, right: &Position, dot: Dot) -> Position {
         // Beside whichever came later it may well go on.
         let age = |side: &Position| side.0.last().map(|step| step.counter.unsigned_abs());
-        let counter = if age(right) > age(left) { -signed(dot) } else { signed(dot) };
-        let step = |place| Step { place, actor: dot.actor, counter };
+        let counter = if age(right) > age(left) {
+            -signed(dot)
+        } else {
+            signed(dot)
+        };
+        let step = |place| Step {
+            place,
+            actor: dot.actor,
+            counter,
+        };
         let neighbour = if counter < 0 { right } else { left };
-        let goes_on = neighbour.beside(neighbour.0.len().saturating_sub(1), |last| last.goes_on(dot, counter));
+        let goes_on = neighbour.beside(neighbour.0.len().saturating_sub(1), |last| {
+            last.goes_on(dot, counter)
+        });
         if let Some(position) = goes_on.filter(|position| left < position && position < right) {
             return position;
         }
-        let middle = (0..left.0.len().max(right.0.len())).find_map(|depth| Position::middle(left, right, depth));
+        let middle = (0..left.0.len().max(right.0.len()))
+            .find_map(|depth| Position::middle(left, right, depth));
         // Below the left one there is room; if the right one is there as well, before that.
-        let next = right.0.strip_prefix(&left.0[..]).and_then(|below| below.first());
-        let (above, place) = middle.unwrap_or((&left.0, next.map_or(0, |step| step.place.saturating_sub(1))));
+        let next = right
+            .0
+            .strip_prefix(&left.0[..])
+            .and_then(|below| below.first());
+        let (above, place) =
+            middle.unwrap_or((&left.0, next.map_or(0, |step| step.place.saturating_sub(1))));
         Position(above.iter().copied().chain([step(place)]).collect())
     }
 
     /// The place in the middle between two neighbours at some depth, and the steps above it; none if there is none.
-    fn middle<'a>(left: &'a Position, right: &'a Position, depth: usize) -> Option<(&'a [Step], i64)> {
-        let above = right.0.get(..depth).filter(|above| left.0.starts_with(above)).or_else(|| left.0.get(..depth))?;
+    fn middle<'a>(
+        left: &'a Position,
+        right: &'a Position,
+        depth: usize,
+    ) -> Option<(&'a [Step], i64)> {
+        let above = right
+            .0
+            .get(..depth)
+            .filter(|above| left.0.starts_with(above))
+            .or_else(|| left.0.get(..depth))?;
         let place = |side: &Position, end| match side.0.get(depth) {
             Some(step) if side.0.starts_with(above) => step.place,
             _ => end,
@@ -75,13 +100,19 @@ impl Position {
 
     /// The first position a step below.
     fn below(&self, dot: Dot) -> Position {
-        let step = Step { place: 0, actor: dot.actor, counter: signed(dot) };
+        let step = Step {
+            place: 0,
+            actor: dot.actor,
+            counter: signed(dot),
+        };
         Position(self.0.iter().copied().chain([step]).collect())
     }
 
     fn beside(&self, depth: usize, way: impl FnOnce(Step) -> Option<Step>) -> Option<Position> {
         let (above, step) = (self.0.get(..depth)?, *self.0.get(depth)?);
-        Some(Position(above.iter().copied().chain([way(step)?]).collect()))
+        Some(Position(
+            above.iter().copied().chain([way(step)?]).collect(),
+        ))
     }
 
     /// As bytes that sort as positions do.
@@ -102,7 +133,11 @@ impl Position {
             let place = take_sorted(&mut raw)?;
             let (actor, rest) = raw.split_first_chunk()?;
             raw = rest;
-            steps.push(Step { place, actor: ActorId(u64::from_be_bytes(*actor)), counter: take_sorted(&mut raw)? });
+            steps.push(Step {
+                place,
+                actor: ActorId(u64::from_be_bytes(*actor)),
+                counter: take_sorted(&mut raw)?,
+            });
         }
         (!steps.is_empty()).then_some(Position(steps))
     }
@@ -111,20 +146,34 @@ impl Position {
 impl Step {
     /// Behind all that there is.
     fn behind(self, dot: Dot) -> Option<Step> {
-        let next = Step { counter: signed(dot), actor: dot.actor, ..self };
+        let next = Step {
+            counter: signed(dot),
+            actor: dot.actor,
+            ..self
+        };
         if dot.actor == self.actor && next > self {
             return Some(next);
         }
-        Some(Step { place: self.place.checked_add(1)?, ..next })
+        Some(Step {
+            place: self.place.checked_add(1)?,
+            ..next
+        })
     }
 
     /// Before all that there is.
     fn before(self, dot: Dot) -> Option<Step> {
-        let next = Step { counter: -signed(dot), actor: dot.actor, ..self };
+        let next = Step {
+            counter: -signed(dot),
+            actor: dot.actor,
+            ..self
+        };
         if dot.actor == self.actor && next < self {
             return Some(next);
         }
-        Some(Step { place: self.place.checked_sub(1)?, ..next })
+        Some(Step {
+            place: self.place.checked_sub(1)?,
+            ..next
+        })
     }
 
     /// The same place once more, if it was taken by the same actor in the same direction.
@@ -143,7 +192,11 @@ fn signed(dot: Dot) -> i64 {
 fn put_sorted(out: &mut impl BufMut, number: i64) {
     let magnitude = if number < 0 { !number } else { number };
     let len = 8 - magnitude.leading_zeros() as usize / 8;
-    out.put_u8(if number < 0 { 0x7f - len as u8 } else { 0x80 + len as u8 });
+    out.put_u8(if number < 0 {
+        0x7f - len as u8
+    } else {
+        0x80 + len as u8
+    });
     out.put_slice(&number.to_be_bytes()[8 - len..]);
 }
 
@@ -153,7 +206,9 @@ fn take_sorted(raw: &mut &[u8]) -> Option<i64> {
     let len = usize::from(if negative { 0x7f - first } else { first - 0x80 });
     let (bytes, rest) = rest.split_at_checked(len)?;
     let mut number = if negative { [0xff; 8] } else { [0; 8] };
-    number.get_mut(8usize.checked_sub(len)?..)?.copy_from_slice(bytes);
+    number
+        .get_mut(8usize.checked_sub(len)?..)?
+        .copy_from_slice(bytes);
     *raw = rest;
     Some(i64::from_be_bytes(number))
 }
@@ -170,7 +225,11 @@ mod tests {
 
     fn any_position() -> impl Strategy<Value = Position> {
         let step = (any::<i64>(), 0u64..3, any::<i64>());
-        let step = step.prop_map(|(place, actor, counter)| Step { place, actor: ActorId(actor), counter });
+        let step = step.prop_map(|(place, actor, counter)| Step {
+            place,
+            actor: ActorId(actor),
+            counter,
+        });
         proptest::collection::vec(step, 1..4).prop_map(|steps| Position(steps.into()))
     }
 
@@ -187,7 +246,10 @@ mod tests {
     }
 
     fn longest(list: &[Position]) -> usize {
-        list.iter().map(|position| position.encode().len()).max().unwrap()
+        list.iter()
+            .map(|position| position.encode().len())
+            .max()
+            .unwrap()
     }
 
     proptest! {
@@ -234,15 +296,33 @@ mod tests {
     #[test]
     fn positions_do_not_grow_with_what_is_pushed_nor_with_what_is_put_at_one_place() {
         const MANY: usize = 3_000;
-        assert!(longest(&list((0..MANY).map(|at| (at, 1)))) <= 12, "pushed at the end");
-        assert!(longest(&list((0..MANY).map(|_| (0, 1)))) <= 12, "pushed at the beginning");
-        assert!(longest(&list((0..MANY).map(|at| (at, at as u64 % 2)))) <= 14, "by two in turns");
-        assert!(longest(&list((0..MANY).map(|at| (at.min(1), 1)))) <= 36, "behind the first");
-        assert!(longest(&list((0..MANY).map(|at| (at.saturating_sub(1), 1)))) <= 36, "before the last");
+        assert!(
+            longest(&list((0..MANY).map(|at| (at, 1)))) <= 12,
+            "pushed at the end"
+        );
+        assert!(
+            longest(&list((0..MANY).map(|_| (0, 1)))) <= 12,
+            "pushed at the beginning"
+        );
+        assert!(
+            longest(&list((0..MANY).map(|at| (at, at as u64 % 2)))) <= 14,
+            "by two in turns"
+        );
+        assert!(
+            longest(&list((0..MANY).map(|at| (at.min(1), 1)))) <= 36,
+            "behind the first"
+        );
+        assert!(
+            longest(&list((0..MANY).map(|at| (at.saturating_sub(1), 1)))) <= 36,
+            "before the last"
+        );
         assert!(
             longest(&list((0..MANY).map(|at| (at.min(1), at as u64 % 2)))) <= 36,
             "behind the first, by two in turns"
         );
-        assert!(longest(&list((0..MANY).map(|at| (at / 2, 1)))) <= MANY / 60 * 24, "in turns, in the middle");
+        assert!(
+            longest(&list((0..MANY).map(|at| (at / 2, 1)))) <= MANY / 60 * 24,
+            "in turns, in the middle"
+        );
     }
 }

@@ -25,7 +25,11 @@ pub struct Reached {
 /// What says which versions are in a row beside that of `own`.
 pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
-    for dot in row.iter().map(|version| version.dot).filter(|dot| Some(*dot) != own) {
+    for dot in row
+        .iter()
+        .map(|version| version.dot)
+        .filter(|dot| Some(*dot) != own)
+    {
         hash.update(&dot.actor.0.to_be_bytes());
         hash.update(&dot.counter.to_be_bytes());
     }
@@ -34,7 +38,10 @@ pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
 
 /// The score of a member of which `row` has the versions and `base` the value that wins, if there is any.
 pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
-    let mut runs = row.iter().filter_map(|version| Some((version.dot, run_of(version)?.1.reached?))).peekable();
+    let mut runs = row
+        .iter()
+        .filter_map(|version| Some((version.dot, run_of(version)?.1.reached?)))
+        .peekable();
     if runs.peek().is_none() {
         return base.unwrap_or(0.0);
     }
@@ -42,8 +49,11 @@ pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     if let Some((_, reached)) = reached {
         return f64::from_bits(reached.score);
     }
-    let (seen, double) = (seen_over(row.iter()), |sum: i128| f64::from_bits(sum as u64));
-    let added = counted(row.iter(), &seen).map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
+    let (seen, double) = (seen_over(row.iter()), |sum: i128| {
+        f64::from_bits(sum as u64)
+    });
+    let added = counted(row.iter(), &seen)
+        .map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
     added.fold(base.unwrap_or(0.0), add)
 }
 
@@ -62,17 +72,35 @@ mod tests {
     use crate::base::id::ActorId;
 
     fn run(actor: u64, counter: u64, sum: f64, reached: Reached) -> Version {
-        let run = Run { first: None, sum: sum.to_bits().into(), reached: Some(reached) };
-        Version { dot: Dot::new(ActorId(actor), counter), stamp: Stamp::default(), payload: Payload::Run(run) }
+        let run = Run {
+            first: None,
+            sum: sum.to_bits().into(),
+            reached: Some(reached),
+        };
+        Version {
+            dot: Dot::new(ActorId(actor), counter),
+            stamp: Stamp::default(),
+            payload: Payload::Run(run),
+        }
     }
 
     #[test]
     fn a_score_is_what_its_run_came_to_as_long_as_nothing_else_is_beside_it() {
         let base = Payload::Value(Value::plain("0.1".into()));
-        let mut row = Cell::of([Version { dot: Dot::new(ActorId(1), 1), stamp: Stamp::default(), payload: base }]);
-        let reached = |score: f64| Reached { score: score.to_bits(), beside: beside(row.versions(), None) };
+        let mut row = Cell::of([Version {
+            dot: Dot::new(ActorId(1), 1),
+            stamp: Stamp::default(),
+            payload: base,
+        }]);
+        let reached = |score: f64| Reached {
+            score: score.to_bits(),
+            beside: beside(row.versions(), None),
+        };
         // 0.1 + 0.2 + 0.3 from the left; the run alone has 0.2 + 0.3.
-        let (mine, theirs) = (run(1, 4, 0.5, reached(0.1 + 0.2 + 0.3)), run(2, 7, 1.0, reached(1.1)));
+        let (mine, theirs) = (
+            run(1, 4, 0.5, reached(0.1 + 0.2 + 0.3)),
+            run(2, 7, 1.0, reached(1.1)),
+        );
         row.insert(mine);
         assert_eq!(score_of(row.versions(), Some(0.1)), 0.600_000_000_000_000_1);
         row.insert(theirs);
@@ -81,6 +109,12 @@ mod tests {
 
     #[test]
     fn opposite_infinities_leave_nothing() {
-        assert_eq!((add(f64::INFINITY, f64::NEG_INFINITY), add(f64::INFINITY, 1.0)), (0.0, f64::INFINITY));
+        assert_eq!(
+            (
+                add(f64::INFINITY, f64::NEG_INFINITY),
+                add(f64::INFINITY, 1.0)
+            ),
+            (0.0, f64::INFINITY)
+        );
     }
 }

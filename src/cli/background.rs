@@ -18,7 +18,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Starts the node in the background if it is to be there, and this process is not it; none if this process is the node.
 /// `words` are the words of the command line after the program's name, `stdin` what was read from the standard input.
-pub fn begin(config: &Config, words: impl IntoIterator<Item = OsString>, stdin: &str) -> Option<Result<(), String>> {
+pub fn begin(
+    config: &Config,
+    words: impl IntoIterator<Item = OsString>,
+    stdin: &str,
+) -> Option<Result<(), String>> {
     if !config.daemonize || Supervisor::find(config.supervised).is_systemd() {
         return None;
     }
@@ -28,7 +32,9 @@ pub fn begin(config: &Config, words: impl IntoIterator<Item = OsString>, stdin: 
         return None;
     }
     if std::process::id() == 1 {
-        eprintln!("daemonize: a container ends with its first process, so this one stays in the foreground");
+        eprintln!(
+            "daemonize: a container ends with its first process, so this one stays in the foreground"
+        );
         return None;
     }
     let started = start(words, stdin).and_then(|child| see_through(child, PATIENCE));
@@ -38,9 +44,16 @@ pub fn begin(config: &Config, words: impl IntoIterator<Item = OsString>, stdin: 
 fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(words).env(STARTER_VARIABLE, "1");
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
     // One that has ended already says why on its standard error.
-    let _ = child.stdin.take().map(|mut input| input.write_all(stdin.as_bytes()));
+    let _ = child
+        .stdin
+        .take()
+        .map(|mut input| input.write_all(stdin.as_bytes()));
     Ok(child)
 }
 
@@ -48,17 +61,26 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
 fn see_through(mut child: Child, patience: Duration) -> io::Result<()> {
     let (tell, told) = channel();
     let said = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
-    std::thread::spawn(move || said.lines().map_while(Result::ok).try_for_each(|line| tell.send(line)));
+    std::thread::spawn(move || {
+        said.lines()
+            .map_while(Result::ok)
+            .try_for_each(|line| tell.send(line))
+    });
     let until = Instant::now() + patience;
     loop {
         match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(line) if line == READY => return Ok(()),
             Ok(line) => eprintln!("{line}"),
             Err(RecvTimeoutError::Timeout) => {
-                eprintln!("The node, process {}, is still starting in the background: see its log", child.id());
+                eprintln!(
+                    "The node, process {}, is still starting in the background: see its log",
+                    child.id()
+                );
                 return Ok(());
             }
-            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other(child.wait()?.to_string())),
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err(io::Error::other(child.wait()?.to_string()));
+            }
         }
     }
 }
@@ -69,14 +91,26 @@ mod tests {
 
     fn seen_through(script: &str, patience: Duration) -> io::Result<()> {
         let mut command = Command::new("sh");
-        see_through(command.args(["-c", script]).stderr(Stdio::piped()).spawn().unwrap(), patience)
+        see_through(
+            command
+                .args(["-c", script])
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap(),
+            patience,
+        )
     }
 
     #[test]
     fn it_waits_until_the_node_is_ready_or_has_ended_and_not_for_ever() {
         let long = Duration::from_secs(60);
         assert!(seen_through(&format!("echo {READY} >&2; exec sleep 1"), long).is_ok());
-        assert_eq!(seen_through("echo no room >&2; exit 3", long).unwrap_err().to_string(), "exit status: 3");
+        assert_eq!(
+            seen_through("echo no room >&2; exit 3", long)
+                .unwrap_err()
+                .to_string(),
+            "exit status: 3"
+        );
         assert!(seen_through("exec sleep 1", Duration::from_millis(1)).is_ok());
     }
 }

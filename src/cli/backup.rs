@@ -23,18 +23,30 @@ pub(super) struct Report {
 
 impl Report {
     fn new(nodes: Vec<Reply>, failed: &str) -> Report {
-        let error = nodes.iter().map(|row| field(row, "error")).find(|error| **error != Reply::Nil);
-        let failure = error.map(|error| format!("{failed}: {}", text(error).trim_start_matches("ERR ")));
+        let error = nodes
+            .iter()
+            .map(|row| field(row, "error"))
+            .find(|error| **error != Reply::Nil);
+        let failure =
+            error.map(|error| format!("{failed}: {}", text(error).trim_start_matches("ERR ")));
         Report { nodes, failure }
     }
 }
 
 /// Has all nodes write the backup `name` at the same time.
-pub(super) async fn make(entrance: &Entrance, client: &mut Client, name: &str) -> io::Result<Report> {
+pub(super) async fn make(
+    entrance: &Entrance,
+    client: &mut Client,
+    name: &str,
+) -> io::Result<Report> {
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let begun =
-        items(&members).iter().map(Node::of).map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
-    let rows = join_all(begun.map(|(begun, node)| async move { row(node, wait(begun, name).await) })).await;
+    let begun = items(&members)
+        .iter()
+        .map(Node::of)
+        .map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
+    let rows =
+        join_all(begun.map(|(begun, node)| async move { row(node, wait(begun, name).await) }))
+            .await;
     Ok(Report::new(rows, "not all nodes have written theirs"))
 }
 
@@ -58,11 +70,23 @@ pub(super) async fn restore(
 ) -> io::Result<Report> {
     let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let asked = items(&members).iter().filter(|member| !shared || *field(member, "myself") == Reply::Bool(true));
+    let asked = items(&members)
+        .iter()
+        .filter(|member| !shared || *field(member, "myself") == Reply::Bool(true));
     let mut rows = Vec::new();
     for node in asked.map(Node::of) {
-        let status = wait(begin(entrance, &node, &[&["DYNAMO.RESTORE", name], options].concat()), name).await;
-        let restored = status.iter().filter(|status| *field(status, "error") == Reply::Nil);
+        let status = wait(
+            begin(
+                entrance,
+                &node,
+                &[&["DYNAMO.RESTORE", name], options].concat(),
+            ),
+            name,
+        )
+        .await;
+        let restored = status
+            .iter()
+            .filter(|status| *field(status, "error") == Reply::Nil);
         for file in restored.flat_map(|status| items(field(status, "skipped"))) {
             eprintln!("{} is damaged and was left out", text(file));
         }
@@ -91,7 +115,9 @@ fn begin(entrance: &Entrance, node: &Node, words: &[&str]) -> io::Result<Client>
 async fn wait(begun: io::Result<Client>, name: &str) -> io::Result<Reply> {
     let status = poll(&mut begun?, "DYNAMO.BACKUP").await?;
     if text(field(&status, "name")) != name {
-        return Err(io::Error::other("the node has gone on to another backup; its log has the outcome of this one"));
+        return Err(io::Error::other(
+            "the node has gone on to another backup; its log has the outcome of this one",
+        ));
     }
     Ok(status)
 }

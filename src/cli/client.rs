@@ -37,8 +37,11 @@ pub fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
 /// Connects to a node; nothing may take longer than `patience`.
 pub fn open(entrance: &Entrance, patience: Duration) -> io::Result<Box<dyn Duplex>> {
     let socket = dial(&entrance.address, patience)?;
-    let Some(tls) = &entrance.tls else { return Ok(Box::new(socket)) };
-    let session = ClientConnection::new(tls.clone(), socket.peer_addr()?.ip().into()).map_err(Error::other)?;
+    let Some(tls) = &entrance.tls else {
+        return Ok(Box::new(socket));
+    };
+    let session = ClientConnection::new(tls.clone(), socket.peer_addr()?.ip().into())
+        .map_err(Error::other)?;
     Ok(Box::new(StreamOwned::new(session, socket)))
 }
 
@@ -65,25 +68,41 @@ pub struct Client {
 impl Client {
     /// Connects and logs in; nothing may take longer than `patience`.
     pub fn connect(entrance: &Entrance, patience: Duration) -> io::Result<Client> {
-        let mut client = Client { stream: BufReader::new(open(entrance, patience)?), patience };
+        let mut client = Client {
+            stream: BufReader::new(open(entrance, patience)?),
+            patience,
+        };
         let mut words = vec!["HELLO", "3"];
         let (user, password) = (entrance.user.as_deref(), entrance.password.as_deref());
         if user.or(password).is_some() {
-            words.extend(["AUTH", user.unwrap_or(DEFAULT_USER), password.unwrap_or_default()]);
+            words.extend([
+                "AUTH",
+                user.unwrap_or(DEFAULT_USER),
+                password.unwrap_or_default(),
+            ]);
         }
-        client.ask(&words).map_err(|error| admitted(hung_up(entrance, error)))?;
+        client
+            .ask(&words)
+            .map_err(|error| admitted(hung_up(entrance, error)))?;
         Ok(client)
     }
 
     /// The reply to a command; one that is an error is one here.
     pub fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
         let mut request = format!("*{}\r\n", words.len());
-        words.iter().for_each(|word| request.push_str(&format!("${}\r\n{word}\r\n", word.len())));
+        words
+            .iter()
+            .for_each(|word| request.push_str(&format!("${}\r\n{word}\r\n", word.len())));
         let written = self.stream.get_mut().write_all(request.as_bytes());
         match written.and_then(|()| read(&mut self.stream, MAX_DEPTH)) {
-            Ok(Reply::Error(text)) => Err(Error::other(String::from_utf8_lossy(&text).into_owned())),
+            Ok(Reply::Error(text)) => {
+                Err(Error::other(String::from_utf8_lossy(&text).into_owned()))
+            }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                let why = format!("it takes connections, and is silent for {} s", self.patience.as_secs());
+                let why = format!(
+                    "it takes connections, and is silent for {} s",
+                    self.patience.as_secs()
+                );
                 Err(Error::new(ErrorKind::TimedOut, why))
             }
             answer => answer,
@@ -108,7 +127,9 @@ impl Client {
 fn admitted(error: Error) -> Error {
     let why = match error.to_string().split(' ').next() {
         Some("NOAUTH") => "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH",
-        Some("WRONGPASS") => "it has another password than that of --requirepass, or of REDISCLI_AUTH",
+        Some("WRONGPASS") => {
+            "it has another password than that of --requirepass, or of REDISCLI_AUTH"
+        }
         _ => return error,
     };
     Error::new(ErrorKind::PermissionDenied, why)
@@ -135,12 +156,17 @@ fn read_within(input: &mut impl BufRead, depth: usize, longest: usize) -> io::Re
         b':' => Reply::Int(number()?),
         b'_' => Reply::Nil,
         b'#' => Reply::Bool(rest == b"t"),
-        b',' => Reply::Double(str::from_utf8(rest).ok().and_then(|text| text.parse().ok()).ok_or_else(odd)?),
+        b',' => Reply::Double(
+            str::from_utf8(rest)
+                .ok()
+                .and_then(|text| text.parse().ok())
+                .ok_or_else(odd)?,
+        ),
         b'$' => bulk(input, number()?, longest)?.map_or(Reply::Nil, Reply::Bulk),
         // Three letters say of which kind a text is.
-        b'=' => {
-            bulk(input, number()?, longest)?.map_or(Reply::Nil, |text| Reply::Bulk(text.slice(text.len().min(4)..)))
-        }
+        b'=' => bulk(input, number()?, longest)?.map_or(Reply::Nil, |text| {
+            Reply::Bulk(text.slice(text.len().min(4)..))
+        }),
         b'*' | b'~' => Reply::Array(many(input, number()?, depth, longest)?),
         b'%' => {
             let mut parts = many(input, number()?.saturating_mul(2), depth, longest)?.into_iter();
@@ -151,7 +177,9 @@ fn read_within(input: &mut impl BufRead, depth: usize, longest: usize) -> io::Re
 }
 
 fn bulk(input: &mut impl Read, length: i64, longest: usize) -> io::Result<Option<Bytes>> {
-    let Ok(length) = usize::try_from(length) else { return Ok(None) };
+    let Ok(length) = usize::try_from(length) else {
+        return Ok(None);
+    };
     if length > longest {
         return Err(odd());
     }
@@ -161,9 +189,16 @@ fn bulk(input: &mut impl Read, length: i64, longest: usize) -> io::Result<Option
     Ok(Some(bytes.into()))
 }
 
-fn many(input: &mut impl BufRead, count: i64, depth: usize, longest: usize) -> io::Result<Vec<Reply>> {
+fn many(
+    input: &mut impl BufRead,
+    count: i64,
+    depth: usize,
+    longest: usize,
+) -> io::Result<Vec<Reply>> {
     let depth = depth.checked_sub(1).ok_or_else(odd)?;
-    (0..count).map(|_| read_within(input, depth, longest)).collect()
+    (0..count)
+        .map(|_| read_within(input, depth, longest))
+        .collect()
 }
 
 fn odd() -> Error {
@@ -180,21 +215,35 @@ mod tests {
     #[test]
     fn what_nodes_encode_is_read_and_anything_else_is_an_error() {
         let reply = Reply::map([
-            ("a", Reply::array([Reply::Int(-7), Reply::Nil, Reply::Bool(true), Reply::Double(1.5)])),
+            (
+                "a",
+                Reply::array([
+                    Reply::Int(-7),
+                    Reply::Nil,
+                    Reply::Bool(true),
+                    Reply::Double(1.5),
+                ]),
+            ),
             ("b", Reply::bulk("two\r\nlines")),
         ]);
         let mut wire = BytesMut::new();
         encode(&reply, Protocol::Resp3, &mut wire);
         let got = read(&mut &wire[..], MAX_DEPTH).unwrap();
         assert_eq!(got, reply);
-        assert_eq!((int(&items(field(&got, "a"))[0]), text(field(&got, "b"))), (Some(-7), "two\r\nlines".to_owned()));
+        assert_eq!(
+            (int(&items(field(&got, "a"))[0]), text(field(&got, "b"))),
+            (Some(-7), "two\r\nlines".to_owned())
+        );
         assert_eq!(field(&got, "c"), &Reply::Nil);
         for end in 0..wire.len() {
             assert!(read(&mut &wire[..end], MAX_DEPTH).is_err(), "{end}");
         }
         let deep = "*1\r\n".repeat(100);
         for wrong in ["", "\r\n", "?\r\n", ":x\r\n", "$99999999999\r\n", &deep] {
-            assert!(read(&mut wrong.as_bytes(), MAX_DEPTH).is_err(), "{wrong:.20}");
+            assert!(
+                read(&mut wrong.as_bytes(), MAX_DEPTH).is_err(),
+                "{wrong:.20}"
+            );
         }
     }
 }

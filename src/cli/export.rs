@@ -63,24 +63,36 @@ impl Export {
     /// Takes its own words out; what is left are settings.
     pub(super) fn take(words: &mut Vec<String>) -> Result<Export, Refusal> {
         let parse = |word: String| {
-            let unknown = || Refusal::Other(format!("redynamo export: --rdb-version is {}", Version::NAMES));
+            let unknown = || {
+                Refusal::Other(format!(
+                    "redynamo export: --rdb-version is {}",
+                    Version::NAMES
+                ))
+            };
             Version::named(word.as_bytes()).ok_or_else(unknown)
         };
         let version = take_value(words, "--rdb-version").map(parse).transpose()?;
         if words.first().is_none_or(|word| word.starts_with("--")) {
-            return Err(Refusal::Other("redynamo export: the file comes first, or - for the standard output".into()));
+            return Err(Refusal::Other(
+                "redynamo export: the file comes first, or - for the standard output".into(),
+            ));
         }
-        Ok(Export { path: words.remove(0).into(), version })
+        Ok(Export {
+            path: words.remove(0).into(),
+            version,
+        })
     }
 
     /// Writes the file, and a summary to the standard error.
     pub fn run(&self, entrance: &Entrance) -> Result<(), ExportError> {
         let began = Instant::now();
         let mut output = Output::open(&self.path).map_err(|error| self.unwritable(error))?;
-        let (summary, snapshot) =
-            self.ask(entrance).map_err(|error| ExportError::Node(entrance.address.clone(), error))?;
+        let (summary, snapshot) = self
+            .ask(entrance)
+            .map_err(|error| ExportError::Node(entrance.address.clone(), error))?;
         let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
-        let bar = ProgressBar::new(summary.bytes).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+        let bar = ProgressBar::new(summary.bytes)
+            .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         self.copy(bar.wrap_read(snapshot), summary.bytes, &mut output.file)?;
         bar.finish_and_clear();
         output.finish().map_err(|error| self.unwritable(error))?;
@@ -93,23 +105,39 @@ impl Export {
         let version = self.version.map_or(ANY_VERSION.to_owned(), Version::name);
         client.ask(&["REPLCONF", "export", &version])?;
         let (reply, snapshot) = client.sync()?;
-        Ok((Summary::from_reply(&reply).ok_or_else(|| io::Error::other("this is no answer of a node"))?, snapshot))
+        Ok((
+            Summary::from_reply(&reply)
+                .ok_or_else(|| io::Error::other("this is no answer of a node"))?,
+            snapshot,
+        ))
     }
 
-    fn copy(&self, mut snapshot: impl Read, length: u64, file: &mut File) -> Result<(), ExportError> {
+    fn copy(
+        &self,
+        mut snapshot: impl Read,
+        length: u64,
+        file: &mut File,
+    ) -> Result<(), ExportError> {
         const PART_BYTES: u64 = 64 << 10;
         let mut part = Vec::new();
         let mut checksum = 0;
         let mut left = length;
         while left > 0 {
             part.resize(left.min(PART_BYTES) as usize, 0);
-            snapshot.read_exact(&mut part).map_err(|error| ExportError::Broken(error.kind()))?;
+            snapshot
+                .read_exact(&mut part)
+                .map_err(|error| ExportError::Broken(error.kind()))?;
             checksum = crc64::extend(checksum, &part);
-            file.write_all(&part).map_err(|error| self.unwritable(error))?;
+            file.write_all(&part)
+                .map_err(|error| self.unwritable(error))?;
             left -= part.len() as u64;
         }
         // Bytes that end with their own CRC have a CRC of zero.
-        if checksum == 0 { Ok(()) } else { Err(ExportError::Damaged) }
+        if checksum == 0 {
+            Ok(())
+        } else {
+            Err(ExportError::Damaged)
+        }
     }
 
     fn unwritable(&self, error: io::Error) -> ExportError {
@@ -118,11 +146,26 @@ impl Export {
 }
 
 fn report(summary: &Summary, took: Duration) {
-    let Summary { version, keys, with_siblings, .. } = *summary;
-    eprintln!("Exported {keys} keys, {}, in {:.1} s", bytes(summary.bytes as f64), took.as_secs_f64());
-    eprintln!("RDB version {}, for {} and later", version.name(), version.servers());
+    let Summary {
+        version,
+        keys,
+        with_siblings,
+        ..
+    } = *summary;
+    eprintln!(
+        "Exported {keys} keys, {}, in {:.1} s",
+        bytes(summary.bytes as f64),
+        took.as_secs_f64()
+    );
+    eprintln!(
+        "RDB version {}, for {} and later",
+        version.name(),
+        version.servers()
+    );
     eprintln!("Keys with siblings, written as plain reads answer them: {with_siblings}");
-    summary.warnings().for_each(|warning| eprintln!("{warning}"));
+    summary
+        .warnings()
+        .for_each(|warning| eprintln!("{warning}"));
 }
 
 /// Where the snapshot goes. A regular file gets its name only when it is whole, so a failure spares an earlier export.
@@ -138,26 +181,46 @@ impl Output {
             if io::stdout().is_terminal() {
                 return Err(io::Error::other("the standard output is a terminal"));
             }
-            return Ok(Output { file: rustix::io::dup(io::stdout())?.into(), rename: None });
+            return Ok(Output {
+                file: rustix::io::dup(io::stdout())?.into(),
+                rename: None,
+            });
         }
         let existing = fs::metadata(path).ok();
-        if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
-            return Ok(Output { file: File::options().write(true).open(path)?, rename: None });
+        if existing
+            .as_ref()
+            .is_some_and(|existing| !existing.is_file())
+        {
+            return Ok(Output {
+                file: File::options().write(true).open(path)?,
+                rename: None,
+            });
         }
         // A symbolic link stays, and its target is replaced.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut partial = path.clone().into_os_string();
         partial.push(format!(".{}.partial", std::process::id()));
         let mode = existing.map_or(0o666, |existing| existing.mode());
-        let file = File::options().write(true).create_new(true).mode(mode).open(&partial)?;
-        Ok(Output { file, rename: Some((partial.into(), path)) })
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&partial)?;
+        Ok(Output {
+            file,
+            rename: Some((partial.into(), path)),
+        })
     }
 
     fn finish(self) -> io::Result<()> {
-        let Some((partial, path)) = &self.rename else { return Ok(()) };
+        let Some((partial, path)) = &self.rename else {
+            return Ok(());
+        };
         self.file.sync_all()?;
         fs::rename(partial, path)?;
-        fs::canonicalize(path)?.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        fs::canonicalize(path)?
+            .parent()
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 }
 

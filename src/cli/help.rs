@@ -92,8 +92,13 @@ const SETTINGS: &str = "settings";
 
 /// `redynamo help WORDS`.
 pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
-    let Some(word) = words.first() else { return Err(shown("--help")) };
-    if let Some((_, page)) = PAGES.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)) {
+    let Some(word) = words.first() else {
+        return Err(shown("--help"));
+    };
+    if let Some((_, page)) = PAGES
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(word))
+    {
         return Ok(Invocation::Explain((*page).to_owned()));
     }
     if word == SETTINGS {
@@ -110,7 +115,9 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
 pub(super) fn unknown(word: &str) -> String {
     let command = command();
     let subcommands = command.get_subcommands().map(clap::Command::get_name);
-    let known = subcommands.chain([SETTINGS]).chain(PAGES.iter().map(|(name, _)| *name));
+    let known = subcommands
+        .chain([SETTINGS])
+        .chain(PAGES.iter().map(|(name, _)| *name));
     let meant = match nearest_of(&word.to_ascii_lowercase(), known) {
         Some(page) if page == SETTINGS || page.starts_with("Redynamo") => {
             format!("Did you mean 'redynamo help {page}'?")
@@ -140,13 +147,21 @@ mod tests {
 
     #[test]
     fn every_alert_and_every_page_that_the_program_names_is_explained() {
-        let named = [include_str!("../../grafana/prometheus/alerts.yml"), include_str!("../server/survey/doctor.rs")];
+        let named = [
+            include_str!("../../grafana/prometheus/alerts.yml"),
+            include_str!("../server/survey/doctor.rs"),
+        ];
         let is_part = |c: char| !c.is_ascii_alphanumeric();
         let mut count = 0;
         for part in ["runbook_url: http://localhost:9090/user/", "redynamo help "] {
             for named in named.iter().flat_map(|text| text.split(part).skip(1)) {
                 let name = named.split(is_part).next().unwrap();
-                assert!(PAGES.iter().any(|(known, page)| *known == name && page.starts_with('#')), "{name}");
+                assert!(
+                    PAGES
+                        .iter()
+                        .any(|(known, page)| *known == name && page.starts_with('#')),
+                    "{name}"
+                );
                 count += 1;
             }
         }

@@ -38,7 +38,14 @@ const ASK_PATIENCE: Duration = Duration::from_secs(1);
 /// Settings that every node must have for itself: whoever gives one to all of them is told so.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Environment variables that must not reach the nodes: the plan has read them.
-const PLANNED: [&str; 6] = ["port", "tls-port", "cluster-port", "peer-port", "admin-port", "dir"];
+const PLANNED: [&str; 6] = [
+    "port",
+    "tls-port",
+    "cluster-port",
+    "peer-port",
+    "admin-port",
+    "dir",
+];
 /// Nodes that a machine is expected to bear.
 pub const MOST_NODES: u16 = 32;
 
@@ -67,12 +74,22 @@ struct Node {
 impl Plan {
     /// A plan of `count` nodes. Directives and environment are those of the first node, as far as a node has something
     /// for itself; ports of the next ones follow.
-    pub fn new(count: u16, directives: Vec<String>, environment: Vec<(String, String)>) -> Result<Plan, Refusal> {
-        let first =
-            Sources { environment: environment.clone(), flags: directives.clone(), ..Sources::default() }.load()?;
+    pub fn new(
+        count: u16,
+        directives: Vec<String>,
+        environment: Vec<(String, String)>,
+    ) -> Result<Plan, Refusal> {
+        let first = Sources {
+            environment: environment.clone(),
+            flags: directives.clone(),
+            ..Sources::default()
+        }
+        .load()?;
         for name in OWN {
             if first.get(&[name]).iter().any(|(_, text)| !text.is_empty()) {
-                return Err(Refusal::Other(format!("redynamo local: {name} cannot be the same for every node")));
+                return Err(Refusal::Other(format!(
+                    "redynamo local: {name} cannot be the same for every node"
+                )));
             }
         }
         if first.config().daemonize {
@@ -82,7 +99,10 @@ impl Plan {
         }
         let node = |index| Node::new(index, &first, &directives, &environment);
         let nodes = (0..count).map(node).collect::<Result<_, _>>()?;
-        Ok(Plan { nodes, stop_patience: first.config().shutdown_timeout + STOP_PATIENCE })
+        Ok(Plan {
+            nodes,
+            stop_patience: first.config().shutdown_timeout + STOP_PATIENCE,
+        })
     }
 }
 
@@ -96,24 +116,46 @@ impl Node {
         let config = first.config();
         let name = format!("node-{}", index + 1);
         let dir = config.dir.join(&name).to_string_lossy().into_owned();
-        let mut own = vec!["--node-name".to_owned(), name.clone(), "--dir".to_owned(), dir];
+        let mut own = vec![
+            "--node-name".to_owned(),
+            name.clone(),
+            "--dir".to_owned(),
+            dir,
+        ];
         for (directive, port) in ports(first, &config) {
-            let port = port.checked_add(if port == 0 { 0 } else { index }).ok_or_else(|| too_high(directive))?;
+            let port = port
+                .checked_add(if port == 0 { 0 } else { index })
+                .ok_or_else(|| too_high(directive))?;
             own.extend([format!("--{directive}"), port.to_string()]);
         }
         if index > 0 {
-            let host = config.peer_bind.first().map_or("127.0.0.1", |bind| match bind.host.as_str() {
-                "0.0.0.0" => "127.0.0.1",
-                "::" => "::1",
-                host => host,
-            });
-            let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+            let host =
+                config
+                    .peer_bind
+                    .first()
+                    .map_or("127.0.0.1", |bind| match bind.host.as_str() {
+                        "0.0.0.0" => "127.0.0.1",
+                        "::" => "::1",
+                        host => host,
+                    });
+            let host = if host.contains(':') {
+                format!("[{host}]")
+            } else {
+                host.to_owned()
+            };
             own.extend(["--join".to_owned(), format!("{host}:{}", config.peer_port)]);
         }
-        let names: Vec<&str> = own.iter().filter_map(|word| word.strip_prefix("--")).collect();
+        let names: Vec<&str> = own
+            .iter()
+            .filter_map(|word| word.strip_prefix("--"))
+            .collect();
         let arguments = [crate::config::without(directives, &names)?, own].concat();
         // The node reads the same words: what it would refuse is refused before anything is started.
-        let sources = Sources { environment: environment.to_vec(), flags: arguments.clone(), ..Sources::default() };
+        let sources = Sources {
+            environment: environment.to_vec(),
+            flags: arguments.clone(),
+            ..Sources::default()
+        };
         let config = sources.load()?.config();
         Ok(Node {
             name,
@@ -127,36 +169,70 @@ impl Node {
 
     /// The command that starts this node by hand.
     fn command(&self, program: &[String]) -> String {
-        program.iter().chain(&conceal(&self.arguments).0).map(|word| shell_quoted(word)).collect::<Vec<_>>().join(" ")
+        program
+            .iter()
+            .chain(&conceal(&self.arguments).0)
+            .map(|word| shell_quoted(word))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
 /// The directives of `redynamo local --tls`. Certificates are made, unless those of an earlier run are still good.
-pub(super) fn with_tls(directives: Vec<String>, environment: &[(String, String)]) -> Result<Vec<String>, Refusal> {
+pub(super) fn with_tls(
+    directives: Vec<String>,
+    environment: &[(String, String)],
+) -> Result<Vec<String>, Refusal> {
     let load = |flags: &[String]| {
-        Sources { environment: environment.to_vec(), flags: flags.to_vec(), ..Sources::default() }.load()
+        Sources {
+            environment: environment.to_vec(),
+            flags: flags.to_vec(),
+            ..Sources::default()
+        }
+        .load()
     };
     let config = load(&directives)?.config();
     let dir = config.dir.join("tls");
     let port = config.tls.port.unwrap_or(config.client_port()).to_string();
-    let mut words = Vec::from(["--port", "0", "--tls-port", &port, "--tls-cluster", "yes"].map(str::to_owned));
-    for (flag, file) in
-        [("--tls-cert-file", "local.crt"), ("--tls-key-file", "local.key"), ("--tls-ca-cert-file", "ca.crt")]
+    let mut words =
+        Vec::from(["--port", "0", "--tls-port", &port, "--tls-cluster", "yes"].map(str::to_owned));
+    for (flag, file) in [
+        ("--tls-cert-file", "local.crt"),
+        ("--tls-key-file", "local.key"),
+        ("--tls-ca-cert-file", "ca.crt"),
+    ] {
+        words.extend([
+            flag.to_owned(),
+            dir.join(file).to_string_lossy().into_owned(),
+        ]);
+    }
+    if Tls::default()
+        .configure(&load(&words)?.config().tls)
+        .is_err()
     {
-        words.extend([flag.to_owned(), dir.join(file).to_string_lossy().into_owned()]);
-    }
-    if Tls::default().configure(&load(&words)?.config().tls).is_err() {
         let made = Authority::create(&dir).and_then(|authority| authority.issue("local", 365));
-        made.map_err(|error| Refusal::Other(format!("redynamo local: {}: {error}", dir.display())))?;
+        made.map_err(|error| {
+            Refusal::Other(format!("redynamo local: {}: {error}", dir.display()))
+        })?;
     }
-    Ok([words, crate::config::without(&directives, &["port", "tls-port"])?].concat())
+    Ok([
+        words,
+        crate::config::without(&directives, &["port", "tls-port"])?,
+    ]
+    .concat())
 }
 
 /// What redis-cli must be told where a node has no plain port.
 fn tls_flags(config: &Config) -> String {
-    let Some(own) = config.tls.server.as_ref().filter(|_| config.port.is_none()) else { return String::new() };
+    let Some(own) = config.tls.server.as_ref().filter(|_| config.port.is_none()) else {
+        return String::new();
+    };
     let here = std::env::current_dir().unwrap_or_default();
-    let authority = config.tls.authority_file.as_ref().unwrap_or(&own.certificate);
+    let authority = config
+        .tls
+        .authority_file
+        .as_ref()
+        .unwrap_or(&own.certificate);
     let [authority, certificate, key] = [authority, &own.certificate, &own.key]
         .map(|path| shell_quoted(&path.strip_prefix(&here).unwrap_or(path).to_string_lossy()));
     format!("--tls --cacert {authority} --cert {certificate} --key {key} ")
@@ -164,16 +240,35 @@ fn tls_flags(config: &Config) -> String {
 
 /// The ports that must be spelt out for each node: those that do not follow from another.
 fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
-    let given = |name: &str| first.get(&[name]).iter().any(|(_, text)| text != "0" && text != "off");
-    let mut ports = vec![("port", config.port.or(Some(0))), ("tls-port", config.tls.port)];
+    let given = |name: &str| {
+        first
+            .get(&[name])
+            .iter()
+            .any(|(_, text)| text != "0" && text != "off")
+    };
+    let mut ports = vec![
+        ("port", config.port.or(Some(0))),
+        ("tls-port", config.tls.port),
+    ];
     ports.push(("cluster-port", config.cluster_port));
-    ports.push(("peer-port", Some(config.peer_port).filter(|_| given("peer-port"))));
-    ports.push(("admin-port", config.admin_port.filter(|_| given("admin-port"))));
-    ports.into_iter().filter_map(|(name, port)| Some((name, port?))).collect()
+    ports.push((
+        "peer-port",
+        Some(config.peer_port).filter(|_| given("peer-port")),
+    ));
+    ports.push((
+        "admin-port",
+        config.admin_port.filter(|_| given("admin-port")),
+    ));
+    ports
+        .into_iter()
+        .filter_map(|(name, port)| Some((name, port?)))
+        .collect()
 }
 
 fn too_high(directive: &str) -> Refusal {
-    Refusal::Other(format!("redynamo local: there are not enough ports above {directive} for that many nodes"))
+    Refusal::Other(format!(
+        "redynamo local: there are not enough ports above {directive} for that many nodes"
+    ))
 }
 
 /// A word as a shell needs it.
@@ -199,8 +294,14 @@ fn say(output: &Output, line: impl AsRef<str>) {
 /// Runs a plan until Ctrl-C or SIGTERM. The program is this one.
 pub fn run_until_signal(plan: &Plan) -> Result<(), String> {
     let wrong = |error: io::Error| format!("redynamo local: {error}");
-    let program = std::env::current_exe().map_err(wrong)?.to_string_lossy().into_owned();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(wrong)?;
+    let program = std::env::current_exe()
+        .map_err(wrong)?
+        .to_string_lossy()
+        .into_owned();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(wrong)?;
     runtime.block_on(async {
         use tokio::signal::unix::{SignalKind, signal};
         let mut interrupt = signal(SignalKind::interrupt()).map_err(wrong)?;
@@ -252,7 +353,16 @@ impl<'p> Cluster<'p> {
         let (died, deaths) = unbounded_channel();
         let kill = watch::Sender::new(false);
         let (lifelines, readers) = (Vec::new(), Vec::new());
-        let mut cluster = Cluster { plan, program, output, lifelines, kill, deaths, alive: 0, readers };
+        let mut cluster = Cluster {
+            plan,
+            program,
+            output,
+            lifelines,
+            kill,
+            deaths,
+            alive: 0,
+            readers,
+        };
         for (index, node) in plan.nodes.iter().enumerate() {
             cluster
                 .spawn(index, node, died.clone())
@@ -267,26 +377,49 @@ impl<'p> Cluster<'p> {
         node: &Node,
         died: UnboundedSender<(usize, io::Result<ExitStatus>)>,
     ) -> io::Result<()> {
-        let [program, leading @ ..] = self.program else { return Err(io::ErrorKind::InvalidInput.into()) };
+        let [program, leading @ ..] = self.program else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
         let mut command = Command::new(program);
-        command.args(leading).args(&node.arguments).args(["--exit-with-stdin", "yes"]);
+        command
+            .args(leading)
+            .args(&node.arguments)
+            .args(["--exit-with-stdin", "yes"]);
         for name in PLANNED {
             if let Some(directive) = crate::config::find(name) {
                 command.env_remove(directive.variable());
             }
         }
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).kill_on_drop(true);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .process_group(0)
+            .kill_on_drop(true);
         let mut child = command.spawn()?;
         self.lifelines.extend(child.stdin.take());
         if let Some(stdout) = child.stdout.take() {
-            self.readers.push(tokio::spawn(print(node.name.clone(), stdout, Arc::clone(&self.output))));
+            self.readers.push(tokio::spawn(print(
+                node.name.clone(),
+                stdout,
+                Arc::clone(&self.output),
+            )));
         }
         if let Some(stderr) = child.stderr.take() {
-            self.readers.push(tokio::spawn(print(node.name.clone(), stderr, Arc::clone(&self.output))));
+            self.readers.push(tokio::spawn(print(
+                node.name.clone(),
+                stderr,
+                Arc::clone(&self.output),
+            )));
         }
         self.alive += 1;
-        let pid = child.id().map_or_else(|| "?".to_owned(), |pid| pid.to_string());
-        say(&self.output, format!("{} is starting, pid {pid}", node.name));
+        let pid = child
+            .id()
+            .map_or_else(|| "?".to_owned(), |pid| pid.to_string());
+        say(
+            &self.output,
+            format!("{} is starting, pid {pid}", node.name),
+        );
         tokio::spawn(attend(index, child, self.kill.subscribe(), died));
         Ok(())
     }
@@ -307,7 +440,9 @@ impl<'p> Cluster<'p> {
         }
         self.introduce();
         while self.alive > 0 {
-            let Some((index, status)) = self.deaths.recv().await else { break };
+            let Some((index, status)) = self.deaths.recv().await else {
+                break;
+            };
             self.alive -= 1;
             self.mourn(index, &status);
         }
@@ -315,19 +450,38 @@ impl<'p> Cluster<'p> {
     }
 
     fn introduce(&self) {
-        let mut text = format!("\n{} nodes are ready. Any of them takes any command:\n", self.plan.nodes.len());
+        let mut text = format!(
+            "\n{} nodes are ready. Any of them takes any command:\n",
+            self.plan.nodes.len()
+        );
         for node in &self.plan.nodes {
-            text += &format!("  redis-cli {}-p {:<6} # {}", node.tls_flags, node.port, node.name);
-            text += &node.metrics.as_ref().map_or_else(String::new, |url| format!(", metrics at {url}"));
+            text += &format!(
+                "  redis-cli {}-p {:<6} # {}",
+                node.tls_flags, node.port, node.name
+            );
+            text += &node
+                .metrics
+                .as_ref()
+                .map_or_else(String::new, |url| format!(", metrics at {url}"));
             text.push('\n');
         }
         say(&self.output, text + "Ctrl-C stops them all.\n");
     }
 
     fn mourn(&self, index: usize, status: &io::Result<ExitStatus>) {
-        let others =
-            if self.alive == 1 { "1 node is left".to_owned() } else { format!("{} nodes are left", self.alive) };
-        say(&self.output, format!("{} is dead: {}; {others}. To bring it back:", self.name(index), ending(status)));
+        let others = if self.alive == 1 {
+            "1 node is left".to_owned()
+        } else {
+            format!("{} nodes are left", self.alive)
+        };
+        say(
+            &self.output,
+            format!(
+                "{} is dead: {}; {others}. To bring it back:",
+                self.name(index),
+                ending(status)
+            ),
+        );
         if let Some(node) = self.plan.nodes.get(index) {
             say(&self.output, format!("  {}", node.command(self.program)));
         }
@@ -342,7 +496,10 @@ impl<'p> Cluster<'p> {
                 Ok(Some(_)) => self.alive -= 1,
                 Ok(None) => break,
                 Err(_) => {
-                    say(&self.output, format!("{} nodes did not stop in time and are killed", self.alive));
+                    say(
+                        &self.output,
+                        format!("{} nodes did not stop in time and are killed", self.alive),
+                    );
                     self.kill.send_replace(true);
                     while self.deaths.recv().await.is_some() {}
                     break;
@@ -357,7 +514,10 @@ impl<'p> Cluster<'p> {
     }
 
     fn name(&self, index: usize) -> &str {
-        self.plan.nodes.get(index).map_or("a node", |node| &node.name)
+        self.plan
+            .nodes
+            .get(index)
+            .map_or("a node", |node| &node.name)
     }
 }
 
@@ -392,7 +552,10 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
     let mut reader = BufReader::new(from);
     let mut line = Vec::new();
     while let Ok(1..) = reader.read_until(b'\n', &mut line).await {
-        say(&output, format!("{name} | {}", String::from_utf8_lossy(&line).trim_end()));
+        say(
+            &output,
+            format!("{name} | {}", String::from_utf8_lossy(&line).trim_end()),
+        );
         line.clear();
     }
 }
@@ -410,7 +573,9 @@ async fn answers(entrance: &Entrance) {
 }
 
 fn ending(status: &io::Result<ExitStatus>) -> String {
-    status.as_ref().map_or_else(ToString::to_string, ToString::to_string)
+    status
+        .as_ref()
+        .map_or_else(ToString::to_string, ToString::to_string)
 }
 
 #[cfg(test)]
@@ -418,13 +583,21 @@ mod tests {
     use super::*;
 
     fn plan(count: u16, words: &[&str]) -> Result<Plan, Refusal> {
-        Plan::new(count, words.iter().map(|word| (*word).to_owned()).collect(), Vec::new())
+        Plan::new(
+            count,
+            words.iter().map(|word| (*word).to_owned()).collect(),
+            Vec::new(),
+        )
     }
 
     #[test]
     fn nodes_get_ports_in_a_row_directories_of_their_own_and_join_the_first() {
         let plan = plan(3, &["--port", "7000", "--dir", "/d", "--requirepass", "x"]).unwrap();
-        let commands: Vec<String> = plan.nodes.iter().map(|node| node.command(&["redynamo".to_owned()])).collect();
+        let commands: Vec<String> = plan
+            .nodes
+            .iter()
+            .map(|node| node.command(&["redynamo".to_owned()]))
+            .collect();
         let common = "redynamo --requirepass '(hidden-1)'";
         let own = |n: u16| format!("--node-name node-{n} --dir /d/node-{n} --port {}", 6999 + n);
         let join = "--join 127.0.0.1:17000";
@@ -432,15 +605,31 @@ mod tests {
         assert_eq!(commands[1], format!("{common} {} {join}", own(2)));
         assert_eq!(commands[2], format!("{common} {} {join}", own(3)));
         assert_eq!(plan.nodes[2].entrance.address, "127.0.0.1:7002");
-        assert_eq!(plan.nodes[2].metrics.as_deref(), Some("http://127.0.0.1:27002/metrics"));
+        assert_eq!(
+            plan.nodes[2].metrics.as_deref(),
+            Some("http://127.0.0.1:27002/metrics")
+        );
     }
 
     #[test]
     fn ports_that_are_given_are_counted_up_and_off_stays_off() {
-        let plan = plan(2, &["--peer-port", "9000", "--admin-port", "off", "--cluster-port", "8000"]).unwrap();
+        let plan = plan(
+            2,
+            &[
+                "--peer-port",
+                "9000",
+                "--admin-port",
+                "off",
+                "--cluster-port",
+                "8000",
+            ],
+        )
+        .unwrap();
         let arguments = plan.nodes[1].arguments.join(" ");
         assert!(
-            arguments.ends_with("--port 6380 --cluster-port 8001 --peer-port 9001 --join 127.0.0.1:9000"),
+            arguments.ends_with(
+                "--port 6380 --cluster-port 8001 --peer-port 9001 --join 127.0.0.1:9000"
+            ),
             "{arguments}"
         );
         assert_eq!(plan.nodes[1].metrics, None);
@@ -448,11 +637,22 @@ mod tests {
 
     #[test]
     fn what_every_node_needs_for_itself_cannot_be_given_to_all() {
-        for words in [["--join", "localhost:1"], ["--node-name", "x"], ["--logfile", "/x"], ["--pidfile", "/x"]] {
-            assert!(matches!(plan(2, &words), Err(Refusal::Other(_))), "{words:?}");
+        for words in [
+            ["--join", "localhost:1"],
+            ["--node-name", "x"],
+            ["--logfile", "/x"],
+            ["--pidfile", "/x"],
+        ] {
+            assert!(
+                matches!(plan(2, &words), Err(Refusal::Other(_))),
+                "{words:?}"
+            );
         }
         assert!(matches!(plan(2, &["--pot", "1"]), Err(Refusal::Config(_))));
-        assert!(plan(3, &["--port", "65534"]).is_err(), "the third one's port would be 65536");
+        assert!(
+            plan(3, &["--port", "65534"]).is_err(),
+            "the third one's port would be 65536"
+        );
         assert!(plan(2, &["--daemonize", "yes"]).is_err());
     }
 

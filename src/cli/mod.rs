@@ -152,9 +152,16 @@ pub struct Surroundings<'a> {
 
 /// Reads a command line. `words` begin with the program's name; the name of a server that this one stands in for may
 /// follow, as in command lines that were written for its containers.
-pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>) -> Result<Invocation, Refusal> {
-    let words = words.into_iter().map(|word| secrets::reveal(word, &around.environment));
-    let mut words = words.collect::<Result<Vec<_>, _>>().map_err(Refusal::Other)?;
+pub fn read(
+    words: impl IntoIterator<Item = OsString>,
+    around: Surroundings<'_>,
+) -> Result<Invocation, Refusal> {
+    let words = words
+        .into_iter()
+        .map(|word| secrets::reveal(word, &around.environment));
+    let mut words = words
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(Refusal::Other)?;
     if words.get(1).is_some_and(|word| names_a_server(word)) {
         words.remove(1);
     }
@@ -163,9 +170,15 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
         Some(("local", matches)) => {
             let mut words = directives(matches);
             let tls = take_flag(&mut words, "--tls");
-            let nodes =
-                if words.first().is_some_and(|word| !word.starts_with("--")) { words.remove(0) } else { "3".into() };
-            let nodes = nodes.parse().ok().filter(|nodes| (1..=local::MOST_NODES).contains(nodes));
+            let nodes = if words.first().is_some_and(|word| !word.starts_with("--")) {
+                words.remove(0)
+            } else {
+                "3".into()
+            };
+            let nodes = nodes
+                .parse()
+                .ok()
+                .filter(|nodes| (1..=local::MOST_NODES).contains(nodes));
             let nodes = nodes.ok_or_else(|| {
                 Refusal::Other(format!(
                     "redynamo local: how many nodes? A number from 1 to {} comes first",
@@ -175,7 +188,11 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             if tls {
                 words = local::with_tls(words, &around.environment)?;
             }
-            Ok(Invocation::Local(local::Plan::new(nodes, words, around.environment)?))
+            Ok(Invocation::Local(local::Plan::new(
+                nodes,
+                words,
+                around.environment,
+            )?))
         }
         Some(("help", matches)) => help::about(&directives(matches)),
         Some(("version", _)) => Err(shown("--version")),
@@ -187,13 +204,27 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
             let tls = take_flag(&mut flags, "--tls");
             let user = take_value(&mut flags, "--user");
             for (short, long) in REDIS_CLI_FLAGS {
-                flags.iter_mut().filter(|word| *word == short).for_each(|word| long.clone_into(word));
+                flags
+                    .iter_mut()
+                    .filter(|word| *word == short)
+                    .for_each(|word| long.clone_into(word));
             }
-            let import = (name == "import").then(|| import::Import::take(&mut flags)).transpose()?;
-            let patience = if name == "wait" { take_seconds(&mut flags)? } else { Duration::ZERO };
-            let password = around.environment.iter().find(|(name, _)| name == PASSWORD_VARIABLE);
+            let import = (name == "import")
+                .then(|| import::Import::take(&mut flags))
+                .transpose()?;
+            let patience = if name == "wait" {
+                take_seconds(&mut flags)?
+            } else {
+                Duration::ZERO
+            };
+            let password = around
+                .environment
+                .iter()
+                .find(|(name, _)| name == PASSWORD_VARIABLE);
             let password = password.map(|(_, password)| password.clone());
-            let export = (name == "export").then(|| export::Export::take(&mut flags)).transpose()?;
+            let export = (name == "export")
+                .then(|| export::Export::take(&mut flags))
+                .transpose()?;
             let order = orders::is_one(name).then(|| orders::Order::take(name, &mut flags));
             let count = flags.len();
             flags.retain(|word| name != "status" || word != "--json");
@@ -203,9 +234,18 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
                 "top" => View::Top,
                 _ => View::Doctor,
             };
-            let settings = Sources { environment: around.environment, flags, ..Sources::default() }.load()?;
+            let settings = Sources {
+                environment: around.environment,
+                flags,
+                ..Sources::default()
+            }
+            .load()?;
             let entrance = survey::Entrance::of(&settings.config(), tls)?;
-            let entrance = survey::Entrance { user, password: entrance.password.or(password), ..entrance };
+            let entrance = survey::Entrance {
+                user,
+                password: entrance.password.or(password),
+                ..entrance
+            };
             if let Some(import) = import {
                 return Ok(Invocation::Import(import, entrance));
             }
@@ -226,7 +266,9 @@ pub fn read(words: impl IntoIterator<Item = OsString>, around: Surroundings<'_>)
 /// Whether a word is the name of a server that is started with the words that this one takes.
 fn names_a_server(word: &OsStr) -> bool {
     word == "redynamo"
-        || Path::new(word).file_name().is_some_and(|name| name == "redis-server" || name == "valkey-server")
+        || Path::new(word)
+            .file_name()
+            .is_some_and(|name| name == "redis-server" || name == "valkey-server")
 }
 
 /// Takes a flag out; says whether it was there.
@@ -266,21 +308,37 @@ fn serve(matches: &ArgMatches, around: Surroundings<'_>) -> Result<Invocation, R
         check |= is_check;
         !is_check
     });
-    if let Some(flag) =
-        ["--help", "-h", "--version", "-v"].into_iter().find(|flag| words.iter().any(|word| word == flag))
+    if let Some(flag) = ["--help", "-h", "--version", "-v"]
+        .into_iter()
+        .find(|flag| words.iter().any(|word| word == flag))
     {
         return Err(shown(flag));
     }
-    let file = words.first().filter(|word| !word.starts_with('-')).map(PathBuf::from);
+    let file = words
+        .first()
+        .filter(|word| !word.starts_with('-'))
+        .map(PathBuf::from);
     if let Some(word) = words.first().filter(|word| is_no_file(word)) {
         return Err(Refusal::Other(help::unknown(word)));
     }
     let mut flags = words.split_off(usize::from(file.is_some()));
     let from_stdin = take_dash(&mut flags);
     let stdin = from_stdin.then(|| (around.stdin)()).transpose();
-    let stdin = stdin.map_err(|error| Refusal::Other(format!("Can't read the configuration from stdin: {error}")))?;
-    let settings = Sources { file, stdin, environment: around.environment, flags }.load()?;
-    Ok(if check { Invocation::Check(settings) } else { Invocation::Serve(settings) })
+    let stdin = stdin.map_err(|error| {
+        Refusal::Other(format!("Can't read the configuration from stdin: {error}"))
+    })?;
+    let settings = Sources {
+        file,
+        stdin,
+        environment: around.environment,
+        flags,
+    }
+    .load()?;
+    Ok(if check {
+        Invocation::Check(settings)
+    } else {
+        Invocation::Serve(settings)
+    })
 }
 
 /// Whether a first word was hardly meant to be a file: there is none, and it looks like a subcommand.
@@ -302,12 +360,19 @@ fn take_dash(flags: &mut Vec<String>) -> bool {
 }
 
 fn directives(matches: &ArgMatches) -> Vec<String> {
-    matches.get_many::<String>("directives").into_iter().flatten().cloned().collect()
+    matches
+        .get_many::<String>("directives")
+        .into_iter()
+        .flatten()
+        .cloned()
+        .collect()
 }
 
 /// Shows a cluster. The exit code is 1 if something is bad, or nobody answers.
 pub fn show(view: View, entrance: &survey::Entrance) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let shown = runtime.and_then(|runtime| {
         let shown = runtime.block_on(look(view, entrance));
         // Whoever has seen enough does not wait for a node that hangs.
@@ -328,7 +393,9 @@ pub fn show(view: View, entrance: &survey::Entrance) -> ExitCode {
 async fn look(view: View, entrance: &survey::Entrance) -> std::io::Result<bool> {
     if view == View::Top {
         if !std::io::stdout().is_terminal() {
-            return Err(std::io::Error::other("'redynamo top' draws on a terminal; 'redynamo status' prints it once"));
+            return Err(std::io::Error::other(
+                "'redynamo top' draws on a terminal; 'redynamo status' prints it once",
+            ));
         }
         return top::run(entrance).await.map(|()| true);
     }
@@ -341,11 +408,18 @@ async fn look(view: View, entrance: &survey::Entrance) -> std::io::Result<bool> 
     };
     // Whoever reads no further has seen enough.
     let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(findings.iter().all(|finding| finding.grade != doctor::Grade::Bad))
+    Ok(findings
+        .iter()
+        .all(|finding| finding.grade != doctor::Grade::Bad))
 }
 
-static VERSION: LazyLock<String> =
-    LazyLock::new(|| format!("v={} redis_version={REDIS_VERSION} bits={}", env!("CARGO_PKG_VERSION"), usize::BITS));
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "v={} redis_version={REDIS_VERSION} bits={}",
+        env!("CARGO_PKG_VERSION"),
+        usize::BITS
+    )
+});
 
 fn command() -> Command {
     Command::new("redynamo")
@@ -411,13 +485,22 @@ fn command() -> Command {
 /// A subcommand that takes the settings of a node and shows its cluster.
 fn shows(name: &'static str, about: &'static str) -> Command {
     let json = if name == "status" { " [--json]" } else { "" };
-    let usage = format!("redynamo {name}{json} [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]");
-    Command::new(name).about(about).override_usage(usage).after_help(help::LOGIN).arg(raw_words())
+    let usage =
+        format!("redynamo {name}{json} [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]");
+    Command::new(name)
+        .about(about)
+        .override_usage(usage)
+        .after_help(help::LOGIN)
+        .arg(raw_words())
 }
 
 /// Words that are handed on as they are.
 fn raw_words() -> Arg {
-    Arg::new("directives").num_args(0..).trailing_var_arg(true).allow_hyphen_values(true).hide(true)
+    Arg::new("directives")
+        .num_args(0..)
+        .trailing_var_arg(true)
+        .allow_hyphen_values(true)
+        .hide(true)
 }
 
 #[cfg(test)]
@@ -426,8 +509,16 @@ mod tests {
 
     fn run(words: &[&str]) -> Result<Invocation, Refusal> {
         let stdin = || Ok("maxclients 77\ntimeout 7".to_owned());
-        let words = std::iter::once("redynamo").chain(words.iter().copied()).map(OsString::from);
-        read(words, Surroundings { environment: Vec::new(), stdin: &stdin })
+        let words = std::iter::once("redynamo")
+            .chain(words.iter().copied())
+            .map(OsString::from);
+        read(
+            words,
+            Surroundings {
+                environment: Vec::new(),
+                stdin: &stdin,
+            },
+        )
     }
 
     fn serving(words: &[&str]) -> Settings {
@@ -445,9 +536,26 @@ mod tests {
     #[test]
     fn words_of_redis_server_are_handed_on_as_they_are() {
         assert_eq!(serving(&[]).config().port, Some(6379));
-        assert_eq!(serving(&["--port", "7777", "--bind", "127.0.0.1", "-::1"]).config().bind.len(), 2);
-        assert_eq!(serving(&["--zone", "local", "--port", "7"]).config().zone, "local");
-        assert_eq!(serving(&["--requirepass", "--port"]).config().requirepass.as_ref().unwrap().as_str(), "--port");
+        assert_eq!(
+            serving(&["--port", "7777", "--bind", "127.0.0.1", "-::1"])
+                .config()
+                .bind
+                .len(),
+            2
+        );
+        assert_eq!(
+            serving(&["--zone", "local", "--port", "7"]).config().zone,
+            "local"
+        );
+        assert_eq!(
+            serving(&["--requirepass", "--port"])
+                .config()
+                .requirepass
+                .as_ref()
+                .unwrap()
+                .as_str(),
+            "--port"
+        );
     }
 
     #[test]
@@ -457,7 +565,10 @@ mod tests {
         std::fs::write(&file, "port 7000\nmaxclients 5").unwrap();
         let file = file.to_str().unwrap();
         let settings = serving(&[file, "--port", "7001"]);
-        assert_eq!((settings.config().port, settings.config().maxclients), (Some(7001), 5));
+        assert_eq!(
+            (settings.config().port, settings.config().maxclients),
+            (Some(7001), 5)
+        );
         assert_eq!(settings.file().and_then(|path| path.to_str()), Some(file));
         assert_eq!(serving(&[file, "-"]).config().maxclients, 77);
     }
@@ -473,27 +584,47 @@ mod tests {
     #[test]
     fn checking_help_and_version_work_wherever_they_stand() {
         assert!(matches!(run(&["--check-config"]), Ok(Invocation::Check(_))));
-        assert!(matches!(run(&["--port", "1", "--check-config"]), Ok(Invocation::Check(_))));
-        for words in [&["--help"][..], &["--port", "1", "--help"], &["-v"], &["-V"], &["--port", "1", "--version"]] {
-            let Err(Refusal::Usage(error)) = run(words) else { panic!("{words:?}") };
+        assert!(matches!(
+            run(&["--port", "1", "--check-config"]),
+            Ok(Invocation::Check(_))
+        ));
+        for words in [
+            &["--help"][..],
+            &["--port", "1", "--help"],
+            &["-v"],
+            &["-V"],
+            &["--port", "1", "--version"],
+        ] {
+            let Err(Refusal::Usage(error)) = run(words) else {
+                panic!("{words:?}")
+            };
             assert_eq!(error.exit_code(), 0, "{words:?}");
         }
     }
 
     #[test]
     fn an_unknown_directive_is_refused_with_what_was_probably_meant() {
-        let Err(Refusal::Config(error)) = run(&["--pot", "1"]) else { panic!() };
+        let Err(Refusal::Config(error)) = run(&["--pot", "1"]) else {
+            panic!()
+        };
         assert!(error.why.ends_with("Did you mean 'port'?"), "{error}");
     }
 
     #[test]
     fn subcommands_have_their_own_words() {
         assert!(matches!(run(&["local"]), Ok(Invocation::Local(_))));
-        assert!(matches!(run(&["local", "5", "--port", "7000"]), Ok(Invocation::Local(_))));
-        assert!(matches!(run(&["local", "--port", "7000"]), Ok(Invocation::Local(_))));
+        assert!(matches!(
+            run(&["local", "5", "--port", "7000"]),
+            Ok(Invocation::Local(_))
+        ));
+        assert!(matches!(
+            run(&["local", "--port", "7000"]),
+            Ok(Invocation::Local(_))
+        ));
         assert!(matches!(run(&["local", "0"]), Err(Refusal::Other(_))));
         assert!(matches!(run(&["local", "many"]), Err(Refusal::Other(_))));
-        let Ok(Invocation::Ping(survey::Entrance { address, .. })) = run(&["ping", "--port", "7000", "--bind", "*"])
+        let Ok(Invocation::Ping(survey::Entrance { address, .. })) =
+            run(&["ping", "--port", "7000", "--bind", "*"])
         else {
             panic!()
         };
@@ -505,12 +636,19 @@ mod tests {
             (&["top", "--port", "7000"], View::Top),
             (&["doctor", "--requirepass", "hush"], View::Doctor),
         ] {
-            let Ok(Invocation::Show(view, entrance)) = run(words) else { panic!("{words:?}") };
-            assert_eq!((view, entrance.password.is_some()), (expected, words.contains(&"hush")));
+            let Ok(Invocation::Show(view, entrance)) = run(words) else {
+                panic!("{words:?}")
+            };
+            assert_eq!(
+                (view, entrance.password.is_some()),
+                (expected, words.contains(&"hush"))
+            );
         }
         assert!(run(&["top", "--json"]).is_err());
         for (words, seconds) in [(&["wait"][..], 60), (&["wait", "5", "--port", "7000"], 5)] {
-            let Ok(Invocation::Wait(_, patience)) = run(words) else { panic!("{words:?}") };
+            let Ok(Invocation::Wait(_, patience)) = run(words) else {
+                panic!("{words:?}")
+            };
             assert_eq!(patience, Duration::from_secs(seconds));
         }
         assert!(matches!(run(&["wait", "long"]), Err(Refusal::Other(_))));
@@ -518,8 +656,18 @@ mod tests {
 
     #[test]
     fn command_lines_of_containers_of_redis_start_a_node() {
-        for server in ["redis-server", "valkey-server", "/usr/local/bin/redis-server", "redynamo"] {
-            assert_eq!(serving(&[server, "--appendonly", "yes", "--port", "7000"]).config().port, Some(7000));
+        for server in [
+            "redis-server",
+            "valkey-server",
+            "/usr/local/bin/redis-server",
+            "redynamo",
+        ] {
+            assert_eq!(
+                serving(&[server, "--appendonly", "yes", "--port", "7000"])
+                    .config()
+                    .port,
+                Some(7000)
+            );
             assert_eq!(serving(&[server]).config().port, Some(6379));
         }
     }
@@ -527,34 +675,60 @@ mod tests {
     #[test]
     fn a_password_is_found_where_redis_cli_looks_for_it() {
         let password = |words: &[&str]| {
-            let words = ["redynamo", "status"].iter().chain(words).map(OsString::from);
+            let words = ["redynamo", "status"]
+                .iter()
+                .chain(words)
+                .map(OsString::from);
             let environment = vec![("REDISCLI_AUTH".to_owned(), "hush".to_owned())];
-            match read(words, Surroundings { environment, stdin: &|| Ok(String::new()) }) {
+            match read(
+                words,
+                Surroundings {
+                    environment,
+                    stdin: &|| Ok(String::new()),
+                },
+            ) {
                 Ok(Invocation::Show(_, entrance)) => entrance.password,
                 other => panic!("{other:?}"),
             }
         };
         assert_eq!(password(&[]).as_deref(), Some("hush"));
-        assert_eq!(password(&["--requirepass", "other"]).as_deref(), Some("other"));
+        assert_eq!(
+            password(&["--requirepass", "other"]).as_deref(),
+            Some("other")
+        );
     }
 
     #[test]
     fn a_word_that_is_neither_file_nor_subcommand_is_answered_with_what_was_probably_meant() {
-        let Err(Refusal::Other(why)) = run(&["statsu"]) else { panic!() };
+        let Err(Refusal::Other(why)) = run(&["statsu"]) else {
+            panic!()
+        };
         assert!(why.ends_with("Did you mean 'redynamo status'?"), "{why}");
-        let Err(Refusal::Other(why)) = run(&["frobnicate", "--port", "1"]) else { panic!() };
+        let Err(Refusal::Other(why)) = run(&["frobnicate", "--port", "1"]) else {
+            panic!()
+        };
         assert!(why.contains("redynamo help"), "{why}");
         assert!(matches!(run(&["missing.conf"]), Err(Refusal::Config(_))));
     }
 
     #[test]
     fn help_and_version_are_words_too() {
-        for words in [&["help"][..], &["version"], &["help", "leave"], &["leave", "--help"], &["status", "-h"]] {
-            let Err(Refusal::Usage(error)) = run(words) else { panic!("{words:?}") };
+        for words in [
+            &["help"][..],
+            &["version"],
+            &["help", "leave"],
+            &["leave", "--help"],
+            &["status", "-h"],
+        ] {
+            let Err(Refusal::Usage(error)) = run(words) else {
+                panic!("{words:?}")
+            };
             assert_eq!(error.exit_code(), 0, "{words:?}");
             assert!(
                 words.len() < 2
-                    || error.to_string().contains(&format!("redynamo {}", words[0].replace("help", "leave")))
+                    || error
+                        .to_string()
+                        .contains(&format!("redynamo {}", words[0].replace("help", "leave")))
             );
         }
     }

@@ -26,30 +26,81 @@ const BAR: usize = 30;
 
 /// Subcommands that change who owns what, with what they are about.
 const CHANGES: &[(&str, &str, &str)] = &[
-    ("join", "NODE [weight N] [zone NAME]", "Have a member own its part of the data"),
-    ("leave", "NODE", "Have a node give away what it owns, then end"),
-    ("drain", "NODE", "Have a node give away what it owns, and stay"),
+    (
+        "join",
+        "NODE [weight N] [zone NAME]",
+        "Have a member own its part of the data",
+    ),
+    (
+        "leave",
+        "NODE",
+        "Have a node give away what it owns, then end",
+    ),
+    (
+        "drain",
+        "NODE",
+        "Have a node give away what it owns, and stay",
+    ),
     ("remove", "NODE", "Remove a node that is down for good"),
-    ("replace", "GONE NODE", "Remove a node that is down for good, and give its place to another"),
-    ("weight", "NODE N", "Change how much of the data a node owns"),
-    ("zone", "NODE NAME", "Change what a node may fail together with"),
-    ("replicas", "N [db NUMBER]", "Change how many owners each key has, or those of one database"),
+    (
+        "replace",
+        "GONE NODE",
+        "Remove a node that is down for good, and give its place to another",
+    ),
+    (
+        "weight",
+        "NODE N",
+        "Change how much of the data a node owns",
+    ),
+    (
+        "zone",
+        "NODE NAME",
+        "Change what a node may fail together with",
+    ),
+    (
+        "replicas",
+        "N [db NUMBER]",
+        "Change how many owners each key has, or those of one database",
+    ),
 ];
 
 /// Subcommands that only ask, or do what was staged.
 const QUESTIONS: &[(&str, &str, &str)] = &[
-    ("layout", "[show | plan | stage CHANGE | commit | revert]", "Show who owns how much, and stage changes of that"),
+    (
+        "layout",
+        "[show | plan | stage CHANGE | commit | revert]",
+        "Show who owns how much, and stage changes of that",
+    ),
     ("transfers", "", "Follow a change until it is over"),
-    ("where", "KEY", "Show which nodes own a key, and what each holds of it"),
-    ("backup", "NAME", "Have every node write a backup of that name, to a directory or a bucket"),
+    (
+        "where",
+        "KEY",
+        "Show which nodes own a key, and what each holds of it",
+    ),
+    (
+        "backup",
+        "NAME",
+        "Have every node write a backup of that name, to a directory or a bucket",
+    ),
     ("backups", "", "List the backups"),
-    ("restore", "NAME [anew] [partial]", "Restore a backup into a new cluster, or write its missing keys anew"),
-    ("sync", "[now]", "Show when replicas were compared, or have them compared now"),
+    (
+        "restore",
+        "NAME [anew] [partial]",
+        "Restore a backup into a new cluster, or write its missing keys anew",
+    ),
+    (
+        "sync",
+        "[now]",
+        "Show when replicas were compared, or have them compared now",
+    ),
 ];
 
 /// Whether a subcommand is one of these.
 pub(super) fn is_one(name: &str) -> bool {
-    CHANGES.iter().chain(QUESTIONS).any(|(one, ..)| *one == name)
+    CHANGES
+        .iter()
+        .chain(QUESTIONS)
+        .any(|(one, ..)| *one == name)
 }
 
 /// All of these subcommands.
@@ -76,9 +127,16 @@ pub struct Order {
 impl Order {
     /// Takes an order from the front of `words`; what is left are settings.
     pub(super) fn take(name: &str, words: &mut Vec<String>) -> Order {
-        let own = words.iter().position(|word| word.starts_with("--")).unwrap_or(words.len());
+        let own = words
+            .iter()
+            .position(|word| word.starts_with("--"))
+            .unwrap_or(words.len());
         let said = |flag: &str| words.iter().skip(own).any(|word| word == flag);
-        let mut order = Order { words: vec![name.to_owned()], yes: said("--yes"), json: said("--json") };
+        let mut order = Order {
+            words: vec![name.to_owned()],
+            yes: said("--yes"),
+            json: said("--json"),
+        };
         order.words.extend(words.drain(..own));
         words.retain(|word| word != "--yes" && word != "--json");
         order
@@ -86,7 +144,9 @@ impl Order {
 
     /// Does it. The exit code is 1 if it was refused, by the cluster or by whoever was asked.
     pub fn run(&self, entrance: &Entrance) -> ExitCode {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build();
         let given = runtime.and_then(|runtime| {
             let mut client = connect(entrance)?;
             runtime.block_on(self.give(&mut client, entrance))
@@ -116,7 +176,14 @@ impl Order {
                     sleep(LOOK).await;
                 }
             }
-            ["layout", "commit"] => self.change(client, &["DYNAMO.LAYOUT", "PLAN"], &["DYNAMO.LAYOUT", "COMMIT"]).await,
+            ["layout", "commit"] => {
+                self.change(
+                    client,
+                    &["DYNAMO.LAYOUT", "PLAN"],
+                    &["DYNAMO.LAYOUT", "COMMIT"],
+                )
+                .await
+            }
             ["backup" | "restore", name, ..] if name.contains('/') => Err(io::Error::other(
                 "a backup has a name, such as 'nightly'; its directory or bucket is the nodes' setting backup-location",
             )),
@@ -125,7 +192,9 @@ impl Order {
                 self.show(&backup::list(client).await?);
                 Ok(true)
             }
-            ["restore", name] | ["restore", name, "anew" | "partial"] | ["restore", name, "anew", "partial"] => {
+            ["restore", name]
+            | ["restore", name, "anew" | "partial"]
+            | ["restore", name, "anew", "partial"] => {
                 self.conclude(backup::restore(entrance, client, name, &words[2..]).await?)
             }
             ["backups", ..] => Err(io::Error::other("redynamo backups")),
@@ -138,14 +207,17 @@ impl Order {
             _ => {
                 let plan = [&["DYNAMO.LAYOUT", "PLAN"][..], &words[..]].concat();
                 let name = format!("DYNAMO.{}", words[0]);
-                self.change(client, &plan, &[&[name.as_str()][..], &words[1..]].concat()).await
+                self.change(client, &plan, &[&[name.as_str()][..], &words[1..]].concat())
+                    .await
             }
         }
     }
 
     fn conclude(&self, report: backup::Report) -> io::Result<bool> {
         self.show(&Reply::Array(report.nodes));
-        report.failure.map_or(Ok(true), |why| Err(io::Error::other(why)))
+        report
+            .failure
+            .map_or(Ok(true), |why| Err(io::Error::other(why)))
     }
 
     /// Shows what a change would move, asks whether it shall be, and follows it to its end.
@@ -201,7 +273,11 @@ impl Order {
     }
 
     fn show(&self, reply: &Reply) {
-        let shown = if self.json { format!("{:#}\n", to_json(reply)) } else { readable(reply) };
+        let shown = if self.json {
+            format!("{:#}\n", to_json(reply))
+        } else {
+            readable(reply)
+        };
         // Whoever reads no further has seen enough.
         let _ = io::stdout().write_all(shown.as_bytes());
     }
@@ -246,23 +322,38 @@ fn agrees() -> io::Result<bool> {
 /// What a plan was about and is still staged.
 fn left_staged(plan: &Reply, layout: &Reply) -> Option<String> {
     let staged = items(field(layout, "staged"));
-    let left: Vec<String> = items(field(plan, "changes")).iter().filter(|one| staged.contains(one)).map(text).collect();
+    let left: Vec<String> = items(field(plan, "changes"))
+        .iter()
+        .filter(|one| staged.contains(one))
+        .map(text)
+        .collect();
     (!left.is_empty()).then(|| left.join(", "))
 }
 
 /// Nodes that are there and have no place in the layout: they have just come, wait to be given one, or were drained.
 fn without_part(layout: &Reply) -> Vec<String> {
     let nodes = items(field(layout, "nodes")).iter();
-    let has_none = |node: &&Reply| *field(node, "weight") == Reply::Nil && *field(node, "live") == Reply::Bool(true);
-    nodes.filter(has_none).map(|node| text(field(node, "node"))).collect()
+    let has_none = |node: &&Reply| {
+        *field(node, "weight") == Reply::Nil && *field(node, "live") == Reply::Bool(true)
+    };
+    nodes
+        .filter(has_none)
+        .map(|node| text(field(node, "node")))
+        .collect()
 }
 
 /// How far a change has come; none if there is none.
 fn progress(transfers: &Reply) -> Option<String> {
     let change = field(transfers, "change");
-    let (done, all) = (int(field(change, "done"))?, int(field(change, "partitions"))?);
+    let (done, all) = (
+        int(field(change, "done"))?,
+        int(field(change, "partitions"))?,
+    );
     let filled = (BAR as i64 * done / all.max(1)) as usize;
-    let left: i64 = items(field(transfers, "nodes")).iter().filter_map(|node| int(field(node, "bytes-left"))).sum();
+    let left: i64 = items(field(transfers, "nodes"))
+        .iter()
+        .filter_map(|node| int(field(node, "bytes-left")))
+        .sum();
     let mut line = format!("[{:<BAR$}] {done} of {all} partitions", "=".repeat(filled));
     if left > 0 {
         line.push_str(&format!(", about {} left", bytes(left as f64)));
@@ -306,10 +397,22 @@ fn list(all: &[Reply]) -> String {
     let Some(Reply::Map(first)) = all.first() else {
         return all.iter().map(|one| format!("{}\n", text(one))).collect();
     };
-    let mut rows = vec![first.iter().map(|(name, _)| text(name).to_uppercase()).collect::<Vec<_>>()];
-    rows.extend(all.iter().filter_map(|one| match one {
-        Reply::Map(pairs) => Some(pairs.iter().map(|(name, value)| in_cell(name, value)).collect()),
-        _ => None,
+    let mut rows = vec![
+        first
+            .iter()
+            .map(|(name, _)| text(name).to_uppercase())
+            .collect::<Vec<_>>(),
+    ];
+    rows.extend(all.iter().filter_map(|one| {
+        match one {
+            Reply::Map(pairs) => Some(
+                pairs
+                    .iter()
+                    .map(|(name, value)| in_cell(name, value))
+                    .collect(),
+            ),
+            _ => None,
+        }
     }));
     table(&rows)
 }
@@ -325,9 +428,12 @@ fn in_cell(name: &Reply, value: &Reply) -> String {
 
 fn to_json(reply: &Reply) -> Value {
     match reply {
-        Reply::Map(pairs) => {
-            Value::Object(pairs.iter().map(|(name, value)| (text(name), to_json(value))).collect::<Map<_, _>>())
-        }
+        Reply::Map(pairs) => Value::Object(
+            pairs
+                .iter()
+                .map(|(name, value)| (text(name), to_json(value)))
+                .collect::<Map<_, _>>(),
+        ),
         Reply::Array(all) => Value::Array(all.iter().map(to_json).collect()),
         Reply::Int(number) => (*number).into(),
         Reply::Double(number) => (*number).into(),
@@ -349,7 +455,10 @@ mod tests {
     #[test]
     fn an_order_ends_where_settings_begin() {
         let (leave, settings) = order("leave", &["node-4", "--port", "7000", "--yes"]);
-        assert_eq!((leave.words, leave.yes, leave.json), (vec!["leave".to_owned(), "node-4".to_owned()], true, false));
+        assert_eq!(
+            (leave.words, leave.yes, leave.json),
+            (vec!["leave".to_owned(), "node-4".to_owned()], true, false)
+        );
         assert_eq!(settings, ["--port", "7000"]);
         assert!(order("layout", &["--json"]).0.json);
     }
@@ -364,7 +473,13 @@ mod tests {
                     ("waits-for", Reply::array([Reply::bulk("node-2")])),
                 ]),
             ),
-            ("nodes", Reply::array([Reply::map([("node", Reply::bulk("a")), ("bytes-left", Reply::Int(3 << 20))])])),
+            (
+                "nodes",
+                Reply::array([Reply::map([
+                    ("node", Reply::bulk("a")),
+                    ("bytes-left", Reply::Int(3 << 20)),
+                ])]),
+            ),
             ("bytes-per-second", Reply::Int(1 << 20)),
             ("eta-ms", Reply::Int(3_000)),
         ])
@@ -382,9 +497,11 @@ mod tests {
 
     #[test]
     fn a_change_that_did_not_win_is_still_staged() {
-        let list = |all: &[&'static str]| Reply::array(all.iter().map(|one| Reply::bulk_static(one)));
+        let list =
+            |all: &[&'static str]| Reply::array(all.iter().map(|one| Reply::bulk_static(one)));
         let plan = Reply::map([("changes", list(&["LEAVE b", "REPLICAS 5"]))]);
-        let left = |staged: &[&'static str]| left_staged(&plan, &Reply::map([("staged", list(staged))]));
+        let left =
+            |staged: &[&'static str]| left_staged(&plan, &Reply::map([("staged", list(staged))]));
         assert_eq!(left(&["LEAVE c"]), None);
         assert_eq!(left(&["LEAVE b", "LEAVE c"]).as_deref(), Some("LEAVE b"));
     }
@@ -392,17 +509,34 @@ mod tests {
     #[test]
     fn a_node_that_has_come_and_owns_nothing_is_seen() {
         let node = |name: &'static str, live: bool, weight: Reply| {
-            Reply::map([("node", Reply::bulk_static(name)), ("live", Reply::Bool(live)), ("weight", weight)])
+            Reply::map([
+                ("node", Reply::bulk_static(name)),
+                ("live", Reply::Bool(live)),
+                ("weight", weight),
+            ])
         };
-        let nodes = [node("a", true, Reply::Int(1)), node("b", true, Reply::Nil), node("c", false, Reply::Nil)];
-        assert_eq!(without_part(&Reply::map([("nodes", Reply::array(nodes))])), ["b"]);
+        let nodes = [
+            node("a", true, Reply::Int(1)),
+            node("b", true, Reply::Nil),
+            node("c", false, Reply::Nil),
+        ];
+        assert_eq!(
+            without_part(&Reply::map([("nodes", Reply::array(nodes))])),
+            ["b"]
+        );
     }
 
     #[test]
     fn maps_are_lines_and_lists_of_maps_are_tables() {
         let shown = readable(&transfers());
-        assert!(shown.starts_with("bytes-per-second  1 MB\neta-ms            3000\n"), "{shown}");
-        assert!(shown.contains("\nnodes:\nNODE  BYTES-LEFT\na     3 MB\n"), "{shown}");
+        assert!(
+            shown.starts_with("bytes-per-second  1 MB\neta-ms            3000\n"),
+            "{shown}"
+        );
+        assert!(
+            shown.contains("\nnodes:\nNODE  BYTES-LEFT\na     3 MB\n"),
+            "{shown}"
+        );
         assert_eq!(to_json(&transfers())["nodes"][0]["bytes-left"], 3 << 20);
     }
 }

@@ -24,20 +24,28 @@ const LOOK: Duration = Duration::from_millis(100);
 pub fn wait(entrance: &Entrance, patience: Duration) -> Result<(), String> {
     let until = Instant::now() + patience;
     loop {
-        let lacks = match connect(entrance).and_then(|mut client| client.ask(&["INFO", "redynamo"])) {
+        let lacks = match connect(entrance).and_then(|mut client| client.ask(&["INFO", "redynamo"]))
+        {
             Ok(info) => match Own::of(&info, &Reply::Nil, &Reply::Nil) {
                 own if !own.text("writes_refused").is_empty() => {
                     format!("it takes no writes: {}", own.text("writes_refused"))
                 }
-                own if !own.is("ready") => "it has not yet taken over what other nodes have".to_owned(),
+                own if !own.is("ready") => {
+                    "it has not yet taken over what other nodes have".to_owned()
+                }
                 _ => return Ok(()),
             },
             // Time does not mend that.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error.to_string()),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                return Err(error.to_string());
+            }
             Err(error) => error.to_string(),
         };
         if Instant::now() >= until {
-            return Err(format!("The node at {} is not ready: {lacks}", entrance.address));
+            return Err(format!(
+                "The node at {} is not ready: {lacks}",
+                entrance.address
+            ));
         }
         sleep(LOOK);
     }
@@ -73,7 +81,13 @@ mod tests {
             assert_eq!(&asked, b"PING\r\n");
             stream.write_all(answer).unwrap();
         });
-        let result = ping(&Entrance { address, ..Entrance::default() }, Duration::from_secs(20));
+        let result = ping(
+            &Entrance {
+                address,
+                ..Entrance::default()
+            },
+            Duration::from_secs(20),
+        );
         server.join().unwrap();
         result
     }
@@ -81,7 +95,10 @@ mod tests {
     #[test]
     fn an_answer_is_one_line() {
         assert_eq!(answered(b"+PONG\r\n+more\r\n").unwrap(), "+PONG");
-        assert_eq!(answered(b"").unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(
+            answered(b"").unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof
+        );
     }
 
     #[test]
@@ -94,7 +111,19 @@ mod tests {
 
     #[test]
     fn nobody_there_is_an_error() {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        assert!(ping(&Entrance { address: free.to_string(), ..Entrance::default() }, Duration::from_secs(20)).is_err());
+        let free = TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        assert!(
+            ping(
+                &Entrance {
+                    address: free.to_string(),
+                    ..Entrance::default()
+                },
+                Duration::from_secs(20)
+            )
+            .is_err()
+        );
     }
 }

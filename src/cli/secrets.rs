@@ -13,7 +13,10 @@ use crate::config::{HIDDEN_PREFIX, find};
 pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
     let is_secret = |flag: &str| {
         matches!(flag, "-a" | "--pass")
-            || flag.strip_prefix("--").and_then(find).is_some_and(|directive| directive.concealed)
+            || flag
+                .strip_prefix("--")
+                .and_then(find)
+                .is_some_and(|directive| directive.concealed)
     };
     let mut shown = words.to_vec();
     let mut variables = Vec::new();
@@ -24,8 +27,13 @@ pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
         }
         let with_its_flag = word.starts_with("--") && word != flag && is_secret(flag);
         let in_user = flag.eq_ignore_ascii_case("--user") && word.contains(['>', '<', '#', '!']);
-        let in_url = word.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
-        if (is_secret(before) || with_its_flag || in_user || in_url) && !word.is_empty() && number_of(word).is_none() {
+        let in_url = word
+            .split_once("://")
+            .is_some_and(|(_, rest)| rest.contains('@'));
+        if (is_secret(before) || with_its_flag || in_user || in_url)
+            && !word.is_empty()
+            && number_of(word).is_none()
+        {
             shown[at] = format!("(hidden-{at})");
             variables.push((format!("{HIDDEN_PREFIX}{at}"), word.clone()));
         }
@@ -35,26 +43,40 @@ pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
 }
 
 fn number_of(word: &str) -> Option<usize> {
-    word.strip_prefix("(hidden-")?.strip_suffix(')')?.parse().ok()
+    word.strip_prefix("(hidden-")?
+        .strip_suffix(')')?
+        .parse()
+        .ok()
 }
 
 /// A word as it was typed.
 pub(super) fn reveal(word: OsString, environment: &[(String, String)]) -> Result<OsString, String> {
-    let Some(number) = word.to_str().and_then(number_of) else { return Ok(word) };
-    let secret = environment.iter().find(|(name, _)| *name == format!("{HIDDEN_PREFIX}{number}"));
-    secret
-        .map(|(_, secret)| secret.into())
-        .ok_or(format!("(hidden-{number}) stands for a secret: type that in its place"))
+    let Some(number) = word.to_str().and_then(number_of) else {
+        return Ok(word);
+    };
+    let secret = environment
+        .iter()
+        .find(|(name, _)| *name == format!("{HIDDEN_PREFIX}{number}"));
+    secret.map(|(_, secret)| secret.into()).ok_or(format!(
+        "(hidden-{number}) stands for a secret: type that in its place"
+    ))
 }
 
 /// Returns only if the command line has no secrets, or they cannot be hidden.
 pub fn hide() {
-    let words: Vec<String> =
-        std::env::args_os().map(OsString::into_string).collect::<Result<_, _>>().unwrap_or_default();
+    let words: Vec<String> = std::env::args_os()
+        .map(OsString::into_string)
+        .collect::<Result<_, _>>()
+        .unwrap_or_default();
     let (shown, variables) = conceal(&words);
     if let ([name, words @ ..], false) = (&shown[..], variables.is_empty()) {
-        let again =
-            std::env::current_exe().map(|program| Command::new(program).arg0(name).args(words).envs(variables).exec());
+        let again = std::env::current_exe().map(|program| {
+            Command::new(program)
+                .arg0(name)
+                .args(words)
+                .envs(variables)
+                .exec()
+        });
         let (Ok(error) | Err(error)) = again;
         eprintln!("Passwords on the command line stay visible in the process list: {error}");
     }
@@ -69,8 +91,14 @@ mod tests {
         let typed = "redis://:hush@x,--requirepass,--hush,--cluster-secret=hush,--tls-key-file-pass hush,-a,hush,--user,app,>hush,--port,1";
         let typed: Vec<String> = typed.split(',').map(str::to_owned).collect();
         let (shown, variables) = conceal(&typed);
-        assert!(!shown.concat().contains("hush") && variables.len() == 6, "{shown:?}");
-        assert!(conceal(&shown).1.is_empty(), "the program starts again once only");
+        assert!(
+            !shown.concat().contains("hush") && variables.len() == 6,
+            "{shown:?}"
+        );
+        assert!(
+            conceal(&shown).1.is_empty(),
+            "the program starts again once only"
+        );
         for (shown, typed) in shown.iter().zip(&typed) {
             assert_eq!(reveal(shown.into(), &variables), Ok(typed.into()));
         }

@@ -38,18 +38,29 @@ impl Entrance {
     pub fn of(config: &Config, wanted: bool) -> Result<Entrance, TlsError> {
         let address = config.tls_address();
         Ok(Entrance {
-            tls: (wanted || address.is_some()).then(|| tls::for_command_line(&config.tls)).transpose()?,
+            tls: (wanted || address.is_some())
+                .then(|| tls::for_command_line(&config.tls))
+                .transpose()?,
             address: address.unwrap_or_else(|| config.client_address()),
             user: None,
-            password: config.requirepass.as_ref().map(|password| password.as_str().to_owned()),
+            password: config
+                .requirepass
+                .as_ref()
+                .map(|password| password.as_str().to_owned()),
         })
     }
 
     /// The way into another node of the cluster.
     pub fn at(&self, node: &Node) -> Entrance {
-        let address =
-            if self.tls.is_some() && !node.tls_address.is_empty() { &node.tls_address } else { &node.address };
-        Entrance { address: address.clone(), ..self.clone() }
+        let address = if self.tls.is_some() && !node.tls_address.is_empty() {
+            &node.tls_address
+        } else {
+            &node.address
+        };
+        Entrance {
+            address: address.clone(),
+            ..self.clone()
+        }
     }
 }
 
@@ -64,8 +75,14 @@ impl Survey {
         let asked = items(&members).iter().map(Node::of).map(|node| {
             let entrance = entrance.at(&node);
             async move {
-                let own = spawn_blocking(move || ask(&entrance)).await.map_err(io::Error::other).flatten();
-                Node { own: own.map_err(|error| error.to_string()), ..node }
+                let own = spawn_blocking(move || ask(&entrance))
+                    .await
+                    .map_err(io::Error::other)
+                    .flatten();
+                Node {
+                    own: own.map_err(|error| error.to_string()),
+                    ..node
+                }
             }
         });
         let mut nodes = join_all(asked).await;
@@ -77,19 +94,32 @@ impl Survey {
 pub(super) fn connect(entrance: &Entrance) -> io::Result<Client> {
     let client = Client::connect(entrance, PATIENCE);
     client.map_err(|error| {
-        let refuses = if error.kind() == io::ErrorKind::PermissionDenied { "refuses" } else { "does not answer" };
-        io::Error::new(error.kind(), format!("{} {refuses}: {error}", entrance.address))
+        let refuses = if error.kind() == io::ErrorKind::PermissionDenied {
+            "refuses"
+        } else {
+            "does not answer"
+        };
+        io::Error::new(
+            error.kind(),
+            format!("{} {refuses}: {error}", entrance.address),
+        )
     })
 }
 
 fn ask(entrance: &Entrance) -> io::Result<Own> {
     let mut client = Client::connect(entrance, PATIENCE)?;
     let info = client.ask(&["INFO", "everything"])?;
-    let (settings, members) = (client.ask(&["CONFIG", "GET", SETTINGS])?, client.ask(&["DYNAMO.NODES"])?);
+    let (settings, members) = (
+        client.ask(&["CONFIG", "GET", SETTINGS])?,
+        client.ask(&["DYNAMO.NODES"])?,
+    );
     let hot = client.ask(&["DYNAMO.HOT"])?;
     let hot_keys = items(&hot).iter().map(|pair| match items(pair) {
         [key, Reply::Double(rate)] => (text(key), *rate),
         _ => (String::new(), 0.0),
     });
-    Ok(Own { hot_keys: hot_keys.collect(), ..Own::of(&info, &settings, &members) })
+    Ok(Own {
+        hot_keys: hot_keys.collect(),
+        ..Own::of(&info, &settings, &members)
+    })
 }

@@ -58,7 +58,10 @@ pub async fn run(entrance: &Entrance) -> io::Result<()> {
 }
 
 async fn until_ended(mut keys: impl Iterator<Item = io::Result<Key>>) {
-    while !matches!(keys.next(), Some(Ok(Key::Char('q') | Key::Esc | Key::Ctrl('c')))) {
+    while !matches!(
+        keys.next(),
+        Some(Ok(Key::Char('q') | Key::Esc | Key::Ctrl('c')))
+    ) {
         sleep(KEYS_EVERY).await;
     }
 }
@@ -87,10 +90,18 @@ impl Screen {
 
     /// How much something that INFO counts grew, all nodes together, a second.
     fn rate(&self, name: &str) -> f64 {
-        let (Some(now), Some(before)) = (&self.now, &self.before) else { return 0.0 };
-        let seconds = now.at.saturating_duration_since(before.at).as_secs_f64().max(1e-3);
+        let (Some(now), Some(before)) = (&self.now, &self.before) else {
+            return 0.0;
+        };
+        let seconds = now
+            .at
+            .saturating_duration_since(before.at)
+            .as_secs_f64()
+            .max(1e-3);
         let grown = now.answered().filter_map(|(node, own)| {
-            let (_, earlier) = before.answered().find(|(earlier, _)| earlier.name == node.name)?;
+            let (_, earlier) = before
+                .answered()
+                .find(|(earlier, _)| earlier.name == node.name)?;
             // A node that began anew counts from 0 again.
             Some((own.number(name) - earlier.number(name)).max(0.0))
         });
@@ -101,9 +112,16 @@ impl Screen {
     /// Keys that are used most, all nodes together.
     fn hot_keys(&self) -> Vec<(String, f64)> {
         let mut all = std::collections::BTreeMap::<&str, f64>::new();
-        let heard = self.now.iter().flat_map(Survey::answered).flat_map(|(_, own)| &own.hot_keys);
+        let heard = self
+            .now
+            .iter()
+            .flat_map(Survey::answered)
+            .flat_map(|(_, own)| &own.hot_keys);
         heard.for_each(|(key, rate)| *all.entry(key).or_default() += rate);
-        let mut all: Vec<_> = all.into_iter().map(|(key, rate)| (key.to_owned(), rate)).collect();
+        let mut all: Vec<_> = all
+            .into_iter()
+            .map(|(key, rate)| (key.to_owned(), rate))
+            .collect();
         all.sort_by(|a, b| b.1.total_cmp(&a.1));
         all.retain(|(_, rate)| *rate >= 1.0);
         all.truncate(HOT_KEYS);
@@ -117,8 +135,12 @@ fn draw(frame: &mut Frame, screen: &Screen) {
         return frame.render_widget(Paragraph::new(trouble), frame.area());
     };
     let rows = survey.nodes.len() as u16 + 3;
-    let heights =
-        [Constraint::Length(1), Constraint::Length(rows), Constraint::Length(HOT_KEYS as u16 + 2), Constraint::Min(0)];
+    let heights = [
+        Constraint::Length(1),
+        Constraint::Length(rows),
+        Constraint::Length(HOT_KEYS as u16 + 2),
+        Constraint::Min(0),
+    ];
     let [head, nodes, middle, trouble] = Layout::vertical(heights).areas(frame.area());
     frame.render_widget(Paragraph::new(summary(survey)), head);
     frame.render_widget(nodes_table(survey), nodes);
@@ -131,48 +153,94 @@ fn draw(frame: &mut Frame, screen: &Screen) {
         rates,
     );
     frame.render_widget(
-        pairs("Background work", survey.answered().map(|(node, own)| (node.name.clone(), work_of(own)))),
+        pairs(
+            "Background work",
+            survey
+                .answered()
+                .map(|(node, own)| (node.name.clone(), work_of(own))),
+        ),
         work,
     );
-    let hot = screen.hot_keys().into_iter().map(|(key, rate)| (key, format!("{rate:.0}/s")));
+    let hot = screen
+        .hot_keys()
+        .into_iter()
+        .map(|(key, rate)| (key, format!("{rate:.0}/s")));
     frame.render_widget(pairs("Hot keys", hot), keys);
-    frame.render_widget(Paragraph::new(wrong(screen, survey)).block(Block::bordered().title("What is wrong")), trouble);
+    frame.render_widget(
+        Paragraph::new(wrong(screen, survey)).block(Block::bordered().title("What is wrong")),
+        trouble,
+    );
 }
 
 fn nodes_table(survey: &Survey) -> Table<'static> {
-    let titles =
-        ["NODE", "STATE", "ZONE", "WEIGHT", "SHARE", "CMDS/S", "P99", "DATA", "FREE", "HINTS", "UNVERIFIED", "VERSION"];
+    let titles = [
+        "NODE",
+        "STATE",
+        "ZONE",
+        "WEIGHT",
+        "SHARE",
+        "CMDS/S",
+        "P99",
+        "DATA",
+        "FREE",
+        "HINTS",
+        "UNVERIFIED",
+        "VERSION",
+    ];
     let rows = survey.nodes.iter().map(|node| {
-        let colour = if node.own.is_ok() { Color::Reset } else { Color::Red };
+        let colour = if node.own.is_ok() {
+            Color::Reset
+        } else {
+            Color::Red
+        };
         Row::new([vec![node.name.clone()], line(node)].concat()).style(Style::new().fg(colour))
     });
     let widths = titles.map(|title| Constraint::Fill(title.len().max(7) as u16));
     let head = Row::new(titles).style(Style::new().add_modifier(Modifier::BOLD));
-    Table::new(rows, widths).header(head).block(Block::bordered().title("Nodes"))
+    Table::new(rows, widths)
+        .header(head)
+        .block(Block::bordered().title("Nodes"))
 }
 
 /// Names with something to the right of each.
 fn pairs(title: &'static str, all: impl IntoIterator<Item = (String, String)>) -> Table<'static> {
     let rows = all.into_iter().map(|(name, value)| Row::new([name, value]));
-    Table::new(rows, [Constraint::Fill(3), Constraint::Fill(2)]).block(Block::bordered().title(title))
+    Table::new(rows, [Constraint::Fill(3), Constraint::Fill(2)])
+        .block(Block::bordered().title(title))
 }
 
 /// How far a node is with what it takes over, or else what it may spend on repairs now, and why.
 fn work_of(own: &Own) -> String {
     let left = own.number("transfer_partitions_left");
     match own.text("background_reason") {
-        _ if left > 0.0 => format!("takes over {left}, {}", duration(own.number("transfer_eta_seconds"))),
+        _ if left > 0.0 => format!(
+            "takes over {left}, {}",
+            duration(own.number("transfer_eta_seconds"))
+        ),
         "unlimited" | "idle" => own.text("background_reason").to_owned(),
-        reason => format!("{reason}, {}/s", bytes(own.number("background_bytes_per_second"))),
+        reason => format!(
+            "{reason}, {}/s",
+            bytes(own.number("background_bytes_per_second"))
+        ),
     }
 }
 
 fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
     let age = duration(survey.at.elapsed().as_secs_f64());
-    let old = screen.trouble.as_ref().map(|why| Line::from(format!("BAD   {why}; what is shown is {age} old")));
-    let found = findings(survey).into_iter().filter(|finding| finding.grade != Grade::Good);
-    let lines = found
-        .flat_map(|finding| finding.to_string().lines().map(|line| Line::from(line.to_owned())).collect::<Vec<_>>());
+    let old = screen
+        .trouble
+        .as_ref()
+        .map(|why| Line::from(format!("BAD   {why}; what is shown is {age} old")));
+    let found = findings(survey)
+        .into_iter()
+        .filter(|finding| finding.grade != Grade::Good);
+    let lines = found.flat_map(|finding| {
+        finding
+            .to_string()
+            .lines()
+            .map(|line| Line::from(line.to_owned()))
+            .collect::<Vec<_>>()
+    });
     let mut all: Vec<Line> = old.into_iter().chain(lines).collect();
     if all.is_empty() {
         all.push(Line::from("Nothing. q ends this."));
@@ -199,7 +267,12 @@ mod tests {
         let (mut first, mut second) = (cluster(), cluster());
         second.at = first.at + Duration::from_secs(2);
         for (survey, count) in [(&mut first, "10"), (&mut second, "30")] {
-            survey.nodes[0].own.as_mut().unwrap().info.insert("forwards".into(), count.into());
+            survey.nodes[0]
+                .own
+                .as_mut()
+                .unwrap()
+                .info
+                .insert("forwards".into(), count.into());
         }
         screen.take(Ok(first));
         assert!(drawn(&screen).contains("Nothing. q ends this."));
@@ -207,9 +280,19 @@ mod tests {
         second.nodes[2].opinion = "dead".into();
         screen.take(Ok(second));
         assert!((screen.rate("forwards") - 10.0).abs() < 1e-9);
-        assert_eq!(screen.hot_keys(), [("user:1".to_owned(), 80.0)], "of two nodes");
+        assert_eq!(
+            screen.hot_keys(),
+            [("user:1".to_owned(), 80.0)],
+            "of two nodes"
+        );
         let shown = drawn(&screen);
-        for part in ["node-3", "dead", "user:1", "80/s", "node-3 does not answer: it refuses"] {
+        for part in [
+            "node-3",
+            "dead",
+            "user:1",
+            "80/s",
+            "node-3 does not answer: it refuses",
+        ] {
             assert!(shown.contains(part), "{part} in\n{shown}");
         }
         screen.take(Err(io::Error::other("nobody answers")));

@@ -85,21 +85,33 @@ pub struct Course {
 impl Course {
     /// Of the partitions that get other owners, those that have not yet.
     pub fn left<'a>(&'a self, change: &'a Change) -> impl Iterator<Item = Partition> + 'a {
-        self.changing.iter().copied().filter(|at| !change.has_flipped(*at, self))
+        self.changing
+            .iter()
+            .copied()
+            .filter(|at| !change.has_flipped(*at, self))
     }
 }
 
 impl Change {
     /// A change that nobody has heard of yet.
     pub fn to(next: Layout) -> Change {
-        Change { next: Arc::new(next), said: BTreeMap::new(), holds: BTreeMap::new(), flipped: BTreeSet::new() }
+        Change {
+            next: Arc::new(next),
+            said: BTreeMap::new(),
+            holds: BTreeMap::new(),
+            flipped: BTreeSet::new(),
+        }
     }
 
     /// Whether the new owners of a partition are in force, as far as is known here. Heirs of those who were are not before one
     /// of them holds it.
     pub fn has_flipped(&self, partition: Partition, course: &Course) -> bool {
         let owners = course.next.owners(partition);
-        let is_held = || owners.iter().any(|owner| self.is_held(*owner, partition, &course.present));
+        let is_held = || {
+            owners
+                .iter()
+                .any(|owner| self.is_held(*owner, partition, &course.present))
+        };
         self.flipped.contains(&partition) && (self.next.owners(partition) == owners || is_held())
     }
 
@@ -112,25 +124,45 @@ impl Change {
     }
 
     /// Members that have not come as far as `step`, or have not heard of all removals.
-    pub fn behind<'a>(&'a self, step: Step, present: &'a Present) -> impl Iterator<Item = NodeId> + 'a {
-        let has = move |id: &&NodeId| self.said.get(id).is_some_and(|said| said.0 == present.removed && said.1 >= step);
+    pub fn behind<'a>(
+        &'a self,
+        step: Step,
+        present: &'a Present,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        let has = move |id: &&NodeId| {
+            self.said
+                .get(id)
+                .is_some_and(|said| said.0 == present.removed && said.1 >= step)
+        };
         present.lives.keys().filter(move |id| !has(id)).copied()
     }
 
     /// A new owner in its life holds all of these partitions; whether that was news.
-    pub fn hold(&mut self, owner: NodeId, life: u64, partitions: impl IntoIterator<Item = Partition>) -> bool {
-        let held = self.holds.entry(owner).or_insert_with(|| (life, BTreeSet::new()));
+    pub fn hold(
+        &mut self,
+        owner: NodeId,
+        life: u64,
+        partitions: impl IntoIterator<Item = Partition>,
+    ) -> bool {
+        let held = self
+            .holds
+            .entry(owner)
+            .or_insert_with(|| (life, BTreeSet::new()));
         if held.0 < life {
             *held = (life, BTreeSet::new());
         }
         let before = held.1.len();
-        held.1.extend(partitions.into_iter().filter(|_| held.0 == life));
+        held.1
+            .extend(partitions.into_iter().filter(|_| held.0 == life));
         held.1.len() != before
     }
 
     /// Whether an owner holds all of a partition. What it said in a former life does not count: its disk may be another.
     pub fn is_held(&self, owner: NodeId, partition: Partition, present: &Present) -> bool {
-        let held = self.holds.get(&owner).filter(|(life, _)| present.lives.get(&owner) == Some(life));
+        let held = self
+            .holds
+            .get(&owner)
+            .filter(|(life, _)| present.lives.get(&owner) == Some(life));
         held.is_some_and(|(_, partitions)| partitions.contains(&partition))
     }
 
@@ -139,7 +171,9 @@ impl Change {
         let present = &course.present;
         let ready = |partition: &Partition| {
             let owners = course.next.owners(*partition).iter();
-            let mut owners = owners.filter(|id| present.lives.contains_key(id)).peekable();
+            let mut owners = owners
+                .filter(|id| present.lives.contains_key(id))
+                .peekable();
             owners.peek().is_some() && owners.all(|owner| self.is_held(*owner, *partition, present))
         };
         let ready: Vec<Partition> = course.left(self).filter(ready).collect();
@@ -196,18 +230,31 @@ impl Change {
             Ok((member, (reader.varint()?, step)))
         });
         let said = said.collect::<Decoded<_>>()?;
-        let holds =
-            (0..reader.count()?).map(|_| Ok((NodeId(reader.u64()?), (reader.varint()?, read_partitions(reader)?))));
+        let holds = (0..reader.count()?).map(|_| {
+            Ok((
+                NodeId(reader.u64()?),
+                (reader.varint()?, read_partitions(reader)?),
+            ))
+        });
         let holds = holds.collect::<Decoded<_>>()?;
-        Ok(Change { next: Arc::new(next), said, holds, flipped: read_partitions(reader)? })
+        Ok(Change {
+            next: Arc::new(next),
+            said,
+            holds,
+            flipped: read_partitions(reader)?,
+        })
     }
 }
 
 fn put_partitions(out: &mut impl BufMut, partitions: &BTreeSet<Partition>) {
     put_varint(out, partitions.len() as u64);
-    partitions.iter().for_each(|partition| out.put_u16(partition.0));
+    partitions
+        .iter()
+        .for_each(|partition| out.put_u16(partition.0));
 }
 
 fn read_partitions(reader: &mut Reader) -> Decoded<BTreeSet<Partition>> {
-    (0..reader.count()?).map(|_| reader.u16().map(Partition)).collect()
+    (0..reader.count()?)
+        .map(|_| reader.u16().map(Partition))
+        .collect()
 }

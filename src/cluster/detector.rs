@@ -41,7 +41,10 @@ pub struct Health {
 
 impl Health {
     /// Of a node that serves.
-    pub const WELL: Health = Health { ready: true, counted: true };
+    pub const WELL: Health = Health {
+        ready: true,
+        counted: true,
+    };
 
     /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
@@ -51,7 +54,10 @@ impl Health {
     /// Reads what [`Health::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Health> {
         let bits = reader.u8()?;
-        Ok(Health { ready: bits & 1 != 0, counted: bits & 2 != 0 })
+        Ok(Health {
+            ready: bits & 1 != 0,
+            counted: bits & 2 != 0,
+        })
     }
 }
 
@@ -154,7 +160,10 @@ pub struct Detector {
 impl Detector {
     /// A detector that takes a peer for away after a silence of `patience` at the latest.
     pub fn new(patience: Duration) -> Detector {
-        Detector { patience, peers: BTreeMap::new() }
+        Detector {
+            patience,
+            peers: BTreeMap::new(),
+        }
     }
 
     /// `node` answered at `now`, and says how it is.
@@ -177,7 +186,10 @@ impl Detector {
     pub fn heard(&mut self, node: NodeId, now: Duration) {
         let patience = self.patience;
         let peer = self.peer(node);
-        let interval = peer.at.replace(now).map(|before| now.saturating_sub(before));
+        let interval = peer
+            .at
+            .replace(now)
+            .map(|before| now.saturating_sub(before));
         // A return is no interval of a peer that is well.
         if let Some(interval) = interval.filter(|interval| *interval <= patience) {
             peer.intervals.push_back(interval.as_millis() as u64);
@@ -204,7 +216,12 @@ impl Detector {
     /// One of `others` that is live and reaches `node`, as it said a moment ago. Where only a link is broken, everybody so goes on
     /// to take the same node for the coordinator. One that refuses connections has most likely ended: then others count only once
     /// they must have noticed as well.
-    pub fn way_to(&self, node: NodeId, now: Duration, mut others: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+    pub fn way_to(
+        &self,
+        node: NodeId,
+        now: Duration,
+        mut others: impl Iterator<Item = NodeId>,
+    ) -> Option<NodeId> {
         let refused = self.peers.get(&node).and_then(|peer| peer.refused);
         let knows = |at: Duration| refused.is_none_or(|refused| at > refused + 2 * self.period());
         let reaches = |other: &NodeId| {
@@ -240,7 +257,10 @@ impl Detector {
 
     /// The same since a moment.
     pub fn has_asked_since(&self, node: NodeId, since: Duration) -> bool {
-        self.peers.get(&node).and_then(|peer| peer.asked).is_some_and(|at| at > since)
+        self.peers
+            .get(&node)
+            .and_then(|peer| peer.asked)
+            .is_some_and(|at| at > since)
     }
 
     /// There is evidence against `node`.
@@ -275,7 +295,13 @@ impl Detector {
     }
 
     /// `witness` was asked at `now` about `node`; it last heard of it so long ago, if ever.
-    pub fn testified(&mut self, node: NodeId, witness: NodeId, now: Duration, ago: Option<Duration>) {
+    pub fn testified(
+        &mut self,
+        node: NodeId,
+        witness: NodeId,
+        now: Duration,
+        ago: Option<Duration>,
+    ) {
         let reached = ago.is_some_and(|ago| ago <= self.patience);
         self.peer(node).testimony.insert(witness, (now, reached));
     }
@@ -284,9 +310,15 @@ impl Detector {
     pub fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
         let (mut due, mut wait) = (Vec::new(), self.period());
         for node in nodes {
-            let pace = if self.is_suspect(*node, now) { self.patience / PINGS.1 } else { self.period() };
+            let pace = if self.is_suspect(*node, now) {
+                self.patience / PINGS.1
+            } else {
+                self.period()
+            };
             let peer = self.peer(*node);
-            let left = peer.pinged.map_or(Duration::ZERO, |at| pace.saturating_sub(now.saturating_sub(at)));
+            let left = peer.pinged.map_or(Duration::ZERO, |at| {
+                pace.saturating_sub(now.saturating_sub(at))
+            });
             if left.is_zero() {
                 peer.pinged = Some(now);
                 due.push(*node);
@@ -304,14 +336,21 @@ impl Detector {
             probed.is_none_or(|at| now.saturating_sub(at) >= again)
                 && (!detector.is_live(*node, now) || detector.is_suspect(*node, now))
         };
-        let due: Vec<NodeId> = nodes.iter().copied().filter(|node| is_due(self, node)).collect();
-        due.iter().for_each(|node| self.peer(*node).probed = Some(now));
+        let due: Vec<NodeId> = nodes
+            .iter()
+            .copied()
+            .filter(|node| is_due(self, node))
+            .collect();
+        due.iter()
+            .for_each(|node| self.peer(*node).probed = Some(now));
         due
     }
 
     /// Whether `node` is there, as far as this node can tell.
     pub fn is_live(&self, node: NodeId, now: Duration) -> bool {
-        self.silence(node, now).is_some_and(|silence| silence <= self.patience) && self.phi(node, now) < AWAY
+        self.silence(node, now)
+            .is_some_and(|silence| silence <= self.patience)
+            && self.phi(node, now) < AWAY
     }
 
     /// Whether `node` is live and there is reason to doubt it.
@@ -322,29 +361,48 @@ impl Detector {
 
     /// How long ago `node` answered; none if it never did, or is known to be away.
     pub fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
-        self.peers.get(&node).and_then(|peer| peer.at).map(|at| now.saturating_sub(at))
+        self.peers
+            .get(&node)
+            .and_then(|peer| peer.at)
+            .map(|at| now.saturating_sub(at))
     }
 
     /// How unlikely it is, as a negative power of ten, that a live `node` is silent for so long.
     pub fn phi(&self, node: NodeId, now: Duration) -> f64 {
-        let (Some(peer), Some(silence)) = (self.peers.get(&node), self.silence(node, now)) else { return MOST };
+        let (Some(peer), Some(silence)) = (self.peers.get(&node), self.silence(node, now)) else {
+            return MOST;
+        };
         let (mean, deviation) = peer.rhythm(self.period());
         improbability((millis(silence) - mean) / deviation)
     }
 
     /// How `node` said that it is when it was heard last.
     pub fn health(&self, node: NodeId) -> Health {
-        self.peers.get(&node).map(|peer| peer.health).unwrap_or_default()
+        self.peers
+            .get(&node)
+            .map(|peer| peer.health)
+            .unwrap_or_default()
     }
 
     /// What is believed of `node`, and why.
     pub fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
         let fresh = |at: Duration| now.saturating_sub(at) <= self.patience * 4;
-        let testimony = self.peers.get(&node).map(|peer| &peer.testimony).into_iter().flatten();
-        let heard: Vec<(NodeId, bool)> =
-            testimony.filter(|(_, (at, _))| fresh(*at)).map(|(witness, (_, reached))| (*witness, *reached)).collect();
-        let who =
-            |wanted: bool| heard.iter().filter(move |(_, reached)| *reached == wanted).map(|(witness, _)| *witness);
+        let testimony = self
+            .peers
+            .get(&node)
+            .map(|peer| &peer.testimony)
+            .into_iter()
+            .flatten();
+        let heard: Vec<(NodeId, bool)> = testimony
+            .filter(|(_, (at, _))| fresh(*at))
+            .map(|(witness, (_, reached))| (*witness, *reached))
+            .collect();
+        let who = |wanted: bool| {
+            heard
+                .iter()
+                .filter(move |(_, reached)| *reached == wanted)
+                .map(|(witness, _)| *witness)
+        };
         let (reached_by, missed_by): (Vec<_>, Vec<_>) = (who(true).collect(), who(false).collect());
         let verdict = match self.is_live(node, now) {
             true if self.is_suspect(node, now) => Verdict::Suspect,
@@ -393,10 +451,17 @@ impl Peer {
 
     fn rhythm_of_all(&self, period: Duration) -> (f64, f64) {
         let period = millis(period).max(1.0);
-        let intervals = || self.intervals.iter().map(|interval| (*interval as f64).max(period));
+        let intervals = || {
+            self.intervals
+                .iter()
+                .map(|interval| (*interval as f64).max(period))
+        };
         let count = (self.intervals.len() as f64).max(1.0);
         let mean = (intervals().sum::<f64>() / count).max(period);
-        let variance = intervals().map(|interval| (interval - mean) * (interval - mean)).sum::<f64>() / count;
+        let variance = intervals()
+            .map(|interval| (interval - mean) * (interval - mean))
+            .sum::<f64>()
+            / count;
         (mean, variance.sqrt().max(period))
     }
 }

@@ -24,7 +24,13 @@ impl Watch {
     fn new(seed: u64, loss: f64) -> Watch {
         let mut detector = Detector::new(PATIENCE);
         detector.answered(NODE, at(0), Health::WELL);
-        Watch { detector, rng: Rng::new(seed), loss, arriving: BTreeMap::new(), now: 0 }
+        Watch {
+            detector,
+            rng: Rng::new(seed),
+            loss,
+            arriving: BTreeMap::new(),
+            now: 0,
+        }
     }
 
     /// Goes on to the next ping; says whether the peer is live then.
@@ -33,7 +39,10 @@ impl Watch {
         for _ in due {
             let lost = self.rng.chance(self.loss) || self.rng.chance(self.loss);
             if answers && !lost {
-                *self.arriving.entry(self.now + 1 + self.rng.below(40)).or_default() += 1;
+                *self
+                    .arriving
+                    .entry(self.now + 1 + self.rng.below(40))
+                    .or_default() += 1;
             }
         }
         let next = self.now + (wait.as_millis() as u64).max(1);
@@ -66,7 +75,9 @@ impl Watch {
 
 #[test]
 fn a_live_peer_is_never_taken_for_away_in_a_day_on_a_network_that_loses_every_fifth_message() {
-    let alarms: usize = (0..4).map(|seed| Watch::new(seed, 0.2).false_alarms(6)).sum();
+    let alarms: usize = (0..4)
+        .map(|seed| Watch::new(seed, 0.2).false_alarms(6))
+        .sum();
     assert_eq!(alarms, 0);
     assert_eq!(Watch::new(9, 0.3).false_alarms(2), 0);
 }
@@ -89,7 +100,10 @@ fn silence_is_noticed_within_three_seconds_whatever_the_network_was_like() {
     let mut calm = Watch::new(1, 0.0);
     (0..200).for_each(|_| _ = calm.step(true));
     let took = calm.detection();
-    assert!((1_000..2_000).contains(&took), "sooner than the patience on a network that loses nothing: {took} ms");
+    assert!(
+        (1_000..2_000).contains(&took),
+        "sooner than the patience on a network that loses nothing: {took} ms"
+    );
 }
 
 #[test]
@@ -99,9 +113,19 @@ fn a_call_without_an_answer_makes_suspect_and_an_answer_clears() {
     assert!(!detector.is_suspect(NODE, at(1_010)));
     let pace = detector.due(&[NODE], at(1_010)).1;
     assert!(detector.doubted(NODE, at(1_010), Doubt::Unanswered));
-    assert!((0..50).all(|_| !detector.doubted(NODE, at(1_010), Doubt::Unanswered)), "the first is news");
-    assert!(detector.is_live(NODE, at(1_010)) && detector.is_suspect(NODE, at(1_010)), "suspect, not dead");
-    assert_eq!(detector.due(&[NODE], at(1_010)).1, pace / 4, "it is asked more often");
+    assert!(
+        (0..50).all(|_| !detector.doubted(NODE, at(1_010), Doubt::Unanswered)),
+        "the first is news"
+    );
+    assert!(
+        detector.is_live(NODE, at(1_010)) && detector.is_suspect(NODE, at(1_010)),
+        "suspect, not dead"
+    );
+    assert_eq!(
+        detector.due(&[NODE], at(1_010)).1,
+        pace / 4,
+        "it is asked more often"
+    );
     detector.answered(NODE, at(1_100), Health::WELL);
     assert!(!detector.is_suspect(NODE, at(1_100)));
 }
@@ -112,13 +136,20 @@ fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses
     detector.answered(NODE, at(1_000), Health::WELL);
     detector.doubted(NODE, at(1_001), Doubt::Unsent);
     detector.doubted(NODE, at(1_002), Doubt::Unsent);
-    assert!(detector.is_live(NODE, at(1_002)), "calls that fail together are one failure");
+    assert!(
+        detector.is_live(NODE, at(1_002)),
+        "calls that fail together are one failure"
+    );
     detector.doubted(NODE, at(1_251), Doubt::Unsent);
     assert!(!detector.is_live(NODE, at(1_251)));
     detector.heard(NODE, at(1_260));
     assert!(detector.is_live(NODE, at(1_260)) && detector.health(NODE) == Health::WELL);
     detector.began(NODE);
-    assert_eq!(detector.health(NODE), Health::default(), "who starts anew has yet to say how it is");
+    assert_eq!(
+        detector.health(NODE),
+        Health::default(),
+        "who starts anew has yet to say how it is"
+    );
     detector.refused(NODE, at(1_261));
     assert!(!detector.is_live(NODE, at(1_261)));
     assert_eq!(detector.opinion(NODE, at(1_261)).silence, None);
@@ -129,7 +160,10 @@ fn a_node_that_asks_can_reach_this_one_but_need_not_be_reachable() {
     let mut detector = Detector::new(PATIENCE);
     assert!(!detector.has_asked(NODE, at(0)));
     detector.asked(NODE, at(900), Health::WELL, false);
-    assert!(!detector.has_asked(NODE, at(900)), "it does not know whether this node is there");
+    assert!(
+        !detector.has_asked(NODE, at(900)),
+        "it does not know whether this node is there"
+    );
     detector.asked(NODE, at(1_000), Health::WELL, true);
     assert!(detector.has_asked(NODE, at(3_000)) && !detector.has_asked(NODE, at(3_001)));
     assert!(!detector.is_live(NODE, at(1_000)) && !detector.health(NODE).ready);
@@ -150,19 +184,31 @@ fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
     detector.testified(NODE, x, at(4_000), Some(at(100)));
     detector.testified(NODE, y, at(4_000), None);
     let opinion = detector.opinion(NODE, at(4_000));
-    assert_eq!((opinion.verdict, opinion.reached_by, opinion.missed_by), (Verdict::Cut, vec![x], vec![y]));
-    assert!(!detector.is_live(NODE, at(4_000)), "others' word makes nobody live");
+    assert_eq!(
+        (opinion.verdict, opinion.reached_by, opinion.missed_by),
+        (Verdict::Cut, vec![x], vec![y])
+    );
+    assert!(
+        !detector.is_live(NODE, at(4_000)),
+        "others' word makes nobody live"
+    );
     detector.testified(NODE, x, at(6_000), Some(at(2_100)));
     assert_eq!(verdict(&detector, 6_000), Verdict::Dead);
-    assert_eq!(verdict(&detector, 20_000), Verdict::Away, "what was said long ago is not said now");
+    assert_eq!(
+        verdict(&detector, 20_000),
+        Verdict::Away,
+        "what was said long ago is not said now"
+    );
 }
 
 #[test]
 fn others_are_asked_about_whoever_is_in_doubt_now_and_then() {
     let mut detector = Detector::new(PATIENCE);
     detector.answered(NODE, at(0), Health::WELL);
-    let asked: Vec<u64> =
-        (0..100).map(|n| n * 100).filter(|now| !detector.questionable(&[NODE], at(*now)).is_empty()).collect();
+    let asked: Vec<u64> = (0..100)
+        .map(|n| n * 100)
+        .filter(|now| !detector.questionable(&[NODE], at(*now)).is_empty())
+        .collect();
     assert_eq!(asked, [600, 4_600, 8_600]);
     detector.answered(NODE, at(9_000), Health::WELL);
     assert!(detector.questionable(&[NODE], at(9_100)).is_empty());
@@ -183,20 +229,35 @@ fn phi_is_the_power_of_ten() {
 #[test]
 fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused_a_connection() {
     let (mut detector, other, third) = (Detector::new(PATIENCE), NodeId(70), NodeId(71));
-    let way = |detector: &Detector, now| detector.way_to(NODE, at(now), [NODE, other, third].into_iter());
-    [NODE, other].iter().for_each(|node| detector.answered(*node, at(1_000), Health::WELL));
+    let way =
+        |detector: &Detector, now| detector.way_to(NODE, at(now), [NODE, other, third].into_iter());
+    [NODE, other]
+        .iter()
+        .for_each(|node| detector.answered(*node, at(1_000), Health::WELL));
     assert_eq!(way(&detector, 1_000), None, "nobody has said anything");
     detector.looked(third, at(1_000), Some(Vec::new()));
-    assert_eq!(way(&detector, 1_000), None, "one that is away itself is no way");
+    assert_eq!(
+        way(&detector, 1_000),
+        None,
+        "one that is away itself is no way"
+    );
     detector.looked(other, at(1_000), Some(vec![NODE]));
     assert_eq!(way(&detector, 1_000), None);
     detector.looked(other, at(1_000), Some(Vec::new()));
     assert_eq!(way(&detector, 1_000), Some(other));
     detector.refused(NODE, at(1_001));
-    assert_eq!(way(&detector, 1_002), None, "it has ended, and the others have yet to notice");
+    assert_eq!(
+        way(&detector, 1_002),
+        None,
+        "it has ended, and the others have yet to notice"
+    );
     detector.answered(other, at(1_900), Health::WELL);
     detector.looked(other, at(1_900), Some(Vec::new()));
-    assert_eq!(way(&detector, 1_900), Some(other), "they should have: only the link is broken");
+    assert_eq!(
+        way(&detector, 1_900),
+        Some(other),
+        "they should have: only the link is broken"
+    );
     detector.looked(other, at(1_900), None);
     assert_eq!(way(&detector, 1_900), None, "it knows of other members");
 }

@@ -77,8 +77,11 @@ impl Layouts {
     /// Takes over what somebody else knows later.
     pub(super) fn merge(&mut self, other: &Layouts) {
         // Of two first ones, made while members were still coming, the larger counts.
-        let order = |layout: &Arc<Layout>| (layout.version(), layout.members().len(), layout.hash());
-        if other.settled != self.settled && other.settled.as_ref().map(order) > self.settled.as_ref().map(order) {
+        let order =
+            |layout: &Arc<Layout>| (layout.version(), layout.members().len(), layout.hash());
+        if other.settled != self.settled
+            && other.settled.as_ref().map(order) > self.settled.as_ref().map(order)
+        {
             self.settled.clone_from(&other.settled);
         }
         // A change that does not follow what is in force is over, or was beaten.
@@ -86,7 +89,9 @@ impl Layouts {
         let follows = |change: &Change| Some(change.next.parent()) == settled;
         self.change = self.change.take().filter(follows);
         if let Some(theirs) = other.change.as_ref().filter(|theirs| follows(theirs)) {
-            self.change.get_or_insert_with(|| theirs.clone()).merge(theirs);
+            self.change
+                .get_or_insert_with(|| theirs.clone())
+                .merge(theirs);
         }
         for (id, wish) in &other.wishes {
             let mine = self.wishes.entry(*id).or_insert_with(|| wish.clone());
@@ -118,11 +123,25 @@ impl Layouts {
 
     /// Appends it.
     pub(super) fn put(&self, out: &mut impl BufMut) {
-        put_bytes(out, &self.settled.as_ref().map_or(Vec::new(), |layout| layout.encode()));
+        put_bytes(
+            out,
+            &self
+                .settled
+                .as_ref()
+                .map_or(Vec::new(), |layout| layout.encode()),
+        );
         out.put_u8(self.change.is_some().into());
         self.change.iter().for_each(|change| change.put(out));
         put_varint(out, self.wishes.len() as u64);
-        for (id, Wish { decision, place, leaves }) in &self.wishes {
+        for (
+            id,
+            Wish {
+                decision,
+                place,
+                leaves,
+            },
+        ) in &self.wishes
+        {
             out.put_u64(id.0);
             put_varint(out, *decision);
             out.put_u8(u8::from(place.is_some()) | u8::from(*leaves) << 1);
@@ -147,30 +166,59 @@ impl Layouts {
     /// Reads what [`Layouts::put`] wrote; `with_own` if something was decided about single databases.
     pub(super) fn read(reader: &mut Reader, with_own: bool) -> Decoded<Layouts> {
         let settled = reader.bytes()?;
-        let settled = if settled.is_empty() { None } else { Some(Arc::new(Layout::decode(&settled)?)) };
-        let change = if reader.u8()? != 0 { Some(Change::read(reader)?) } else { None };
+        let settled = if settled.is_empty() {
+            None
+        } else {
+            Some(Arc::new(Layout::decode(&settled)?))
+        };
+        let change = if reader.u8()? != 0 {
+            Some(Change::read(reader)?)
+        } else {
+            None
+        };
         let wish = |reader: &mut Reader| {
             let (id, decision) = (NodeId(reader.u64()?), reader.varint()?);
             let bits = reader.u8()?;
             let place = match bits & 1 {
                 0 => None,
-                _ => Some(Place { weight: u32::try_from(reader.varint()?).unwrap_or(u32::MAX), zone: reader.text()? }),
+                _ => Some(Place {
+                    weight: u32::try_from(reader.varint()?).unwrap_or(u32::MAX),
+                    zone: reader.text()?,
+                }),
             };
-            Ok((id, Wish { decision, place, leaves: bits & 2 != 0 }))
+            Ok((
+                id,
+                Wish {
+                    decision,
+                    place,
+                    leaves: bits & 2 != 0,
+                },
+            ))
         };
-        let wishes = (0..reader.count()?).map(|_| wish(reader)).collect::<Decoded<_>>()?;
+        let wishes = (0..reader.count()?)
+            .map(|_| wish(reader))
+            .collect::<Decoded<_>>()?;
         let replicas = Some((reader.varint()?, reader.u8()?)).filter(|(decision, _)| *decision > 0);
         let own = |reader: &mut Reader| Ok((Db(reader.u8()?), (reader.varint()?, reader.u8()?)));
         let count = if with_own { reader.count()? } else { 0 };
         let own_replicas = (0..count).map(|_| own(reader)).collect::<Decoded<_>>()?;
-        Ok(Layouts { settled, change, wishes, replicas, own_replicas })
+        Ok(Layouts {
+            settled,
+            change,
+            wishes,
+            replicas,
+            own_replicas,
+        })
     }
 }
 
 impl Membership {
     /// The layout in force, or on its way out.
     pub fn settled(&self) -> Arc<Layout> {
-        self.layouts.settled.clone().unwrap_or_else(|| Arc::new(self.founding()))
+        self.layouts
+            .settled
+            .clone()
+            .unwrap_or_else(|| Arc::new(self.founding()))
     }
 
     /// The latest layout that was decided on.
@@ -185,7 +233,9 @@ impl Membership {
         if !next.has_orphans(is_left) {
             return Some(next.clone());
         }
-        let heirs = next.inherited(is_left).unwrap_or_else(|| self.settled().instead_of(next));
+        let heirs = next
+            .inherited(is_left)
+            .unwrap_or_else(|| self.settled().instead_of(next));
         Some(Arc::new(heirs))
     }
 
@@ -194,7 +244,15 @@ impl Membership {
         let next = self.next()?;
         let settled = self.settled();
         let changing = settled.changes_to(&next).collect();
-        Some((self.layouts.change.as_ref()?, Course { settled, next, changing, present: self.taking_part() }))
+        Some((
+            self.layouts.change.as_ref()?,
+            Course {
+                settled,
+                next,
+                changing,
+                present: self.taking_part(),
+            },
+        ))
     }
 
     /// Whether the members still make the layout.
@@ -214,13 +272,22 @@ impl Membership {
             weight: member.weight,
             zone: member.zone.clone(),
         });
-        plan(&members.collect::<Vec<_>>(), self.partitions, self.replicas, None)
+        plan(
+            &members.collect::<Vec<_>>(),
+            self.partitions,
+            self.replicas,
+            None,
+        )
     }
 
     /// Who owns what now.
     pub fn in_force(&self) -> InForce {
         let Some((change, course)) = self.course() else {
-            return InForce { layout: Layout::clone(&self.settled()), also: BTreeMap::new(), change: None };
+            return InForce {
+                layout: Layout::clone(&self.settled()),
+                also: BTreeMap::new(),
+                change: None,
+            };
         };
         let (settled, next) = (&course.settled, &course.next);
         let kept: BTreeSet<Partition> = course.left(change).collect();
@@ -228,24 +295,42 @@ impl Membership {
             let others = if kept.contains(at) { next } else { settled };
             (*at, others.owners(*at).to_vec())
         });
-        InForce { layout: settled.between(next, &kept), also: also.collect(), change: Some(next.hash()) }
+        InForce {
+            layout: settled.between(next, &kept),
+            also: also.collect(),
+            change: Some(next.hash()),
+        }
     }
 
     /// Who takes part in changes.
     pub fn taking_part(&self) -> Present {
-        let lives: BTreeMap<NodeId, u64> = self.present().map(|member| (member.id, member.incarnation)).collect();
-        Present { removed: (self.members.len() - lives.len()) as u64, lives }
+        let lives: BTreeMap<NodeId, u64> = self
+            .present()
+            .map(|member| (member.id, member.incarnation))
+            .collect();
+        Present {
+            removed: (self.members.len() - lives.len()) as u64,
+            lives,
+        }
     }
 
     /// Takes `me`, which acts by what is in force and has nothing under way that began before `drained` came true, as far
     /// as the change on its way allows; says whether anything is new.
     pub fn advance(&mut self, me: NodeId, drained: bool) -> bool {
-        let Some((_, course)) = self.course() else { return false };
-        let Some(change) = &mut self.layouts.change else { return false };
+        let Some((_, course)) = self.course() else {
+            return false;
+        };
+        let Some(change) = &mut self.layouts.change else {
+            return false;
+        };
         let (present, mut news) = (&course.present, false);
         let has_flipped = |change: &Change| course.left(change).next().is_none();
         if drained {
-            let step = if has_flipped(change) { Step::Flipped } else { Step::Joint };
+            let step = if has_flipped(change) {
+                Step::Flipped
+            } else {
+                Step::Joint
+            };
             news |= change.say(me, step, present.removed);
         }
         if change.behind(Step::Joint, present).next().is_none() {
@@ -261,21 +346,33 @@ impl Membership {
 
     /// Whether new owners pull: all members write to them as well.
     pub fn is_joint(&self) -> bool {
-        self.course().is_some_and(|(change, course)| change.behind(Step::Joint, &course.present).next().is_none())
+        self.course().is_some_and(|(change, course)| {
+            change.behind(Step::Joint, &course.present).next().is_none()
+        })
     }
 
     /// What `me` is to pull now: partitions of which it is to hold all that their owners have, with those owners. Nothing
     /// until all members write to the new owners as well.
     pub fn to_pull(&self, me: NodeId) -> BTreeMap<Partition, Vec<NodeId>> {
-        let Some((change, course)) = self.course() else { return BTreeMap::new() };
+        let Some((change, course)) = self.course() else {
+            return BTreeMap::new();
+        };
         let present = &course.present;
         if change.behind(Step::Joint, present).next().is_some() {
             return BTreeMap::new();
         }
-        let lacks = |at: &Partition| course.next.owners(*at).contains(&me) && !change.is_held(me, *at, present);
+        let lacks = |at: &Partition| {
+            course.next.owners(*at).contains(&me) && !change.is_held(me, *at, present)
+        };
         let from = |at: Partition| {
             let owners = course.settled.owners(at).iter();
-            (at, owners.filter(|id| **id != me && present.lives.contains_key(id)).copied().collect())
+            (
+                at,
+                owners
+                    .filter(|id| **id != me && present.lives.contains_key(id))
+                    .copied()
+                    .collect(),
+            )
         };
         course.left(change).filter(lacks).map(from).collect()
     }
@@ -283,7 +380,10 @@ impl Membership {
     /// `me` holds all of these partitions.
     pub fn hold(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
         let life = self.members.get(&me).map_or(0, |member| member.incarnation);
-        self.layouts.change.as_mut().is_some_and(|change| change.hold(me, life, partitions.iter().copied()))
+        self.layouts
+            .change
+            .as_mut()
+            .is_some_and(|change| change.hold(me, life, partitions.iter().copied()))
     }
 
     /// Wishes a place for a member, or none.
@@ -297,32 +397,65 @@ impl Membership {
     }
 
     fn decide(&mut self, id: NodeId, place: Option<Place>, leaves: bool) {
-        let decision = self.layouts.wishes.get(&id).map_or(0, |wish| wish.decision).saturating_add(1);
-        self.layouts.wishes.insert(id, Wish { decision, place, leaves });
+        let decision = self
+            .layouts
+            .wishes
+            .get(&id)
+            .map_or(0, |wish| wish.decision)
+            .saturating_add(1);
+        self.layouts.wishes.insert(
+            id,
+            Wish {
+                decision,
+                place,
+                leaves,
+            },
+        );
     }
 
     /// What is to become of a member, or has.
     pub fn state_of(&self, member: &Member) -> MemberState {
-        let leaves = self.layouts.wishes.get(&member.id).is_some_and(|wish| wish.leaves);
-        if member.is_present() && leaves { MemberState::Leaving } else { member.state }
+        let leaves = self
+            .layouts
+            .wishes
+            .get(&member.id)
+            .is_some_and(|wish| wish.leaves);
+        if member.is_present() && leaves {
+            MemberState::Leaving
+        } else {
+            member.state
+        }
     }
 
     /// Wishes another N.
     pub fn wish_replicas(&mut self, replicas: u8) {
-        let decision = self.layouts.replicas.map_or(0, |(decision, _)| decision).saturating_add(1);
+        let decision = self
+            .layouts
+            .replicas
+            .map_or(0, |(decision, _)| decision)
+            .saturating_add(1);
         self.layouts.replicas = Some((decision, replicas));
     }
 
     /// Wishes another N for one database, or none of its own.
     pub fn wish_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
-        let decision = self.layouts.own_replicas.get(&db).map_or(0, |(decision, _)| *decision).saturating_add(1);
-        self.layouts.own_replicas.insert(db, (decision, replicas.unwrap_or(0)));
+        let decision = self
+            .layouts
+            .own_replicas
+            .get(&db)
+            .map_or(0, |(decision, _)| *decision)
+            .saturating_add(1);
+        self.layouts
+            .own_replicas
+            .insert(db, (decision, replicas.unwrap_or(0)));
     }
 
     /// Whom the change on its way waits for: members that have not come as far as all others must first, and owners that
     /// do not hold yet what they are to own.
     pub fn waits_for(&self) -> BTreeSet<NodeId> {
-        let Some((change, course)) = self.course() else { return BTreeSet::new() };
+        let Some((change, course)) = self.course() else {
+            return BTreeSet::new();
+        };
         let present = &course.present;
         let behind: BTreeSet<NodeId> = change.behind(Step::Joint, present).collect();
         if !behind.is_empty() {
@@ -332,30 +465,46 @@ impl Membership {
         if left.is_empty() {
             return change.behind(Step::Flipped, present).collect();
         }
-        let lacks =
-            |at: &Partition, owner: &NodeId| present.lives.contains_key(owner) && !change.is_held(*owner, *at, present);
-        left.iter().flat_map(|at| course.next.owners(*at).iter().filter(|owner| lacks(at, owner)).copied()).collect()
+        let lacks = |at: &Partition, owner: &NodeId| {
+            present.lives.contains_key(owner) && !change.is_held(*owner, *at, present)
+        };
+        left.iter()
+            .flat_map(|at| {
+                course
+                    .next
+                    .owners(*at)
+                    .iter()
+                    .filter(|owner| lacks(at, owner))
+                    .copied()
+            })
+            .collect()
     }
 
     /// Partitions that get other owners by the change on its way.
     pub fn changing(&self) -> Vec<Partition> {
-        self.course().map_or(Vec::new(), |(_, course)| course.changing)
+        self.course()
+            .map_or(Vec::new(), |(_, course)| course.changing)
     }
 
     /// Those of them that have not got them yet.
     pub fn left(&self) -> Vec<Partition> {
-        self.course().map_or(Vec::new(), |(change, course)| course.left(change).collect())
+        self.course()
+            .map_or(Vec::new(), |(change, course)| course.left(change).collect())
     }
 
     /// By new owner: how many partitions it gains by the change on its way, and how many of them it has all of.
     pub fn gains(&self) -> BTreeMap<NodeId, (usize, usize)> {
         let mut gains = BTreeMap::new();
-        let Some((change, course)) = self.course() else { return gains };
+        let Some((change, course)) = self.course() else {
+            return gains;
+        };
         for at in course.changing.iter().copied() {
             for owner in course.settled.gainers(at, &course.next) {
                 let (due, held) = gains.entry(owner).or_default();
                 *due += 1;
-                *held += usize::from(change.has_flipped(at, &course) || change.is_held(owner, at, &course.present));
+                *held += usize::from(
+                    change.has_flipped(at, &course) || change.is_held(owner, at, &course.present),
+                );
             }
         }
         gains
@@ -363,7 +512,9 @@ impl Membership {
 
     /// N as it is wished, or else as it is.
     pub fn wished_replicas(&self) -> u8 {
-        self.layouts.replicas.map_or_else(|| self.latest().replicas().all(), |(_, replicas)| replicas)
+        self.layouts
+            .replicas
+            .map_or_else(|| self.latest().replicas().all(), |(_, replicas)| replicas)
     }
 
     /// The N that a database is to have for itself, or else has; none if it goes by that of all.
@@ -382,7 +533,10 @@ impl Membership {
     /// The place that a member has by the latest decision; none if it has none.
     pub fn place_of(&self, id: NodeId) -> Option<Place> {
         let latest = self.latest();
-        latest.member(id).map(|member| Place { weight: member.weight, zone: member.zone.clone() })
+        latest.member(id).map(|member| Place {
+            weight: member.weight,
+            zone: member.zone.clone(),
+        })
     }
 
     /// The place that was wished for a member; else that which it has.
@@ -400,12 +554,23 @@ impl Membership {
         let latest = self.latest();
         let members = self.present().filter(wished).map(|member| member.id);
         let removed = latest.members().iter().map(|member| member.id).filter(gone);
-        let replicas = self.layouts.replicas.filter(|(_, replicas)| *replicas != latest.replicas().all());
+        let replicas = self
+            .layouts
+            .replicas
+            .filter(|(_, replicas)| *replicas != latest.replicas().all());
         let own = latest.replicas().own();
         let differs = |db: &&Db| self.wished_replicas_of(**db) != own.get(*db).copied();
-        let of_databases = self.layouts.own_replicas.keys().filter(differs).map(|db| Subject::ReplicasOf(*db));
+        let of_databases = self
+            .layouts
+            .own_replicas
+            .keys()
+            .filter(differs)
+            .map(|db| Subject::ReplicasOf(*db));
         let members = members.chain(removed).map(Subject::Member);
-        members.chain(replicas.map(|_| Subject::Replicas)).chain(of_databases).collect()
+        members
+            .chain(replicas.map(|_| Subject::Replicas))
+            .chain(of_databases)
+            .collect()
     }
 
     /// The layout that would follow the latest if these wishes came true. Whoever was removed has no place in it.
@@ -416,10 +581,19 @@ impl Membership {
                 true => self.wished_place(member.id),
                 false => self.place_of(member.id),
             };
-            place.map(|Place { weight, zone }| LayoutMember { id: member.id, weight, zone })
+            place.map(|Place { weight, zone }| LayoutMember {
+                id: member.id,
+                weight,
+                zone,
+            })
         };
         let members: Vec<LayoutMember> = self.present().filter_map(member).collect();
-        plan(&members, self.partitions, self.planned_replicas(wishes), Some(&latest))
+        plan(
+            &members,
+            self.partitions,
+            self.planned_replicas(wishes),
+            Some(&latest),
+        )
     }
 
     fn planned_replicas(&self, wishes: &[Subject]) -> Replicas {

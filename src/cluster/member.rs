@@ -24,8 +24,16 @@ const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 =
-    0b1 | OWN_REPLICAS | ZONES | DESCRIBES | STRETCHES | NAMED_PARTS | ERRANDS | NAMED_ENDS | USERS | EXPORTS;
+pub const FEATURES: u64 = 0b1
+    | OWN_REPLICAS
+    | ZONES
+    | DESCRIBES
+    | STRETCHES
+    | NAMED_PARTS
+    | ERRANDS
+    | NAMED_ENDS
+    | USERS
+    | EXPORTS;
 
 /// It knows that databases may have an N of their own.
 pub const OWN_REPLICAS: u64 = 0b10;
@@ -162,7 +170,9 @@ impl Member {
         member.decision = own.varint()?;
         // A program before this one did not say.
         member.cluster_port = if own.remaining() > 0 { own.u16()? } else { 0 };
-        let Ok(more) = own.bytes() else { return Ok((member, Bytes::new())) };
+        let Ok(more) = own.bytes() else {
+            return Ok((member, Bytes::new()));
+        };
         member.tls_port = own.u16().unwrap_or(0);
         Ok((member, more))
     }
@@ -210,7 +220,13 @@ impl Member {
         let described = |member: &Member| {
             let mut out = Vec::new();
             member.put_described(&mut out);
-            (member.incarnation, out, member.features, member.cluster_port, member.tls_port)
+            (
+                member.incarnation,
+                out,
+                member.features,
+                member.cluster_port,
+                member.tls_port,
+            )
         };
         if described(other) > described(self) {
             *self = other.clone();
@@ -231,8 +247,15 @@ impl Member {
 
     /// The member as a client with or without TLS reaches it, if it does: `port` is the one for that client.
     pub fn for_client(&self, tls: bool) -> Option<Member> {
-        let has_port = if tls { self.tls_port != 0 } else { self.port != self.tls_port };
-        has_port.then(|| Member { port: if tls { self.tls_port } else { self.port }, ..self.clone() })
+        let has_port = if tls {
+            self.tls_port != 0
+        } else {
+            self.port != self.tls_port
+        };
+        has_port.then(|| Member {
+            port: if tls { self.tls_port } else { self.port },
+            ..self.clone()
+        })
     }
 
     /// `host:port`.
@@ -242,7 +265,11 @@ impl Member {
 }
 
 fn join_host(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// What all nodes of a cluster agree on: its identity, how it was made, and its members.
@@ -294,7 +321,13 @@ impl Membership {
 
     /// Removes a member for ever; says whether it was one.
     pub fn remove(&mut self, id: NodeId) -> bool {
-        let Some(member) = self.members.get_mut(&id).filter(|member| member.is_present()) else { return false };
+        let Some(member) = self
+            .members
+            .get_mut(&id)
+            .filter(|member| member.is_present())
+        else {
+            return false;
+        };
         member.state = MemberState::Removed;
         member.decision = member.decision.saturating_add(1);
         true
@@ -314,7 +347,11 @@ impl Membership {
     pub fn digest(&self, layout: &Layout) -> Digest {
         let mut out = Vec::new();
         self.put(&mut out);
-        Digest { members: xxh3_64(&out), layout_version: layout.version(), layout: layout.hash() }
+        Digest {
+            members: xxh3_64(&out),
+            layout_version: layout.version(),
+            layout: layout.hash(),
+        }
     }
 
     /// Appends the membership.
@@ -346,15 +383,24 @@ impl Membership {
         let cluster = ClusterId(reader.u64()?);
         let mut key = [0; 32];
         key.copy_from_slice(&reader.take(32)?);
-        let partitions = Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("partitions"))?;
+        let partitions =
+            Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("partitions"))?;
         let replicas = reader.u8()?;
-        let members = (0..reader.count()?).map(|_| member(reader).map(|member| (member.id, member)));
+        let members =
+            (0..reader.count()?).map(|_| member(reader).map(|member| (member.id, member)));
         let members = members.collect::<Decoded<_>>()?;
         let layouts = match format {
             ALIKE | FORMAT => Layouts::read(reader, format == FORMAT)?,
             _ => Layouts::default(),
         };
-        Ok(Membership { cluster, key, partitions, replicas, members, layouts })
+        Ok(Membership {
+            cluster,
+            key,
+            partitions,
+            replicas,
+            members,
+            layouts,
+        })
     }
 
     /// As it is stored.
@@ -386,7 +432,11 @@ impl Digest {
 
     /// Reads what [`Digest::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Digest> {
-        Ok(Digest { members: reader.u64()?, layout_version: reader.varint()?, layout: reader.u128()? })
+        Ok(Digest {
+            members: reader.u64()?,
+            layout_version: reader.varint()?,
+            layout: reader.u128()?,
+        })
     }
 
     /// Whether another node knows the same members and yet another layout.
@@ -436,7 +486,10 @@ mod tests {
             key: [3; 32],
             partitions: Partitions::new(16).unwrap(),
             replicas: 3,
-            members: members.into_iter().map(|member| (member.id, member)).collect(),
+            members: members
+                .into_iter()
+                .map(|member| (member.id, member))
+                .collect(),
             layouts: Layouts::default(),
         }
     }
@@ -496,21 +549,47 @@ mod tests {
 
     #[test]
     fn a_decision_outlives_the_restart_of_whom_it_is_about() {
-        let leaving = Member { state: MemberState::Leaving, decision: 1, ..member(1) };
-        let restarted = Member { incarnation: 9, port: 7, ..member(1) };
+        let leaving = Member {
+            state: MemberState::Leaving,
+            decision: 1,
+            ..member(1)
+        };
+        let restarted = Member {
+            incarnation: 9,
+            port: 7,
+            ..member(1)
+        };
         let both = &merged([&of([leaving]), &of([restarted])]).members[&NodeId(1)];
-        assert_eq!((both.state, both.incarnation, both.port), (MemberState::Leaving, 9, 7));
-        let stays = Member { state: MemberState::Up, decision: 2, ..member(1) };
-        assert_eq!(merged([&of([both.clone()]), &of([stays])]).members[&NodeId(1)].state, MemberState::Up);
+        assert_eq!(
+            (both.state, both.incarnation, both.port),
+            (MemberState::Leaving, 9, 7)
+        );
+        let stays = Member {
+            state: MemberState::Up,
+            decision: 2,
+            ..member(1)
+        };
+        assert_eq!(
+            merged([&of([both.clone()]), &of([stays])]).members[&NodeId(1)].state,
+            MemberState::Up
+        );
     }
 
     /// As in `MOVED 0 ::1:7002`: redis-py cuts at the last colon and would look for a host that is called `[::1]`.
     #[test]
     fn cluster_clients_are_told_an_ipv6_address_without_brackets() {
-        let at = |host: &str| Member { host: host.into(), port: 7001, cluster_port: 7002, ..member(1) };
+        let at = |host: &str| Member {
+            host: host.into(),
+            port: 7001,
+            cluster_port: 7002,
+            ..member(1)
+        };
         assert_eq!(at("::1").cluster_addr(), "::1:7002");
         assert_eq!(at("10.0.0.1").cluster_addr(), "10.0.0.1:7002");
-        assert_eq!((at("::1").client_addr(), at("::1").peer_addr()), ("[::1]:7001".to_owned(), "[::1]:2".to_owned()));
+        assert_eq!(
+            (at("::1").client_addr(), at("::1").peer_addr()),
+            ("[::1]:7001".to_owned(), "[::1]:2".to_owned())
+        );
     }
 
     #[test]
@@ -519,7 +598,12 @@ mod tests {
         assert!(all.remove(NodeId(2)));
         assert!(all.named("n2").is_none() && all.present().count() == 1);
         let layout = all.settled();
-        assert!(layout.partitions().iter().all(|partition| layout.owners(partition) == [NodeId(1)]));
+        assert!(
+            layout
+                .partitions()
+                .iter()
+                .all(|partition| layout.owners(partition) == [NodeId(1)])
+        );
     }
 
     #[test]
@@ -531,9 +615,14 @@ mod tests {
         out.put_u16(all.partitions.count());
         out.put_u8(all.replicas);
         put_varint(&mut out, all.members.len() as u64);
-        all.members.values().for_each(|member| member.put_described(&mut out));
+        all.members
+            .values()
+            .for_each(|member| member.put_described(&mut out));
         let read = Membership::read(&mut Reader::new(out.into())).unwrap();
-        let expected = of([1, 2].map(|id| Member { features: 0, ..member(id) }));
+        let expected = of([1, 2].map(|id| Member {
+            features: 0,
+            ..member(id)
+        }));
         assert_eq!(read, expected);
     }
 
@@ -555,7 +644,19 @@ mod tests {
         let mut wire = Vec::new();
         digest.put(&mut wire);
         assert_eq!(Digest::read(&mut Reader::new(wire.into())), Ok(digest));
-        assert!(digest.disputes(&Digest { layout: 1, ..digest }) && !digest.disputes(&digest));
-        assert!(!digest.disputes(&Digest { members: 1, layout: 1, ..digest }), "they will learn of each other");
+        assert!(
+            digest.disputes(&Digest {
+                layout: 1,
+                ..digest
+            }) && !digest.disputes(&digest)
+        );
+        assert!(
+            !digest.disputes(&Digest {
+                members: 1,
+                layout: 1,
+                ..digest
+            }),
+            "they will learn of each other"
+        );
     }
 }

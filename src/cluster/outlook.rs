@@ -37,8 +37,13 @@ impl Outlook {
     /// Reads what [`Outlook::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Outlook> {
         let (uptime_ms, count) = (reader.u64()?, reader.varint()? as usize);
-        let misses: Decoded<Vec<NodeId>> = (0..count.min(MOST)).map(|_| reader.u64().map(NodeId)).collect();
-        Ok(Outlook { uptime_ms, misses: misses? })
+        let misses: Decoded<Vec<NodeId>> = (0..count.min(MOST))
+            .map(|_| reader.u64().map(NodeId))
+            .collect();
+        Ok(Outlook {
+            uptime_ms,
+            misses: misses?,
+        })
     }
 }
 
@@ -64,12 +69,20 @@ impl Uptimes {
     pub fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
         let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
         let mut sights = self.0.lock();
-        let fresh = Sight { began_ms: own_ms, ahead, before: None, stale: false };
+        let fresh = Sight {
+            began_ms: own_ms,
+            ahead,
+            before: None,
+            stale: false,
+        };
         let sight = sights.entry(node).or_insert(fresh);
         if sight.stale {
             *sight = fresh;
         } else if own_ms.saturating_sub(sight.began_ms) >= KEPT_MS {
-            *sight = Sight { before: Some(sight.ahead), ..fresh };
+            *sight = Sight {
+                before: Some(sight.ahead),
+                ..fresh
+            };
         }
         sight.ahead = sight.ahead.max(ahead);
     }
@@ -77,7 +90,10 @@ impl Uptimes {
     /// A peer may have begun anew, and its clock with it. What is known serves until its next answer: without it,
     /// commands sent over a new link would have no deadline.
     pub fn doubt(&self, node: NodeId) {
-        self.0.lock().entry(node).and_modify(|sight| sight.stale = true);
+        self.0
+            .lock()
+            .entry(node)
+            .and_modify(|sight| sight.stale = true);
     }
 
     /// What a peer's clock shows when this node's shows `own_ms`, or a little more; none of a peer that never said.
@@ -110,15 +126,25 @@ mod tests {
         uptimes.doubt(peer);
         assert_eq!(uptimes.of(peer, 150_000), Some(154_998), "over a new link");
         uptimes.note(peer, 20, 150_000);
-        assert_eq!(uptimes.of(peer, 150_000), Some(20), "its machine has started again");
+        assert_eq!(
+            uptimes.of(peer, 150_000),
+            Some(20),
+            "its machine has started again"
+        );
     }
 
     #[test]
     fn an_outlook_arrives_as_it_was_sent() {
-        let sent = Outlook { uptime_ms: 7, misses: vec![NodeId(3), NodeId(u64::MAX)] };
+        let sent = Outlook {
+            uptime_ms: 7,
+            misses: vec![NodeId(3), NodeId(u64::MAX)],
+        };
         let mut wire = bytes::BytesMut::new();
         sent.put(&mut wire);
         let mut reader = Reader::new(wire.freeze());
-        assert_eq!((Outlook::read(&mut reader), reader.remaining()), (Ok(sent), 0));
+        assert_eq!(
+            (Outlook::read(&mut reader), reader.remaining()),
+            (Ok(sent), 0)
+        );
     }
 }

@@ -39,19 +39,40 @@ impl SlotMap {
         nodes: &BTreeMap<NodeId, Standing>,
         coordinator: impl Fn(Partition) -> Option<NodeId>,
     ) -> SlotMap {
-        let has_face = |id: &NodeId| nodes.get(id).is_some_and(|standing| standing.member.cluster_port > 0);
+        let has_face = |id: &NodeId| {
+            nodes
+                .get(id)
+                .is_some_and(|standing| standing.member.cluster_port > 0)
+        };
         if !nodes.keys().any(has_face) {
             return SlotMap::default();
         }
         let is_live = |id: &NodeId| nodes.get(id).is_some_and(|standing| standing.live);
         let mut ranges: Vec<SlotRange> = Vec::new();
         for partition in ring.partitions().iter() {
-            let others = ring.preference(partition).iter().copied().filter(|id| is_live(id));
-            let Some(node) = coordinator(partition).into_iter().chain(others).find(|id| has_face(id)) else { continue };
+            let others = ring
+                .preference(partition)
+                .iter()
+                .copied()
+                .filter(|id| is_live(id));
+            let Some(node) = coordinator(partition)
+                .into_iter()
+                .chain(others)
+                .find(|id| has_face(id))
+            else {
+                continue;
+            };
             let slots = ring.partitions().slots(partition);
-            match ranges.last_mut().filter(|range| range.node == node && range.last.wrapping_add(1) == slots.start) {
+            match ranges
+                .last_mut()
+                .filter(|range| range.node == node && range.last.wrapping_add(1) == slots.start)
+            {
                 Some(range) => range.last = slots.end.saturating_sub(1),
-                None => ranges.push(SlotRange { first: slots.start, last: slots.end.saturating_sub(1), node }),
+                None => ranges.push(SlotRange {
+                    first: slots.start,
+                    last: slots.end.saturating_sub(1),
+                    node,
+                }),
             }
         }
         let hash = hash_of(&ranges, nodes);
@@ -61,12 +82,18 @@ impl SlotMap {
     /// Who answers for a slot.
     pub fn node_of(&self, slot: u16) -> Option<NodeId> {
         let at = self.ranges.partition_point(|range| range.last < slot);
-        self.ranges.get(at).filter(|range| range.first <= slot).map(|range| range.node)
+        self.ranges
+            .get(at)
+            .filter(|range| range.first <= slot)
+            .map(|range| range.node)
     }
 
     /// How many slots somebody answers for.
     pub fn covered(&self) -> usize {
-        self.ranges.iter().map(|range| usize::from(range.last - range.first) + 1).sum()
+        self.ranges
+            .iter()
+            .map(|range| usize::from(range.last - range.first) + 1)
+            .sum()
     }
 }
 

@@ -52,15 +52,37 @@ pub enum Side {
 impl Seat {
     /// That of an owner, by who the owners are on both sides.
     fn of_owner(node: NodeId, counted: bool, sides: [&[NodeId]; 2]) -> Seat {
-        let is_in = |owners: &[NodeId]| if owners.contains(&node) { Side::Owner } else { Side::Neither };
-        Seat { node, stands_in_for: None, counted, sides: sides.map(is_in) }
+        let is_in = |owners: &[NodeId]| {
+            if owners.contains(&node) {
+                Side::Owner
+            } else {
+                Side::Neither
+            }
+        };
+        Seat {
+            node,
+            stands_in_for: None,
+            counted,
+            sides: sides.map(is_in),
+        }
     }
 
     /// Who sits for the owner of this seat, or for whom this one sits.
     pub fn taken_by(&self, node: NodeId) -> Seat {
         let owner = self.stands_in_for.unwrap_or(self.node);
-        let sides = self.sides.map(|side| if side == Side::Neither { side } else { Side::StandIn });
-        Seat { node, stands_in_for: Some(owner), counted: true, sides }
+        let sides = self.sides.map(|side| {
+            if side == Side::Neither {
+                side
+            } else {
+                Side::StandIn
+            }
+        });
+        Seat {
+            node,
+            stands_in_for: Some(owner),
+            counted: true,
+            sides,
+        }
     }
 
     /// Whether it counts among the owners in force (0), or the others (1); with `strict` only as one of them.
@@ -81,14 +103,20 @@ pub struct Seats {
 impl Seats {
     /// Where nobody else is left, those who own only on one side sit for owners of the other.
     fn let_others_sit(&mut self, vacant: impl Iterator<Item = Seat>) {
-        let one_sided =
-            |seat: &&mut Seat| seat.counted && seat.stands_in_for.is_none() && seat.sides[0] != seat.sides[1];
+        let one_sided = |seat: &&mut Seat| {
+            seat.counted && seat.stands_in_for.is_none() && seat.sides[0] != seat.sides[1]
+        };
         let mut free = self.list.iter_mut().filter(one_sided);
         for vacant in vacant {
             let mut lacks = |seat: &&mut Seat| {
-                seat.sides.iter().zip(vacant.sides).any(|(side, other)| *side == Side::Neither && other == Side::Owner)
+                seat.sides
+                    .iter()
+                    .zip(vacant.sides)
+                    .any(|(side, other)| *side == Side::Neither && other == Side::Owner)
             };
-            let Some(seat) = free.by_ref().find(&mut lacks) else { return };
+            let Some(seat) = free.by_ref().find(&mut lacks) else {
+                return;
+            };
             for (side, other) in seat.sides.iter_mut().zip(vacant.sides) {
                 if *side == Side::Neither && other == Side::Owner {
                     *side = Side::StandIn;
@@ -120,9 +148,16 @@ pub struct Era {
 impl Era {
     /// The era of what is in force. `former` lends its ring if that is the same.
     pub fn new(force: InForce, former: Option<&Era>) -> Era {
-        let ring = former.map(|era| &era.ring).filter(|ring| *ring.layout() == force.layout).cloned();
+        let ring = former
+            .map(|era| &era.ring)
+            .filter(|ring| *ring.layout() == force.layout)
+            .cloned();
         let ring = ring.unwrap_or_else(|| Arc::new(Ring::new(force.layout)));
-        Era { ring, also: force.also, change: force.change }
+        Era {
+            ring,
+            also: force.also,
+            change: force.change,
+        }
     }
 
     /// Whether owners change, or are about to.
@@ -154,13 +189,25 @@ impl ClusterView {
     pub fn new(me: NodeId, era: Arc<Era>, nodes: BTreeMap<NodeId, Standing>) -> Self {
         let ring = era.ring.clone();
         let coordinators = ring.partitions().iter().map(|partition| {
-            let live = |id: NodeId| nodes.get(&id).filter(|standing| standing.live).map(|standing| standing.health);
+            let live = |id: NodeId| {
+                nodes
+                    .get(&id)
+                    .filter(|standing| standing.live)
+                    .map(|standing| standing.health)
+            };
             // One that others reach coordinates as before: two that take themselves for the coordinator would depose each other.
-            let is_vouched_for = |id: NodeId| nodes.get(&id).is_some_and(|standing| standing.via.is_some());
-            let ready = |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
+            let is_vouched_for = |id: NodeId| {
+                nodes
+                    .get(&id)
+                    .is_some_and(|standing| standing.via.is_some())
+            };
+            let ready =
+                |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
             let counted = |id: NodeId| live(id).is_some_and(|health| health.counted);
             let (owners, stand_ins) = (ring.owners(partition), ring.stand_ins(partition));
-            let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| list.iter().copied().find(|id| fits(*id));
+            let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| {
+                list.iter().copied().find(|id| fits(*id))
+            };
             // One that came back with gaps coordinates only if nobody else can.
             first(owners, &ready)
                 .or_else(|| first(owners, &counted))
@@ -168,19 +215,50 @@ impl ClusterView {
                 .or_else(|| first(owners, &|id| live(id).is_some()))
         });
         let coordinators: Vec<Option<NodeId>> = coordinators.collect();
-        let of = |partition: Partition| coordinators.get(usize::from(partition.0)).copied().flatten();
+        let of = |partition: Partition| {
+            coordinators
+                .get(usize::from(partition.0))
+                .copied()
+                .flatten()
+        };
         let slots = SlotMap::new(&ring, &nodes, of);
-        let view = ClusterView { me, coordinators, ring, era, nodes, sole: Vec::new(), slots };
-        ClusterView { sole: view.ring.partitions().iter().map(|at| view.sole_up_to(at)).collect(), ..view }
+        let view = ClusterView {
+            me,
+            coordinators,
+            ring,
+            era,
+            nodes,
+            sole: Vec::new(),
+            slots,
+        };
+        ClusterView {
+            sole: view
+                .ring
+                .partitions()
+                .iter()
+                .map(|at| view.sole_up_to(at))
+                .collect(),
+            ..view
+        }
     }
 
     fn sole_up_to(&self, partition: Partition) -> u8 {
-        let others = self.ring.preference(partition).iter().filter(|id| **id != self.me);
+        let others = self
+            .ring
+            .preference(partition)
+            .iter()
+            .filter(|id| **id != self.me);
         // Whoever does not count has a stand-in beside it.
         let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
         match self.ring.owners(partition) {
-            [first, more @ ..] if *first == self.me && sits_alone && !self.era.also.contains_key(&partition) => {
-                if more.is_empty() { u8::MAX } else { 1 }
+            [first, more @ ..]
+                if *first == self.me && sits_alone && !self.era.also.contains_key(&partition) =>
+            {
+                if more.is_empty() {
+                    u8::MAX
+                } else {
+                    1
+                }
             }
             _ => 0,
         }
@@ -188,22 +266,36 @@ impl ClusterView {
 
     /// Who coordinates `partition`: an owner if one is live, or else a stand-in; none when nobody is.
     pub fn coordinator(&self, partition: Partition) -> Option<NodeId> {
-        self.coordinators.get(usize::from(partition.0)).copied().flatten()
+        self.coordinators
+            .get(usize::from(partition.0))
+            .copied()
+            .flatten()
     }
 
     /// Where to send what is for `node`: to itself, unless only another one reaches it.
     pub fn way_to(&self, node: NodeId) -> NodeId {
-        self.nodes.get(&node).and_then(|standing| standing.via).unwrap_or(node)
+        self.nodes
+            .get(&node)
+            .and_then(|standing| standing.via)
+            .unwrap_or(node)
     }
 
     /// Others that are live and own a region of `partition`.
     pub fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
-        self.ring.owners(partition).iter().copied().filter(|id| *id != self.me && self.is_live(*id)).collect()
+        self.ring
+            .owners(partition)
+            .iter()
+            .copied()
+            .filter(|id| *id != self.me && self.is_live(*id))
+            .collect()
     }
 
     /// Owners of a region of whom writes must reach a quorum as well, while owners change.
     pub fn also(&self, region: Region) -> &[NodeId] {
-        self.era.also.get(&region.partition).map_or(&[], |others| self.ring.others_of(region, others))
+        self.era
+            .also
+            .get(&region.partition)
+            .map_or(&[], |others| self.ring.others_of(region, others))
     }
 
     /// Everyone who holds a region, or is to hold it: its owners and, while they change, the others.
@@ -237,7 +329,10 @@ impl ClusterView {
     /// them, and one of the others may stand in for an owner.
     pub fn seats(&self, region: Region) -> Seats {
         let (owners, also) = (self.ring.owners_of(region), self.also(region));
-        let mut seats = Seats { list: SmallVec::new(), owners: [owners.len(), also.len()] };
+        let mut seats = Seats {
+            list: SmallVec::new(),
+            owners: [owners.len(), also.len()],
+        };
         let mut vacant: SmallVec<[Seat; 4]> = SmallVec::new();
         let newcomers = also.iter().filter(|id| !owners.contains(id));
         for owner in owners.iter().chain(newcomers) {
@@ -251,9 +346,17 @@ impl ClusterView {
                 vacant.push(seat);
             }
         }
-        let stand_ins = self.ring.stand_ins_of(region).iter().filter(|id| self.counts(**id) && !also.contains(id));
+        let stand_ins = self
+            .ring
+            .stand_ins_of(region)
+            .iter()
+            .filter(|id| self.counts(**id) && !also.contains(id));
         let mut vacant = vacant.into_iter();
-        seats.list.extend(stand_ins.zip(vacant.by_ref()).map(|(node, seat)| seat.taken_by(*node)));
+        seats.list.extend(
+            stand_ins
+                .zip(vacant.by_ref())
+                .map(|(node, seat)| seat.taken_by(*node)),
+        );
         seats.let_others_sit(vacant);
         seats
     }
@@ -261,14 +364,30 @@ impl ClusterView {
     /// Everyone who could take a write of a region now: those who sit, and all who could in their places.
     pub fn takers(&self, region: Region, seats: &Seats) -> Vec<Seat> {
         let sits = |node: NodeId| seats.iter().any(|seat| seat.node == node);
-        let others = self.ring.stand_ins_of(region).iter().filter(|node| self.counts(**node) && !sits(**node));
-        let seat = |node: &NodeId| Seat { node: *node, stands_in_for: None, counted: true, sides: [Side::StandIn; 2] };
+        let others = self
+            .ring
+            .stand_ins_of(region)
+            .iter()
+            .filter(|node| self.counts(**node) && !sits(**node));
+        let seat = |node: &NodeId| Seat {
+            node: *node,
+            stands_in_for: None,
+            counted: true,
+            sides: [Side::StandIn; 2],
+        };
         seats.iter().copied().chain(others.map(seat)).collect()
     }
 
     /// A stand-in from an owner's zone that counts and has no other part, with its seat.
-    pub fn stand_in_beside(&self, region: Region, owner: NodeId, is_free: impl Fn(NodeId) -> bool) -> Option<Seat> {
-        let fits = |node: &NodeId| self.counts(*node) && self.zone_of(*node) == self.zone_of(owner) && is_free(*node);
+    pub fn stand_in_beside(
+        &self,
+        region: Region,
+        owner: NodeId,
+        is_free: impl Fn(NodeId) -> bool,
+    ) -> Option<Seat> {
+        let fits = |node: &NodeId| {
+            self.counts(*node) && self.zone_of(*node) == self.zone_of(owner) && is_free(*node)
+        };
         let node = self.ring.stand_ins_of(region).iter().copied().find(fits)?;
         let sides = [self.ring.owners_of(region), self.also(region)];
         Some(Seat::of_owner(owner, false, sides).taken_by(node))
@@ -276,8 +395,18 @@ impl ClusterView {
 
     /// What a node may fail together with: as the layout has it, or as it says itself if it has no place there.
     pub fn zone_of(&self, node: NodeId) -> &str {
-        let placed = self.ring.layout().member(node).map(|member| member.zone.as_str());
-        placed.or_else(|| self.nodes.get(&node).map(|standing| standing.member.zone.as_str())).unwrap_or_default()
+        let placed = self
+            .ring
+            .layout()
+            .member(node)
+            .map(|member| member.zone.as_str());
+        placed
+            .or_else(|| {
+                self.nodes
+                    .get(&node)
+                    .map(|standing| standing.member.zone.as_str())
+            })
+            .unwrap_or_default()
     }
 
     /// The zones of some nodes.
@@ -287,12 +416,16 @@ impl ClusterView {
 
     /// Whether a node's program has a feature.
     pub fn can(&self, node: NodeId, feature: u64) -> bool {
-        self.nodes.get(&node).is_some_and(|standing| standing.member.features & feature != 0)
+        self.nodes
+            .get(&node)
+            .is_some_and(|standing| standing.member.features & feature != 0)
     }
 
     /// Whether `node` is live and counts in quorums.
     pub fn counts(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|standing| standing.live && standing.health.counted)
+        self.nodes
+            .get(&node)
+            .is_some_and(|standing| standing.live && standing.health.counted)
     }
 
     /// Whether this node owns a region of `partition`.
@@ -313,7 +446,12 @@ impl ClusterView {
 
     /// Whether a command of a region concerns this node and no other.
     pub fn is_sole(&self, region: Region) -> bool {
-        match self.sole.get(usize::from(region.partition.0)).copied().unwrap_or(0) {
+        match self
+            .sole
+            .get(usize::from(region.partition.0))
+            .copied()
+            .unwrap_or(0)
+        {
             0 => false,
             u8::MAX => true,
             most => self.ring.owner_count(region) <= usize::from(most),
@@ -355,28 +493,73 @@ mod tests {
             state: MemberState::Up,
             decision: 0,
         };
-        (NodeId(id), Standing { member, live, health: Health { counted, ..Health::default() }, via: None })
+        (
+            NodeId(id),
+            Standing {
+                member,
+                live,
+                health: Health {
+                    counted,
+                    ..Health::default()
+                },
+                via: None,
+            },
+        )
     }
 
     /// In how many of 16 partitions the first of these nodes is alone.
     fn sole(replicas: u8, nodes: &[(NodeId, Standing)]) -> usize {
-        let members: Vec<_> =
-            nodes.iter().map(|(id, _)| LayoutMember { id: *id, weight: 1, zone: "z".into() }).collect();
+        let members: Vec<_> = nodes
+            .iter()
+            .map(|(id, _)| LayoutMember {
+                id: *id,
+                weight: 1,
+                zone: "z".into(),
+            })
+            .collect();
         let layout = plan(&members, Partitions::new(16).unwrap(), replicas, None);
-        let era = Era::new(InForce { layout, also: BTreeMap::new(), change: None }, None);
+        let era = Era::new(
+            InForce {
+                layout,
+                also: BTreeMap::new(),
+                change: None,
+            },
+            None,
+        );
         let view = ClusterView::new(nodes[0].0, Arc::new(era), nodes.iter().cloned().collect());
-        view.ring.partitions().iter().filter(|at| view.is_sole(Region { db: Db(0), partition: *at })).count()
+        view.ring
+            .partitions()
+            .iter()
+            .filter(|at| {
+                view.is_sole(Region {
+                    db: Db(0),
+                    partition: *at,
+                })
+            })
+            .count()
     }
 
     #[test]
     fn a_node_is_alone_where_nobody_else_owns_or_sits() {
-        let (me, other, away) = (standing(1, true, true), standing(2, true, true), standing(2, false, true));
+        let (me, other, away) = (
+            standing(1, true, true),
+            standing(2, true, true),
+            standing(2, false, true),
+        );
         assert_eq!(sole(3, std::slice::from_ref(&me)), 16);
         assert_eq!(sole(2, &[me.clone(), other.clone()]), 0);
-        assert_eq!(sole(2, &[me.clone(), away.clone()]), 0, "an owner that is away will come back");
+        assert_eq!(
+            sole(2, &[me.clone(), away.clone()]),
+            0,
+            "an owner that is away will come back"
+        );
         assert_eq!(sole(1, &[me, away]), 8);
         let amnesiac = standing(1, true, false);
-        assert_eq!(sole(1, &[amnesiac.clone(), other]), 0, "another one sits for it as well");
+        assert_eq!(
+            sole(1, &[amnesiac.clone(), other]),
+            0,
+            "another one sits for it as well"
+        );
         assert_eq!(sole(1, &[amnesiac]), 16, "nobody else is there");
     }
 }

@@ -6,7 +6,10 @@ use std::fmt::Write;
 /// Why a command is absent for good. A container stands for its subcommands.
 const REASONS: &[(&str, &str)] = &[
     ("pfselftest", "a test of Redis' own code"),
-    ("sentinel", "there are no masters to watch over: any node that answers will do"),
+    (
+        "sentinel",
+        "there are no masters to watch over: any node that answers will do",
+    ),
 ];
 
 /// Commands that are known and always answer an error, by full name, with the reason or what to use in their place.
@@ -27,40 +30,63 @@ const REFUSED: &[(&str, &str)] = &[
         "cluster|forget",
         "DYNAMO LEAVE has a node hand over its data and go, DYNAMO REMOVE removes one that is away for good",
     ),
-    ("cluster|meet", "start the new node with --join and the host:peer-port of any member; DYNAMO NODES lists them"),
-    ("cluster|replicate", "no node is the replica of another; DYNAMO REPLICAS changes how many owners each key has"),
-    ("cluster|reset", "DYNAMO LEAVE has a node hand over its data and go"),
+    (
+        "cluster|meet",
+        "start the new node with --join and the host:peer-port of any member; DYNAMO NODES lists them",
+    ),
+    (
+        "cluster|replicate",
+        "no node is the replica of another; DYNAMO REPLICAS changes how many owners each key has",
+    ),
+    (
+        "cluster|reset",
+        "DYNAMO LEAVE has a node hand over its data and go",
+    ),
     ("cluster|set-config-epoch", NO_EPOCHS),
-    ("cluster|setslot", "slots move by themselves when DYNAMO JOIN, WEIGHT or DRAIN changes who owns how much"),
+    (
+        "cluster|setslot",
+        "slots move by themselves when DYNAMO JOIN, WEIGHT or DRAIN changes who owns how much",
+    ),
     ("failover", NO_REPLICATION),
     ("module|load", NO_MODULES),
     ("module|loadex", NO_MODULES),
     ("module|unload", NO_MODULES),
     ("replicaof", NO_REPLICATION),
-    ("script|debug", "there is no debugger for scripts; a redis-server has one"),
+    (
+        "script|debug",
+        "there is no debugger for scripts; a redis-server has one",
+    ),
     ("slaveof", NO_REPLICATION),
-    ("swapdb", "two databases cannot change places on all replicas at once; MOVE, COPY with DB and SELECT are there"),
+    (
+        "swapdb",
+        "two databases cannot change places on all replicas at once; MOVE, COPY with DB and SELECT are there",
+    ),
 ];
 
 const DRAIN: &str = "DYNAMO DRAIN has a node hand over its data and stay";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
 const NO_MODULES: &str = "there are no modules";
-const NO_REPLICATION: &str =
-    "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
-const NO_TRACKING: &str = "values must not be cached on the strength of it yet; CLIENT TRACKING OFF is accepted";
+const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
+const NO_TRACKING: &str =
+    "values must not be cached on the strength of it yet; CLIENT TRACKING OFF is accepted";
 
-const SHARES: &str =
-    "nodes share the slots by their weights: DYNAMO JOIN gives a node its part, DYNAMO WEIGHT changes it";
+const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its part, DYNAMO WEIGHT changes it";
 
 /// Why a command is always refused, and what to use in its place.
 pub(super) fn instead_of(name: &str) -> &'static str {
-    REFUSED.iter().find(|(refused, _)| *refused == name).map_or("", |(_, why)| why)
+    REFUSED
+        .iter()
+        .find(|(refused, _)| *refused == name)
+        .map_or("", |(_, why)| why)
 }
 
 /// The tables.
 pub fn absent_markdown() -> String {
     let absent = rows("commands of Redis 7.2 that are not here", REASONS);
-    format!("{absent}\n{}", rows("commands that are always refused", REFUSED))
+    format!(
+        "{absent}\n{}",
+        rows("commands that are always refused", REFUSED)
+    )
 }
 
 /// A table: commands with the same reason share a row.
@@ -94,15 +120,25 @@ mod tests {
 
     #[test]
     fn every_command_of_redis_is_here_or_has_a_reason_not_to_be() {
-        let has_reason = |name: &str| REASONS.iter().any(|(absent, _)| name.split('|').next() == Some(*absent));
-        let unsaid = REDIS_7_2.lines().filter(|name| by_full_name(name.as_bytes()).is_none() && !has_reason(name));
+        let has_reason = |name: &str| {
+            REASONS
+                .iter()
+                .any(|(absent, _)| name.split('|').next() == Some(*absent))
+        };
+        let unsaid = REDIS_7_2
+            .lines()
+            .filter(|name| by_full_name(name.as_bytes()).is_none() && !has_reason(name));
         assert_eq!(unsaid.collect::<Vec<_>>(), Vec::<&str>::new());
     }
 
     #[test]
     fn what_has_a_reason_to_be_absent_is() {
         for (name, _) in REASONS {
-            assert!(REDIS_7_2.lines().any(|known| known == *name) && by_full_name(name.as_bytes()).is_none(), "{name}");
+            assert!(
+                REDIS_7_2.lines().any(|known| known == *name)
+                    && by_full_name(name.as_bytes()).is_none(),
+                "{name}"
+            );
         }
     }
 
@@ -111,19 +147,28 @@ mod tests {
         let mut replica = Replica::new(1);
         replica.session.face = Face::Cluster;
         for (name, _) in REFUSED {
-            let spec = by_full_name(name.as_bytes()).unwrap_or_else(|| panic!("{name} is not known"));
+            let spec =
+                by_full_name(name.as_bytes()).unwrap_or_else(|| panic!("{name} is not known"));
             let words = name.replace('|', " ");
             let missing = usize::from(spec.arity.unsigned_abs()) - words.split(' ').count();
             let answer = replica.run(&format!("{words}{}", " on".repeat(missing)));
-            let Reply::Error(text) = &answer else { panic!("{name}: {answer:?}") };
-            assert!(!String::from_utf8_lossy(text).contains("wrong number of arguments"), "{name}: {answer:?}");
+            let Reply::Error(text) = &answer else {
+                panic!("{name}: {answer:?}")
+            };
+            assert!(
+                !String::from_utf8_lossy(text).contains("wrong number of arguments"),
+                "{name}: {answer:?}"
+            );
         }
     }
 
     #[test]
     fn what_calls_itself_refused_is_listed() {
-        let refused = everything().filter(|spec| spec.summary.contains("refused") && spec.summary != SHOWS_REFUSALS);
-        let unlisted = refused.map(crate::commands::Spec::full_name).filter(|name| instead_of(name).is_empty());
+        let refused = everything()
+            .filter(|spec| spec.summary.contains("refused") && spec.summary != SHOWS_REFUSALS);
+        let unlisted = refused
+            .map(crate::commands::Spec::full_name)
+            .filter(|name| instead_of(name).is_empty());
         assert_eq!(unlisted.collect::<Vec<_>>(), Vec::<String>::new());
     }
 

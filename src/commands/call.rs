@@ -30,20 +30,31 @@ impl<'a> Call<'a> {
 
     /// A cursor over the arguments from `at` on.
     pub fn cursor(&self, at: usize) -> Cursor<'a> {
-        Cursor { rest: self.args.get(at..).unwrap_or_default() }
+        Cursor {
+            rest: self.args.get(at..).unwrap_or_default(),
+        }
     }
 
     /// The call that this one runs, if it is a prefix such as `DYNAMO.WITH`.
     pub fn behind_prefix(&self) -> Option<Call<'a>> {
-        let Run::Prefix(run) = self.spec.run else { return None };
+        let Run::Prefix(run) = self.spec.run else {
+            return None;
+        };
         let args = self.args.get(run(self).ok()?.1..)?;
-        Some(Call { spec: resolve(args).ok()?, args })
+        Some(Call {
+            spec: resolve(args).ok()?,
+            args,
+        })
     }
 
     /// The keys, in order.
     pub fn keys(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let args = self.args;
-        self.spec.keys.positions(args).into_iter().filter_map(move |at| args.get(at))
+        self.spec
+            .keys
+            .positions(args)
+            .into_iter()
+            .filter_map(move |at| args.get(at))
     }
 }
 
@@ -78,7 +89,10 @@ impl<'a> Cursor<'a> {
 
     /// Takes the next argument if it is `word`, in any case.
     pub fn take(&mut self, word: &str) -> bool {
-        let is_word = self.rest.first().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
+        let is_word = self
+            .rest
+            .first()
+            .is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
         if is_word {
             self.rest = &self.rest[1..];
         }
@@ -92,6 +106,10 @@ impl<'a> Cursor<'a> {
 
     /// A syntax error unless all has been taken.
     pub fn finish(self) -> Result<(), CommandError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(SYNTAX.into()) }
+        if self.rest.is_empty() {
+            Ok(())
+        } else {
+            Err(SYNTAX.into())
+        }
     }
 }

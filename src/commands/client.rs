@@ -107,8 +107,7 @@ pub static TABLE: &[Spec] = &[
     ),
 ];
 
-const NOTICES_SYNTAX: &str =
-    "<ON | OFF> [MOVING-ENDPOINT-TYPE <INTERNAL-IP | INTERNAL-FQDN | EXTERNAL-IP | EXTERNAL-FQDN | NONE>]";
+const NOTICES_SYNTAX: &str = "<ON | OFF> [MOVING-ENDPOINT-TYPE <INTERNAL-IP | INTERNAL-FQDN | EXTERNAL-IP | EXTERNAL-FQDN | NONE>]";
 
 const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
@@ -124,7 +123,9 @@ fn id(_: &Call, session: &Session, _: &dyn Host) -> Answer {
 }
 
 fn get_name(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::bulk_or_nil(Some(session.name.clone()).filter(|name| !name.is_empty())))
+    Ok(Reply::bulk_or_nil(
+        Some(session.name.clone()).filter(|name| !name.is_empty()),
+    ))
 }
 
 fn set_name(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
@@ -138,11 +139,20 @@ fn set_info(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     let target = match &attribute.to_ascii_lowercase()[..] {
         b"lib-name" => &mut session.lib_name,
         b"lib-ver" => &mut session.lib_ver,
-        _ => return Err(format!("ERR Unrecognized option '{}'", String::from_utf8_lossy(attribute)).into()),
+        _ => {
+            return Err(format!(
+                "ERR Unrecognized option '{}'",
+                String::from_utf8_lossy(attribute)
+            )
+            .into());
+        }
     };
     if !is_plain(value) {
         let attribute = String::from_utf8_lossy(attribute);
-        return Err(format!("ERR {attribute} cannot contain spaces, newlines or special characters.").into());
+        return Err(format!(
+            "ERR {attribute} cannot contain spaces, newlines or special characters."
+        )
+        .into());
     }
     *target = value.clone();
     Ok(Reply::ok())
@@ -175,7 +185,9 @@ fn maint_notifications(call: &Call, session: &mut Session, _: &dyn Host) -> Answ
         [] => Notices::Address,
         [option, kind] if option.eq_ignore_ascii_case(b"MOVING-ENDPOINT-TYPE") => {
             match &kind.to_ascii_lowercase()[..] {
-                b"internal-ip" | b"internal-fqdn" | b"external-ip" | b"external-fqdn" => Notices::Address,
+                b"internal-ip" | b"internal-fqdn" | b"external-ip" | b"external-fqdn" => {
+                    Notices::Address
+                }
                 b"none" => Notices::Bare,
                 _ => return Err(SYNTAX.into()),
             }
@@ -198,7 +210,12 @@ fn on_or_off(arg: &[u8]) -> Result<bool, CommandError> {
 }
 
 fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let holds = match call.args.get(3).map(|mode| mode.to_ascii_lowercase()).as_deref() {
+    let holds = match call
+        .args
+        .get(3)
+        .map(|mode| mode.to_ascii_lowercase())
+        .as_deref()
+    {
         None | Some(b"all") => Holds::Most,
         Some(b"write") => Holds::Writes,
         Some(_) => return Err("ERR CLIENT PAUSE mode must be WRITE or ALL".into()),
@@ -208,8 +225,14 @@ fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     }
     let timeout = parse_i64(call.arg(2)).ok_or("ERR timeout is not an integer or out of range")?;
     let timeout = u64::try_from(timeout).map_err(|_| "ERR timeout is negative")?;
-    let until_ms = host.now_ms().checked_add(timeout).filter(|&until| i64::try_from(until).is_ok());
-    host.pause(Some(Pause { until_ms: until_ms.ok_or("ERR timeout is out of range")?, holds }));
+    let until_ms = host
+        .now_ms()
+        .checked_add(timeout)
+        .filter(|&until| i64::try_from(until).is_ok());
+    host.pause(Some(Pause {
+        until_ms: until_ms.ok_or("ERR timeout is out of range")?,
+        holds,
+    }));
     Ok(Reply::ok())
 }
 
@@ -219,7 +242,12 @@ fn unpause(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn unblock(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let with_error = match call.args.get(3).map(|reason| reason.to_ascii_lowercase()).as_deref() {
+    let with_error = match call
+        .args
+        .get(3)
+        .map(|reason| reason.to_ascii_lowercase())
+        .as_deref()
+    {
         None | Some(b"timeout") => false,
         Some(b"error") => true,
         Some(_) => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),
@@ -231,7 +259,10 @@ fn unblock(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn tracking(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     match on_or_off(call.arg(2))? {
         false => Ok(Reply::ok()),
-        true => Err("ERR CLIENT TRACKING is not supported: values must not be cached on the strength of it".into()),
+        true => Err(
+            "ERR CLIENT TRACKING is not supported: values must not be cached on the strength of it"
+                .into(),
+        ),
     }
 }
 
@@ -246,7 +277,10 @@ fn get_redir(_: &Call, _: &Session, _: &dyn Host) -> Answer {
 
 fn tracking_info(_: &Call, _: &Session, _: &dyn Host) -> Answer {
     Ok(Reply::map([
-        ("flags", Reply::Set(vec![Reply::Bulk(Bytes::from_static(b"off"))])),
+        (
+            "flags",
+            Reply::Set(vec![Reply::Bulk(Bytes::from_static(b"off"))]),
+        ),
         ("redirect", Reply::Int(-1)),
         ("prefixes", Reply::Array(Vec::new())),
     ]))
@@ -258,7 +292,8 @@ mod tests {
     use crate::commands::facts::ClientFacts;
     use crate::commands::testing::Bench;
 
-    const NO_SPACES: &str = "-ERR Client names cannot contain spaces, newlines or special characters.\r\n";
+    const NO_SPACES: &str =
+        "-ERR Client names cannot contain spaces, newlines or special characters.\r\n";
 
     #[test]
     fn a_name_is_kept_until_it_is_emptied() {
@@ -277,12 +312,18 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("CLIENT SETINFO LIB-NAME redis-py", "+OK\r\n");
         bench.check("CLIENT SETINFO lib-ver 8.1.0", "+OK\r\n");
-        bench.check("CLIENT SETINFO foo bar", "-ERR Unrecognized option 'foo'\r\n");
+        bench.check(
+            "CLIENT SETINFO foo bar",
+            "-ERR Unrecognized option 'foo'\r\n",
+        );
         bench.check_args(
             &["CLIENT", "SETINFO", "lib-ver", "a b"],
             "-ERR lib-ver cannot contain spaces, newlines or special characters.\r\n",
         );
-        assert_eq!((&bench.session.lib_name[..], &bench.session.lib_ver[..]), (&b"redis-py"[..], &b"8.1.0"[..]));
+        assert_eq!(
+            (&bench.session.lib_name[..], &bench.session.lib_ver[..]),
+            (&b"redis-py"[..], &b"8.1.0"[..])
+        );
     }
 
     #[test]
@@ -305,30 +346,51 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("CLIENT GETREDIR", ":-1\r\n");
         bench.check("CLIENT TRACKING OFF", "+OK\r\n");
-        assert!(bench.run("CLIENT TRACKING ON").starts_with("-ERR CLIENT TRACKING is not supported"));
-        assert!(bench.run("CLIENT CACHING YES").starts_with("-ERR CLIENT CACHING can be called only when"));
-        let info = "$5\r\nflags\r\n*1\r\n$3\r\noff\r\n$8\r\nredirect\r\n:-1\r\n$8\r\nprefixes\r\n*0\r\n";
+        assert!(
+            bench
+                .run("CLIENT TRACKING ON")
+                .starts_with("-ERR CLIENT TRACKING is not supported")
+        );
+        assert!(
+            bench
+                .run("CLIENT CACHING YES")
+                .starts_with("-ERR CLIENT CACHING can be called only when")
+        );
+        let info =
+            "$5\r\nflags\r\n*1\r\n$3\r\noff\r\n$8\r\nredirect\r\n:-1\r\n$8\r\nprefixes\r\n*0\r\n";
         bench.check("CLIENT TRACKINGINFO", &format!("*6\r\n{info}"));
         bench.run("HELLO 3");
-        bench.check("CLIENT TRACKINGINFO", &format!("%3\r\n{}", info.replace("*1", "~1")));
+        bench.check(
+            "CLIENT TRACKINGINFO",
+            &format!("%3\r\n{}", info.replace("*1", "~1")),
+        );
     }
 
     #[test]
     fn notices_need_a_protocol_that_has_room_for_them() {
         let mut bench = Bench::new();
         let on = "CLIENT MAINT_NOTIFICATIONS ON";
-        bench.check(on, "-ERR notices are pushes: they need RESP3, see HELLO\r\n");
+        bench.check(
+            on,
+            "-ERR notices are pushes: they need RESP3, see HELLO\r\n",
+        );
         bench.run("HELLO 3");
         for (command, notices) in [
             (on.to_owned(), Notices::Address),
             (format!("{on} moving-endpoint-type none"), Notices::Bare),
-            (format!("{on} moving-endpoint-type internal-ip"), Notices::Address),
+            (
+                format!("{on} moving-endpoint-type internal-ip"),
+                Notices::Address,
+            ),
             ("CLIENT MAINT_NOTIFICATIONS OFF".to_owned(), Notices::Off),
         ] {
             bench.check(&command, "+OK\r\n");
             assert_eq!(bench.session.notices, notices, "{command}");
         }
-        bench.check(&format!("{on} moving-endpoint-type moon"), "-ERR syntax error\r\n");
+        bench.check(
+            &format!("{on} moving-endpoint-type moon"),
+            "-ERR syntax error\r\n",
+        );
         bench.check(&format!("{on} more"), "-ERR syntax error\r\n");
     }
 
@@ -347,11 +409,26 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("CLIENT PAUSE 1000 WRITE", "+OK\r\n");
         let paused = bench.host.paused.lock().unwrap().take();
-        assert_eq!(paused, Some(Pause { until_ms: 1_700_000_001_123, holds: Holds::Writes }));
+        assert_eq!(
+            paused,
+            Some(Pause {
+                until_ms: 1_700_000_001_123,
+                holds: Holds::Writes
+            })
+        );
         bench.check("CLIENT PAUSE -1", "-ERR timeout is negative\r\n");
-        bench.check("CLIENT PAUSE x", "-ERR timeout is not an integer or out of range\r\n");
-        bench.check("CLIENT PAUSE 9223372036854775807", "-ERR timeout is out of range\r\n");
-        bench.check("CLIENT PAUSE 1 foo", "-ERR CLIENT PAUSE mode must be WRITE or ALL\r\n");
+        bench.check(
+            "CLIENT PAUSE x",
+            "-ERR timeout is not an integer or out of range\r\n",
+        );
+        bench.check(
+            "CLIENT PAUSE 9223372036854775807",
+            "-ERR timeout is out of range\r\n",
+        );
+        bench.check(
+            "CLIENT PAUSE 1 foo",
+            "-ERR CLIENT PAUSE mode must be WRITE or ALL\r\n",
+        );
         assert_eq!(*bench.host.paused.lock().unwrap(), None);
         bench.check("CLIENT UNPAUSE", "+OK\r\n");
     }
@@ -359,12 +436,24 @@ mod tests {
     #[test]
     fn only_who_waits_is_woken() {
         let mut bench = Bench::new();
-        let waiting =
-            ClientFacts { session: Session { id: 9, ..Session::default() }, blocked: true, ..ClientFacts::default() };
+        let waiting = ClientFacts {
+            session: Session {
+                id: 9,
+                ..Session::default()
+            },
+            blocked: true,
+            ..ClientFacts::default()
+        };
         bench.host.others.push(waiting);
         bench.check("CLIENT UNBLOCK 9", ":1\r\n");
         bench.check("CLIENT UNBLOCK 8 ERROR", ":0\r\n");
-        bench.check("CLIENT UNBLOCK 9 foo", "-ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR\r\n");
-        bench.check("CLIENT UNBLOCK x", "-ERR value is not an integer or out of range\r\n");
+        bench.check(
+            "CLIENT UNBLOCK 9 foo",
+            "-ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR\r\n",
+        );
+        bench.check(
+            "CLIENT UNBLOCK x",
+            "-ERR value is not an integer or out of range\r\n",
+        );
     }
 }

@@ -17,7 +17,11 @@ pub(super) const SYNTAX_TEXT: &str = "<ip:port | <[ID client-id] | [TYPE <NORMAL
 
 pub(super) fn kill(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let old_form = call.args.len() == 3;
-    let filter = if old_form { Filter::address(call.arg(2)) } else { Filter::read(&call.args[2..], host)? };
+    let filter = if old_form {
+        Filter::address(call.arg(2))
+    } else {
+        Filter::read(&call.args[2..], host)?
+    };
     let mut fitting: Vec<u64> = connections(call, session, host)
         .iter()
         .filter(|facts| filter.fits(facts) && !(filter.skip_me && facts.session.id == session.id))
@@ -49,13 +53,21 @@ struct Filter<'a> {
 
 impl<'a> Filter<'a> {
     fn address(addr: &'a [u8]) -> Self {
-        Filter { addr: Some(addr), ..Filter::default() }
+        Filter {
+            addr: Some(addr),
+            ..Filter::default()
+        }
     }
 
     fn read(options: &'a [Bytes], host: &dyn Host) -> Result<Self, CommandError> {
-        let mut filter = Filter { skip_me: true, ..Filter::default() };
+        let mut filter = Filter {
+            skip_me: true,
+            ..Filter::default()
+        };
         for option in options.chunks(2) {
-            let [name, value] = option else { return Err(SYNTAX.into()) };
+            let [name, value] = option else {
+                return Err(SYNTAX.into());
+            };
             match &name.to_ascii_lowercase()[..] {
                 b"id" => filter.id = Some(id(value)?),
                 b"type" => filter.kind = Some(Kind::read(value)?),
@@ -74,13 +86,17 @@ impl<'a> Filter<'a> {
         self.id.is_none_or(|id| id == session.id)
             && self.kind.is_none_or(|kind| kind == Kind::of(facts))
             && self.addr.is_none_or(|addr| addr == session.addr.as_bytes())
-            && self.laddr.is_none_or(|laddr| laddr == session.laddr.as_bytes())
+            && self
+                .laddr
+                .is_none_or(|laddr| laddr == session.laddr.as_bytes())
             && self.user.is_none_or(|user| user == session.user)
     }
 }
 
 fn id(value: &[u8]) -> Result<u64, CommandError> {
-    let id = parse_i64(value).and_then(|id| u64::try_from(id).ok()).filter(|&id| id > 0);
+    let id = parse_i64(value)
+        .and_then(|id| u64::try_from(id).ok())
+        .filter(|&id| id > 0);
     id.ok_or("ERR client-id should be greater than 0".into())
 }
 
@@ -108,7 +124,10 @@ mod tests {
         let mut bench = Bench::new();
         for (id, addr) in [(3, "10.0.0.1:1"), (8, "10.0.0.1:2"), (9, "10.0.0.2:1")] {
             let session = Session::new(id, addr.into(), "127.0.0.1:6379".into(), true);
-            bench.host.others.push(ClientFacts { session, ..ClientFacts::default() });
+            bench.host.others.push(ClientFacts {
+                session,
+                ..ClientFacts::default()
+            });
         }
         bench
     }
@@ -132,7 +151,10 @@ mod tests {
     fn the_new_form_counts_what_fits_all_filters_and_spares_the_caller() {
         let mut bench = bench();
         bench.check("CLIENT KILL TYPE normal", ":3\r\n");
-        assert_eq!((killed(&bench), bench.session.closing), (vec![3, 8, 9], false));
+        assert_eq!(
+            (killed(&bench), bench.session.closing),
+            (vec![3, 8, 9], false)
+        );
         bench.check("CLIENT KILL ID 9 ADDR 10.0.0.2:1", ":1\r\n");
         bench.check("CLIENT KILL ID 9 ADDR 10.0.0.1:1", ":0\r\n");
         bench.check("CLIENT KILL TYPE pubsub LADDR 127.0.0.1:6379", ":0\r\n");
@@ -144,8 +166,14 @@ mod tests {
     #[test]
     fn wrong_filters_end_nobody() {
         let mut bench = bench();
-        bench.check("CLIENT KILL ID 0", "-ERR client-id should be greater than 0\r\n");
-        bench.check("CLIENT KILL ID x", "-ERR client-id should be greater than 0\r\n");
+        bench.check(
+            "CLIENT KILL ID 0",
+            "-ERR client-id should be greater than 0\r\n",
+        );
+        bench.check(
+            "CLIENT KILL ID x",
+            "-ERR client-id should be greater than 0\r\n",
+        );
         bench.check("CLIENT KILL TYPE foo", "-ERR Unknown client type 'foo'\r\n");
         bench.check("CLIENT KILL USER foo", "-ERR No such user 'foo'\r\n");
         bench.check("CLIENT KILL SKIPME foo", "-ERR syntax error\r\n");

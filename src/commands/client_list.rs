@@ -32,7 +32,11 @@ impl Kind {
             b"pubsub" => Ok(Kind::PubSub),
             b"replica" | b"slave" => Ok(Kind::Follower),
             b"master" => Ok(Kind::Other),
-            _ => Err(format!("ERR Unknown client type '{}'", String::from_utf8_lossy(name)).into()),
+            _ => Err(format!(
+                "ERR Unknown client type '{}'",
+                String::from_utf8_lossy(name)
+            )
+            .into()),
         }
     }
 
@@ -48,8 +52,12 @@ impl Kind {
 }
 
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let facts = connections(call, session, host).into_iter().find(|facts| facts.session.id == session.id);
-    Ok(Reply::text(facts.map(|facts| line(&facts)).unwrap_or_default()))
+    let facts = connections(call, session, host)
+        .into_iter()
+        .find(|facts| facts.session.id == session.id);
+    Ok(Reply::text(
+        facts.map(|facts| line(&facts)).unwrap_or_default(),
+    ))
 }
 
 pub(super) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
@@ -57,9 +65,17 @@ pub(super) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let connections = connections(call, session, host);
     let lines: String = match wanted {
         Wanted::All => connections.iter().map(line).collect(),
-        Wanted::Of(kind) => connections.iter().filter(|facts| Kind::of(facts) == kind).map(line).collect(),
+        Wanted::Of(kind) => connections
+            .iter()
+            .filter(|facts| Kind::of(facts) == kind)
+            .map(line)
+            .collect(),
         Wanted::Ids(ids) => {
-            let by_id = |id: &i64| connections.iter().find(|facts| u64::try_from(*id) == Ok(facts.session.id));
+            let by_id = |id: &i64| {
+                connections
+                    .iter()
+                    .find(|facts| u64::try_from(*id) == Ok(facts.session.id))
+            };
             ids.iter().filter_map(by_id).map(line).collect()
         }
     };
@@ -74,11 +90,19 @@ enum Wanted {
 
 impl Wanted {
     fn read(call: &Call) -> Result<Wanted, CommandError> {
-        match (call.args.get(2).map(|option| option.to_ascii_lowercase()).as_deref(), call.args.get(3..)) {
+        match (
+            call.args
+                .get(2)
+                .map(|option| option.to_ascii_lowercase())
+                .as_deref(),
+            call.args.get(3..),
+        ) {
             (None, _) => Ok(Wanted::All),
             (Some(b"type"), Some([kind])) => Ok(Wanted::Of(Kind::read(kind)?)),
             (Some(b"id"), Some(ids @ [_, ..])) => {
-                let ids = ids.iter().map(|id| parse_i64(id).ok_or("ERR Invalid client ID"));
+                let ids = ids
+                    .iter()
+                    .map(|id| parse_i64(id).ok_or("ERR Invalid client ID"));
                 Ok(Wanted::Ids(ids.collect::<Result<_, _>>()?))
             }
             _ => Err(SYNTAX.into()),
@@ -93,7 +117,10 @@ pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Ve
         Some(own) => own.session = session.clone(),
         None => all.push(ClientFacts::of(session)),
     }
-    for own in all.iter_mut().filter(|facts| facts.session.id == session.id) {
+    for own in all
+        .iter_mut()
+        .filter(|facts| facts.session.id == session.id)
+    {
         own.last_command = call.spec.full_name();
         own.query_buffer = request_bytes(call.args);
         own.idle_s = 0;
@@ -105,7 +132,9 @@ pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Ve
 /// Bytes of a request as libraries write it: what the buffer holds while it runs.
 fn request_bytes(args: &[Bytes]) -> u64 {
     let line = |number: usize| 3 + number.checked_ilog10().unwrap_or(0) as usize + 1;
-    args.iter().fold(line(args.len()), |sum, arg| sum + line(arg.len()) + arg.len() + 2) as u64
+    args.iter().fold(line(args.len()), |sum, arg| {
+        sum + line(arg.len()) + arg.len() + 2
+    }) as u64
 }
 
 /// One line with its end, the fields as in Redis 7.2.
@@ -129,7 +158,10 @@ pub(super) fn line(facts: &ClientFacts) -> String {
     field("sub", &session.subscribed.channels);
     field("psub", &session.subscribed.patterns);
     field("ssub", &session.subscribed.shards);
-    field("multi", &session.multi.map_or(-1, |multi| i64::from(multi.queued)));
+    field(
+        "multi",
+        &session.multi.map_or(-1, |multi| i64::from(multi.queued)),
+    );
     field("qbuf", &facts.query_buffer);
     field("qbuf-free", &facts.query_buffer_free);
     field("argv-mem", &facts.arguments);
@@ -141,7 +173,14 @@ pub(super) fn line(facts: &ClientFacts) -> String {
     field("omem", &facts.output_length);
     field("tot-mem", &facts.total_memory);
     field("events", &"r");
-    field("cmd", &if facts.last_command.is_empty() { "NULL" } else { &facts.last_command });
+    field(
+        "cmd",
+        &if facts.last_command.is_empty() {
+            "NULL"
+        } else {
+            &facts.last_command
+        },
+    );
     field("user", &String::from_utf8_lossy(&session.user));
     field("redir", &-1);
     field("resp", &facts.protocol_version());
@@ -163,8 +202,16 @@ fn flags(facts: &ClientFacts) -> String {
         (session.no_evict, 'e'),
         (session.no_touch, 'T'),
     ];
-    let letters: String = set.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect();
-    if letters.is_empty() { "N".into() } else { letters }
+    let letters: String = set
+        .into_iter()
+        .filter(|(set, _)| *set)
+        .map(|(_, letter)| letter)
+        .collect();
+    if letters.is_empty() {
+        "N".into()
+    } else {
+        letters
+    }
 }
 
 #[cfg(test)]
@@ -178,15 +225,29 @@ mod tests {
 
     fn bench() -> Bench {
         let mut bench = Bench::new();
-        for command in ["CLIENT SETNAME app", "SELECT 2", "CLIENT SETINFO LIB-NAME x"] {
+        for command in [
+            "CLIENT SETNAME app",
+            "SELECT 2",
+            "CLIENT SETINFO LIB-NAME x",
+        ] {
             bench.check(command, "+OK\r\n");
         }
         bench
     }
 
     fn other(id: u64) -> ClientFacts {
-        let session = Session { id, no_evict: true, no_touch: true, ..Session::default() };
-        ClientFacts { session, blocked: true, fd: 9, ..ClientFacts::default() }
+        let session = Session {
+            id,
+            no_evict: true,
+            no_touch: true,
+            ..Session::default()
+        };
+        ClientFacts {
+            session,
+            blocked: true,
+            fd: 9,
+            ..ClientFacts::default()
+        }
     }
 
     #[test]
@@ -195,19 +256,39 @@ mod tests {
         bench.check("CLIENT INFO", &format!("${}\r\n{OWN}\r\n", OWN.len()));
         bench.run("HELLO 3");
         let own = OWN.replace("resp=2", "resp=3");
-        bench.check("CLIENT INFO", &format!("={}\r\ntxt:{own}\r\n", own.len() + 4));
+        bench.check(
+            "CLIENT INFO",
+            &format!("={}\r\ntxt:{own}\r\n", own.len() + 4),
+        );
     }
 
     #[test]
     fn a_list_is_in_the_order_of_ids_and_shows_the_caller_as_it_is_now() {
         let mut bench = bench();
-        bench.host.others = vec![other(3), ClientFacts::of(&Session { id: 5, ..Session::default() }), other(8)];
+        bench.host.others = vec![
+            other(3),
+            ClientFacts::of(&Session {
+                id: 5,
+                ..Session::default()
+            }),
+            other(8),
+        ];
         let text = bench.run("CLIENT LIST");
-        let lines: Vec<&str> = text.lines().skip(1).filter(|line| !line.is_empty()).collect();
+        let lines: Vec<&str> = text
+            .lines()
+            .skip(1)
+            .filter(|line| !line.is_empty())
+            .collect();
         assert_eq!(lines.len(), 3);
-        assert!(lines[0].starts_with("id=3 ") && lines[0].contains(" flags=beT ") && lines[0].contains(" cmd=NULL "));
         assert!(
-            lines[1].starts_with("id=5 ") && lines[1].contains(" name=app ") && lines[1].contains(" cmd=client|list ")
+            lines[0].starts_with("id=3 ")
+                && lines[0].contains(" flags=beT ")
+                && lines[0].contains(" cmd=NULL ")
+        );
+        assert!(
+            lines[1].starts_with("id=5 ")
+                && lines[1].contains(" name=app ")
+                && lines[1].contains(" cmd=client|list ")
         );
     }
 
@@ -216,7 +297,14 @@ mod tests {
         let mut bench = bench();
         bench.host.others = vec![other(3), other(8)];
         assert_eq!(bench.run("CLIENT LIST ID 8 77 3").matches("id=").count(), 2);
-        assert_eq!(bench.run("CLIENT LIST TYPE normal").matches("addr=").count() / 2, 3);
+        assert_eq!(
+            bench
+                .run("CLIENT LIST TYPE normal")
+                .matches("addr=")
+                .count()
+                / 2,
+            3
+        );
         bench.check("CLIENT LIST TYPE pubsub", "$0\r\n\r\n");
         bench.check("CLIENT LIST TYPE foo", "-ERR Unknown client type 'foo'\r\n");
         bench.check("CLIENT LIST ID x", "-ERR Invalid client ID\r\n");

@@ -204,12 +204,22 @@ const fn accepted(name: &'static str, syntax: &'static str) -> Spec {
     Spec::new(name, syntax, Group::Cluster, Run::Node(accept))
 }
 
-const fn sub(name: &'static str, syntax: &'static str, run: fn(&Call, &Session, &dyn Host) -> Answer) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Run::Node(run)).of("CLUSTER").arity(2).flags(Flags::STALE)
+const fn sub(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &Session, &dyn Host) -> Answer,
+) -> Spec {
+    Spec::new(name, syntax, Group::Cluster, Run::Node(run))
+        .of("CLUSTER")
+        .arity(2)
+        .flags(Flags::STALE)
 }
 
 const fn told(name: &'static str, run: fn(&Call, &mut Session, &dyn Host) -> Answer) -> Spec {
-    Spec::new(name, "", Group::Cluster, Run::Session(run)).of("CLUSTER").arity(2).flags(Flags::STALE)
+    Spec::new(name, "", Group::Cluster, Run::Session(run))
+        .of("CLUSTER")
+        .arity(2)
+        .flags(Flags::STALE)
 }
 
 const fn swept(
@@ -217,12 +227,19 @@ const fn swept(
     syntax: &'static str,
     run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Run::Cluster(run)).of("CLUSTER").arity(2).flags(Flags::STALE)
+    Spec::new(name, syntax, Group::Cluster, Run::Cluster(run))
+        .of("CLUSTER")
+        .arity(2)
+        .flags(Flags::STALE)
 }
 
 /// Refuses what is asked on the plain face.
 fn on_the_face(session: &Session) -> Result<(), CommandError> {
-    if session.face == Face::Cluster { Ok(()) } else { Err(DISABLED.into()) }
+    if session.face == Face::Cluster {
+        Ok(())
+    } else {
+        Err(DISABLED.into())
+    }
 }
 
 /// Any node takes any key, and none is a replica: there is nothing to be changed.
@@ -243,7 +260,12 @@ fn help(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 /// What changes a Redis Cluster by hand has its own way here, or none.
 fn manage(call: &Call, session: &Session, _: &dyn Host) -> Answer {
     on_the_face(session)?;
-    Err(format!("ERR CLUSTER {} is not supported: {}", call.spec.name, instead_of(&call.spec.full_name())).into())
+    Err(format!(
+        "ERR CLUSTER {} is not supported: {}",
+        call.spec.name,
+        instead_of(&call.spec.full_name())
+    )
+    .into())
 }
 
 fn key_slot(call: &Call, _: &Session, _: &dyn Host) -> Answer {
@@ -257,28 +279,41 @@ fn slot(arg: &[u8]) -> Option<Slot> {
 fn count_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     on_the_face(session)?;
     call.int(2)?;
-    Ok(ClusterCall::CountInSlot(slot(call.arg(2)).ok_or("ERR Invalid slot")?))
+    Ok(ClusterCall::CountInSlot(
+        slot(call.arg(2)).ok_or("ERR Invalid slot")?,
+    ))
 }
 
 fn get_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     on_the_face(session)?;
     call.int(2)?;
     let (slot, count) = (slot(call.arg(2)), usize::try_from(call.int(3)?).ok());
-    let (slot, count) = slot.zip(count).ok_or("ERR Invalid slot or number of keys")?;
+    let (slot, count) = slot
+        .zip(count)
+        .ok_or("ERR Invalid slot or number of keys")?;
     Ok(ClusterCall::KeysInSlot { slot, count })
 }
 
 fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     on_the_face(session)?;
     let cluster = host.cluster();
-    let me = cluster.nodes.iter().find(|node| node.myself).ok_or("ERR this node has no cluster face")?;
+    let me = cluster
+        .nodes
+        .iter()
+        .find(|node| node.myself)
+        .ok_or("ERR this node has no cluster face")?;
     Ok(Reply::bulk(me.id.clone()))
 }
 
 fn is_known(call: &Call, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     on_the_face(session)?;
     let id = call.arg(2);
-    match host.cluster().nodes.iter().any(|node| id == node.id.as_bytes()) {
+    match host
+        .cluster()
+        .nodes
+        .iter()
+        .any(|node| id == node.id.as_bytes())
+    {
         true => Ok(()),
         false => Err(format!("ERR Unknown node {}", String::from_utf8_lossy(id)).into()),
     }
@@ -304,7 +339,10 @@ fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandE
 /// A node's host as a client is told it: one that does not know its own is where the client reached it.
 pub(super) fn host_of<'a>(node: &'a ClusterNode, session: &'a Session) -> &'a str {
     match node.host.is_empty() && node.myself {
-        true => session.laddr.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']'])),
+        true => session
+            .laddr
+            .rsplit_once(':')
+            .map_or("", |(host, _)| host.trim_matches(['[', ']'])),
         false => &node.host,
     }
 }
@@ -332,7 +370,8 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let cluster = tell(session, host)?;
     let shard = |(at, node): (usize, &ClusterNode)| {
         let own = cluster.slots.iter().filter(|(.., owner)| *owner == at);
-        let slots = own.flat_map(|(first, last, _)| [Reply::Int((*first).into()), Reply::Int((*last).into())]);
+        let slots = own
+            .flat_map(|(first, last, _)| [Reply::Int((*first).into()), Reply::Int((*last).into())]);
         let host = host_of(node, session).to_owned();
         let node = Reply::map([
             ("id", Reply::bulk(node.id.clone())),
@@ -341,9 +380,15 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
             ("endpoint", Reply::bulk(host)),
             ("role", Reply::bulk_static("master")),
             ("replication-offset", Reply::Int(0)),
-            ("health", Reply::bulk_static(if node.live { "online" } else { "fail" })),
+            (
+                "health",
+                Reply::bulk_static(if node.live { "online" } else { "fail" }),
+            ),
         ]);
-        Reply::map([("slots", Reply::array(slots)), ("nodes", Reply::array([node]))])
+        Reply::map([
+            ("slots", Reply::array(slots)),
+            ("nodes", Reply::array([node])),
+        ])
     };
     Ok(Reply::array(cluster.nodes.iter().enumerate().map(shard)))
 }
@@ -353,15 +398,40 @@ fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let cluster = tell(session, host)?;
     let mut lines = String::new();
     for (at, node) in cluster.nodes.iter().enumerate() {
-        let ClusterNode { id, port, peer_port, .. } = node;
+        let ClusterNode {
+            id,
+            port,
+            peer_port,
+            ..
+        } = node;
         let host = host_of(node, session);
-        let flags = [(node.myself, "myself,"), (true, "master"), (!node.live, ",fail")];
-        let flags: String = flags.into_iter().filter(|(set, _)| *set).map(|(_, flag)| flag).collect();
-        let link = if node.live { "connected" } else { "disconnected" };
+        let flags = [
+            (node.myself, "myself,"),
+            (true, "master"),
+            (!node.live, ",fail"),
+        ];
+        let flags: String = flags
+            .into_iter()
+            .filter(|(set, _)| *set)
+            .map(|(_, flag)| flag)
+            .collect();
+        let link = if node.live {
+            "connected"
+        } else {
+            "disconnected"
+        };
         // Writing to a String cannot fail.
-        let _ = write!(lines, "{id} {host}:{port}@{peer_port} {flags} - 0 0 {} {link}", at + 1);
+        let _ = write!(
+            lines,
+            "{id} {host}:{port}@{peer_port} {flags} - 0 0 {} {link}",
+            at + 1
+        );
         for (first, last, _) in cluster.slots.iter().filter(|(.., owner)| *owner == at) {
-            let _ = if first == last { write!(lines, " {first}") } else { write!(lines, " {first}-{last}") };
+            let _ = if first == last {
+                write!(lines, " {first}")
+            } else {
+                write!(lines, " {first}-{last}")
+            };
         }
         lines.push('\n');
     }
@@ -371,10 +441,24 @@ fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     on_the_face(session)?;
     let ClusterFacts { nodes, slots, .. } = host.cluster();
-    let covered: usize = slots.iter().map(|(first, last, _)| usize::from(last - first) + 1).sum();
-    let answering = nodes.iter().enumerate().filter(|(at, _)| slots.iter().any(|(.., owner)| owner == at)).count();
-    let own = nodes.iter().position(|node| node.myself).map_or(0, |at| at + 1);
-    let state = if covered == usize::from(SLOTS) { "ok" } else { "fail" };
+    let covered: usize = slots
+        .iter()
+        .map(|(first, last, _)| usize::from(last - first) + 1)
+        .sum();
+    let answering = nodes
+        .iter()
+        .enumerate()
+        .filter(|(at, _)| slots.iter().any(|(.., owner)| owner == at))
+        .count();
+    let own = nodes
+        .iter()
+        .position(|node| node.myself)
+        .map_or(0, |at| at + 1);
+    let state = if covered == usize::from(SLOTS) {
+        "ok"
+    } else {
+        "fail"
+    };
     let mut lines = format!("cluster_state:{state}\r\n");
     for (name, value) in [
         ("slots_assigned", covered),
@@ -403,13 +487,21 @@ fn links(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         Reply::map([
             ("direction", Reply::bulk_static(direction)),
             ("node", Reply::bulk(node.id.clone())),
-            ("create-time", Reply::Int(node.started_ms.try_into().unwrap_or(i64::MAX))),
-            ("events", Reply::bulk_static(if direction == "to" { "rw" } else { "r" })),
+            (
+                "create-time",
+                Reply::Int(node.started_ms.try_into().unwrap_or(i64::MAX)),
+            ),
+            (
+                "events",
+                Reply::bulk_static(if direction == "to" { "rw" } else { "r" }),
+            ),
             ("send-buffer-allocated", Reply::Int(0)),
             ("send-buffer-used", Reply::Int(0)),
         ])
     };
-    Ok(Reply::array(others.flat_map(|node| [link("to", node), link("from", node)])))
+    Ok(Reply::array(
+        others.flat_map(|node| [link("to", node), link("from", node)]),
+    ))
 }
 
 #[cfg(test)]
@@ -421,16 +513,37 @@ mod tests {
     #[test]
     fn the_plain_face_has_no_cluster_but_knows_slots() {
         let mut bench = Bench::new();
-        for command in ["CLUSTER SLOTS", "CLUSTER NODES", "CLUSTER SHARDS", "CLUSTER INFO", "CLUSTER MYID", "READONLY"]
-        {
-            bench.check(command, "-ERR This instance has cluster support disabled\r\n");
+        for command in [
+            "CLUSTER SLOTS",
+            "CLUSTER NODES",
+            "CLUSTER SHARDS",
+            "CLUSTER INFO",
+            "CLUSTER MYID",
+            "READONLY",
+        ] {
+            bench.check(
+                command,
+                "-ERR This instance has cluster support disabled\r\n",
+            );
         }
-        for command in ["ASKING", "READWRITE", "CLUSTER MEET h 1", "CLUSTER HELP", "CLUSTER LINKS"] {
-            bench.check(command, "-ERR This instance has cluster support disabled\r\n");
+        for command in [
+            "ASKING",
+            "READWRITE",
+            "CLUSTER MEET h 1",
+            "CLUSTER HELP",
+            "CLUSTER LINKS",
+        ] {
+            bench.check(
+                command,
+                "-ERR This instance has cluster support disabled\r\n",
+            );
         }
         bench.check("CLUSTER KEYSLOT somekey", ":11058\r\n");
         bench.check("CLUSTER KEYSLOT foo{hash_tag}", ":2515\r\n");
-        bench.check("CLUSTER foo", "-ERR unknown subcommand 'foo'. Try CLUSTER HELP.\r\n");
+        bench.check(
+            "CLUSTER foo",
+            "-ERR unknown subcommand 'foo'. Try CLUSTER HELP.\r\n",
+        );
     }
 
     fn face() -> Bench {
@@ -438,7 +551,11 @@ mod tests {
         bench.session.face = Face::Cluster;
         let node = |at: u16| ClusterNode {
             id: format!("{at:040}"),
-            host: if at == 1 { String::new() } else { "10.0.0.2".into() },
+            host: if at == 1 {
+                String::new()
+            } else {
+                "10.0.0.2".into()
+            },
             port: 7000 + at,
             peer_port: 17000 + at,
             live: at < 3,
@@ -446,7 +563,11 @@ mod tests {
             ..ClusterNode::default()
         };
         let slots = vec![(0, 99, 1), (100, 100, 0), (101, 16383, 1)];
-        bench.host.cluster = ClusterFacts { nodes: (1..4).map(node).collect(), slots, hash: 7 };
+        bench.host.cluster = ClusterFacts {
+            nodes: (1..4).map(node).collect(),
+            slots,
+            hash: 7,
+        };
         bench
     }
 
@@ -454,23 +575,47 @@ mod tests {
     fn the_cluster_face_names_one_node_for_each_slot() {
         let mut bench = face();
         let text = bench.run("CLUSTER SLOTS");
-        assert!(text.starts_with("*3\r\n*3\r\n:0\r\n:99\r\n*4\r\n$8\r\n10.0.0.2\r\n:7002\r\n$40\r\n"), "{text}");
-        assert!(text.contains(":100\r\n:100\r\n*4\r\n$9\r\n127.0.0.1\r\n:7001\r\n"), "{text}");
+        assert!(
+            text.starts_with("*3\r\n*3\r\n:0\r\n:99\r\n*4\r\n$8\r\n10.0.0.2\r\n:7002\r\n$40\r\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains(":100\r\n:100\r\n*4\r\n$9\r\n127.0.0.1\r\n:7001\r\n"),
+            "{text}"
+        );
         assert_eq!(bench.session.slots_seen, Some(7));
         let text = bench.run("CLUSTER NODES");
-        let one = format!("{:040} 127.0.0.1:7001@17001 myself,master - 0 0 1 connected 100\n", 1);
-        let two = format!("{:040} 10.0.0.2:7002@17002 master - 0 0 2 connected 0-99 101-16383\n", 2);
-        let three = format!("{:040} 10.0.0.2:7003@17003 master,fail - 0 0 3 disconnected\n", 3);
+        let one = format!(
+            "{:040} 127.0.0.1:7001@17001 myself,master - 0 0 1 connected 100\n",
+            1
+        );
+        let two = format!(
+            "{:040} 10.0.0.2:7002@17002 master - 0 0 2 connected 0-99 101-16383\n",
+            2
+        );
+        let three = format!(
+            "{:040} 10.0.0.2:7003@17003 master,fail - 0 0 3 disconnected\n",
+            3
+        );
         assert!(text.contains(&[one, two, three].concat()), "{text}");
         let text = bench.run("CLUSTER SHARDS");
         assert!(
-            text.starts_with("*3\r\n*4\r\n$5\r\nslots\r\n*2\r\n:100\r\n:100\r\n$5\r\nnodes\r\n*1\r\n*14\r\n"),
+            text.starts_with(
+                "*3\r\n*4\r\n$5\r\nslots\r\n*2\r\n:100\r\n:100\r\n$5\r\nnodes\r\n*1\r\n*14\r\n"
+            ),
             "{text}"
         );
         let text = bench.run("CLUSTER INFO");
-        assert!(text.contains("cluster_state:ok\r\n") && text.contains("cluster_size:2\r\n"), "{text}");
+        assert!(
+            text.contains("cluster_state:ok\r\n") && text.contains("cluster_size:2\r\n"),
+            "{text}"
+        );
         bench.check("CLUSTER MYID", &format!("$40\r\n{:040}\r\n", 1));
-        assert!(bench.run("CLUSTER LINKS").starts_with("*2\r\n*12\r\n$9\r\ndirection\r\n$2\r\nto\r\n"));
+        assert!(
+            bench
+                .run("CLUSTER LINKS")
+                .starts_with("*2\r\n*12\r\n$9\r\ndirection\r\n$2\r\nto\r\n")
+        );
         bench.check(&format!("CLUSTER REPLICAS {:040}", 2), "*0\r\n");
         bench.check("CLUSTER REPLICAS x", "-ERR Unknown node x\r\n");
     }
@@ -478,11 +623,21 @@ mod tests {
     #[test]
     fn the_cluster_face_is_a_redis_cluster_in_small_things() {
         let mut bench = face();
-        for command in ["READONLY", "READWRITE", "ASKING", "CLUSTER SAVECONFIG", "SELECT 0"] {
+        for command in [
+            "READONLY",
+            "READWRITE",
+            "ASKING",
+            "CLUSTER SAVECONFIG",
+            "SELECT 0",
+        ] {
             bench.check(command, "+OK\r\n");
         }
         bench.check("SELECT 1", "-ERR SELECT is not allowed in cluster mode\r\n");
-        assert!(bench.run("HELLO").contains("$4\r\nmode\r\n$7\r\ncluster\r\n"));
+        assert!(
+            bench
+                .run("HELLO")
+                .contains("$4\r\nmode\r\n$7\r\ncluster\r\n")
+        );
         let info = bench.run("INFO");
         assert!(info.contains("redis_mode:cluster\r\n") && info.contains("cluster_enabled:1\r\n"));
         assert!(bench.run("CLUSTER HELP").contains("+MYSHARDID\r\n"));
@@ -508,10 +663,21 @@ mod tests {
             ("BUMPEPOCH", "LAYOUT"),
             ("SET-CONFIG-EPOCH 1", "LAYOUT"),
         ] {
-            let (answer, name) = (bench.run(&format!("CLUSTER {command}")), command.split(' ').next().unwrap());
-            let reason = answer.strip_prefix(&format!("-ERR CLUSTER {name} is not supported: ")).unwrap_or_default();
-            assert!(reason.contains("DYNAMO ") && reason.contains(own), "{answer}");
-            assert!(own == "--join" || by_full_name(format!("dynamo|{own}").as_bytes()).is_some(), "{own}");
+            let (answer, name) = (
+                bench.run(&format!("CLUSTER {command}")),
+                command.split(' ').next().unwrap(),
+            );
+            let reason = answer
+                .strip_prefix(&format!("-ERR CLUSTER {name} is not supported: "))
+                .unwrap_or_default();
+            assert!(
+                reason.contains("DYNAMO ") && reason.contains(own),
+                "{answer}"
+            );
+            assert!(
+                own == "--join" || by_full_name(format!("dynamo|{own}").as_bytes()).is_some(),
+                "{own}"
+            );
         }
     }
 

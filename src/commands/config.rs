@@ -18,9 +18,15 @@ pub static TABLE: &[Spec] = &[
         "O(N) when N is the number of configuration parameters provided",
     ),
     help::spec("CONFIG", Group::Server, "5.0.0"),
-    sub("RESETSTAT", "", reset_stats).doc("Sets back the sums that INFO shows.", "2.0.0", "O(1)").tips(ALL_NODES),
+    sub("RESETSTAT", "", reset_stats)
+        .doc("Sets back the sums that INFO shows.", "2.0.0", "O(1)")
+        .tips(ALL_NODES),
     sub("REWRITE", "", rewrite)
-        .doc("Writes the settings into the configuration file.", "2.8.0", "O(1)")
+        .doc(
+            "Writes the settings into the configuration file.",
+            "2.8.0",
+            "O(1)",
+        )
         .tips(ALL_NODES),
     sub("SET", "parameter value [parameter value ...]", set)
         .arity(-4)
@@ -34,22 +40,38 @@ pub static TABLE: &[Spec] = &[
 
 const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
-const fn sub(name: &'static str, syntax: &'static str, run: fn(&Call, &Session, &dyn Host) -> Answer) -> Spec {
+const fn sub(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &Session, &dyn Host) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Server, Run::Node(run))
         .of("CONFIG")
         .arity(2)
-        .flags(Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::LOADING).and(Flags::STALE))
+        .flags(
+            Flags::ADMIN
+                .and(Flags::NOSCRIPT)
+                .and(Flags::LOADING)
+                .and(Flags::STALE),
+        )
 }
 
 fn get(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let found = host.config_get(call.cursor(2).rest());
-    Ok(Reply::Map(found.into_iter().map(|(name, value)| (Reply::bulk(name), Reply::bulk(value))).collect()))
+    Ok(Reply::Map(
+        found
+            .into_iter()
+            .map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)))
+            .collect(),
+    ))
 }
 
 fn set(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
     for pair in call.cursor(2).rest().chunks(2) {
-        let [name, value] = pair else { return Err(SYNTAX.into()) };
+        let [name, value] = pair else {
+            return Err(SYNTAX.into());
+        };
         pairs.push((name.clone(), value.clone()));
     }
     host.config_set(&pairs)?;
@@ -75,10 +97,16 @@ mod tests {
     #[test]
     fn settings_are_read_by_several_patterns() {
         let mut bench = Bench::new();
-        bench.check("CONFIG GET maxmemory", "*2\r\n$9\r\nmaxmemory\r\n$1\r\n0\r\n");
+        bench.check(
+            "CONFIG GET maxmemory",
+            "*2\r\n$9\r\nmaxmemory\r\n$1\r\n0\r\n",
+        );
         assert!(bench.run("CONFIG GET max* port").starts_with("*6\r\n"));
         bench.check("CONFIG GET nothing", "*0\r\n");
-        bench.check("CONFIG GET", "-ERR wrong number of arguments for 'config|get' command\r\n");
+        bench.check(
+            "CONFIG GET",
+            "-ERR wrong number of arguments for 'config|get' command\r\n",
+        );
         bench.run("HELLO 3");
         bench.check("CONFIG GET port", "%1\r\n$4\r\nport\r\n$4\r\n6379\r\n");
     }
@@ -97,7 +125,10 @@ mod tests {
     #[test]
     fn the_node_is_asked_to_rewrite_and_to_count_anew() {
         let mut bench = Bench::new();
-        bench.check("CONFIG REWRITE", "-ERR The server is running without a config file\r\n");
+        bench.check(
+            "CONFIG REWRITE",
+            "-ERR The server is running without a config file\r\n",
+        );
         bench.check("CONFIG RESETSTAT", "+OK\r\n");
         assert_eq!(bench.host.resets.load(Relaxed), 1);
     }

@@ -16,12 +16,25 @@ use crate::resp::Reply;
 
 /// The table.
 pub static TABLE: &[Spec] = &[
-    Spec::new("AUTH", "[username] password", Group::Connection, Run::Session(auth))
-        .doc("Authenticates the connection.", "1.0.0", "O(N) where N is the number of passwords defined for the user")
-        .arity(-2)
-        .flags(HANDSHAKE),
+    Spec::new(
+        "AUTH",
+        "[username] password",
+        Group::Connection,
+        Run::Session(auth),
+    )
+    .doc(
+        "Authenticates the connection.",
+        "1.0.0",
+        "O(N) where N is the number of passwords defined for the user",
+    )
+    .arity(-2)
+    .flags(HANDSHAKE),
     Spec::new("CLIENT", "", Group::Connection, Run::Container)
-        .doc("A container for commands about client connections.", "2.4.0", "Depends on subcommand.")
+        .doc(
+            "A container for commands about client connections.",
+            "2.4.0",
+            "Depends on subcommand.",
+        )
         .arity(-2)
         .categories(&[])
         .children(client::TABLE),
@@ -35,7 +48,11 @@ pub static TABLE: &[Spec] = &[
         Group::Connection,
         Run::Session(hello),
     )
-    .doc("Chooses the protocol, authenticates and names the connection in one go.", "6.0.0", "O(1)")
+    .doc(
+        "Chooses the protocol, authenticates and names the connection in one go.",
+        "6.0.0",
+        "O(1)",
+    )
     .arity(-1)
     .flags(HANDSHAKE),
     Spec::new("PING", "[message]", Group::Connection, Run::Node(ping))
@@ -49,7 +66,11 @@ pub static TABLE: &[Spec] = &[
         .flags(HANDSHAKE)
         .deprecated("7.2.0", "just closing the connection"),
     Spec::new("RESET", "", Group::Connection, Run::Session(reset))
-        .doc("Makes the connection as it was when it began.", "6.2.0", "O(1)")
+        .doc(
+            "Makes the connection as it was when it began.",
+            "6.2.0",
+            "O(1)",
+        )
         .arity(1)
         .flags(HANDSHAKE),
     Spec::new("SELECT", "index", Group::Connection, Run::Session(select))
@@ -60,8 +81,12 @@ pub static TABLE: &[Spec] = &[
 ];
 
 /// Flags of what must run before AUTH, whatever the state of the node.
-const HANDSHAKE: Flags =
-    Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE).and(Flags::FAST).and(Flags::NO_AUTH).and(Flags::ALLOW_BUSY);
+const HANDSHAKE: Flags = Flags::NOSCRIPT
+    .and(Flags::LOADING)
+    .and(Flags::STALE)
+    .and(Flags::FAST)
+    .and(Flags::NO_AUTH)
+    .and(Flags::ALLOW_BUSY);
 
 /// The error of a login that fails, whatever is wrong.
 pub const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -70,11 +95,17 @@ const NO_PASSWORD_SET: &str = "ERR AUTH <password> called without any password c
 const HELLO_BEFORE_AUTH: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
                                  HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
                                  select the RESP protocol version at the same time";
-const NAME_REFUSED: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
+const NAME_REFUSED: &str =
+    "ERR Client names cannot contain spaces, newlines or special characters.";
 
 fn auth(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     match call.args {
-        [_, _] if host.users().get(DEFAULT_USER.as_bytes()).is_some_and(|(user, _)| user.has_no_password()) => {
+        [_, _]
+            if host
+                .users()
+                .get(DEFAULT_USER.as_bytes())
+                .is_some_and(|(user, _)| user.has_no_password()) =>
+        {
             Err(NO_PASSWORD_SET.into())
         }
         [_, password] => host.authenticate(call, session, DEFAULT_USER.as_bytes(), password),
@@ -90,7 +121,11 @@ fn echo(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 
 /// Nothing changes unless all of it can: an unknown option leaves the protocol as it was.
 fn hello(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let protocol = call.args.get(1).map(|version| protocol(version)).transpose()?;
+    let protocol = call
+        .args
+        .get(1)
+        .map(|version| protocol(version))
+        .transpose()?;
     let asked = Greeting::read(call.cursor(2))?;
     if let Some((user, password)) = asked.auth {
         host.authenticate(call, session, user, password)?;
@@ -150,9 +185,23 @@ fn greeting(session: &Session) -> Reply {
     Reply::map([
         ("server", Reply::bulk_static("redis")),
         ("version", Reply::bulk_static(REDIS_VERSION)),
-        ("proto", Reply::Int(if session.protocol == Protocol::Resp3 { 3 } else { 2 })),
+        (
+            "proto",
+            Reply::Int(if session.protocol == Protocol::Resp3 {
+                3
+            } else {
+                2
+            }),
+        ),
         ("id", Reply::Int(session.id.try_into().unwrap_or(i64::MAX))),
-        ("mode", Reply::bulk_static(if session.face == Face::Cluster { "cluster" } else { "standalone" })),
+        (
+            "mode",
+            Reply::bulk_static(if session.face == Face::Cluster {
+                "cluster"
+            } else {
+                "standalone"
+            }),
+        ),
         ("role", Reply::bulk_static("master")),
         ("modules", Reply::Array(Vec::new())),
     ])
@@ -161,9 +210,10 @@ fn greeting(session: &Session) -> Reply {
 /// Among messages, in RESP2, the answer is shaped as one.
 fn ping(call: &Call, session: &Session, _: &dyn Host) -> Answer {
     match call.args {
-        [_] | [_, _] if session.only_listens() => {
-            Ok(Reply::Array(vec![Reply::bulk_static("pong"), Reply::Bulk(call.arg(1).clone())]))
-        }
+        [_] | [_, _] if session.only_listens() => Ok(Reply::Array(vec![
+            Reply::bulk_static("pong"),
+            Reply::Bulk(call.arg(1).clone()),
+        ])),
         [_] => Ok(Reply::status("PONG")),
         [_, message] => Ok(Reply::Bulk(message.clone())),
         _ => Err(super::errors::wrong_arity("ping")),
@@ -189,19 +239,27 @@ fn reset(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 fn select(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let index = call.int(1)?;
     if i32::try_from(index).is_err() {
-        return Err("ERR value is out of range, value must between -2147483648 and 2147483647".into());
+        return Err(
+            "ERR value is out of range, value must between -2147483648 and 2147483647".into(),
+        );
     }
     if session.face == Face::Cluster && index != 0 {
         return Err("ERR SELECT is not allowed in cluster mode".into());
     }
-    let known = u8::try_from(index).ok().filter(|&index| u32::from(index) < host.databases());
+    let known = u8::try_from(index)
+        .ok()
+        .filter(|&index| u32::from(index) < host.databases());
     session.db = Db(known.ok_or("ERR DB index is out of range")?);
     Ok(Reply::ok())
 }
 
 /// Checks a name for a connection.
 pub(super) fn check_name(name: &[u8]) -> Result<(), CommandError> {
-    if is_plain(name) { Ok(()) } else { Err(NAME_REFUSED.into()) }
+    if is_plain(name) {
+        Ok(())
+    } else {
+        Err(NAME_REFUSED.into())
+    }
 }
 
 /// Whether `text` can stand in a line of `CLIENT LIST`: printable ASCII without spaces.
@@ -219,7 +277,10 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("PING", "+PONG\r\n");
         bench.check("ping hello", "$5\r\nhello\r\n");
-        bench.check("PING a b", "-ERR wrong number of arguments for 'ping' command\r\n");
+        bench.check(
+            "PING a b",
+            "-ERR wrong number of arguments for 'ping' command\r\n",
+        );
         bench.check("ECHO x", "$1\r\nx\r\n");
     }
 
@@ -247,20 +308,42 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("HELLO 4", "-NOPROTO unsupported protocol version\r\n");
         bench.check("HELLO 1", "-NOPROTO unsupported protocol version\r\n");
-        bench.check("HELLO x", "-ERR Protocol version is not an integer or out of range\r\n");
+        bench.check(
+            "HELLO x",
+            "-ERR Protocol version is not an integer or out of range\r\n",
+        );
         bench.check("HELLO 3 FOO", "-ERR Syntax error in HELLO option 'FOO'\r\n");
-        bench.check("HELLO 3 AUTH a", "-ERR Syntax error in HELLO option 'AUTH'\r\n");
-        bench.check_args(&["HELLO", "3", "SETNAME", "a b"], &format!("-{NAME_REFUSED}\r\n"));
-        assert_eq!((bench.session.protocol, bench.session.name.len()), (Protocol::Resp2, 0));
+        bench.check(
+            "HELLO 3 AUTH a",
+            "-ERR Syntax error in HELLO option 'AUTH'\r\n",
+        );
+        bench.check_args(
+            &["HELLO", "3", "SETNAME", "a b"],
+            &format!("-{NAME_REFUSED}\r\n"),
+        );
+        assert_eq!(
+            (bench.session.protocol, bench.session.name.len()),
+            (Protocol::Resp2, 0)
+        );
     }
 
     #[test]
     fn hello_takes_all_its_options_in_any_order() {
         let mut bench = Bench::with_password("secret");
         bench.check("HELLO 3", &format!("-{HELLO_BEFORE_AUTH}\r\n"));
-        bench.check("HELLO 3 AUTH default wrong", &format!("-{WRONG_PASSWORD}\r\n"));
-        assert!(bench.run("HELLO 3 setname app auth default secret").starts_with("%7\r\n"));
-        assert_eq!((&bench.session.name[..], bench.session.authenticated), (&b"app"[..], true));
+        bench.check(
+            "HELLO 3 AUTH default wrong",
+            &format!("-{WRONG_PASSWORD}\r\n"),
+        );
+        assert!(
+            bench
+                .run("HELLO 3 setname app auth default secret")
+                .starts_with("%7\r\n")
+        );
+        assert_eq!(
+            (&bench.session.name[..], bench.session.authenticated),
+            (&b"app"[..], true)
+        );
     }
 
     #[test]
@@ -295,7 +378,10 @@ mod tests {
         bench.check("SELECT 16", "-ERR DB index is out of range\r\n");
         bench.check("SELECT -1", "-ERR DB index is out of range\r\n");
         bench.check("SELECT 256", "-ERR DB index is out of range\r\n");
-        bench.check("SELECT abc", "-ERR value is not an integer or out of range\r\n");
+        bench.check(
+            "SELECT abc",
+            "-ERR value is not an integer or out of range\r\n",
+        );
         bench.check(
             "SELECT 99999999999",
             "-ERR value is out of range, value must between -2147483648 and 2147483647\r\n",

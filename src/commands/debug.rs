@@ -18,13 +18,20 @@ use crate::ring::Token;
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("ERROR", "message", Run::Node(error)).doc("Answers the message as an error.", "1.0.0", "O(1)"),
-    help::spec("DEBUG", Group::Server, "1.0.0"),
-    sub("OBJECT", "key", Run::Read(describe)).keys(Keys::Range { first: 2, last: 2, step: 1 }).access(&[&["RO"]]).doc(
-        "Describes how a value is kept.",
+    sub("ERROR", "message", Run::Node(error)).doc(
+        "Answers the message as an error.",
         "1.0.0",
         "O(1)",
     ),
+    help::spec("DEBUG", Group::Server, "1.0.0"),
+    sub("OBJECT", "key", Run::Read(describe))
+        .keys(Keys::Range {
+            first: 2,
+            last: 2,
+            step: 1,
+        })
+        .access(&[&["RO"]])
+        .doc("Describes how a value is kept.", "1.0.0", "O(1)"),
     sub("PROTOCOL", "type", Run::Node(protocol)).doc(
         "Answers a value of a type of the protocol, for tests of parsers.",
         "6.0.0",
@@ -41,14 +48,28 @@ const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("DEBUG")
         .arity(3)
-        .flags(Flags::ADMIN.and(Flags::NOSCRIPT).and(Flags::LOADING).and(Flags::STALE))
+        .flags(
+            Flags::ADMIN
+                .and(Flags::NOSCRIPT)
+                .and(Flags::LOADING)
+                .and(Flags::STALE),
+        )
 }
 
 /// Refuses a command that a setting (`no`, `local` or `yes`) does not allow this client. Test suites look for this sentence
 /// and skip what needs the command.
-fn check_allowed(command: &str, option: &'static str, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
+fn check_allowed(
+    command: &str,
+    option: &'static str,
+    session: &Session,
+    host: &dyn Host,
+) -> Result<(), CommandError> {
     let set = host.config_get(&[Bytes::from_static(option.as_bytes())]);
-    let is_local = || ["127.", "[::1]"].iter().any(|local| session.addr.starts_with(local));
+    let is_local = || {
+        ["127.", "[::1]"]
+            .iter()
+            .any(|local| session.addr.starts_with(local))
+    };
     match set.first().map(|(_, value)| value.as_str()) {
         Some("yes") => Ok(()),
         Some("local") if is_local() => Ok(()),
@@ -77,7 +98,11 @@ pub fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), Com
 }
 
 fn error(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let text: Vec<u8> = call.arg(2).iter().map(|&byte| if byte.is_ascii_control() { b' ' } else { byte }).collect();
+    let text: Vec<u8> = call
+        .arg(2)
+        .iter()
+        .map(|&byte| if byte.is_ascii_control() { b' ' } else { byte })
+        .collect();
     Ok(Reply::Error(text.into()))
 }
 
@@ -94,7 +119,10 @@ fn describe(call: &Call, view: &mut View) -> Answer {
         Err(error) => Err(error),
     };
     // Not known where frequencies are counted in its place.
-    let idle: u64 = text(object::idletime(call, view)).ok().and_then(|idle| idle.parse().ok()).unwrap_or(0);
+    let idle: u64 = text(object::idletime(call, view))
+        .ok()
+        .and_then(|idle| idle.parse().ok())
+        .unwrap_or(0);
     Ok(Reply::Simple(
         format!(
             "Value at:0x{:x} refcount:{} encoding:{} serializedlength:{} lru:{} lru_seconds_idle:{idle}",
@@ -109,9 +137,15 @@ fn describe(call: &Call, view: &mut View) -> Answer {
 }
 
 fn sleep(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    let seconds = std::str::from_utf8(call.arg(2)).ok().and_then(|text| text.parse::<f64>().ok());
-    let seconds = seconds.filter(|seconds| (0.0..1e6).contains(seconds)).ok_or("ERR value is not a valid float")?;
-    Ok(ClusterCall::Sleep { ms: (seconds * 1000.0) as u64 })
+    let seconds = std::str::from_utf8(call.arg(2))
+        .ok()
+        .and_then(|text| text.parse::<f64>().ok());
+    let seconds = seconds
+        .filter(|seconds| (0.0..1e6).contains(seconds))
+        .ok_or("ERR value is not a valid float")?;
+    Ok(ClusterCall::Sleep {
+        ms: (seconds * 1000.0) as u64,
+    })
 }
 
 /// Redis' own; not meant to be π.
@@ -128,16 +162,26 @@ fn protocol(call: &Call, _: &Session, _: &dyn Host) -> Answer {
         b"null" => Reply::Nil,
         b"array" => Reply::array(numbers()),
         b"set" => Reply::Set(numbers().collect()),
-        b"map" => Reply::Map((0..3).map(|at| (Reply::Int(at), Reply::Bool(at == 1))).collect()),
-        b"push" => Reply::Push([Reply::bulk_static("server-cpu-usage"), Reply::Int(42)].into_iter().collect()),
+        b"map" => Reply::Map(
+            (0..3)
+                .map(|at| (Reply::Int(at), Reply::Bool(at == 1)))
+                .collect(),
+        ),
+        b"push" => Reply::Push(
+            [Reply::bulk_static("server-cpu-usage"), Reply::Int(42)]
+                .into_iter()
+                .collect(),
+        ),
         b"verbatim" => Reply::text("This is a verbatim\nstring"),
         b"true" => Reply::Bool(true),
         b"false" => Reply::Bool(false),
         b"bignum" => Reply::BigNumber(Bytes::from_static(b"1234567999999999999999999999999999999")),
         _ => {
-            return Err("ERR Wrong protocol type name. Please use one of the following: \
+            return Err(
+                "ERR Wrong protocol type name. Please use one of the following: \
                         string|integer|double|null|array|set|map|attrib|push|verbatim|true|false"
-                .into());
+                    .into(),
+            );
         }
     })
 }
@@ -157,9 +201,14 @@ mod tests {
             assert_eq!(check.is_ok(), allowed, "{value}");
         }
         bench.session.addr = "10.0.0.1:5".into();
-        let refused = check_allowed("DEBUG", "enable-debug-command", &bench.session, &bench.host).unwrap_err();
-        let Reply::Error(text) = refused.into_reply() else { panic!("an error") };
-        assert!(text.starts_with(b"ERR DEBUG command not allowed. If the enable-debug-command option"));
+        let refused = check_allowed("DEBUG", "enable-debug-command", &bench.session, &bench.host)
+            .unwrap_err();
+        let Reply::Error(text) = refused.into_reply() else {
+            panic!("an error")
+        };
+        assert!(
+            text.starts_with(b"ERR DEBUG command not allowed. If the enable-debug-command option")
+        );
     }
 
     #[test]
@@ -173,24 +222,46 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let (number, list, longer) = (described("n"), described("l"), described("longer"));
-        assert!(number.starts_with("Value at:0x") && number.contains(" refcount:1 encoding:int "), "{number}");
-        assert!(list.contains(" encoding:listpack ") || list.contains(" encoding:quicklist "), "{list}");
+        assert!(
+            number.starts_with("Value at:0x") && number.contains(" refcount:1 encoding:int "),
+            "{number}"
+        );
+        assert!(
+            list.contains(" encoding:listpack ") || list.contains(" encoding:quicklist "),
+            "{list}"
+        );
         let bytes = |text: &str| {
             let (_, rest) = text.split_once(" serializedlength:").unwrap();
             rest.split(' ').next().unwrap().parse::<u64>().unwrap()
         };
-        assert!(0 < bytes(&number) && bytes(&number) + 900 < bytes(&longer), "{number}; {longer}");
+        assert!(
+            0 < bytes(&number) && bytes(&number) + 900 < bytes(&longer),
+            "{number}; {longer}"
+        );
         assert!(number.ends_with(" lru_seconds_idle:0"), "{number}");
-        assert_eq!(replica.run("DEBUG OBJECT nosuch"), Reply::error("ERR no such key"));
+        assert_eq!(
+            replica.run("DEBUG OBJECT nosuch"),
+            Reply::error("ERR no such key")
+        );
     }
 
     #[test]
     fn parsers_get_what_they_ask_for() {
         let mut bench = Bench::new();
-        bench.check("DEBUG PROTOCOL map", "*6\r\n:0\r\n:0\r\n:1\r\n:1\r\n:2\r\n:0\r\n");
+        bench.check(
+            "DEBUG PROTOCOL map",
+            "*6\r\n:0\r\n:0\r\n:1\r\n:1\r\n:2\r\n:0\r\n",
+        );
         bench.check("DEBUG ERROR WRONG", "-WRONG\r\n");
         bench.run("HELLO 3");
-        bench.check("DEBUG PROTOCOL map", "%3\r\n:0\r\n#f\r\n:1\r\n#t\r\n:2\r\n#f\r\n");
-        assert!(bench.run("DEBUG PROTOCOL nosuch").starts_with("-ERR Wrong protocol type name."));
+        bench.check(
+            "DEBUG PROTOCOL map",
+            "%3\r\n:0\r\n#f\r\n:1\r\n#t\r\n:2\r\n#f\r\n",
+        );
+        assert!(
+            bench
+                .run("DEBUG PROTOCOL nosuch")
+                .starts_with("-ERR Wrong protocol type name.")
+        );
     }
 }

@@ -23,13 +23,15 @@ pub fn commands() -> &'static [&'static Spec] {
 
 /// The reply to COMMAND.
 pub fn all_entries() -> Reply {
-    static ALL: LazyLock<Reply> = LazyLock::new(|| Reply::array(commands().iter().copied().map(entry)));
+    static ALL: LazyLock<Reply> =
+        LazyLock::new(|| Reply::array(commands().iter().copied().map(entry)));
     ALL.clone()
 }
 
 /// The reply to COMMAND DOCS.
 pub fn all_docs() -> Reply {
-    static ALL: LazyLock<Reply> = LazyLock::new(|| Reply::Map(commands().iter().copied().map(named_docs).collect()));
+    static ALL: LazyLock<Reply> =
+        LazyLock::new(|| Reply::Map(commands().iter().copied().map(named_docs).collect()));
     ALL.clone()
 }
 
@@ -37,7 +39,9 @@ pub fn all_docs() -> Reply {
 /// specifications, subcommands.
 pub fn entry(spec: &Spec) -> Reply {
     let (first, last, step) = range(spec);
-    let categories = categories(spec).into_iter().map(|category| Reply::Simple(format!("@{category}").into()));
+    let categories = categories(spec)
+        .into_iter()
+        .map(|category| Reply::Simple(format!("@{category}").into()));
     Reply::array([
         Reply::bulk(spec.full_name()),
         Reply::Int(spec.arity.into()),
@@ -74,8 +78,15 @@ fn docs(spec: &'static Spec) -> Reply {
     if !spec.complexity.is_empty() {
         pairs.push(("complexity", Reply::bulk_static(spec.complexity)));
     }
-    let flags = [(spec.deprecated.is_some(), "deprecated"), (spec.internal, "syscmd")];
-    let flags: Vec<Reply> = flags.into_iter().filter(|(set, _)| *set).map(|(_, name)| Reply::status(name)).collect();
+    let flags = [
+        (spec.deprecated.is_some(), "deprecated"),
+        (spec.internal, "syscmd"),
+    ];
+    let flags: Vec<Reply> = flags
+        .into_iter()
+        .filter(|(set, _)| *set)
+        .map(|(_, name)| Reply::status(name))
+        .collect();
     if !flags.is_empty() {
         pairs.push(("doc_flags", Reply::Set(flags)));
     }
@@ -95,14 +106,19 @@ fn docs(spec: &'static Spec) -> Reply {
         pairs.push(("arguments", Reply::array(arguments)));
     }
     if !shown_children(spec).is_empty() {
-        pairs.push(("subcommands", Reply::Map(shown_children(spec).iter().map(named_docs).collect())));
+        pairs.push((
+            "subcommands",
+            Reply::Map(shown_children(spec).iter().map(named_docs).collect()),
+        ));
     }
     Reply::map(pairs)
 }
 
 fn argument(argument: Argument, key_spec: i64) -> Reply {
-    let mut pairs =
-        vec![("name", Reply::bulk(argument.name.clone())), ("type", Reply::bulk_static(argument.kind.name()))];
+    let mut pairs = vec![
+        ("name", Reply::bulk(argument.name.clone())),
+        ("type", Reply::bulk_static(argument.kind.name())),
+    ];
     let parts = matches!(argument.kind, Kind::OneOf | Kind::Block);
     if !parts {
         pairs.push(("display_text", Reply::bulk(argument.name)));
@@ -114,16 +130,28 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
         // An empty word is written in quotes.
         pairs.push(("token", Reply::bulk_static(token.trim_matches('"'))));
     }
-    let flags =
-        [(argument.optional, "optional"), (argument.multiple, "multiple"), (argument.multiple_token, "multiple_token")];
-    let flags: Vec<Reply> = flags.into_iter().filter(|(set, _)| *set).map(|(_, name)| Reply::status(name)).collect();
+    let flags = [
+        (argument.optional, "optional"),
+        (argument.multiple, "multiple"),
+        (argument.multiple_token, "multiple_token"),
+    ];
+    let flags: Vec<Reply> = flags
+        .into_iter()
+        .filter(|(set, _)| *set)
+        .map(|(_, name)| Reply::status(name))
+        .collect();
     if !flags.is_empty() {
         pairs.push(("flags", Reply::Set(flags)));
     }
     if parts {
         pairs.push((
             "arguments",
-            Reply::array(argument.arguments.into_iter().map(|part| self::argument(part, key_spec))),
+            Reply::array(
+                argument
+                    .arguments
+                    .into_iter()
+                    .map(|part| self::argument(part, key_spec)),
+            ),
         ));
     }
     Reply::map(pairs)
@@ -150,7 +178,10 @@ fn int(value: usize) -> i64 {
 fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
     let derived: &[&str] = match spec.across {
         Across::Split(Combine::Sum) => &["request_policy:multi_shard", "response_policy:agg_sum"],
-        Across::Split(Combine::AllOk) => &["request_policy:multi_shard", "response_policy:all_succeeded"],
+        Across::Split(Combine::AllOk) => &[
+            "request_policy:multi_shard",
+            "response_policy:all_succeeded",
+        ],
         Across::Split(Combine::Interleave) => &["request_policy:multi_shard"],
         Across::Gather => &[],
     };
@@ -169,7 +200,11 @@ pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
 
 /// What one call does to that key: of some commands options decide.
 pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
-    let has = |from: usize, option: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(option));
+    let has = |from: usize, option: &[u8]| {
+        args.iter()
+            .skip(from)
+            .any(|arg| arg.eq_ignore_ascii_case(option))
+    };
     match spec.name {
         "SET" if !has(3, b"get") => &["OW", "update"],
         "BITFIELD" if !has(2, b"set") && !has(2, b"incrby") => &["RO", "access"],
@@ -195,30 +230,62 @@ fn flags(words: &[&'static str]) -> Reply {
 fn key_specs(spec: &Spec) -> Vec<Reply> {
     match spec.keys {
         Keys::None => Vec::new(),
-        Keys::Found(_) => vec![key_spec(access(spec, 0), typed("unknown", Vec::new()), typed("unknown", Vec::new()))],
+        Keys::Found(_) => vec![key_spec(
+            access(spec, 0),
+            typed("unknown", Vec::new()),
+            typed("unknown", Vec::new()),
+        )],
         Keys::Counted { at, beside } => {
-            let number = [("keynumidx", Reply::Int(0)), ("firstkey", Reply::Int(1)), ("keystep", Reply::Int(1))];
-            let counted = key_spec(access(spec, usize::from(beside)), index(at), typed("keynum", number.into()));
+            let number = [
+                ("keynumidx", Reply::Int(0)),
+                ("firstkey", Reply::Int(1)),
+                ("keystep", Reply::Int(1)),
+            ];
+            let counted = key_spec(
+                access(spec, usize::from(beside)),
+                index(at),
+                typed("keynum", number.into()),
+            );
             let first = beside.then(|| key_spec(access(spec, 0), index(1), within(0, 1)));
             first.into_iter().chain([counted]).collect()
         }
         Keys::Range { first, last, .. } if spec.access.len() > 1 => (0..spec.access.len())
             .map(|at| {
                 // The last one is for all keys that follow.
-                let last = if last < 0 && at + 1 == spec.access.len() { last as i64 } else { 0 };
-                key_spec(access(spec, at), index(first.saturating_add(at)), within(last, 1))
+                let last = if last < 0 && at + 1 == spec.access.len() {
+                    last as i64
+                } else {
+                    0
+                };
+                key_spec(
+                    access(spec, at),
+                    index(first.saturating_add(at)),
+                    within(last, 1),
+                )
             })
             .collect(),
         Keys::Range { first, last, step } => {
             // Counted from the first key, but from the end if negative.
-            let last = if last < 0 { last as i64 } else { (last as i64).saturating_sub(int(first)) };
-            vec![key_spec(access(spec, 0), index(first), within(last, int(step)))]
+            let last = if last < 0 {
+                last as i64
+            } else {
+                (last as i64).saturating_sub(int(first))
+            };
+            vec![key_spec(
+                access(spec, 0),
+                index(first),
+                within(last, int(step)),
+            )]
         }
     }
 }
 
 fn key_spec(flags: Reply, begin: Reply, find: Reply) -> Reply {
-    Reply::map([("flags", flags), ("begin_search", begin), ("find_keys", find)])
+    Reply::map([
+        ("flags", flags),
+        ("begin_search", begin),
+        ("find_keys", find),
+    ])
 }
 
 fn index(first: usize) -> Reply {
@@ -226,11 +293,21 @@ fn index(first: usize) -> Reply {
 }
 
 fn within(last: i64, step: i64) -> Reply {
-    typed("range", vec![("lastkey", Reply::Int(last)), ("keystep", Reply::Int(step)), ("limit", Reply::Int(0))])
+    typed(
+        "range",
+        vec![
+            ("lastkey", Reply::Int(last)),
+            ("keystep", Reply::Int(step)),
+            ("limit", Reply::Int(0)),
+        ],
+    )
 }
 
 fn typed(kind: &'static str, spec: Vec<(&'static str, Reply)>) -> Reply {
-    Reply::map([("type", Reply::bulk_static(kind)), ("spec", Reply::map(spec))])
+    Reply::map([
+        ("type", Reply::bulk_static(kind)),
+        ("spec", Reply::map(spec)),
+    ])
 }
 
 #[cfg(test)]
@@ -248,7 +325,9 @@ mod tests {
         );
         bench.run("HELLO 3");
         let keys = bench.run("COMMAND INFO memory|usage");
-        assert!(keys.starts_with("*1\r\n*10\r\n$12\r\nmemory|usage\r\n:-3\r\n~1\r\n+readonly\r\n:2\r\n:2\r\n:1\r\n"));
+        assert!(keys.starts_with(
+            "*1\r\n*10\r\n$12\r\nmemory|usage\r\n:-3\r\n~1\r\n+readonly\r\n:2\r\n:2\r\n:1\r\n"
+        ));
         assert!(keys.ends_with(
             "~1\r\n%3\r\n$5\r\nflags\r\n~1\r\n+RO\r\n$12\r\nbegin_search\r\n%2\r\n$4\r\ntype\r\n$5\r\nindex\r\n\
              $4\r\nspec\r\n%1\r\n$5\r\nindex\r\n:2\r\n$9\r\nfind_keys\r\n%2\r\n$4\r\ntype\r\n$5\r\nrange\r\n$4\r\nspec\r\n\
@@ -280,8 +359,15 @@ mod tests {
     #[test]
     fn commands_are_told_once_and_in_order() {
         assert!(commands().is_sorted_by(|one, other| one.name < other.name));
-        let Reply::Array(entries) = all_entries() else { panic!("an array") };
-        let Reply::Map(docs) = all_docs() else { panic!("a map") };
-        assert_eq!((entries.len(), docs.len()), (commands().len(), commands().len()));
+        let Reply::Array(entries) = all_entries() else {
+            panic!("an array")
+        };
+        let Reply::Map(docs) = all_docs() else {
+            panic!("a map")
+        };
+        assert_eq!(
+            (entries.len(), docs.len()),
+            (commands().len(), commands().len())
+        );
     }
 }

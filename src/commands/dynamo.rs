@@ -13,7 +13,9 @@ use super::elements::name_of;
 use super::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::help::help;
 use super::host::Host;
-use super::layout::{DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE};
+use super::layout::{
+    DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
+};
 use super::list::at_index;
 use super::operate::{BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SLOW, SYNC, TERMS};
 use super::session::{MAX_ZONES, Quorum, Session};
@@ -34,20 +36,28 @@ use crate::resp::Reply;
 
 /// The container.
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Run::Container)
-    .doc("Siblings, contexts, quorums, and where keys lie.", SINCE, "Depends on the subcommand")
+    .doc(
+        "Siblings, contexts, quorums, and where keys lie.",
+        SINCE,
+        "Depends on the subcommand",
+    )
     .arity(-2)
     .children(SUBCOMMANDS)];
 
 pub(super) const SINCE: &str = "0.1.0";
 
-const GET: Spec = sub("GET", "key [FIELD field | MEMBER member | ENTRY id | INDEX index]", Run::Read(get))
-    .doc(
-        "Returns all siblings of a key, or of an element of it, with a context that names them.",
-        SINCE,
-        "O(N), N the number of siblings",
-    )
-    .arity(-3)
-    .keys(KEY);
+const GET: Spec = sub(
+    "GET",
+    "key [FIELD field | MEMBER member | ENTRY id | INDEX index]",
+    Run::Read(get),
+)
+.doc(
+    "Returns all siblings of a key, or of an element of it, with a context that names them.",
+    SINCE,
+    "O(N), N the number of siblings",
+)
+.arity(-3)
+.keys(KEY);
 const PUT: Spec = sub(
     "PUT",
     "key context value [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds] \
@@ -82,26 +92,32 @@ const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STR
     )
     .arity(-2)
     .flags(Flags::FAST);
-const WITH: Spec =
-    sub("WITH", "[R replicas] [W replicas] [ZONES zones] [STRICT] [REPORT] command [arg ...]", Run::Prefix(with))
-        .doc(
-            "Runs one command with a quorum of its own; with REPORT, says which replicas answered.",
-            SINCE,
-            "As the command that follows",
-        )
-        .arity(-3)
-        .flags(Flags::MOVABLEKEYS)
-        .keys(Keys::Found(keys_of_inner));
-const TRACE: Spec =
-    sub("TRACE", "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]", Run::Prefix(trace))
-        .doc(
-            "Runs one command and says what became of it, step by step, with the time of each.",
-            SINCE,
-            "As the command that follows",
-        )
-        .arity(-3)
-        .flags(Flags::MOVABLEKEYS)
-        .keys(Keys::Found(keys_of_inner));
+const WITH: Spec = sub(
+    "WITH",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT] [REPORT] command [arg ...]",
+    Run::Prefix(with),
+)
+.doc(
+    "Runs one command with a quorum of its own; with REPORT, says which replicas answered.",
+    SINCE,
+    "As the command that follows",
+)
+.arity(-3)
+.flags(Flags::MOVABLEKEYS)
+.keys(Keys::Found(keys_of_inner));
+const TRACE: Spec = sub(
+    "TRACE",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]",
+    Run::Prefix(trace),
+)
+.doc(
+    "Runs one command and says what became of it, step by step, with the time of each.",
+    SINCE,
+    "As the command that follows",
+)
+.arity(-3)
+.flags(Flags::MOVABLEKEYS)
+.keys(Keys::Found(keys_of_inner));
 const WHERE: Spec = sub("WHERE", "key", Run::Cluster(place))
     .doc(
         "Returns which nodes own a key, which of them are alive, and what each holds.",
@@ -118,11 +134,14 @@ const STATUS: Spec = sub("STATUS", "", Run::Cluster(|_, _| Ok(ClusterCall::Statu
         "O(N), N the number of nodes",
     )
     .arity(2);
-const HELP: Spec = sub("HELP", "", Run::Node(help)).doc("Lists the subcommands.", SINCE, "O(1)").arity(2);
+const HELP: Spec = sub("HELP", "", Run::Node(help))
+    .doc("Lists the subcommands.", SINCE, "O(1)")
+    .arity(2);
 
 const SUBCOMMANDS: &[Spec] = &[
-    GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW, LAYOUT, TRANSFERS, JOIN,
-    LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP, BACKUPS, RESTORE, HELP,
+    GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
+    LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP,
+    BACKUPS, RESTORE, HELP,
 ];
 
 /// The same commands, each as one word.
@@ -156,7 +175,11 @@ pub const DOTTED: &[Spec] = &[
     dotted(REPLICAS, "DYNAMO.REPLICAS"),
 ];
 
-const KEY: Keys = Keys::Range { first: 2, last: 2, step: 1 };
+const KEY: Keys = Keys::Range {
+    first: 2,
+    last: 2,
+    step: 1,
+};
 
 pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, run).of("DYNAMO")
@@ -165,7 +188,11 @@ pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Run) -> S
 const fn dotted(mut spec: Spec, name: &'static str) -> Spec {
     spec.name = name;
     spec.container = "";
-    spec.arity = if spec.arity < 0 { spec.arity + 1 } else { spec.arity - 1 };
+    spec.arity = if spec.arity < 0 {
+        spec.arity + 1
+    } else {
+        spec.arity - 1
+    };
     if let Keys::Range { .. } = spec.keys {
         spec.keys = Keys::FIRST;
     }
@@ -191,7 +218,11 @@ fn get(call: &Call, view: &mut View) -> Answer {
         Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
     });
     let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
-    Ok(Reply::map(shown(view.seal(key, &cell), &cell, view.now(), Kind::Text).into_iter().chain(kinds)))
+    Ok(Reply::map(
+        shown(view.seal(key, &cell), &cell, view.now(), Kind::Text)
+            .into_iter()
+            .chain(kinds),
+    ))
 }
 
 /// What is shown of the versions of a row of `kind`.
@@ -199,9 +230,22 @@ fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, 
     let visible = Visible::of(cell.versions(), now);
     [
         ("context", Reply::bulk(context)),
-        ("value", visible.as_ref().map_or(Reply::Nil, |visible| value_of(kind, visible.text()))),
-        ("siblings", visible.as_ref().map_or(Reply::Array(Vec::new()), |visible| siblings(visible, kind))),
-        ("runs", visible.map_or(Reply::Array(Vec::new()), |_| runs(cell))),
+        (
+            "value",
+            visible
+                .as_ref()
+                .map_or(Reply::Nil, |visible| value_of(kind, visible.text())),
+        ),
+        (
+            "siblings",
+            visible
+                .as_ref()
+                .map_or(Reply::Array(Vec::new()), |visible| siblings(visible, kind)),
+        ),
+        (
+            "runs",
+            visible.map_or(Reply::Array(Vec::new()), |_| runs(cell)),
+        ),
     ]
 }
 
@@ -232,7 +276,10 @@ impl Of {
         let (kind, name) = match () {
             () if rest.take("FIELD") => (Kind::Hash, name_of(rest.expect()?)),
             () if rest.take("MEMBER") => (Kind::Set, name_of(rest.expect()?)),
-            () if rest.take("ENTRY") => (Kind::Stream, Id::parse(rest.expect()?, 0)?.name().to_vec().into()),
+            () if rest.take("ENTRY") => (
+                Kind::Stream,
+                Id::parse(rest.expect()?, 0)?.name().to_vec().into(),
+            ),
             () if rest.take("INDEX") => (Kind::List, rest.expect()?.clone()),
             () => return rest.finish().map(|()| None),
         };
@@ -244,11 +291,20 @@ impl Of {
     fn settled(self, look: &mut impl Look, key: &[u8]) -> Result<Of, CommandError> {
         let held = |look: &mut _, kind| Look::holds(look, key).map(|holds| holds.part(kind));
         match self.kind {
-            Kind::Set if held(look, Kind::Zset)?.is_some() => Ok(Of { kind: Kind::Zset, ..self }),
+            Kind::Set if held(look, Kind::Zset)?.is_some() => Ok(Of {
+                kind: Kind::Zset,
+                ..self
+            }),
             Kind::List => {
                 let (index, list) = (int(&self.name)?, held(look, Kind::List)?);
-                let element = list.map(|list| at_index(look, key, list, index)).transpose()?.flatten();
-                Ok(Of { name: element.ok_or("ERR index out of range")?.name, ..self })
+                let element = list
+                    .map(|list| at_index(look, key, list, index))
+                    .transpose()?
+                    .flatten();
+                Ok(Of {
+                    name: element.ok_or("ERR index out of range")?.name,
+                    ..self
+                })
             }
             _ => Ok(self),
         }
@@ -260,8 +316,13 @@ impl Of {
     }
 
     fn cell(&self, look: &mut impl Look, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let Some(held) = look.holds(key)?.part(self.kind) else { return Ok(Arc::default()) };
-        Ok(look.element(key, held, &self.name)?.map(|element| element.cell).unwrap_or_default())
+        let Some(held) = look.holds(key)?.part(self.kind) else {
+            return Ok(Arc::default());
+        };
+        Ok(look
+            .element(key, held, &self.name)?
+            .map(|element| element.cell)
+            .unwrap_or_default())
     }
 }
 
@@ -269,7 +330,11 @@ impl Of {
 fn siblings(visible: &Visible, kind: Kind) -> Reply {
     let mut values: Vec<_> = visible.values().collect();
     values.sort_by_key(|(version, _)| std::cmp::Reverse((version.stamp, version.dot)));
-    Reply::array(values.into_iter().map(|(version, value)| sibling(visible, version, value, kind)))
+    Reply::array(
+        values
+            .into_iter()
+            .map(|(version, value)| sibling(visible, version, value, kind)),
+    )
 }
 
 fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> Reply {
@@ -281,13 +346,19 @@ fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> R
 
 /// What each run of a counter adds up to. A run is named by the dot that began it.
 fn runs(cell: &Cell) -> Reply {
-    let live = cell.versions().iter().filter_map(|version| Some((version, run_of(version)?)));
+    let live = cell
+        .versions()
+        .iter()
+        .filter_map(|version| Some((version, run_of(version)?)));
     Reply::array(live.map(|(version, (name, run))| {
         let added = match run.reached {
             None => Bytes::from(run.sum.to_string()),
             Some(_) => text_of(f64::from_bits(run.sum as u64)),
         };
-        let sum = [("sum", Reply::Bulk(added)), ("run", Reply::bulk(name.to_string()))];
+        let sum = [
+            ("sum", Reply::Bulk(added)),
+            ("run", Reply::bulk(name.to_string())),
+        ];
         Reply::map(sum.into_iter().chain(named(version)))
     }))
 }
@@ -328,7 +399,13 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-fn put_element(draft: &mut Draft, key: &[u8], of: Of, text: &Bytes, mut value: (Bytes, Deadline)) -> Answer {
+fn put_element(
+    draft: &mut Draft,
+    key: &[u8],
+    of: Of,
+    text: &Bytes,
+    mut value: (Bytes, Deadline),
+) -> Answer {
     let mut of = of.settled(draft, key)?;
     if matches!(of.kind, Kind::Set | Kind::Zset) {
         // A member of a set says nothing: it is one with a score.
@@ -341,8 +418,15 @@ fn put_element(draft: &mut Draft, key: &[u8], of: Of, text: &Bytes, mut value: (
     let context = open(draft, &of.row(draft, key), text)?;
     draft.begin(key, of.kind)?;
     let ended = matches!(value.1, Deadline::At(at) if at <= draft.now());
-    draft.resolve_element(key, of.kind, &of.name, &context, Some(value).filter(|_| !ended))?;
-    let left = Visible::of(of.cell(draft, key)?.versions(), draft.now()).map_or(0, |visible| visible.values().count());
+    draft.resolve_element(
+        key,
+        of.kind,
+        &of.name,
+        &context,
+        Some(value).filter(|_| !ended),
+    )?;
+    let left = Visible::of(of.cell(draft, key)?.versions(), draft.now())
+        .map_or(0, |visible| visible.values().count());
     if left > MAX_SIBLINGS {
         return Err(too_many());
     }
@@ -358,7 +442,9 @@ fn too_many() -> CommandError {
 }
 
 fn parse_end(call: &Call, rest: &mut Cursor, now: u64) -> Result<Deadline, CommandError> {
-    let Some(when) = rest.rest().first().and_then(|word| When::option(word)) else { return Ok(Deadline::Never) };
+    let Some(when) = rest.rest().first().and_then(|word| When::option(word)) else {
+        return Ok(Deadline::Never);
+    };
     rest.next_arg();
     let number = rest.expect()?;
     when.deadline(number, now, call.spec).map(Deadline::At)
@@ -378,7 +464,8 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         let context = open(draft, &of.row(draft, key), call.arg(at + 1))?;
         draft.resolve_element(key, of.kind, &of.name, &context, None)?;
         let (cell, now) = (of.cell(draft, key)?, draft.now());
-        let left = Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
+        let left =
+            Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
         return Ok(Reply::Int(signed(left as u64)));
     }
     let context = open(draft, key, call.arg(at + 1))?;
@@ -389,7 +476,8 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     }
     let (cell, now) = (draft.cell(key)?, draft.now());
     // A counter that was never set has no value but is there: one.
-    let left = Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
+    let left =
+        Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
     Ok(Reply::Int(signed(left as u64)))
 }
 
@@ -398,7 +486,9 @@ fn open(draft: &Draft, key: &[u8], text: &Bytes) -> Result<Context, CommandError
     if matches!(text.as_ref(), b"" | b"-") {
         return Ok(Context::default());
     }
-    draft.open_context(key, text).map_err(|error| format!("ERR invalid context: {error}").into())
+    draft
+        .open_context(key, text)
+        .map_err(|error| format!("ERR invalid context: {error}").into())
 }
 
 fn quorum(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
@@ -408,8 +498,12 @@ fn quorum(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
 fn show_or_set(call: &Call, quorum: &mut Quorum) -> Answer {
     let mut rest = call.cursor(first(call));
     if rest.rest().is_empty() {
-        let shown = |replicas: Option<u8>| replicas.map_or(Reply::bulk_static("-"), |n| Reply::Int(n.into()));
-        let strict = quorum.strict.map_or("-", |strict| if strict { "yes" } else { "no" });
+        let shown = |replicas: Option<u8>| {
+            replicas.map_or(Reply::bulk_static("-"), |n| Reply::Int(n.into()))
+        };
+        let strict = quorum
+            .strict
+            .map_or("-", |strict| if strict { "yes" } else { "no" });
         return Ok(Reply::map([
             ("r", shown(quorum.read)),
             ("w", shown(quorum.write)),
@@ -472,15 +566,23 @@ fn replicas(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     if arg.as_ref() == b"-" {
         return Ok(None);
     }
-    let number = int(arg).ok().and_then(|number| u8::try_from(number).ok()).filter(|number| *number > 0);
-    number.map(Some).ok_or("ERR a quorum is a number of replicas from 1 to 255, or - for the database's own".into())
+    let number = int(arg)
+        .ok()
+        .and_then(|number| u8::try_from(number).ok())
+        .filter(|number| *number > 0);
+    number.map(Some).ok_or(
+        "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own".into(),
+    )
 }
 
 /// A number of zones; `-` for what the node is set to.
 fn zones(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     match replicas(arg) {
         Ok(zones) if zones <= Some(MAX_ZONES) => Ok(zones),
-        _ => Err(format!("ERR ZONES is a number of zones from 1 to {MAX_ZONES}, or - for the node's own").into()),
+        _ => Err(format!(
+            "ERR ZONES is a number of zones from 1 to {MAX_ZONES}, or - for the node's own"
+        )
+        .into()),
     }
 }
 
@@ -497,7 +599,13 @@ fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
 /// The same for a command that is to be explained.
 fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
     let (quorum, at) = with(call)?;
-    Ok((Quorum { trace: true, ..quorum }, at))
+    Ok((
+        Quorum {
+            trace: true,
+            ..quorum
+        },
+        at,
+    ))
 }
 
 /// The same, whatever the command is.
@@ -512,16 +620,27 @@ fn split(call: &Call) -> Result<(Quorum, usize), CommandError> {
 
 /// At which argument of a prefix the command behind it begins; none if it is no prefix, or a wrong one.
 pub fn inner_at(call: &Call) -> Option<usize> {
-    matches!(call.spec.run, Run::Prefix(_)).then(|| split(call).ok())?.map(|(_, at)| at)
+    matches!(call.spec.run, Run::Prefix(_))
+        .then(|| split(call).ok())?
+        .map(|(_, at)| at)
 }
 
 /// The keys of the command that a prefix runs.
 fn keys_of_inner(args: &[Bytes]) -> Vec<usize> {
-    let Ok(spec) = super::resolve(args) else { return Vec::new() };
-    let Ok((_, at)) = with(&Call { spec, args }) else { return Vec::new() };
+    let Ok(spec) = super::resolve(args) else {
+        return Vec::new();
+    };
+    let Ok((_, at)) = with(&Call { spec, args }) else {
+        return Vec::new();
+    };
     let inner = args.get(at..).unwrap_or_default();
-    let positions = super::resolve(inner).map(|spec| spec.keys.positions(inner)).unwrap_or_default();
-    positions.into_iter().map(|position| position + at).collect()
+    let positions = super::resolve(inner)
+        .map(|spec| spec.keys.positions(inner))
+        .unwrap_or_default();
+    positions
+        .into_iter()
+        .map(|position| position + at)
+        .collect()
 }
 
 fn place(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -535,7 +654,13 @@ mod tests {
 
     fn ask(quorum: &mut Quorum, line: &str) -> Answer {
         let args = inline::split(line.as_bytes()).unwrap();
-        show_or_set(&Call { spec: super::super::resolve(&args).unwrap(), args: &args }, quorum)
+        show_or_set(
+            &Call {
+                spec: super::super::resolve(&args).unwrap(),
+                args: &args,
+            },
+            quorum,
+        )
     }
 
     #[test]
@@ -543,38 +668,97 @@ mod tests {
         let mut quorum = Quorum::default();
         let unset = || Reply::bulk_static("-");
         let shown = |r: Reply, w: Reply, strict| {
-            Ok(Reply::map([("r", r), ("w", w), ("zones", unset()), ("strict", Reply::bulk_static(strict))]))
+            Ok(Reply::map([
+                ("r", r),
+                ("w", w),
+                ("zones", unset()),
+                ("strict", Reply::bulk_static(strict)),
+            ]))
         };
-        assert_eq!(ask(&mut quorum, "DYNAMO QUORUM"), shown(unset(), unset(), "-"));
+        assert_eq!(
+            ask(&mut quorum, "DYNAMO QUORUM"),
+            shown(unset(), unset(), "-")
+        );
         assert_eq!(ask(&mut quorum, "DYNAMO.QUORUM w 2"), Ok(Reply::ok()));
-        assert_eq!(ask(&mut quorum, "DYNAMO QUORUM"), shown(unset(), Reply::Int(2), "-"));
-        assert_eq!(ask(&mut quorum, "DYNAMO QUORUM STRICT yes"), Ok(Reply::ok()));
-        assert_eq!(ask(&mut quorum, "DYNAMO QUORUM"), shown(unset(), Reply::Int(2), "yes"));
+        assert_eq!(
+            ask(&mut quorum, "DYNAMO QUORUM"),
+            shown(unset(), Reply::Int(2), "-")
+        );
+        assert_eq!(
+            ask(&mut quorum, "DYNAMO QUORUM STRICT yes"),
+            Ok(Reply::ok())
+        );
+        assert_eq!(
+            ask(&mut quorum, "DYNAMO QUORUM"),
+            shown(unset(), Reply::Int(2), "yes")
+        );
         assert_eq!(ask(&mut quorum, "DYNAMO QUORUM STRICT -"), Ok(Reply::ok()));
         assert_eq!(ask(&mut quorum, "DYNAMO QUORUM W 255 R 1"), Ok(Reply::ok()));
         assert_eq!(ask(&mut quorum, "DYNAMO QUORUM W -"), Ok(Reply::ok()));
-        assert_eq!(quorum, Quorum { read: Some(1), ..Quorum::default() });
-        assert_eq!(ask(&mut quorum, "DYNAMO QUORUM R - ZONES 2"), Ok(Reply::ok()));
-        assert_eq!(quorum, Quorum { zones: Some(2), ..Quorum::default() });
+        assert_eq!(
+            quorum,
+            Quorum {
+                read: Some(1),
+                ..Quorum::default()
+            }
+        );
+        assert_eq!(
+            ask(&mut quorum, "DYNAMO QUORUM R - ZONES 2"),
+            Ok(Reply::ok())
+        );
+        assert_eq!(
+            quorum,
+            Quorum {
+                zones: Some(2),
+                ..Quorum::default()
+            }
+        );
     }
 
     #[test]
     fn a_prefix_says_how_the_command_behind_it_is_to_be_run() {
         let split_of = |line: &str| {
             let args = inline::split(line.as_bytes()).unwrap();
-            with(&Call { spec: super::super::resolve(&args).unwrap(), args: &args })
+            with(&Call {
+                spec: super::super::resolve(&args).unwrap(),
+                args: &args,
+            })
         };
         let plain = Quorum::default();
         assert_eq!(split_of("DYNAMO WITH GET k"), Ok((plain, 2)));
-        let asked = Quorum { write: Some(3), strict: Some(true), report: true, ..plain };
-        assert_eq!(split_of("DYNAMO.WITH strict W 3 REPORT SET k v"), Ok((asked, 5)));
-        assert_eq!(split_of("DYNAMO WITH R 1 GET k"), Ok((Quorum { read: Some(1), ..plain }, 4)));
-        assert!(split_of("DYNAMO WITH STRICT REPORT").is_err() && split_of("DYNAMO WITH R GET k").is_err());
+        let asked = Quorum {
+            write: Some(3),
+            strict: Some(true),
+            report: true,
+            ..plain
+        };
+        assert_eq!(
+            split_of("DYNAMO.WITH strict W 3 REPORT SET k v"),
+            Ok((asked, 5))
+        );
+        assert_eq!(
+            split_of("DYNAMO WITH R 1 GET k"),
+            Ok((
+                Quorum {
+                    read: Some(1),
+                    ..plain
+                },
+                4
+            ))
+        );
+        assert!(
+            split_of("DYNAMO WITH STRICT REPORT").is_err()
+                && split_of("DYNAMO WITH R GET k").is_err()
+        );
     }
 
     #[test]
     fn a_quorum_that_makes_no_sense_is_refused_and_nothing_set() {
-        let mut quorum = Quorum { read: Some(1), write: Some(2), ..Quorum::default() };
+        let mut quorum = Quorum {
+            read: Some(1),
+            write: Some(2),
+            ..Quorum::default()
+        };
         let before = quorum;
         for words in [
             "R 0",
@@ -591,7 +775,10 @@ mod tests {
             "REPORT",
             "ZONES 16",
         ] {
-            assert!(ask(&mut quorum, &format!("DYNAMO QUORUM {words}")).is_err(), "{words}");
+            assert!(
+                ask(&mut quorum, &format!("DYNAMO QUORUM {words}")).is_err(),
+                "{words}"
+            );
             assert_eq!(quorum, before);
         }
     }

@@ -70,14 +70,20 @@ pub fn scrolled<const N: usize>(
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
     let (now, span) = (view.now(), Span { from, to: None });
-    let items = view.scroll(key, held, held.kind.tag(), span)?.flat_map(move |element| match element {
-        Ok(element) => show(&element, now),
-        Err(fault) => {
-            let error = CommandError::from(fault).into_reply();
-            std::array::from_fn(|_| error.clone())
-        }
-    });
-    Ok(Reply::Long(Long::new(shape, count.saturating_mul(N as u64), items)))
+    let items =
+        view.scroll(key, held, held.kind.tag(), span)?
+            .flat_map(move |element| match element {
+                Ok(element) => show(&element, now),
+                Err(fault) => {
+                    let error = CommandError::from(fault).into_reply();
+                    std::array::from_fn(|_| error.clone())
+                }
+            });
+    Ok(Reply::Long(Long::new(
+        shape,
+        count.saturating_mul(N as u64),
+        items,
+    )))
 }
 
 /// A number of elements to draw.
@@ -90,7 +96,12 @@ pub enum Draw {
 }
 
 /// Draws elements of what was opened at random; of different ones no more than there are.
-pub fn draw(look: &mut impl Look, key: &[u8], held: Held, draw: Draw) -> Result<Vec<Element>, Fault> {
+pub fn draw(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+    draw: Draw,
+) -> Result<Vec<Element>, Fault> {
     let mut rng = Rng::new(look.chance());
     match draw {
         // No dearer than one by one.
@@ -107,11 +118,15 @@ pub fn draw(look: &mut impl Look, key: &[u8], held: Held, draw: Draw) -> Result<
         }
         Draw::Different(0) => Ok(Vec::new()),
         Draw::Different(1) => Ok(draw_one(look, key, held, &mut rng)?.into_iter().collect()),
-        Draw::Different(count) if count.saturating_mul(3) > held.count => sample(look, key, held, count, &mut rng),
+        Draw::Different(count) if count.saturating_mul(3) > held.count => {
+            sample(look, key, held, count, &mut rng)
+        }
         Draw::Different(count) => {
             let (mut names, mut drawn) = (BTreeSet::new(), Vec::new());
             while (drawn.len() as u64) < count {
-                let Some(element) = draw_one(look, key, held, &mut rng)? else { break };
+                let Some(element) = draw_one(look, key, held, &mut rng)? else {
+                    break;
+                };
                 if names.insert(element.name.clone()) {
                     drawn.push(element);
                 }
@@ -122,7 +137,12 @@ pub fn draw(look: &mut impl Look, key: &[u8], held: Held, draw: Draw) -> Result<
 }
 
 /// One of the few elements behind a random hash.
-fn draw_one(look: &mut impl Look, key: &[u8], held: Held, rng: &mut Rng) -> Result<Option<Element>, Fault> {
+fn draw_one(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+    rng: &mut Rng,
+) -> Result<Option<Element>, Fault> {
     /// Gaps between hashes differ in length; of so many in a row each is as likely as the next.
     const NEIGHBOURS: usize = 16;
     let from = (rng.next_u64() >> 1).to_be_bytes();
@@ -151,9 +171,19 @@ fn follow(
 ) -> Result<(), Fault> {
     let mut from = Some(Bytes::copy_from_slice(from));
     let mut pages = 0;
-    while let Some(first) = from.filter(|_| found.len() < enough && (pages < PATIENCE || found.is_empty())) {
+    while let Some(first) =
+        from.filter(|_| found.len() < enough && (pages < PATIENCE || found.is_empty()))
+    {
         pages += 1;
-        let (page, next) = look.page(key, held, Span { from: &first, to: None }, enough)?;
+        let (page, next) = look.page(
+            key,
+            held,
+            Span {
+                from: &first,
+                to: None,
+            },
+            enough,
+        )?;
         found.extend(page);
         from = next;
     }
@@ -161,7 +191,13 @@ fn follow(
 }
 
 /// So many of all elements, each as likely as any other.
-fn sample(look: &mut impl Look, key: &[u8], held: Held, count: u64, rng: &mut Rng) -> Result<Vec<Element>, Fault> {
+fn sample(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+    count: u64,
+    rng: &mut Rng,
+) -> Result<Vec<Element>, Fault> {
     let (mut kept, mut seen) = (Vec::new(), 0u64);
     look.each(key, held, |element| {
         seen += 1;
@@ -180,28 +216,66 @@ fn sample(look: &mut impl Look, key: &[u8], held: Held, count: u64, rng: &mut Rn
 
 /// SSCAN, HSCAN and ZSCAN: `show` says what is returned of an element, and is told whether Redis would have it in one piece with all
 /// others. Then it is returned with them, whatever COUNT and the cursor say.
-pub fn scan(call: &Call, look: &mut impl Look, kind: Kind, show: impl Fn(&Element, u64, bool) -> Vec<Reply>) -> Answer {
+pub fn scan(
+    call: &Call,
+    look: &mut impl Look,
+    kind: Kind,
+    show: impl Fn(&Element, u64, bool) -> Vec<Reply>,
+) -> Answer {
     let key = call.arg(1);
-    let cursor = parse_u64(call.arg(2)).filter(|cursor| i64::try_from(*cursor).is_ok()).ok_or("ERR invalid cursor")?;
-    let page = |next: u64, found: Vec<Reply>| Reply::array([Reply::bulk(next.to_string()), Reply::Array(found)]);
-    let Some(held) = look.open(key, kind)? else { return Ok(page(0, Vec::new())) };
+    let cursor = parse_u64(call.arg(2))
+        .filter(|cursor| i64::try_from(*cursor).is_ok())
+        .ok_or("ERR invalid cursor")?;
+    let page = |next: u64, found: Vec<Reply>| {
+        Reply::array([Reply::bulk(next.to_string()), Reply::Array(found)])
+    };
+    let Some(held) = look.open(key, kind)? else {
+        return Ok(page(0, Vec::new()));
+    };
     let options = ScanOptions::parse(call.cursor(3))?;
     if let (_, Some(elements)) = piece::encoding(look, key, held)? {
-        let (now, fitting) = (look.now(), elements.iter().filter(|element| options.fits(&member_of(element))));
-        return Ok(page(0, fitting.flat_map(|element| show(element, now, true)).collect()));
+        let (now, fitting) = (
+            look.now(),
+            elements
+                .iter()
+                .filter(|element| options.fits(&member_of(element))),
+        );
+        return Ok(page(
+            0,
+            fitting
+                .flat_map(|element| show(element, now, true))
+                .collect(),
+        ));
     }
     let count = options.count;
-    let (mut from, mut found, mut looked_at) = (Some(Bytes::copy_from_slice(&cursor.to_be_bytes())), Vec::new(), 0u64);
+    let (mut from, mut found, mut looked_at) = (
+        Some(Bytes::copy_from_slice(&cursor.to_be_bytes())),
+        Vec::new(),
+        0u64,
+    );
     let mut last: Option<Bytes> = None;
     while let Some(first) = from {
-        let limit = usize::try_from(count.saturating_sub(looked_at)).unwrap_or(PAGE).clamp(1, PAGE);
-        let (elements, next) = look.page(key, held, Span { from: &first, to: None }, limit)?;
+        let limit = usize::try_from(count.saturating_sub(looked_at))
+            .unwrap_or(PAGE)
+            .clamp(1, PAGE);
+        let (elements, next) = look.page(
+            key,
+            held,
+            Span {
+                from: &first,
+                to: None,
+            },
+            limit,
+        )?;
         from = next;
         for element in elements {
             let hash = element.name.slice(..HASH_BYTES.min(element.name.len()));
             // Those of one hash come together: the cursor could not tell them apart.
             if looked_at >= count && last.as_ref() != Some(&hash) {
-                return Ok(page(hash.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)), found));
+                return Ok(page(
+                    hash.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)),
+                    found,
+                ));
             }
             looked_at += 1;
             last = Some(hash);
@@ -220,10 +294,16 @@ struct ScanOptions<'a> {
 
 impl<'a> ScanOptions<'a> {
     fn parse(mut rest: Cursor<'a>) -> Result<ScanOptions<'a>, CommandError> {
-        let mut options = ScanOptions { pattern: None, count: 10 };
+        let mut options = ScanOptions {
+            pattern: None,
+            count: 10,
+        };
         while let Some(word) = rest.next_arg() {
             if word.eq_ignore_ascii_case(b"COUNT") {
-                options.count = u64::try_from(int(rest.expect()?)?).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
+                options.count = u64::try_from(int(rest.expect()?)?)
+                    .ok()
+                    .filter(|count| *count > 0)
+                    .ok_or(SYNTAX)?;
             } else if word.eq_ignore_ascii_case(b"MATCH") {
                 options.pattern = Some(rest.expect()?);
             } else {
@@ -234,7 +314,8 @@ impl<'a> ScanOptions<'a> {
     }
 
     fn fits(&self, member: &[u8]) -> bool {
-        self.pattern.is_none_or(|pattern| glob::is_everything(pattern) || glob::matches(pattern, member))
+        self.pattern
+            .is_none_or(|pattern| glob::is_everything(pattern) || glob::matches(pattern, member))
     }
 }
 
@@ -247,7 +328,12 @@ pub fn positive(arg: &[u8]) -> Result<u64, CommandError> {
 /// A number whose opposite is one as well.
 pub fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
     match int(arg)? {
-        i64::MIN => Err(format!("ERR value is out of range, value must between {} and {}", -i64::MAX, i64::MAX).into()),
+        i64::MIN => Err(format!(
+            "ERR value is out of range, value must between {} and {}",
+            -i64::MAX,
+            i64::MAX
+        )
+        .into()),
         number => Ok(number),
     }
 }
@@ -255,7 +341,11 @@ pub fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
 /// A count of elements to draw, negative for any: as in SRANDMEMBER and HRANDFIELD.
 pub fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
     let count = within_signs(arg)?;
-    Ok(if count < 0 { Draw::Any(count.unsigned_abs()) } else { Draw::Different(count.unsigned_abs()) })
+    Ok(if count < 0 {
+        Draw::Any(count.unsigned_abs())
+    } else {
+        Draw::Different(count.unsigned_abs())
+    })
 }
 
 #[cfg(test)]
@@ -268,7 +358,10 @@ mod tests {
     #[test]
     fn a_name_gives_its_member_back_and_its_cursor_is_a_positive_number() {
         for member in [&b""[..], b"a", b"\0\xff", &[b'x'; 300]] {
-            let element = Element { name: name_of(member), cell: Default::default() };
+            let element = Element {
+                name: name_of(member),
+                cell: Default::default(),
+            };
             assert_eq!(member_of(&element), member);
             assert!(element.name[0] < 0x80);
         }
@@ -278,17 +371,32 @@ mod tests {
     #[test]
     fn a_table_is_scanned_as_many_elements_at_a_time_as_count_says_and_each_comes_once() {
         let mut replica = Replica::new(1);
-        let kinds = [("SADD k M", "SSCAN", 1), ("HSET k M value", "HSCAN", 2), ("ZADD k 1 M", "ZSCAN", 2)];
-        let cases = kinds.into_iter().flat_map(|kind| [(kind, 100, 100), (kind, 1_000, 5)]);
+        let kinds = [
+            ("SADD k M", "SSCAN", 1),
+            ("HSET k M value", "HSCAN", 2),
+            ("ZADD k 1 M", "ZSCAN", 2),
+        ];
+        let cases = kinds
+            .into_iter()
+            .flat_map(|kind| [(kind, 100, 100), (kind, 1_000, 5)]);
         for ((add, scan, parts), size, width) in cases {
             replica.run("DEL k");
-            let members: Vec<String> = (0..size).map(|number| format!("m{number:0width$}")).collect();
-            members.iter().for_each(|member| assert_eq!(replica.run(&add.replace('M', member)), Reply::Int(1)));
+            let members: Vec<String> = (0..size)
+                .map(|number| format!("m{number:0width$}"))
+                .collect();
+            members.iter().for_each(|member| {
+                assert_eq!(replica.run(&add.replace('M', member)), Reply::Int(1))
+            });
             let (mut cursor, mut seen) = (Bytes::from_static(b"0"), Vec::new());
             for _ in 0..size / 10 {
-                let page = replica.call(&[scan.into(), "k".into(), cursor, "COUNT".into(), "10".into()]);
-                let Reply::Array(page) = page else { panic!("{page:?}") };
-                let [Reply::Bulk(next), Reply::Array(found)] = &page[..] else { panic!("{page:?}") };
+                let page =
+                    replica.call(&[scan.into(), "k".into(), cursor, "COUNT".into(), "10".into()]);
+                let Reply::Array(page) = page else {
+                    panic!("{page:?}")
+                };
+                let [Reply::Bulk(next), Reply::Array(found)] = &page[..] else {
+                    panic!("{page:?}")
+                };
                 assert_eq!(found.len(), 10 * parts, "{scan} of {size}");
                 seen.extend(found.iter().step_by(parts).map(|member| match member {
                     Reply::Bulk(member) => String::from_utf8_lossy(member).into_owned(),
@@ -312,9 +420,14 @@ mod tests {
         replica.run("SADD s a b c d e f g h i j");
         let mut drawn: BTreeMap<Bytes, u32> = BTreeMap::new();
         for _ in 0..1_000 {
-            let Reply::Bulk(member) = replica.run("SRANDMEMBER s") else { panic!("a member") };
+            let Reply::Bulk(member) = replica.run("SRANDMEMBER s") else {
+                panic!("a member")
+            };
             *drawn.entry(member).or_default() += 1;
         }
-        assert!(drawn.len() == 10 && drawn.values().all(|times| (50..160).contains(times)), "{drawn:?}");
+        assert!(
+            drawn.len() == 10 && drawn.values().all(|times| (50..160).contains(times)),
+            "{drawn:?}"
+        );
     }
 }

@@ -27,9 +27,13 @@ impl CommandError {
         match self {
             CommandError::Refused(text) => Reply::Error(text.into_owned().into()),
             // The code that clients of Redis know for a disk that takes no writes.
-            CommandError::Fault(Fault::NoWrites(why)) => Reply::Error(format!("MISCONF not done: {why}").into()),
+            CommandError::Fault(Fault::NoWrites(why)) => {
+                Reply::Error(format!("MISCONF not done: {why}").into())
+            }
             // Nothing was committed: the client may try again.
-            CommandError::Fault(fault) => Reply::Error(format!("UNAVAILABLE not done: {fault}").into()),
+            CommandError::Fault(fault) => {
+                Reply::Error(format!("UNAVAILABLE not done: {fault}").into())
+            }
         }
     }
 }
@@ -38,7 +42,9 @@ impl From<Fault> for CommandError {
     fn from(fault: Fault) -> Self {
         match fault {
             Fault::WrongKind => WRONG_TYPE.into(),
-            Fault::LongName => "ERR the names of a key and of an element of it are too long together".into(),
+            Fault::LongName => {
+                "ERR the names of a key and of an element of it are too long together".into()
+            }
             Fault::Busy(told) => told.into(),
             fault => CommandError::Fault(fault),
         }
@@ -88,7 +94,11 @@ pub const NO_SUCH_KEY: &str = "ERR no such key";
 
 /// A time that has no place on the clock. `name` as for [`wrong_arity`].
 pub fn invalid_expire(name: &str) -> CommandError {
-    format!("ERR invalid expire time in '{}' command", name.to_lowercase()).into()
+    format!(
+        "ERR invalid expire time in '{}' command",
+        name.to_lowercase()
+    )
+    .into()
 }
 
 /// No such command.
@@ -100,7 +110,10 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
         }
         shown.push_str(&format!("'{}' ", quoted(arg, MAX_SHOWN - shown.len())));
     }
-    let name = args.first().map(|name| quoted(name, MAX_SHOWN)).unwrap_or_default();
+    let name = args
+        .first()
+        .map(|name| quoted(name, MAX_SHOWN))
+        .unwrap_or_default();
     format!("ERR unknown command '{name}', with args beginning with: {shown}").into()
 }
 
@@ -108,7 +121,11 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
 pub fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
     match container {
         "DEBUG" => unknown_or_misused(container, sub),
-        _ => format!("ERR unknown subcommand '{}'. Try {container} HELP.", quoted(sub, MAX_SHOWN)).into(),
+        _ => format!(
+            "ERR unknown subcommand '{}'. Try {container} HELP.",
+            quoted(sub, MAX_SHOWN)
+        )
+        .into(),
     }
 }
 
@@ -119,7 +136,10 @@ pub fn misused(call: &Call) -> CommandError {
 
 fn unknown_or_misused(container: &str, sub: &[u8]) -> CommandError {
     let name = quoted(sub, MAX_SHOWN);
-    format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP.").into()
+    format!(
+        "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."
+    )
+    .into()
 }
 
 /// Most bytes of a client's words that an error repeats, as Redis.
@@ -127,7 +147,11 @@ const MAX_SHOWN: usize = 128;
 
 /// A client's word as an error repeats it: up to its first NUL, at most `most` bytes.
 pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
-    let end = word.iter().position(|&byte| byte == 0).unwrap_or(word.len()).min(most);
+    let end = word
+        .iter()
+        .position(|&byte| byte == 0)
+        .unwrap_or(word.len())
+        .min(most);
     String::from_utf8_lossy(word.get(..end).unwrap_or_default())
 }
 
@@ -141,7 +165,11 @@ pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
 
 /// A command was called with too few or too many arguments. `name` in lower case; `container|sub` for subcommands.
 pub fn wrong_arity(name: &str) -> CommandError {
-    format!("ERR wrong number of arguments for '{}' command", name.to_lowercase()).into()
+    format!(
+        "ERR wrong number of arguments for '{}' command",
+        name.to_lowercase()
+    )
+    .into()
 }
 
 #[cfg(test)]
@@ -158,23 +186,59 @@ mod tests {
 
     #[test]
     fn refusals_are_worded_as_in_redis() {
-        assert_eq!(refusal("foo a b"), "ERR unknown command 'foo', with args beginning with: 'a' 'b' ");
-        assert_eq!(refusal("foo"), "ERR unknown command 'foo', with args beginning with: ");
-        assert_eq!(refusal("client foo"), "ERR unknown subcommand 'foo'. Try CLIENT HELP.");
-        assert_eq!(refusal("command foo"), "ERR unknown subcommand 'foo'. Try COMMAND HELP.");
-        assert_eq!(refusal("client"), "ERR wrong number of arguments for 'client' command");
-        assert_eq!(refusal("CLIENT SETNAME"), "ERR wrong number of arguments for 'client|setname' command");
-        assert_eq!(refusal("echo"), "ERR wrong number of arguments for 'echo' command");
+        assert_eq!(
+            refusal("foo a b"),
+            "ERR unknown command 'foo', with args beginning with: 'a' 'b' "
+        );
+        assert_eq!(
+            refusal("foo"),
+            "ERR unknown command 'foo', with args beginning with: "
+        );
+        assert_eq!(
+            refusal("client foo"),
+            "ERR unknown subcommand 'foo'. Try CLIENT HELP."
+        );
+        assert_eq!(
+            refusal("command foo"),
+            "ERR unknown subcommand 'foo'. Try COMMAND HELP."
+        );
+        assert_eq!(
+            refusal("client"),
+            "ERR wrong number of arguments for 'client' command"
+        );
+        assert_eq!(
+            refusal("CLIENT SETNAME"),
+            "ERR wrong number of arguments for 'client|setname' command"
+        );
+        assert_eq!(
+            refusal("echo"),
+            "ERR wrong number of arguments for 'echo' command"
+        );
     }
 
     #[test]
     fn an_unknown_command_shows_no_more_than_128_bytes_of_its_arguments() {
         let long = "x".repeat(200);
         let text = refusal(&format!("foo {long} second"));
-        assert_eq!(text, format!("ERR unknown command 'foo', with args beginning with: '{}' ", &long[..128]));
-        let (half, text) = ("y".repeat(100), refusal(&format!("{long} {0} {0} z", "y".repeat(100))));
+        assert_eq!(
+            text,
+            format!(
+                "ERR unknown command 'foo', with args beginning with: '{}' ",
+                &long[..128]
+            )
+        );
+        let (half, text) = (
+            "y".repeat(100),
+            refusal(&format!("{long} {0} {0} z", "y".repeat(100))),
+        );
         let beginning = format!("'{half}' '{}' ", &half[..25]);
-        assert_eq!(text, format!("ERR unknown command '{}', with args beginning with: {beginning}", &long[..128]));
+        assert_eq!(
+            text,
+            format!(
+                "ERR unknown command '{}', with args beginning with: {beginning}",
+                &long[..128]
+            )
+        );
     }
 
     #[test]

@@ -57,7 +57,9 @@ impl Classes {
             'A' => ALL.chars().collect::<Vec<_>>(),
             letter => vec![letter],
         });
-        letters.fold(Classes::default(), |classes, letter| Classes(classes.0 | Classes::letter(letter).0))
+        letters.fold(Classes::default(), |classes, letter| {
+            Classes(classes.0 | Classes::letter(letter).0)
+        })
     }
 
     fn letter(letter: char) -> Classes {
@@ -110,7 +112,10 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     // Rows stand in the order in which they were changed; what is renamed leaves its old name first, to whoever listens.
     if events.iter().any(|event| event.name == "rename_to") {
         events.sort_by_key(|event| {
-            ["rename_from", "rename_to"].iter().position(|name| event.name == *name).map(|at| at + 1)
+            ["rename_from", "rename_to"]
+                .iter()
+                .position(|name| event.name == *name)
+                .map(|at| at + 1)
         });
     }
     events
@@ -124,7 +129,11 @@ fn may_add_nothing(spec: &Spec) -> bool {
 
 /// Whether a command only writes what a stream knows of itself and its groups: to who watches the stream that is no change.
 fn keeps_books(spec: &Spec) -> bool {
-    spec.container == "XGROUP" || matches!(spec.name, "XREADGROUP" | "XACK" | "XCLAIM" | "XAUTOCLAIM" | "XSETID")
+    spec.container == "XGROUP"
+        || matches!(
+            spec.name,
+            "XREADGROUP" | "XACK" | "XCLAIM" | "XAUTOCLAIM" | "XSETID"
+        )
 }
 
 /// Whether a command may write rows of a key and leave it as it was to those who watch it.
@@ -142,8 +151,16 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
 pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let (now, mut events) = (draft.now(), Vec::new());
     for became in draft.changed_since() {
-        let Ok(RowKey { key, .. }) = RowKey::decode(became.head.clone()) else { continue };
-        let mut add = |class, name: &'static str| events.push(Event { class, name: name.into(), key: key.clone() });
+        let Ok(RowKey { key, .. }) = RowKey::decode(became.head.clone()) else {
+            continue;
+        };
+        let mut add = |class, name: &'static str| {
+            events.push(Event {
+                class,
+                name: name.into(),
+                key: key.clone(),
+            })
+        };
         if became.has_expired(now) {
             add(Classes::EXPIRED, "expired");
         } else if became.lacks_ended_fields(now) {
@@ -167,7 +184,13 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
     let spec = call.spec;
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));
     let mut events = SmallVec::new();
-    let mut add = |class, name: Bytes| events.push(Event { class, name, key: key.clone() });
+    let mut add = |class, name: Bytes| {
+        events.push(Event {
+            class,
+            name,
+            key: key.clone(),
+        })
+    };
     let word = Bytes::from_static;
     if became.has_expired(now) {
         add(Classes::EXPIRED, word(b"expired"));
@@ -184,8 +207,11 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
                 }
                 ".FILL" => {}
                 _ if is_between_nodes(spec) => return events,
-                _ if class_of(spec) == Classes::STRING || matches!(spec.group, Group::Generic | Group::Server) => {}
-                _ => own_events(call, became, now).into_iter().for_each(|name| add(class_of(spec), name)),
+                _ if class_of(spec) == Classes::STRING
+                    || matches!(spec.group, Group::Generic | Group::Server) => {}
+                _ => own_events(call, became, now)
+                    .into_iter()
+                    .for_each(|name| add(class_of(spec), name)),
             }
             add(Classes::GENERIC, word(b"del"));
         }
@@ -197,12 +223,21 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
             match spec.name {
                 "RENAME" | "RENAMENX" => add(Classes::GENERIC, word(b"rename_to")),
                 "EXPIRE" | "PEXPIRE" | "EXPIREAT" | "PEXPIREAT" | "GETEX" | "PERSIST" => {
-                    add(Classes::GENERIC, word(if end.ms().is_some() { b"expire" } else { b"persist" }));
+                    add(
+                        Classes::GENERIC,
+                        word(if end.ms().is_some() {
+                            b"expire"
+                        } else {
+                            b"persist"
+                        }),
+                    );
                 }
                 _ if may_add_nothing(spec) && became.looks_as_before(now) => {}
                 _ if is_between_nodes(spec) => {}
                 _ => {
-                    own_events(call, became, now).into_iter().for_each(|name| add(class_of(spec), name));
+                    own_events(call, became, now)
+                        .into_iter()
+                        .for_each(|name| add(class_of(spec), name));
                     if lasts && class_of(spec) == Classes::STRING {
                         add(Classes::GENERIC, word(b"expire"));
                     }
@@ -215,7 +250,11 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
 
 /// The event by which a command is known that had its work done by commands between nodes.
 pub fn own(spec: &Spec, key: &Bytes) -> Event {
-    Event { class: class_of(spec), name: own_event(spec), key: key.clone() }
+    Event {
+        class: class_of(spec),
+        name: own_event(spec),
+        key: key.clone(),
+    }
 }
 
 /// When a key ends that is there.
@@ -243,15 +282,25 @@ fn class_of(spec: &Spec) -> Classes {
 /// The events that a command is known by: nearly always one of its own name.
 fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
     if matches!(call.spec.name, "ZMPOP" | "BZMPOP") {
-        return [Bytes::from_static(zset::popped(call).as_bytes())].into_iter().collect();
+        return [Bytes::from_static(zset::popped(call).as_bytes())]
+            .into_iter()
+            .collect();
     }
-    let count = |cell: &Cell, kind| cell.local().and_then(|local| local.part(kind)).map_or(0, |part| part.count);
+    let count = |cell: &Cell, kind| {
+        cell.local()
+            .and_then(|local| local.part(kind))
+            .map_or(0, |part| part.count)
+    };
     let longer = |kind| count(&became.after, kind).cmp(&count(&became.before, kind));
     let names = match call.spec.group {
         Group::List => list::events(call, longer(Kind::List)),
         Group::Hash => hash::events(call, longer(Kind::Hash)),
         Group::Set if call.spec.name == "SMOVE" => {
-            SmallVec::from_slice(&[if longer(Kind::Set) == Ordering::Greater { "sadd" } else { "srem" }])
+            SmallVec::from_slice(&[if longer(Kind::Set) == Ordering::Greater {
+                "sadd"
+            } else {
+                "srem"
+            }])
         }
         Group::Stream if call.spec.container.is_empty() => stream::events(call, became, now),
         _ => return [own_event(call.spec)].into_iter().collect(),
@@ -290,7 +339,12 @@ mod tests {
         let mut replica = Replica::new(1);
         before.iter().for_each(|line| drop(replica.run(line)));
         replica.now += 10;
-        replica.events_of(line).into_iter().filter(|event| event.key == "k").map(|event| event.name).collect()
+        replica
+            .events_of(line)
+            .into_iter()
+            .filter(|event| event.key == "k")
+            .map(|event| event.name)
+            .collect()
     }
 
     #[test]
@@ -321,41 +375,97 @@ mod tests {
             (&[], "ZADD k 1 a", &["new", "zadd"]),
             (&["ZADD k 1 a"], "ZINCRBY k 1 a", &["zincr"]),
             (&["ZADD k 1 a"], "ZPOPMIN k", &["zpopmin", "del"]),
-            (&["ZADD k 1 a"], "ZREMRANGEBYRANK k 0 -1", &["zremrangebyrank", "del"]),
-            (&["ZADD l 1 a"], "ZRANGESTORE k l 0 -1", &["new", "zrangestore"]),
-            (&["GEOADD l 1 1 a"], "GEORADIUS l 1 1 5 km STORE k", &["new", "georadiusstore"]),
+            (
+                &["ZADD k 1 a"],
+                "ZREMRANGEBYRANK k 0 -1",
+                &["zremrangebyrank", "del"],
+            ),
+            (
+                &["ZADD l 1 a"],
+                "ZRANGESTORE k l 0 -1",
+                &["new", "zrangestore"],
+            ),
+            (
+                &["GEOADD l 1 1 a"],
+                "GEORADIUS l 1 1 5 km STORE k",
+                &["new", "georadiusstore"],
+            ),
             (&[], "HMSET k f 1 g 2", &["new", "hset"]),
             (&["HSET k f 1"], "HINCRBYFLOAT k f 2", &["hincrbyfloat"]),
-            (&["HSET k f 1 g 2"], "HPEXPIRE k 100 FIELDS 1 f", &["hexpire"]),
+            (
+                &["HSET k f 1 g 2"],
+                "HPEXPIRE k 100 FIELDS 1 f",
+                &["hexpire"],
+            ),
             (&["HSET k f 1 g 2"], "HEXPIREAT k 1 FIELDS 1 f", &["hdel"]),
             (&["HSET k f 1"], "HEXPIRE k 0 FIELDS 1 f", &["hdel", "del"]),
-            (&["HSETEX k EX 100 FIELDS 1 f 1"], "HPERSIST k FIELDS 1 f", &["hpersist"]),
-            (&["HSETEX k EX 100 FIELDS 1 f 1"], "HGETEX k PERSIST FIELDS 1 f", &["hpersist"]),
+            (
+                &["HSETEX k EX 100 FIELDS 1 f 1"],
+                "HPERSIST k FIELDS 1 f",
+                &["hpersist"],
+            ),
+            (
+                &["HSETEX k EX 100 FIELDS 1 f 1"],
+                "HGETEX k PERSIST FIELDS 1 f",
+                &["hpersist"],
+            ),
             (&["HSET k f 1"], "HGETEX k PX 100 FIELDS 1 f", &["hexpire"]),
             (&["HSET k f 1 g 2"], "HGETDEL k FIELDS 1 f", &["hdel"]),
-            (&[], "HSETEX k EX 100 FIELDS 1 f 1", &["new", "hset", "hexpire"]),
+            (
+                &[],
+                "HSETEX k EX 100 FIELDS 1 f 1",
+                &["new", "hset", "hexpire"],
+            ),
             (&["HSET k f 1"], "HSETEX k KEEPTTL FIELDS 1 f 1", &["hset"]),
-            (&["HSET k f 1 g 2"], "HSETEX k EX 0 FIELDS 1 f 1", &["hset", "hdel"]),
+            (
+                &["HSET k f 1 g 2"],
+                "HSETEX k EX 0 FIELDS 1 f 1",
+                &["hset", "hdel"],
+            ),
             (&["SET k v"], "RENAME k l", &["rename_from"]),
             (&["SET l v"], "RENAME l k", &["new", "rename_to"]),
             (&[], "XADD k * f v", &["new", "xadd"]),
             (&["XADD k 1 f v"], "XDEL k 1", &["xdel"]),
             (&["XADD k 1 f v"], "XGROUP CREATE k g 0", &["xgroup-create"]),
-            (&["XADD k 1 f v"], "XADD k MAXLEN 1 2 f v", &["xadd", "xtrim"]),
-            (&["XADD k 1 f v", "XGROUP CREATE k g 0"], "XREADGROUP GROUP g c STREAMS k >", &["xgroup-createconsumer"]),
             (
-                &["XADD k 1 f v", "XGROUP CREATE k g 0", "XREADGROUP GROUP g c STREAMS k >"],
+                &["XADD k 1 f v"],
+                "XADD k MAXLEN 1 2 f v",
+                &["xadd", "xtrim"],
+            ),
+            (
+                &["XADD k 1 f v", "XGROUP CREATE k g 0"],
+                "XREADGROUP GROUP g c STREAMS k >",
+                &["xgroup-createconsumer"],
+            ),
+            (
+                &[
+                    "XADD k 1 f v",
+                    "XGROUP CREATE k g 0",
+                    "XREADGROUP GROUP g c STREAMS k >",
+                ],
                 "XREADGROUP GROUP g c STREAMS k 0",
                 &[],
             ),
             (
-                &["XADD k 1 f v", "XGROUP CREATE k g 0", "XREADGROUP GROUP g c STREAMS k >"],
+                &[
+                    "XADD k 1 f v",
+                    "XGROUP CREATE k g 0",
+                    "XREADGROUP GROUP g c STREAMS k >",
+                ],
                 "XCLAIM k g d 0 1",
                 &["xgroup-createconsumer"],
             ),
             (&["SET k v PX 5"], "SET k w", &["expired", "new", "set"]),
-            (&["SADD k a", "PEXPIRE k 5"], "SADD k a", &["expired", "new", "sadd"]),
-            (&["SET l v", "SET k v PX 5"], "RENAME l k", &["expired", "new", "rename_to"]),
+            (
+                &["SADD k a", "PEXPIRE k 5"],
+                "SADD k a",
+                &["expired", "new", "sadd"],
+            ),
+            (
+                &["SET l v", "SET k v PX 5"],
+                "RENAME l k",
+                &["expired", "new", "rename_to"],
+            ),
             (&["SADD k a"], "SADD k a", &[]),
             (&["SADD k a"], "SADD k a b", &["sadd"]),
             (&["SADD k a", "SADD l a"], "SMOVE l k a", &[]),
@@ -368,7 +478,11 @@ mod tests {
             (&["RPUSH k a"], "RPUSHX k b", &["rpush"]),
             (&["RPUSH k a b"], "LPOP k", &["lpop"]),
             (&["RPUSH k a b"], "BRPOP k 0", &["rpop"]),
-            (&["RPUSH k a b"], "LMPOP 1 k RIGHT COUNT 9", &["rpop", "del"]),
+            (
+                &["RPUSH k a b"],
+                "LMPOP 1 k RIGHT COUNT 9",
+                &["rpop", "del"],
+            ),
             (&["RPUSH k a b"], "LMOVE k l RIGHT LEFT", &["rpop"]),
             (&["RPUSH l a b"], "LMOVE l k RIGHT LEFT", &["new", "lpush"]),
             (&["RPUSH k a b"], "RPOPLPUSH k k", &["lpush", "rpop"]),
@@ -386,6 +500,8 @@ mod tests {
     fn classes_are_spelt_as_in_redis() {
         assert!(Classes::of("KEA").has(Classes::EXPIRED) && Classes::of("KEA").any());
         assert!(!Classes::of("A").any() && !Classes::of("KEA").has(Classes::NEW));
-        assert!(Classes::of("Ex").has(Classes::KEYEVENT) && !Classes::of("Ex").has(Classes::GENERIC));
+        assert!(
+            Classes::of("Ex").has(Classes::KEYEVENT) && !Classes::of("Ex").has(Classes::GENERIC)
+        );
     }
 }

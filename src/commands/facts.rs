@@ -48,12 +48,17 @@ pub struct ReplicationFacts {
 impl ReplicationFacts {
     /// The one offset that Redis' tools expect. Each follower has a stream of its own, so it is that of the longest.
     pub fn offset(&self) -> u64 {
-        self.followers.iter().map(|follower| follower.sent).max().unwrap_or(0)
+        self.followers
+            .iter()
+            .map(|follower| follower.sent)
+            .max()
+            .unwrap_or(0)
     }
 
     /// That offset, less the bytes that a follower has not acknowledged.
     pub fn offset_of(&self, follower: &FollowerFacts) -> u64 {
-        self.offset().saturating_sub(follower.sent.saturating_sub(follower.acknowledged))
+        self.offset()
+            .saturating_sub(follower.sent.saturating_sub(follower.acknowledged))
     }
 }
 
@@ -322,7 +327,11 @@ pub struct ClientFacts {
 impl ClientFacts {
     /// What is known of a connection from its session alone.
     pub fn of(session: &Session) -> ClientFacts {
-        ClientFacts { session: session.clone(), fd: -1, ..ClientFacts::default() }
+        ClientFacts {
+            session: session.clone(),
+            fd: -1,
+            ..ClientFacts::default()
+        }
     }
 
     /// 2 or 3.

@@ -33,7 +33,9 @@ pub struct Follower {
 }
 
 pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
-    let (pairs, []) = call.cursor(1).rest().as_chunks::<2>() else { return Err(SYNTAX.into()) };
+    let (pairs, []) = call.cursor(1).rest().as_chunks::<2>() else {
+        return Err(SYNTAX.into());
+    };
     for [option, value] in pairs {
         set_option(&mut session.follower, option, value)?;
     }
@@ -42,17 +44,25 @@ pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answ
 
 fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<(), CommandError> {
     match &option.to_ascii_lowercase()[..] {
-        b"listening-port" => follower.port = u16::try_from(int(value)?).map_err(|_| "ERR value is out of range")?,
+        b"listening-port" => {
+            follower.port = u16::try_from(int(value)?).map_err(|_| "ERR value is out of range")?
+        }
         b"capa" | b"ip-address" | b"rdb-no-compress" | b"rdb-no-checksum" => {}
         b"rdb-only" => follower.snapshot_only = int(value)? != 0,
         b"rdb-filter-only" if value.is_empty() || value.eq_ignore_ascii_case(b"functions") => {
             follower.without_keys = true;
             follower.without_functions = value.is_empty();
         }
-        b"rdb-filter-only" => return Err(format!("ERR Unsupported rdb-filter-only option: {}", shown(value)).into()),
+        b"rdb-filter-only" => {
+            return Err(format!("ERR Unsupported rdb-filter-only option: {}", shown(value)).into());
+        }
         // Only Valkey states its version.
         b"version" => {
-            let release: Vec<u64> = value.split(|byte| *byte == b'.').take(2).map_while(parse_u64).collect();
+            let release: Vec<u64> = value
+                .split(|byte| *byte == b'.')
+                .take(2)
+                .map_while(parse_u64)
+                .collect();
             follower.version = match release[..] {
                 [9, 0] => Some(Version::Valkey9),
                 [major, _] if major >= 9 => Some(Version::Valkey91),
@@ -64,7 +74,12 @@ fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<
             if version.is_none() && value != ANY_VERSION {
                 return Err(format!("ERR the version of RDB must be {}", Version::NAMES).into());
             }
-            *follower = Follower { version, exports: true, snapshot_only: true, ..*follower };
+            *follower = Follower {
+                version,
+                exports: true,
+                snapshot_only: true,
+                ..*follower
+            };
         }
         _ => return Err(format!("ERR Unrecognized REPLCONF option: {}", shown(option)).into()),
     }

@@ -44,10 +44,19 @@ impl Heads for Rows {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let names: Vec<Bytes> = self.cells.range(from.clone()..to.clone()).map(|(row, _)| row.clone()).collect();
+        let names: Vec<Bytes> = self
+            .cells
+            .range(from.clone()..to.clone())
+            .map(|(row, _)| row.clone())
+            .collect();
         let next = names.get(limit).cloned();
-        let rows = names.into_iter().take(limit).filter(|row| !RowKey::is_head(row));
-        let shown = rows.map(|row| (row.clone(), self.shown(&row))).filter(|(_, cell)| !cell.is_empty());
+        let rows = names
+            .into_iter()
+            .take(limit)
+            .filter(|row| !RowKey::is_head(row));
+        let shown = rows
+            .map(|row| (row.clone(), self.shown(&row)))
+            .filter(|(_, cell)| !cell.is_empty());
         Ok((shown.collect(), next))
     }
 
@@ -65,7 +74,9 @@ impl Rows {
     /// A row without what its head hides.
     fn shown(&self, row: &Bytes) -> Arc<Cell> {
         let mut cell = self.cells.get(row).cloned().unwrap_or_default();
-        if let Some(head) = RowKey::head_of(row).filter(|head| head != row).and_then(|head| self.cells.get(&head))
+        if let Some(head) = RowKey::head_of(row)
+            .filter(|head| head != row)
+            .and_then(|head| self.cells.get(&head))
             && let Some(hides) = head.hides()
         {
             Arc::make_mut(&mut cell).retain(|version| !hides.contains(version.dot));
@@ -75,30 +86,46 @@ impl Rows {
 
     /// A door without locks: takes in a change of rows, heads before others, and counts their keys anew.
     fn take_in(&mut self, changes: &[(Bytes, RowChange)]) {
-        let (heads, others): (Vec<_>, Vec<_>) = changes.iter().partition(|(row, _)| RowKey::is_head(row));
+        let (heads, others): (Vec<_>, Vec<_>) =
+            changes.iter().partition(|(row, _)| RowKey::is_head(row));
         let mut keys = BTreeSet::new();
         for (row, change) in heads.into_iter().chain(others) {
             let head = RowKey::head_of(row).expect("a row key");
-            let hides = self.cells.get(&head).and_then(|head| head.hides().map(|hides| hides.into_owned()));
+            let hides = self
+                .cells
+                .get(&head)
+                .and_then(|head| head.hides().map(|hides| hides.into_owned()));
             let mut cell = Cell::clone(&self.shown(row));
             let before = cell.clone();
-            cell.apply(&mut self.clock, hides.as_ref().filter(|_| head != *row), change);
+            cell.apply(
+                &mut self.clock,
+                hides.as_ref().filter(|_| head != *row),
+                change,
+            );
             if head == *row && settle::fresh_clears(&before, &cell).next().is_some() {
                 let clear = settle::cleared_by(&before, &cell);
-                for (row, cell) in reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory") {
+                for (row, cell) in
+                    reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory")
+                {
                     match cell.is_empty() {
                         true => self.cells.remove(&row),
                         false => self.cells.insert(row, cell),
                     };
                 }
                 let mut local = settle::recount(&before, &cell);
-                local.hidden = local.hidden.filter(|_| self.rows_of(&head).next().is_some());
+                local.hidden = local
+                    .hidden
+                    .filter(|_| self.rows_of(&head).next().is_some());
                 cell.set_local(Some(Box::new(local)));
             }
             if let Some((tag, _)) = RowKey::split(row) {
                 let index = |cell: &Cell| settle::index_of(&head, tag, row, cell);
-                index(&before).into_iter().for_each(|(row, _)| drop(self.cells.remove(&row)));
-                index(&cell).into_iter().for_each(|(row, cell)| drop(self.cells.insert(row, Arc::new(cell))));
+                index(&before)
+                    .into_iter()
+                    .for_each(|(row, _)| drop(self.cells.remove(&row)));
+                index(&cell)
+                    .into_iter()
+                    .for_each(|(row, cell)| drop(self.cells.insert(row, Arc::new(cell))));
             }
             match cell.is_blank() {
                 true => self.cells.remove(row),
@@ -194,7 +221,10 @@ impl Replica {
             databases: BTreeMap::new(),
             scripts: BTreeMap::new(),
             stamps: Hlc::default(),
-            sealer: Sealer { cluster: ClusterId(1), key: ContextKey::derive(b"harness") },
+            sealer: Sealer {
+                cluster: ClusterId(1),
+                key: ContextKey::derive(b"harness"),
+            },
         }
     }
 
@@ -212,7 +242,9 @@ impl Replica {
     pub fn events_of(&mut self, line: &str) -> Vec<Event> {
         let args = inline::split(line.as_bytes()).expect("balanced quotes");
         let spec = resolve(&args).expect("a command");
-        let Run::Write(run) = spec.run else { return Vec::new() };
+        let Run::Write(run) = spec.run else {
+            return Vec::new();
+        };
         let call = Call { spec, args: &args };
         let events = self.edit(self.session.db, |draft| {
             draft.save();
@@ -235,7 +267,10 @@ impl Replica {
     /// Takes in what changed elsewhere.
     pub fn hear(&mut self, news: &[News]) {
         for (db, row, change) in news.iter().cloned() {
-            self.databases.entry(db).or_default().take_in(&[(row, change)]);
+            self.databases
+                .entry(db)
+                .or_default()
+                .take_in(&[(row, change)]);
         }
     }
 
@@ -260,8 +295,13 @@ impl Replica {
                 let reply = self.edit(self.session.db, |draft| run(&call, draft))?;
                 // Nobody else is there to bring something: its time passes.
                 let waits = spec.waits.filter(|_| self.session.multi.is_none());
-                let waits = waits.is_some_and(|waits| matches!((waits.patience)(&call), Ok(Some(_))));
-                Ok(if waits && reply == Reply::Nil { Reply::NilArray } else { reply })
+                let waits =
+                    waits.is_some_and(|waits| matches!((waits.patience)(&call), Ok(Some(_))));
+                Ok(if waits && reply == Reply::Nil {
+                    Reply::NilArray
+                } else {
+                    reply
+                })
             }
             Run::Cluster(run) => self.sweep(run(&call, &self.session)?),
             Run::Prefix(run) => {
@@ -271,7 +311,9 @@ impl Replica {
             Run::Script(run) => self.script(run(&call)?, args),
             Run::Session(run) => run(&call, &mut self.session, &self.host),
             Run::Node(run) => run(&call, &self.session, &self.host),
-            Run::Container => unreachable!("a container without a subcommand has a wrong number of arguments"),
+            Run::Container => {
+                unreachable!("a container without a subcommand has a wrong number of arguments")
+            }
         }
     }
 
@@ -279,13 +321,24 @@ impl Replica {
     fn sort(&mut self, call: &Call) -> Result<Reply, CommandError> {
         let (sort, db) = (Sort::parse(call)?, self.session.db);
         let (kind, elements) = self.view(db, |view| elements_of(view, call.arg(1)))?;
-        let weights = sort.weighed_by().map(|by| elements.iter().map(|element| self.named(by, element)).collect());
+        let weights = sort.weighed_by().map(|by| {
+            elements
+                .iter()
+                .map(|element| self.named(by, element))
+                .collect()
+        });
         let elements = sort.arrange(kind, elements, weights)?;
-        let pairs = elements.iter().flat_map(|element| sort.gets.iter().map(move |get| (get, element)));
+        let pairs = elements
+            .iter()
+            .flat_map(|element| sort.gets.iter().map(move |get| (get, element)));
         let keys = pairs.filter(|(get, _)| matches!(get, Pattern::Key { .. }));
-        let found: Vec<_> = keys.map(|(get, element)| self.named(get, element)).collect();
+        let found: Vec<_> = keys
+            .map(|(get, element)| self.named(get, element))
+            .collect();
         let shown = sort.show(&elements, found);
-        let Some(target) = &sort.store else { return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil))) };
+        let Some(target) = &sort.store else {
+            return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)));
+        };
         let shown: Vec<Bytes> = shown.into_iter().map(Option::unwrap_or_default).collect();
         self.edit(db, |draft| Ok(list::replace(draft, target, &shown)?))?;
         Ok(Reply::Int(shown.len() as i64))
@@ -297,7 +350,11 @@ impl Replica {
             None => self.call(&["GET".into(), key]),
             Some(field) => self.call(&["HGET".into(), key, field]),
         };
-        if let Reply::Bulk(text) = reply { Some(text) } else { None }
+        if let Reply::Bulk(text) = reply {
+            Some(text)
+        } else {
+            None
+        }
     }
 
     fn rows(&mut self, db: Db) -> &mut Rows {
@@ -306,18 +363,34 @@ impl Replica {
 
     /// Looks at rows of a database.
     pub fn view<T>(&mut self, db: Db, run: impl FnOnce(&mut View) -> T) -> T {
-        let moment = Moment { now: self.now, stamp: self.stamps.last() };
+        let moment = Moment {
+            now: self.now,
+            stamp: self.stamps.last(),
+        };
         let rows = self.databases.entry(db).or_default();
         run(&mut View::new(rows, &self.sealer, db, moment))
     }
 
-    fn edit<T>(&mut self, db: Db, run: impl FnOnce(&mut Draft) -> Result<T, CommandError>) -> Result<T, CommandError> {
+    fn edit<T>(
+        &mut self,
+        db: Db,
+        run: impl FnOnce(&mut Draft) -> Result<T, CommandError>,
+    ) -> Result<T, CommandError> {
         let moment = self.stamps.tick(self.now);
-        let region = Region { db, partition: Partition(0) };
+        let region = Region {
+            db,
+            partition: Partition(0),
+        };
         let rows = self.databases.entry(db).or_default();
         let before = rows.counter;
-        let context =
-            DraftContext { region, partitions: one_partition(), moment, actor: self.actor, counter: before, forgot: 0 };
+        let context = DraftContext {
+            region,
+            partitions: one_partition(),
+            moment,
+            actor: self.actor,
+            counter: before,
+            forgot: 0,
+        };
         let mut draft = Draft::new(rows, &self.sealer, context);
         let answer = run(&mut draft)?;
         let (changed, counter) = draft.finish();
@@ -328,28 +401,44 @@ impl Replica {
         for row in changed {
             let mut twin = Cell::clone(&row.before);
             twin.apply(&mut Clock::new(), None, &row.change());
-            assert_eq!(twin.versions(), row.after.versions(), "a change says what became of its row");
+            assert_eq!(
+                twin.versions(),
+                row.after.versions(),
+                "a change says what became of its row"
+            );
             told.push((row.row.clone(), row.change()));
         }
         rows.take_in(&told);
-        self.untold.extend(told.into_iter().map(|(row, change)| (db, row, change)));
+        self.untold
+            .extend(told.into_iter().map(|(row, change)| (db, row, change)));
         Ok(answer)
     }
 
     fn sweep(&mut self, asked: ClusterCall) -> Result<Reply, CommandError> {
         let db = self.session.db;
         Ok(match asked {
-            ClusterCall::Scan { cursor, pattern, kind, count } => self.scan(cursor, pattern, kind, count),
+            ClusterCall::Scan {
+                cursor,
+                pattern,
+                kind,
+                count,
+            } => self.scan(cursor, pattern, kind, count),
             ClusterCall::Keys(pattern) => {
-                let keys = self.keys(db).into_iter().filter(|(_, key)| fits(&pattern, key));
+                let keys = self
+                    .keys(db)
+                    .into_iter()
+                    .filter(|(_, key)| fits(&pattern, key));
                 Reply::array(keys.map(|(_, key)| Reply::Bulk(key)))
             }
             ClusterCall::DbSize => Reply::Int(self.keys(db).len() as i64),
             ClusterCall::RandomKey => Reply::bulk_or_nil(self.keys(db).pop().map(|(_, key)| key)),
             ClusterCall::Flush(which) => self.flush(which)?,
-            ClusterCall::CopyTo { source, destination, db: to, replace } => {
-                Reply::Int(self.copy(&source, to, &destination, replace)?.into())
-            }
+            ClusterCall::CopyTo {
+                source,
+                destination,
+                db: to,
+                replace,
+            } => Reply::Int(self.copy(&source, to, &destination, replace)?.into()),
             ClusterCall::Move { key, db: to } => {
                 let copied = self.copy(&key, to, &key, false)?;
                 if copied {
@@ -391,7 +480,13 @@ impl Replica {
             args: &args[end..],
             overseer: Arc::new(Nobody),
         };
-        let reply = lua::run(&run, &mut Plain { replica: self, read_only });
+        let reply = lua::run(
+            &run,
+            &mut Plain {
+                replica: self,
+                read_only,
+            },
+        );
         self.session = session;
         Ok(reply)
     }
@@ -404,14 +499,17 @@ impl Replica {
                 self.scripts.insert(program.sha.clone(), program.clone());
                 Reply::Bulk(program.sha)
             }
-            AboutScripts::Exist(shas) => {
-                Reply::array(shas.iter().map(|sha| Reply::Int(self.scripts.contains_key(sha).into())))
-            }
+            AboutScripts::Exist(shas) => Reply::array(
+                shas.iter()
+                    .map(|sha| Reply::Int(self.scripts.contains_key(sha).into())),
+            ),
             AboutScripts::Flush => {
                 self.scripts.clear();
                 Reply::ok()
             }
-            AboutScripts::Kill { .. } => return Err("NOTBUSY No scripts in execution right now.".into()),
+            AboutScripts::Kill { .. } => {
+                return Err("NOTBUSY No scripts in execution right now.".into());
+            }
             AboutScripts::Functions(_) => return Err("ERR functions are kept by a cluster".into()),
         })
     }
@@ -419,7 +517,11 @@ impl Replica {
     /// Token and name of every key that is there, by token.
     fn keys(&mut self, db: Db) -> Vec<(u64, Bytes)> {
         let now = self.now;
-        let heads = self.rows(db).cells.iter().filter(|(row, _)| RowKey::is_head(row));
+        let heads = self
+            .rows(db)
+            .cells
+            .iter()
+            .filter(|(row, _)| RowKey::is_head(row));
         let there = heads.filter(|(_, cell)| kind_of_head(cell, now).is_some());
         let mut keys: Vec<_> = there
             .filter_map(|(row, _)| RowKey::decode(row.clone()).ok())
@@ -429,29 +531,58 @@ impl Replica {
         keys
     }
 
-    fn scan(&mut self, cursor: u64, pattern: Option<Bytes>, kind: Option<Bytes>, count: u64) -> Reply {
-        let mut ahead = self.keys(self.session.db).into_iter().filter(|(token, _)| *token >= cursor).peekable();
+    fn scan(
+        &mut self,
+        cursor: u64,
+        pattern: Option<Bytes>,
+        kind: Option<Bytes>,
+        count: u64,
+    ) -> Reply {
+        let mut ahead = self
+            .keys(self.session.db)
+            .into_iter()
+            .filter(|(token, _)| *token >= cursor)
+            .peekable();
         let page: Vec<_> = ahead.by_ref().take(count as usize).collect();
         let next = ahead.peek().map_or(0, |(token, _)| *token);
         let (db, now) = (self.session.db, self.now);
         let matching = page.into_iter().map(|(_, key)| key).filter(|key| {
-            let head = self.databases.get(&db).and_then(|rows| rows.cells.get(&RowKey::head(db, key)));
-            let is = |kind: &[u8]| head.is_some_and(|head| kind_of_head(head, now) == Kind::named(kind));
-            kind.as_deref().is_none_or(is) && pattern.as_deref().is_none_or(|pattern| fits(pattern, key))
+            let head = self
+                .databases
+                .get(&db)
+                .and_then(|rows| rows.cells.get(&RowKey::head(db, key)));
+            let is =
+                |kind: &[u8]| head.is_some_and(|head| kind_of_head(head, now) == Kind::named(kind));
+            kind.as_deref().is_none_or(is)
+                && pattern.as_deref().is_none_or(|pattern| fits(pattern, key))
         });
-        Reply::array([Reply::bulk(next.to_string()), Reply::array(matching.map(Reply::Bulk))])
+        Reply::array([
+            Reply::bulk(next.to_string()),
+            Reply::array(matching.map(Reply::Bulk)),
+        ])
     }
 
     fn flush(&mut self, which: Option<Db>) -> Result<Reply, CommandError> {
-        let databases: Vec<Db> = which.map_or_else(|| self.databases.keys().copied().collect(), |db| vec![db]);
+        let databases: Vec<Db> =
+            which.map_or_else(|| self.databases.keys().copied().collect(), |db| vec![db]);
         for db in databases {
             let keys = self.keys(db);
-            self.edit(db, |draft| Ok(keys.iter().try_for_each(|(_, key)| draft.remove(key).map(drop))?))?;
+            self.edit(db, |draft| {
+                Ok(keys
+                    .iter()
+                    .try_for_each(|(_, key)| draft.remove(key).map(drop))?)
+            })?;
         }
         Ok(Reply::ok())
     }
 
-    fn copy(&mut self, key: &[u8], to: Db, name: &[u8], replace: bool) -> Result<bool, CommandError> {
+    fn copy(
+        &mut self,
+        key: &[u8],
+        to: Db,
+        name: &[u8],
+        replace: bool,
+    ) -> Result<bool, CommandError> {
         if to.0 >= DATABASES {
             return Err(DB_OUT_OF_RANGE.into());
         }
@@ -498,6 +629,9 @@ fn assert_all_named<'a>(
         let named = |change: &RowChange| {
             change.new.iter().any(|version| version.dot == dot) || change.superseded.contains(&dot)
         };
-        assert!(changes.clone().any(named), "{dot} was given and is in no change");
+        assert!(
+            changes.clone().any(named),
+            "{dot} was given and is in no change"
+        );
     }
 }

@@ -23,13 +23,26 @@ pub fn help(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 
 /// The help of `container`: a line that says how to call it, then two per subcommand, as in Redis HELP last.
 pub fn of(container: &Spec) -> Reply {
-    let opening = format!("{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:", container.name);
-    let others = container.children.iter().filter(|child| child.name != "HELP").flat_map(|child| {
-        let call = format!("{} {}", child.name, child.syntax);
-        [call.trim_end().to_owned(), format!("    {}", child.summary)]
-    });
+    let opening = format!(
+        "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        container.name
+    );
+    let others = container
+        .children
+        .iter()
+        .filter(|child| child.name != "HELP")
+        .flat_map(|child| {
+            let call = format!("{} {}", child.name, child.syntax);
+            [call.trim_end().to_owned(), format!("    {}", child.summary)]
+        });
     let own = ["HELP".to_owned(), "    Print this help.".to_owned()];
-    Reply::array([opening].into_iter().chain(others).chain(own).map(|line| Reply::Simple(line.into())))
+    Reply::array(
+        [opening]
+            .into_iter()
+            .chain(others)
+            .chain(own)
+            .map(|line| Reply::Simple(line.into())),
+    )
 }
 
 #[cfg(test)]
@@ -40,8 +53,15 @@ mod tests {
     #[test]
     fn help_has_two_lines_for_each_subcommand() {
         for container in super::super::all().filter(|spec| !spec.children.is_empty()) {
-            let Reply::Array(lines) = of(container) else { panic!("an array") };
-            assert_eq!(lines.len(), 1 + 2 * container.children.len(), "{}", container.name);
+            let Reply::Array(lines) = of(container) else {
+                panic!("an array")
+            };
+            assert_eq!(
+                lines.len(),
+                1 + 2 * container.children.len(),
+                "{}",
+                container.name
+            );
         }
     }
 
@@ -49,8 +69,14 @@ mod tests {
     fn help_stands_between_redis_header_and_footer() {
         let text = Bench::new().run("SLOWLOG HELP");
         let lines: Vec<&str> = text.split("\r\n").collect();
-        assert_eq!(lines[1], "+SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:");
+        assert_eq!(
+            lines[1],
+            "+SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
+        );
         assert_eq!(lines[2], "+GET [count]");
-        assert_eq!(lines[lines.len() - 3..], ["+HELP", "+    Print this help.", ""]);
+        assert_eq!(
+            lines[lines.len() - 3..],
+            ["+HELP", "+    Print this help.", ""]
+        );
     }
 }

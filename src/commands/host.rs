@@ -162,10 +162,12 @@ impl Pause {
     pub fn holds(&self, spec: &Spec) -> bool {
         let writes = || {
             spec.flags.has(Flags::WRITE)
-                || (spec.container.is_empty() && matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT"))
+                || (spec.container.is_empty()
+                    && matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT"))
         };
         // Another pause waits for the end of one that holds up everything, or would make that longer.
-        let goes_on = spec.group == Group::Connection && (spec.container, spec.name) != ("CLIENT", "PAUSE");
+        let goes_on =
+            spec.group == Group::Connection && (spec.container, spec.name) != ("CLIENT", "PAUSE");
         match self.holds {
             Holds::Writes => !goes_on && writes(),
             Holds::Most => !goes_on,

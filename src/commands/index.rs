@@ -29,9 +29,14 @@ pub(super) fn commands() -> &'static Index {
 impl Index {
     fn of(specs: impl Iterator<Item = &'static Spec> + Clone) -> Index {
         let size = (specs.clone().count() * PLACES).next_power_of_two();
-        let mut index = Index { places: vec![None; size].into(), shift: u64::BITS - size.trailing_zeros() };
+        let mut index = Index {
+            places: vec![None; size].into(),
+            shift: u64::BITS - size.trailing_zeros(),
+        };
         for spec in specs {
-            let free = index.probe(spec.name.as_bytes()).find(|at| index.places.get(*at).is_some_and(Option::is_none));
+            let free = index
+                .probe(spec.name.as_bytes())
+                .find(|at| index.places.get(*at).is_some_and(Option::is_none));
             if let Some(place) = free.and_then(|at| index.places.get_mut(at)) {
                 *place = Some(spec);
             }
@@ -63,7 +68,11 @@ fn hash(name: &[u8]) -> u64 {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     let (first, last) = match (name.first_chunk(), name.last_chunk()) {
         (Some(first), Some(last)) => (u64::from_le_bytes(*first), u64::from_le_bytes(*last)),
-        _ => (name.iter().fold(0, |word, &byte| word << 8 | u64::from(byte)), 0),
+        _ => (
+            name.iter()
+                .fold(0, |word, &byte| word << 8 | u64::from(byte)),
+            0,
+        ),
     };
     let mixed = (first & UPPER) ^ (last & UPPER).rotate_left(29) ^ name.len() as u64;
     mixed.wrapping_mul(ODD)
@@ -74,7 +83,10 @@ fn hash(name: &[u8]) -> u64 {
 pub fn place(spec: &Spec) -> Option<usize> {
     static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();
     let address = |spec: &Spec| std::ptr::from_ref(spec).addr();
-    PLACES.get_or_init(|| everything().map(address).zip(0..).collect()).get(&address(spec)).copied()
+    PLACES
+        .get_or_init(|| everything().map(address).zip(0..).collect())
+        .get(&address(spec))
+        .copied()
 }
 
 /// Addresses differ in their lower bits, all but the last few.
@@ -87,7 +99,9 @@ impl Hasher for Address {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
+        bytes
+            .iter()
+            .for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
     }
 
     fn write_usize(&mut self, address: usize) {
@@ -103,15 +117,40 @@ mod tests {
     fn every_command_is_found_in_any_case_and_nothing_else_is() {
         for spec in all() {
             let name = spec.name.as_bytes();
-            let mixed: Vec<u8> =
-                name.iter().enumerate().map(|(at, b)| if at % 2 == 0 { b.to_ascii_lowercase() } else { *b }).collect();
+            let mixed: Vec<u8> = name
+                .iter()
+                .enumerate()
+                .map(|(at, b)| {
+                    if at % 2 == 0 {
+                        b.to_ascii_lowercase()
+                    } else {
+                        *b
+                    }
+                })
+                .collect();
             for spelt in [name, &name.to_ascii_lowercase(), &mixed] {
-                assert!(commands().find(spelt).is_some_and(|found| found.name == spec.name), "{}", spec.name);
+                assert!(
+                    commands()
+                        .find(spelt)
+                        .is_some_and(|found| found.name == spec.name),
+                    "{}",
+                    spec.name
+                );
             }
             let longer = [name, b"X"].concat();
-            assert!(all().any(|other| other.name.as_bytes() == longer) || commands().find(&longer).is_none());
+            assert!(
+                all().any(|other| other.name.as_bytes() == longer)
+                    || commands().find(&longer).is_none()
+            );
         }
-        for stranger in [&b""[..], b"NO", b"GE", b"\x07\x05\x14", b"g\xe5t", &[b'A'; 4096]] {
+        for stranger in [
+            &b""[..],
+            b"NO",
+            b"GE",
+            b"\x07\x05\x14",
+            b"g\xe5t",
+            &[b'A'; 4096],
+        ] {
             assert!(commands().find(stranger).is_none(), "{stranger:?}");
         }
     }

@@ -19,8 +19,10 @@ pub const REDIS_VERSION: &str = "7.2.4";
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let asked: Vec<String> =
-        call.args[1..].iter().map(|section| String::from_utf8_lossy(section).to_ascii_lowercase()).collect();
+    let asked: Vec<String> = call.args[1..]
+        .iter()
+        .map(|section| String::from_utf8_lossy(section).to_ascii_lowercase())
+        .collect();
     let mut facts = host.facts();
     facts.server.cluster_face = session.face == Face::Cluster;
     Ok(Reply::text(render(&facts, &asked)))
@@ -34,20 +36,76 @@ struct Section {
 }
 
 const SECTIONS: [Section; 14] = [
-    Section { title: "Server", by_default: true, fill: server },
-    Section { title: "Clients", by_default: true, fill: clients },
-    Section { title: "Memory", by_default: true, fill: memory },
-    Section { title: "Persistence", by_default: true, fill: persistence },
-    Section { title: "Stats", by_default: true, fill: stats },
-    Section { title: "Replication", by_default: true, fill: replication },
-    Section { title: "CPU", by_default: true, fill: cpu },
-    Section { title: "Modules", by_default: true, fill: |_, _| {} },
-    Section { title: "Commandstats", by_default: false, fill: command_stats },
-    Section { title: "Errorstats", by_default: true, fill: error_stats },
-    Section { title: "Latencystats", by_default: false, fill: latency_stats },
-    Section { title: "Cluster", by_default: true, fill: cluster },
-    Section { title: "Keyspace", by_default: true, fill: keyspace },
-    Section { title: "Redynamo", by_default: true, fill: own },
+    Section {
+        title: "Server",
+        by_default: true,
+        fill: server,
+    },
+    Section {
+        title: "Clients",
+        by_default: true,
+        fill: clients,
+    },
+    Section {
+        title: "Memory",
+        by_default: true,
+        fill: memory,
+    },
+    Section {
+        title: "Persistence",
+        by_default: true,
+        fill: persistence,
+    },
+    Section {
+        title: "Stats",
+        by_default: true,
+        fill: stats,
+    },
+    Section {
+        title: "Replication",
+        by_default: true,
+        fill: replication,
+    },
+    Section {
+        title: "CPU",
+        by_default: true,
+        fill: cpu,
+    },
+    Section {
+        title: "Modules",
+        by_default: true,
+        fill: |_, _| {},
+    },
+    Section {
+        title: "Commandstats",
+        by_default: false,
+        fill: command_stats,
+    },
+    Section {
+        title: "Errorstats",
+        by_default: true,
+        fill: error_stats,
+    },
+    Section {
+        title: "Latencystats",
+        by_default: false,
+        fill: latency_stats,
+    },
+    Section {
+        title: "Cluster",
+        by_default: true,
+        fill: cluster,
+    },
+    Section {
+        title: "Keyspace",
+        by_default: true,
+        fill: keyspace,
+    },
+    Section {
+        title: "Redynamo",
+        by_default: true,
+        fill: own,
+    },
 ];
 
 impl Section {
@@ -67,7 +125,10 @@ impl Section {
 /// The sections that are asked for, by names in lower case, in Redis' order.
 pub fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
-    for section in SECTIONS.iter().filter(|section| section.is_asked_for(asked)) {
+    for section in SECTIONS
+        .iter()
+        .filter(|section| section.is_asked_for(asked))
+    {
         lines.begin(section.title);
         (section.fill)(facts, &mut lines);
     }
@@ -110,7 +171,14 @@ fn server(facts: &Facts, lines: &mut Lines) {
     lines.add("redis_git_sha1", "00000000");
     lines.add("redis_git_dirty", 0);
     lines.add("redis_build_id", 0);
-    lines.add("redis_mode", if server.cluster_face { "cluster" } else { "standalone" });
+    lines.add(
+        "redis_mode",
+        if server.cluster_face {
+            "cluster"
+        } else {
+            "standalone"
+        },
+    );
     lines.add("os", &server.os);
     lines.add("arch_bits", usize::BITS);
     lines.add("monotonic_clock", "POSIX clock_gettime");
@@ -149,10 +217,16 @@ fn memory(facts: &Facts, lines: &mut Lines) {
     lines.bytes("used_memory_rss", memory.rss);
     lines.bytes("used_memory_peak", memory.peak);
     lines.add("used_memory_peak_perc", percent(memory.used, memory.peak));
-    lines.add("used_memory_overhead", memory.used.saturating_sub(memory.dataset));
+    lines.add(
+        "used_memory_overhead",
+        memory.used.saturating_sub(memory.dataset),
+    );
     lines.add("used_memory_startup", memory.startup);
     lines.add("used_memory_dataset", memory.dataset);
-    lines.add("used_memory_dataset_perc", percent(memory.dataset, memory.used.saturating_sub(memory.startup)));
+    lines.add(
+        "used_memory_dataset_perc",
+        percent(memory.dataset, memory.used.saturating_sub(memory.startup)),
+    );
     lines.add("allocator_allocated", memory.used);
     lines.add("allocator_active", memory.active);
     lines.add("allocator_resident", memory.resident);
@@ -172,19 +246,33 @@ fn memory(facts: &Facts, lines: &mut Lines) {
     // Memory is a cache of what is on disk: no key is ever dropped for want of it.
     lines.add("maxmemory_policy", "noeviction");
     fragmentation(facts, lines);
-    lines.zeros(&["mem_not_counted_for_evict", "mem_replication_backlog", "mem_total_replication_buffers"]);
+    lines.zeros(&[
+        "mem_not_counted_for_evict",
+        "mem_replication_backlog",
+        "mem_total_replication_buffers",
+    ]);
     lines.add("mem_clients_slaves", 0);
     lines.add("mem_clients_normal", memory.clients);
     lines.zeros(&["mem_cluster_links", "mem_aof_buffer"]);
     lines.add("mem_allocator", &memory.allocator);
-    lines.zeros(&["active_defrag_running", "lazyfree_pending_objects", "lazyfreed_objects"]);
+    lines.zeros(&[
+        "active_defrag_running",
+        "lazyfree_pending_objects",
+        "lazyfreed_objects",
+    ]);
 }
 
 fn fragmentation(facts: &Facts, lines: &mut Lines) {
     let memory = &facts.memory;
     let mut pair = |name: &str, unit: &str, more: u64, less: u64| {
-        lines.add(format_args!("{name}_ratio"), format_args!("{:.2}", ratio(more, less)));
-        lines.add(format_args!("{name}_{unit}"), i128::from(more).saturating_sub(i128::from(less)));
+        lines.add(
+            format_args!("{name}_ratio"),
+            format_args!("{:.2}", ratio(more, less)),
+        );
+        lines.add(
+            format_args!("{name}_{unit}"),
+            i128::from(more).saturating_sub(i128::from(less)),
+        );
     };
     pair("allocator_frag", "bytes", memory.active, memory.used);
     pair("allocator_rss", "bytes", memory.resident, memory.active);
@@ -197,7 +285,12 @@ fn persistence(facts: &Facts, lines: &mut Lines) {
     let disk = &facts.persistence;
     let status = if disk.writable { "ok" } else { "err" };
     lines.add("loading", u8::from(disk.loading));
-    lines.zeros(&["async_loading", "current_cow_peak", "current_cow_size", "current_cow_size_age"]);
+    lines.zeros(&[
+        "async_loading",
+        "current_cow_peak",
+        "current_cow_size",
+        "current_cow_size_age",
+    ]);
     lines.add("current_fork_perc", "0.00");
     lines.zeros(&["current_save_keys_processed", "current_save_keys_total"]);
     lines.add("rdb_changes_since_last_save", disk.unsynced_changes);
@@ -206,7 +299,12 @@ fn persistence(facts: &Facts, lines: &mut Lines) {
     lines.add("rdb_last_bgsave_status", status);
     lines.add("rdb_last_bgsave_time_sec", -1);
     lines.add("rdb_current_bgsave_time_sec", -1);
-    lines.zeros(&["rdb_saves", "rdb_last_cow_size", "rdb_last_load_keys_expired", "rdb_last_load_keys_loaded"]);
+    lines.zeros(&[
+        "rdb_saves",
+        "rdb_last_cow_size",
+        "rdb_last_load_keys_expired",
+        "rdb_last_load_keys_loaded",
+    ]);
     lines.add("aof_enabled", 1);
     lines.zeros(&["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);
     lines.add("aof_last_rewrite_time_sec", -1);
@@ -214,7 +312,11 @@ fn persistence(facts: &Facts, lines: &mut Lines) {
     lines.add("aof_last_bgrewrite_status", "ok");
     lines.zeros(&["aof_rewrites", "aof_rewrites_consecutive_failures"]);
     lines.add("aof_last_write_status", status);
-    lines.zeros(&["aof_last_cow_size", "module_fork_in_progress", "module_fork_last_cow_size"]);
+    lines.zeros(&[
+        "aof_last_cow_size",
+        "module_fork_in_progress",
+        "module_fork_last_cow_size",
+    ]);
     lines.add("aof_current_size", disk.disk_bytes);
     lines.add("aof_base_size", disk.disk_bytes);
     lines.add("aof_pending_rewrite", 0);
@@ -232,8 +334,14 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.add("total_net_output_bytes", stats.net_output_bytes);
     lines.add("total_net_repl_input_bytes", stats.peer_input_bytes);
     lines.add("total_net_repl_output_bytes", stats.peer_output_bytes);
-    lines.add("instantaneous_input_kbps", format_args!("{:.2}", stats.input_kbps));
-    lines.add("instantaneous_output_kbps", format_args!("{:.2}", stats.output_kbps));
+    lines.add(
+        "instantaneous_input_kbps",
+        format_args!("{:.2}", stats.input_kbps),
+    );
+    lines.add(
+        "instantaneous_output_kbps",
+        format_args!("{:.2}", stats.output_kbps),
+    );
     lines.add("instantaneous_input_repl_kbps", "0.00");
     lines.add("instantaneous_output_repl_kbps", "0.00");
     lines.add("rejected_connections", stats.rejected_connections);
@@ -246,7 +354,10 @@ fn stats(facts: &Facts, lines: &mut Lines) {
         "evicted_keys",
         "evicted_clients",
     ]);
-    lines.zeros(&["total_eviction_exceeded_time", "current_eviction_exceeded_time"]);
+    lines.zeros(&[
+        "total_eviction_exceeded_time",
+        "current_eviction_exceeded_time",
+    ]);
     lines.add("keyspace_hits", stats.keyspace_hits);
     lines.add("keyspace_misses", stats.keyspace_misses);
     lines.add("pubsub_channels", stats.channels);
@@ -254,18 +365,42 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.add("pubsubshard_channels", stats.shards);
     lines.zeros(&["latest_fork_usec", "total_forks"]);
     lines.add("migrate_cached_sockets", facts.replication.migrate_sockets);
-    lines.zeros(&["slave_expires_tracked_keys", "active_defrag_hits", "active_defrag_misses"]);
-    lines.zeros(&["active_defrag_key_hits", "active_defrag_key_misses", "total_active_defrag_time"]);
-    lines.zeros(&["current_active_defrag_time", "tracking_total_keys", "tracking_total_items"]);
+    lines.zeros(&[
+        "slave_expires_tracked_keys",
+        "active_defrag_hits",
+        "active_defrag_misses",
+    ]);
+    lines.zeros(&[
+        "active_defrag_key_hits",
+        "active_defrag_key_misses",
+        "total_active_defrag_time",
+    ]);
+    lines.zeros(&[
+        "current_active_defrag_time",
+        "tracking_total_keys",
+        "tracking_total_items",
+    ]);
     lines.zeros(&["tracking_total_prefixes", "unexpected_error_replies"]);
     lines.add("total_error_replies", stats.error_replies);
     lines.add("dump_payload_sanitizations", 0);
     lines.add("total_reads_processed", stats.reads);
     lines.add("total_writes_processed", stats.writes);
-    lines.zeros(&["io_threaded_reads_processed", "io_threaded_writes_processed"]);
+    lines.zeros(&[
+        "io_threaded_reads_processed",
+        "io_threaded_writes_processed",
+    ]);
     lines.zeros(&["reply_buffer_shrinks", "reply_buffer_expands"]);
-    for (field, reason) in [("auth", "auth"), ("cmd", "command"), ("key", "key"), ("channel", "channel")] {
-        let count = stats.access_denied.iter().find(|(known, _)| *known == reason).map_or(0, |(_, count)| *count);
+    for (field, reason) in [
+        ("auth", "auth"),
+        ("cmd", "command"),
+        ("key", "key"),
+        ("channel", "channel"),
+    ] {
+        let count = stats
+            .access_denied
+            .iter()
+            .find(|(known, _)| *known == reason)
+            .map_or(0, |(_, count)| *count);
         lines.add(format!("acl_access_denied_{field}"), count);
     }
 }
@@ -275,10 +410,19 @@ fn replication(facts: &Facts, lines: &mut Lines) {
     lines.add("role", "master");
     lines.add("connected_slaves", facts.replication.followers.len());
     for (at, follower) in facts.replication.followers.iter().enumerate() {
-        let FollowerFacts { ip, port, state, lag, .. } = follower;
+        let FollowerFacts {
+            ip,
+            port,
+            state,
+            lag,
+            ..
+        } = follower;
         let offset = facts.replication.offset_of(follower);
         let lag = lag.as_secs();
-        lines.add(format!("slave{at}"), format_args!("ip={ip},port={port},state={state},offset={offset},lag={lag}"));
+        lines.add(
+            format!("slave{at}"),
+            format_args!("ip={ip},port={port},state={state},offset={offset},lag={lag}"),
+        );
     }
     lines.add("master_failover_state", "no-failover");
     lines.add("master_replid", &facts.server.run_id);
@@ -303,7 +447,15 @@ fn cpu(facts: &Facts, lines: &mut Lines) {
 }
 
 fn command_stats(facts: &Facts, lines: &mut Lines) {
-    for CommandFacts { name, calls, usec, rejected, failed, .. } in &facts.commands {
+    for CommandFacts {
+        name,
+        calls,
+        usec,
+        rejected,
+        failed,
+        ..
+    } in &facts.commands
+    {
         let each = ratio_or_zero(*usec, *calls);
         lines.add(
             format_args!("cmdstat_{name}"),
@@ -316,15 +468,24 @@ fn command_stats(facts: &Facts, lines: &mut Lines) {
 
 fn error_stats(facts: &Facts, lines: &mut Lines) {
     for (code, count) in &facts.errors {
-        lines.add(format_args!("errorstat_{code}"), format_args!("count={count}"));
+        lines.add(
+            format_args!("errorstat_{code}"),
+            format_args!("count={count}"),
+        );
     }
 }
 
 fn latency_stats(facts: &Facts, lines: &mut Lines) {
     for command in &facts.commands {
         if let Some(percentiles) = &command.percentiles {
-            let shown: Vec<String> = percentiles.iter().map(|(part, usec)| format!("p{part}={usec:.3}")).collect();
-            lines.add(format_args!("latency_percentiles_usec_{}", command.name), shown.join(","));
+            let shown: Vec<String> = percentiles
+                .iter()
+                .map(|(part, usec)| format!("p{part}={usec:.3}"))
+                .collect();
+            lines.add(
+                format_args!("latency_percentiles_usec_{}", command.name),
+                shown.join(","),
+            );
         }
     }
 }
@@ -333,18 +494,28 @@ fn keyspace(facts: &Facts, lines: &mut Lines) {
     for db in facts.keyspace.iter().filter(|db| db.keys > 0) {
         lines.add(
             format_args!("db{}", db.db.0),
-            format_args!("keys={},expires={},avg_ttl={}", db.keys, db.expires, db.avg_ttl_ms),
+            format_args!(
+                "keys={},expires={},avg_ttl={}",
+                db.keys, db.expires, db.avg_ttl_ms
+            ),
         );
     }
 }
 
 fn own(facts: &Facts, lines: &mut Lines) {
-    facts.own.iter().for_each(|(name, value)| lines.add(name, value));
+    facts
+        .own
+        .iter()
+        .for_each(|(name, value)| lines.add(name, value));
 }
 
 /// `part` of `whole`; 1 when there is no whole, as in a fresh process.
 pub(super) fn ratio(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 1.0 } else { part as f64 / whole as f64 }
+    if whole == 0 {
+        1.0
+    } else {
+        part as f64 / whole as f64
+    }
 }
 
 fn ratio_or_zero(part: u64, whole: u64) -> f64 {
@@ -378,13 +549,33 @@ mod tests {
     use crate::commands::testing::Bench;
 
     fn facts() -> Facts {
-        let get = CommandFacts { name: "get".into(), calls: 4, usec: 10, failed: 1, ..CommandFacts::default() };
-        let percentiles = [("50", 1.0), ("99", 2.5), ("99.9", 3.007)].map(|(part, usec)| (part.to_owned(), usec));
+        let get = CommandFacts {
+            name: "get".into(),
+            calls: 4,
+            usec: 10,
+            failed: 1,
+            ..CommandFacts::default()
+        };
+        let percentiles =
+            [("50", 1.0), ("99", 2.5), ("99.9", 3.007)].map(|(part, usec)| (part.to_owned(), usec));
         Facts {
-            memory: MemoryFacts { used: 1536, limit: 25_276_510_208, ..MemoryFacts::default() },
-            commands: vec![CommandFacts { percentiles: Some(percentiles.to_vec()), ..get }],
+            memory: MemoryFacts {
+                used: 1536,
+                limit: 25_276_510_208,
+                ..MemoryFacts::default()
+            },
+            commands: vec![CommandFacts {
+                percentiles: Some(percentiles.to_vec()),
+                ..get
+            }],
             errors: vec![("WRONGTYPE".into(), 2)],
-            keyspace: vec![KeyspaceFacts { db: Db(3), keys: 7, expires: 2, siblings: 1, avg_ttl_ms: 50 }],
+            keyspace: vec![KeyspaceFacts {
+                db: Db(3),
+                keys: 7,
+                expires: 2,
+                siblings: 1,
+                avg_ttl_ms: 50,
+            }],
             own: vec![("partitions", "256".into())],
             ..Facts::default()
         }
@@ -393,13 +584,22 @@ mod tests {
     fn titles(asked: &[&str]) -> Vec<String> {
         let asked: Vec<String> = asked.iter().map(|word| (*word).to_owned()).collect();
         let text = render(&facts(), &asked);
-        text.lines().filter_map(|line| line.strip_prefix("# ").map(str::to_owned)).collect()
+        text.lines()
+            .filter_map(|line| line.strip_prefix("# ").map(str::to_owned))
+            .collect()
     }
 
     #[test]
     fn sections_are_shown_by_default_by_name_or_all() {
         assert_eq!(titles(&[]), titles(&["default"]));
-        assert_eq!((titles(&[]).len(), titles(&["all"]).len(), titles(&["everything"]).len()), (12, 14, 14));
+        assert_eq!(
+            (
+                titles(&[]).len(),
+                titles(&["all"]).len(),
+                titles(&["everything"]).len()
+            ),
+            (12, 14, 14)
+        );
         assert_eq!(titles(&["keyspace", "server"]), ["Server", "Keyspace"]);
         assert_eq!(titles(&["default", "commandstats"]).len(), 13);
         assert!(titles(&["nosuch"]).is_empty());
@@ -407,9 +607,21 @@ mod tests {
 
     #[test]
     fn sections_are_parted_by_an_empty_line_and_lines_end_in_cr_lf() {
-        let text = render(&facts(), &["modules".into(), "cluster".into(), "keyspace".into(), "redynamo".into()]);
-        let keyspace = "# Keyspace\r\ndb3:keys=7,expires=2,avg_ttl=50\r\n\r\n# Redynamo\r\npartitions:256\r\n";
-        assert_eq!(text, format!("# Modules\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n{keyspace}"));
+        let text = render(
+            &facts(),
+            &[
+                "modules".into(),
+                "cluster".into(),
+                "keyspace".into(),
+                "redynamo".into(),
+            ],
+        );
+        let keyspace =
+            "# Keyspace\r\ndb3:keys=7,expires=2,avg_ttl=50\r\n\r\n# Redynamo\r\npartitions:256\r\n";
+        assert_eq!(
+            text,
+            format!("# Modules\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n{keyspace}")
+        );
     }
 
     #[test]
@@ -439,12 +651,21 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("INFO nosuch", "$0\r\n\r\n");
         bench.run("HELLO 3");
-        bench.check("INFO CLUSTER", "=34\r\ntxt:# Cluster\r\ncluster_enabled:0\r\n\r\n");
+        bench.check(
+            "INFO CLUSTER",
+            "=34\r\ntxt:# Cluster\r\ncluster_enabled:0\r\n\r\n",
+        );
     }
 
     #[test]
     fn sizes_are_printed_as_redis_prints_them() {
-        let cases = [(0, "0B"), (1023, "1023B"), (1024, "1.00K"), (987_912, "964.76K"), (25_276_510_208, "23.54G")];
+        let cases = [
+            (0, "0B"),
+            (1023, "1023B"),
+            (1024, "1.00K"),
+            (987_912, "964.76K"),
+            (25_276_510_208, "23.54G"),
+        ];
         for (bytes, text) in cases {
             assert_eq!(human(bytes), text);
         }

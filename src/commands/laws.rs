@@ -103,45 +103,66 @@ struct World {
 impl World {
     /// All sides have the same elements.
     fn new(family: &Family) -> World {
-        let sides = (1..=SIDES).map(|actor| (Replica::new(actor as u64), BTreeSet::new())).collect();
-        let mut world = World { sides, history: Vec::new() };
+        let sides = (1..=SIDES)
+            .map(|actor| (Replica::new(actor as u64), BTreeSet::new()))
+            .collect();
+        let mut world = World {
+            sides,
+            history: Vec::new(),
+        };
         (0..ELEMENTS).for_each(|element| world.act(family, 0, Deed::Write(0), element));
         (1..SIDES).for_each(|side| world.hear(side, 0, 0));
         world
     }
 
     fn act(&mut self, family: &Family, side: usize, deed: Deed, element: usize) {
-        let Some(line) = (family.line)(element, deed) else { return };
+        let Some(line) = (family.line)(element, deed) else {
+            return;
+        };
         let (replica, heard) = &mut self.sides[side];
         assert!(!replica.run(&line).is_error(), "{line}");
         let element = Some(element).filter(|_| deed != Deed::RemoveAll);
-        self.history.push(Done { element, deed, heard: heard.clone(), news: replica.news() });
+        self.history.push(Done {
+            element,
+            deed,
+            heard: heard.clone(),
+            news: replica.news(),
+        });
         heard.insert(self.history.len() - 1);
     }
 
     /// Has a side hear all that another one has, in another order.
     fn hear(&mut self, side: usize, from: usize, turn: usize) {
-        let mut new: Vec<usize> = self.sides[from].1.difference(&self.sides[side].1).copied().collect();
+        let mut new: Vec<usize> = self.sides[from]
+            .1
+            .difference(&self.sides[side].1)
+            .copied()
+            .collect();
         let turned = turn % new.len().max(1);
         new.rotate_left(turned);
         if turn % 2 == 1 {
             new.reverse();
         }
         let (replica, heard) = &mut self.sides[side];
-        new.iter().for_each(|at| replica.hear(&self.history[*at].news));
+        new.iter()
+            .for_each(|at| replica.hear(&self.history[*at].news));
         heard.extend(new);
     }
 
     /// What an element may say; nothing if it is to be gone.
     fn allowed(&self, element: usize) -> BTreeSet<i32> {
         let of_element = |done: &&Done| done.element.is_none_or(|other| other == element);
-        let ends = |done: &&Done| matches!(done.deed, Deed::Write(_) | Deed::Remove | Deed::RemoveAll);
-        let enders: Vec<&Done> = self.history.iter().filter(of_element).filter(ends).collect();
-        let left = self
+        let ends =
+            |done: &&Done| matches!(done.deed, Deed::Write(_) | Deed::Remove | Deed::RemoveAll);
+        let enders: Vec<&Done> = self
             .history
             .iter()
-            .enumerate()
-            .filter(|(at, done)| of_element(done) && !enders.iter().any(|ender| ender.heard.contains(at)));
+            .filter(of_element)
+            .filter(ends)
+            .collect();
+        let left = self.history.iter().enumerate().filter(|(at, done)| {
+            of_element(done) && !enders.iter().any(|ender| ender.heard.contains(at))
+        });
         let (mut written, mut added) = (BTreeSet::new(), None);
         for (_, done) in left {
             match done.deed {
@@ -153,7 +174,10 @@ impl World {
         if written.is_empty() && added.is_some() {
             written.insert(0);
         }
-        written.into_iter().map(|value| value + added.unwrap_or(0)).collect()
+        written
+            .into_iter()
+            .map(|value| value + added.unwrap_or(0))
+            .collect()
     }
 }
 
@@ -175,11 +199,21 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
     }
     // One hears what it lacks, one all of it once more, and one that had heard nothing all of it backwards.
     let all: Vec<&[News]> = world.history.iter().map(|done| &done.news[..]).collect();
-    let lacks = (0..all.len()).filter(|at| !world.sides[0].1.contains(at)).map(|at| all[at]).collect();
+    let lacks = (0..all.len())
+        .filter(|at| !world.sides[0].1.contains(at))
+        .map(|at| all[at])
+        .collect();
     let ways: [Vec<&[News]>; 3] = [lacks, all.clone(), all.iter().rev().copied().collect()];
     let mut ends: Vec<Replica> = Vec::new();
-    let allowed: Vec<BTreeSet<i32>> = (0..ELEMENTS).map(|element| world.allowed(element)).collect();
-    let mut sides = world.sides.into_iter().map(|(replica, _)| replica).take(2).chain([Replica::new(9)]);
+    let allowed: Vec<BTreeSet<i32>> = (0..ELEMENTS)
+        .map(|element| world.allowed(element))
+        .collect();
+    let mut sides = world
+        .sides
+        .into_iter()
+        .map(|(replica, _)| replica)
+        .take(2)
+        .chain([Replica::new(9)]);
     for way in ways {
         let mut side = sides.next().expect("as many sides as ways");
         way.into_iter().for_each(|news| side.hear(news));
@@ -188,7 +222,12 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
     for (element, allowed) in allowed.iter().enumerate() {
         let siblings = format!("{} e{element}", family.siblings);
         let shown: Vec<Reply> = ends.iter_mut().map(|side| side.run(&siblings)).collect();
-        prop_assert!(shown.iter().all(|one| *one == shown[0]), "e{}: {:?}", element, shown);
+        prop_assert!(
+            shown.iter().all(|one| *one == shown[0]),
+            "e{}: {:?}",
+            element,
+            shown
+        );
         let said = number(&ends[0].run(&format!("{} e{element}", family.get)));
         let right = said.map_or(allowed.is_empty(), |said| allowed.contains(&said));
         prop_assert!(right, "e{} is {:?} and may be {:?}", element, said, allowed);

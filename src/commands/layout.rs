@@ -71,17 +71,24 @@ pub enum OfLayout {
     Transfers,
 }
 
-pub(super) const LAYOUT: Spec =
-    sub("LAYOUT", "[SHOW | PLAN [change] | STAGE change | COMMIT | REVERT]", Run::Node(layout))
-        .doc(
-            "Tells who owns how much; prepares, shows, commits or drops changes of that.",
-            SINCE,
-            "O(N), N the number of partitions",
-        )
-        .arity(-2)
-        .flags(Flags::ADMIN);
+pub(super) const LAYOUT: Spec = sub(
+    "LAYOUT",
+    "[SHOW | PLAN [change] | STAGE change | COMMIT | REVERT]",
+    Run::Node(layout),
+)
+.doc(
+    "Tells who owns how much; prepares, shows, commits or drops changes of that.",
+    SINCE,
+    "O(N), N the number of partitions",
+)
+.arity(-2)
+.flags(Flags::ADMIN);
 pub(super) const TRANSFERS: Spec = sub("TRANSFERS", "", Run::Node(transfers))
-    .doc("Tells how far a change of owners has come, and whom it waits for.", SINCE, "O(N), N the number of partitions")
+    .doc(
+        "Tells how far a change of owners has come, and whom it waits for.",
+        SINCE,
+        "O(N), N the number of partitions",
+    )
     .arity(2);
 
 const fn change(name: &'static str, syntax: &'static str, arity: i16, doc: &'static str) -> Spec {
@@ -91,22 +98,48 @@ const fn change(name: &'static str, syntax: &'static str, arity: i16, doc: &'sta
         .flags(Flags::ADMIN)
 }
 
-pub(super) const JOIN: Spec =
-    change("JOIN", "node [WEIGHT weight] [ZONE zone]", -3, "Has a member own its part of the data.");
-pub(super) const LEAVE: Spec =
-    change("LEAVE", "node", 3, "Has a member give away what it owns, then leave the cluster.");
-pub(super) const DRAIN: Spec = change("DRAIN", "node", 3, "Has a member give away what it owns, and stay.");
-pub(super) const REMOVE: Spec =
-    change("REMOVE", "node", 3, "Removes a member that is away for good. It cannot come back.");
+pub(super) const JOIN: Spec = change(
+    "JOIN",
+    "node [WEIGHT weight] [ZONE zone]",
+    -3,
+    "Has a member own its part of the data.",
+);
+pub(super) const LEAVE: Spec = change(
+    "LEAVE",
+    "node",
+    3,
+    "Has a member give away what it owns, then leave the cluster.",
+);
+pub(super) const DRAIN: Spec = change(
+    "DRAIN",
+    "node",
+    3,
+    "Has a member give away what it owns, and stay.",
+);
+pub(super) const REMOVE: Spec = change(
+    "REMOVE",
+    "node",
+    3,
+    "Removes a member that is away for good. It cannot come back.",
+);
 pub(super) const REPLACE: Spec = change(
     "REPLACE",
     "gone-node node",
     4,
     "Removes a member that is away for good, and gives its place to another one.",
 );
-pub(super) const WEIGHT: Spec = change("WEIGHT", "node weight", 4, "Changes how much of the data a member owns.");
-pub(super) const ZONE: Spec =
-    change("ZONE", "node zone", 4, "Changes the zone of a member: owners are spread over zones.");
+pub(super) const WEIGHT: Spec = change(
+    "WEIGHT",
+    "node weight",
+    4,
+    "Changes how much of the data a member owns.",
+);
+pub(super) const ZONE: Spec = change(
+    "ZONE",
+    "node zone",
+    4,
+    "Changes the zone of a member: owners are spread over zones.",
+);
 pub(super) const REPLICAS: Spec = change(
     "REPLICAS",
     "<replicas | -> [DB db]",
@@ -116,7 +149,11 @@ pub(super) const REPLICAS: Spec = change(
 
 fn layout(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let asked = match rest.next_arg().map(|word| word.to_ascii_uppercase()).as_deref() {
+    let asked = match rest
+        .next_arg()
+        .map(|word| word.to_ascii_uppercase())
+        .as_deref()
+    {
         None | Some(b"SHOW") => OfLayout::Show,
         Some(b"PLAN") => OfLayout::Plan(staged(&mut rest)?),
         Some(b"COMMIT") => OfLayout::Commit,
@@ -161,17 +198,35 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<Change, CommandError> {
             }
         }
         b"WEIGHT" => join(text(rest)?, Some(number(rest, 0, u32::MAX)?), None),
-        b"ZONE" => Ok(Change::Zone { node: text(rest)?, zone: text(rest)? }),
+        b"ZONE" => Ok(Change::Zone {
+            node: text(rest)?,
+            zone: text(rest)?,
+        }),
         b"DRAIN" => join(text(rest)?, Some(0), None),
         b"LEAVE" => Ok(Change::Leave(text(rest)?)),
         b"REMOVE" => Ok(Change::Remove(text(rest)?)),
-        b"REPLACE" => Ok(Change::Replace { gone: text(rest)?, by: text(rest)? }),
+        b"REPLACE" => Ok(Change::Replace {
+            gone: text(rest)?,
+            by: text(rest)?,
+        }),
         b"REPLICAS" => {
             let most = u32::from(crate::ring::layout::MAX_REPLICAS);
-            let replicas = if rest.take("-") { None } else { Some(number(rest, 1, most)? as u8) };
+            let replicas = if rest.take("-") {
+                None
+            } else {
+                Some(number(rest, 1, most)? as u8)
+            };
             // Of 256 that there could be, the last one is the cluster's own.
-            let db = if rest.take("DB") { Some(Db(number(rest, 0, 254)? as u8)) } else { None };
-            if replicas.is_none() && db.is_none() { Err(SYNTAX.into()) } else { Ok(Change::Replicas { replicas, db }) }
+            let db = if rest.take("DB") {
+                Some(Db(number(rest, 0, 254)? as u8))
+            } else {
+                None
+            };
+            if replicas.is_none() && db.is_none() {
+                Err(SYNTAX.into())
+            } else {
+                Ok(Change::Replicas { replicas, db })
+            }
         }
         _ => Err(SYNTAX.into()),
     }
@@ -185,7 +240,9 @@ fn number(rest: &mut Cursor, least: u32, most: u32) -> Result<u32, CommandError>
     let arg: &Bytes = rest.expect()?;
     let number = int(arg).ok().and_then(|number| u32::try_from(number).ok());
     let out = || format!("ERR value is out of range, must be between {least} and {most}").into();
-    number.filter(|number| (least..=most).contains(number)).ok_or_else(out)
+    number
+        .filter(|number| (least..=most).contains(number))
+        .ok_or_else(out)
 }
 
 #[cfg(test)]
@@ -197,21 +254,87 @@ mod tests {
     fn a_change_is_the_same_staged_or_in_one_go() {
         let node = || "n-2".to_owned();
         for (words, change) in [
-            ("JOIN n-2", Change::Join { node: node(), weight: None, zone: None }),
-            ("join n-2 zone east WEIGHT 3", Change::Join { node: node(), weight: Some(3), zone: Some("east".into()) }),
-            ("WEIGHT n-2 0", Change::Join { node: node(), weight: Some(0), zone: None }),
-            ("DRAIN n-2", Change::Join { node: node(), weight: Some(0), zone: None }),
-            ("ZONE n-2 west", Change::Zone { node: node(), zone: "west".into() }),
+            (
+                "JOIN n-2",
+                Change::Join {
+                    node: node(),
+                    weight: None,
+                    zone: None,
+                },
+            ),
+            (
+                "join n-2 zone east WEIGHT 3",
+                Change::Join {
+                    node: node(),
+                    weight: Some(3),
+                    zone: Some("east".into()),
+                },
+            ),
+            (
+                "WEIGHT n-2 0",
+                Change::Join {
+                    node: node(),
+                    weight: Some(0),
+                    zone: None,
+                },
+            ),
+            (
+                "DRAIN n-2",
+                Change::Join {
+                    node: node(),
+                    weight: Some(0),
+                    zone: None,
+                },
+            ),
+            (
+                "ZONE n-2 west",
+                Change::Zone {
+                    node: node(),
+                    zone: "west".into(),
+                },
+            ),
             ("LEAVE n-2", Change::Leave(node())),
             ("REMOVE n-2", Change::Remove(node())),
-            ("REPLACE n-2 n-3", Change::Replace { gone: node(), by: "n-3".into() }),
-            ("REPLICAS 5", Change::Replicas { replicas: Some(5), db: None }),
-            ("REPLICAS 2 DB 5", Change::Replicas { replicas: Some(2), db: Some(Db(5)) }),
-            ("replicas - db 0", Change::Replicas { replicas: None, db: Some(Db(0)) }),
+            (
+                "REPLACE n-2 n-3",
+                Change::Replace {
+                    gone: node(),
+                    by: "n-3".into(),
+                },
+            ),
+            (
+                "REPLICAS 5",
+                Change::Replicas {
+                    replicas: Some(5),
+                    db: None,
+                },
+            ),
+            (
+                "REPLICAS 2 DB 5",
+                Change::Replicas {
+                    replicas: Some(2),
+                    db: Some(Db(5)),
+                },
+            ),
+            (
+                "replicas - db 0",
+                Change::Replicas {
+                    replicas: None,
+                    db: Some(Db(0)),
+                },
+            ),
         ] {
-            for (prefix, commits) in [("DYNAMO LAYOUT STAGE ", false), ("DYNAMO ", true), ("DYNAMO.", true)] {
+            for (prefix, commits) in [
+                ("DYNAMO LAYOUT STAGE ", false),
+                ("DYNAMO ", true),
+                ("DYNAMO.", true),
+            ] {
                 let expected = Asked::Layout(OfLayout::Change(change.clone(), commits));
-                assert_eq!(asked(&format!("{prefix}{words}")), Ok(expected), "{prefix}{words}");
+                assert_eq!(
+                    asked(&format!("{prefix}{words}")),
+                    Ok(expected),
+                    "{prefix}{words}"
+                );
             }
         }
     }
@@ -222,7 +345,10 @@ mod tests {
             ("DYNAMO LAYOUT", OfLayout::Show),
             ("dynamo.layout show", OfLayout::Show),
             ("DYNAMO LAYOUT PLAN", OfLayout::Plan(None)),
-            ("DYNAMO LAYOUT PLAN leave n-2", OfLayout::Plan(Some(Change::Leave("n-2".into())))),
+            (
+                "DYNAMO LAYOUT PLAN leave n-2",
+                OfLayout::Plan(Some(Change::Leave("n-2".into()))),
+            ),
             ("DYNAMO LAYOUT COMMIT", OfLayout::Commit),
             ("DYNAMO.LAYOUT REVERT", OfLayout::Revert),
             ("DYNAMO.TRANSFERS", OfLayout::Transfers),

@@ -13,7 +13,12 @@ pub fn commands_markdown() -> String {
          command, or of this store for its own. `COMMAND DOCS name` tells the same, and redis-cli shows it while you type.\n",
     );
     for group in GROUPS {
-        let rows: Vec<String> = commands().iter().copied().filter(|spec| spec.group == group).flat_map(rows).collect();
+        let rows: Vec<String> = commands()
+            .iter()
+            .copied()
+            .filter(|spec| spec.group == group)
+            .flat_map(rows)
+            .collect();
         if !rows.is_empty() {
             // Writing to a String cannot fail.
             let _ = write!(
@@ -50,12 +55,25 @@ const GROUPS: [Group; 17] = [
 /// A command's row; a container's subcommands each have theirs in the place of its own.
 fn rows(spec: &Spec) -> impl Iterator<Item = String> {
     let own = (!matches!(spec.run, Run::Container)).then(|| row(spec));
-    own.into_iter().chain(spec.children.iter().filter(|child| child.name != "HELP").map(row))
+    own.into_iter().chain(
+        spec.children
+            .iter()
+            .filter(|child| child.name != "HELP")
+            .map(row),
+    )
 }
 
 fn row(spec: &Spec) -> String {
-    let call = [spec.container, spec.name, spec.syntax].join(" ").replace('|', "\\|");
-    format!("| `{}` | {} | {} | {} |\n", call.trim(), spec.summary.replace('|', "\\|"), spec.since, remarks(spec))
+    let call = [spec.container, spec.name, spec.syntax]
+        .join(" ")
+        .replace('|', "\\|");
+    format!(
+        "| `{}` | {} | {} | {} |\n",
+        call.trim(),
+        spec.summary.replace('|', "\\|"),
+        spec.since,
+        remarks(spec)
+    )
 }
 
 fn remarks(spec: &Spec) -> String {
@@ -82,16 +100,26 @@ mod tests {
     #[test]
     fn every_command_has_its_row_under_its_family() {
         let text = commands_markdown();
-        let family = text.split("\n## connection\n").nth(1).and_then(|rest| rest.split("\n## ").next()).unwrap();
+        let family = text
+            .split("\n## connection\n")
+            .nth(1)
+            .and_then(|rest| rest.split("\n## ").next())
+            .unwrap();
         assert!(family.contains(
             "\n| `CLIENT REPLY <ON \\| OFF \\| SKIP>` | Chooses which commands are answered. | 3.2.0 |  |\n"
         ));
         assert!(family.contains("| deprecated since 7.2.0: just closing the connection |\n"));
-        let callable = commands().iter().copied().flat_map(|spec| std::iter::once(spec).chain(spec.children));
-        for spec in callable.filter(|spec| !matches!(spec.run, Run::Container) && spec.name != "HELP") {
+        let callable = commands()
+            .iter()
+            .copied()
+            .flat_map(|spec| std::iter::once(spec).chain(spec.children));
+        for spec in
+            callable.filter(|spec| !matches!(spec.run, Run::Container) && spec.name != "HELP")
+        {
             let name = [spec.container, spec.name].join(" ");
             assert!(
-                text.contains(&format!("| `{} ", name.trim())) || text.contains(&format!("| `{}`", name.trim())),
+                text.contains(&format!("| `{} ", name.trim()))
+                    || text.contains(&format!("| `{}`", name.trim())),
                 "{name}"
             );
         }
@@ -99,7 +127,10 @@ mod tests {
 
     #[test]
     fn rows_are_whole() {
-        for row in commands_markdown().lines().filter(|line| line.starts_with('|')) {
+        for row in commands_markdown()
+            .lines()
+            .filter(|line| line.starts_with('|'))
+        {
             assert_eq!(row.replace("\\|", "").matches('|').count(), 5, "{row}");
         }
     }

@@ -104,7 +104,10 @@ pub fn find(name: &[u8]) -> Option<&'static Spec> {
 
 /// The subcommand of this name, in any case.
 pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
-    container.children.iter().find(|child| child.name.as_bytes().eq_ignore_ascii_case(name))
+    container
+        .children
+        .iter()
+        .find(|child| child.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// What `args` call: a command or subcommand that allows so many arguments.
@@ -113,14 +116,23 @@ pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
 /// Redis' own for an unknown command or subcommand and for a wrong number of arguments.
 pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = lookup(args)?;
-    if spec.allows(args.len()) { Ok(spec) } else { Err(miscounted(spec, args)) }
+    if spec.allows(args.len()) {
+        Ok(spec)
+    } else {
+        Err(miscounted(spec, args))
+    }
 }
 
 /// The same, however many arguments there are.
 pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
-    let spec = args.first().and_then(|name| find(name)).ok_or_else(|| unknown_command(args))?;
+    let spec = args
+        .first()
+        .and_then(|name| find(name))
+        .ok_or_else(|| unknown_command(args))?;
     match args.get(1) {
-        Some(sub) if !spec.children.is_empty() => find_sub(spec, sub).ok_or_else(|| unknown_subcommand(spec.name, sub)),
+        Some(sub) if !spec.children.is_empty() => {
+            find_sub(spec, sub).ok_or_else(|| unknown_subcommand(spec.name, sub))
+        }
         _ => Ok(spec),
     }
 }

@@ -79,7 +79,11 @@ pub enum Scope {
 }
 
 pub(super) const NODES: Spec = sub("NODES", "", Run::Node(nodes))
-    .doc("Lists the members of the cluster as this node sees them, and why.", SINCE, "O(N), N the number of nodes")
+    .doc(
+        "Lists the members of the cluster as this node sees them, and why.",
+        SINCE,
+        "O(N), N the number of nodes",
+    )
     .arity(2);
 pub(super) const HINTS: Spec = sub("HINTS", "", Run::Node(hints))
     .doc(
@@ -178,7 +182,11 @@ fn terms(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let asked = rest.next_arg().map(backup_name).transpose()?.map_or(Asked::Backups, Asked::Backup);
+    let asked = rest
+        .next_arg()
+        .map(backup_name)
+        .transpose()?
+        .map_or(Asked::Backups, Asked::Backup);
     rest.finish()?;
     answer(host, asked)
 }
@@ -193,7 +201,11 @@ fn backups(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let name = backup_name(rest.expect()?)?;
-    let how = if rest.take("ANEW") { Return::Anew } else { Return::AsItWas };
+    let how = if rest.take("ANEW") {
+        Return::Anew
+    } else {
+        Return::AsItWas
+    };
     let partial = rest.take("PARTIAL");
     rest.finish()?;
     answer(host, Asked::Restore(Restore { name, how, partial }))
@@ -208,7 +220,9 @@ pub fn names_backup(name: &[u8]) -> bool {
 fn backup_name(arg: &Bytes) -> Result<String, CommandError> {
     match names_backup(arg) {
         true => Ok(String::from_utf8_lossy(arg).into_owned()),
-        false => Err("ERR a backup's name is up to 64 letters, digits, dots, dashes and underscores".into()),
+        false => Err(
+            "ERR a backup's name is up to 64 letters, digits, dots, dashes and underscores".into(),
+        ),
     }
 }
 
@@ -218,9 +232,18 @@ fn hot(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let count = rest.next_arg().map(|arg| parse_i64(arg).and_then(|count| usize::try_from(count).ok()));
+    let count = rest
+        .next_arg()
+        .map(|arg| parse_i64(arg).and_then(|count| usize::try_from(count).ok()));
     rest.finish()?;
-    answer(host, Asked::Slow(count.unwrap_or(Some(DEFAULT_SLOW)).ok_or("ERR count should be 0 or greater")?))
+    answer(
+        host,
+        Asked::Slow(
+            count
+                .unwrap_or(Some(DEFAULT_SLOW))
+                .ok_or("ERR count should be 0 or greater")?,
+        ),
+    )
 }
 
 pub(super) fn answer(host: &dyn Host, asked: Asked) -> Answer {
@@ -237,7 +260,9 @@ fn scope(arg: &Bytes) -> Scope {
 
 fn partition(arg: &Bytes) -> Result<Partition, CommandError> {
     let number = parse_i64(arg).and_then(|number| u16::try_from(number).ok());
-    number.map(Partition).ok_or("ERR a partition is a number, from 0 to one less than there are".into())
+    number
+        .map(Partition)
+        .ok_or("ERR a partition is a number, from 0 to one less than there are".into())
 }
 
 #[cfg(test)]
@@ -250,7 +275,9 @@ pub(super) mod tests {
     pub(in super::super) fn asked(line: &str) -> Result<Asked, String> {
         let (host, args) = (FakeHost::default(), inline::split(line.as_bytes()).unwrap());
         let spec = super::super::resolve(&args).map_err(|error| format!("{error:?}"))?;
-        let Run::Node(run) = spec.run else { panic!("asked of the node") };
+        let Run::Node(run) = spec.run else {
+            panic!("asked of the node")
+        };
         let session = Session::default();
         run(&Call { spec, args: &args }, &session, &host).map_err(|error| format!("{error:?}"))?;
         Ok(host.asked.lock().unwrap().clone().unwrap())
@@ -259,27 +286,54 @@ pub(super) mod tests {
     #[test]
     fn what_an_operator_types_is_what_the_node_is_asked() {
         let partition = Partition(12);
-        let restore = |how, partial| Asked::Restore(Restore { name: "nightly_1".into(), how, partial });
+        let restore = |how, partial| {
+            Asked::Restore(Restore {
+                name: "nightly_1".into(),
+                how,
+                partial,
+            })
+        };
         for (line, expected) in [
             ("DYNAMO NODES", Asked::Nodes),
             ("dynamo.hints", Asked::Hints),
             ("DYNAMO SYNC", Asked::Sync),
             ("DYNAMO.SYNC partition 12", Asked::SyncOf(partition)),
             ("DYNAMO SYNC NOW", Asked::SyncNow(Scope::All)),
-            ("DYNAMO.SYNC now 12", Asked::SyncNow(Scope::Partition(partition))),
-            ("DYNAMO SYNC NOW n-2", Asked::SyncNow(Scope::Node("n-2".into()))),
-            ("DYNAMO SYNC NOW 0000000000000012", Asked::SyncNow(Scope::Node("0000000000000012".into()))),
+            (
+                "DYNAMO.SYNC now 12",
+                Asked::SyncNow(Scope::Partition(partition)),
+            ),
+            (
+                "DYNAMO SYNC NOW n-2",
+                Asked::SyncNow(Scope::Node("n-2".into())),
+            ),
+            (
+                "DYNAMO SYNC NOW 0000000000000012",
+                Asked::SyncNow(Scope::Node("0000000000000012".into())),
+            ),
             ("DYNAMO.TERMS", Asked::Terms(None)),
             ("DYNAMO.HOT", Asked::Hot),
             ("DYNAMO.SLOW", Asked::Slow(DEFAULT_SLOW)),
             ("DYNAMO SLOW 3", Asked::Slow(3)),
             ("DYNAMO TERMS 12", Asked::Terms(Some(partition))),
             ("DYNAMO.BACKUP", Asked::Backups),
-            ("DYNAMO BACKUP of-2026.12", Asked::Backup("of-2026.12".into())),
+            (
+                "DYNAMO BACKUP of-2026.12",
+                Asked::Backup("of-2026.12".into()),
+            ),
             ("DYNAMO.RESTORE nightly_1", restore(Return::AsItWas, false)),
-            ("DYNAMO RESTORE nightly_1 anew", restore(Return::Anew, false)),
-            ("DYNAMO RESTORE nightly_1 anew partial", restore(Return::Anew, true)),
-            ("DYNAMO.BACKUPS refresh", Asked::BackupList { refresh: true }),
+            (
+                "DYNAMO RESTORE nightly_1 anew",
+                restore(Return::Anew, false),
+            ),
+            (
+                "DYNAMO RESTORE nightly_1 anew partial",
+                restore(Return::Anew, true),
+            ),
+            (
+                "DYNAMO.BACKUPS refresh",
+                Asked::BackupList { refresh: true },
+            ),
         ] {
             assert_eq!(asked(line), Ok(expected), "{line}");
         }
@@ -310,8 +364,11 @@ pub(super) mod tests {
     #[test]
     fn a_node_that_refuses_says_why() {
         let host = FakeHost::default();
-        host.refuses.store(true, std::sync::atomic::Ordering::Relaxed);
-        let refused = answer(&host, Asked::SyncNow(Scope::All)).unwrap_err().into_reply();
+        host.refuses
+            .store(true, std::sync::atomic::Ordering::Relaxed);
+        let refused = answer(&host, Asked::SyncNow(Scope::All))
+            .unwrap_err()
+            .into_reply();
         assert_eq!(refused, Reply::error("ERR not here"));
     }
 }

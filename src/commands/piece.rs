@@ -21,7 +21,11 @@ const MOST_SORTED: u64 = 128;
 const LONGEST: usize = 64;
 
 /// How Redis would keep a collection, as `OBJECT ENCODING` says it; with its elements, in order, if that is in one piece.
-pub fn encoding(look: &mut impl Look, key: &[u8], held: Held) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
+pub fn encoding(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
     let (most, table) = match held.kind {
         Kind::Zset => (MOST_SORTED, "skiplist"),
         _ => (MOST, "hashtable"),
@@ -35,7 +39,8 @@ pub fn encoding(look: &mut impl Look, key: &[u8], held: Held) -> Result<(&'stati
         Ok::<(), Fault>(())
     })?;
     let is_short = |element: &Element| {
-        member_of(element).len() <= LONGEST && (held.kind != Kind::Hash || element.text(now).len() <= LONGEST)
+        member_of(element).len() <= LONGEST
+            && (held.kind != Kind::Hash || element.text(now).len() <= LONGEST)
     };
     let encoding = match held.kind {
         Kind::Set if elements.iter().all(is_integer) => "intset",
@@ -72,7 +77,11 @@ mod tests {
 
     fn words(reply: Reply) -> Vec<String> {
         let text = |reply: Reply| {
-            if let Reply::Bulk(text) = reply { String::from_utf8_lossy(&text).into() } else { String::new() }
+            if let Reply::Bulk(text) = reply {
+                String::from_utf8_lossy(&text).into()
+            } else {
+                String::new()
+            }
         };
         match reply {
             Reply::Array(items) | Reply::Set(items) => items.into_iter().map(text).collect(),
@@ -93,7 +102,10 @@ mod tests {
         other.run("HSET h beta 4");
         other.tell(&mut one);
         for side in [&mut one, &mut other] {
-            assert_eq!(words(side.run("HKEYS h")).last().map(String::as_str), Some("beta"));
+            assert_eq!(
+                words(side.run("HKEYS h")).last().map(String::as_str),
+                Some("beta")
+            );
         }
         assert_eq!(words(one.run("HKEYS h")), words(other.run("HKEYS h")));
     }
@@ -104,6 +116,9 @@ mod tests {
         replica.run("SADD s 30 -5 200 1");
         assert_eq!(words(replica.run("SMEMBERS s")), ["-5", "1", "30", "200"]);
         replica.run("SADD s word");
-        assert_eq!(words(replica.run("SMEMBERS s")), ["30", "-5", "200", "1", "word"]);
+        assert_eq!(
+            words(replica.run("SMEMBERS s")),
+            ["30", "-5", "200", "1", "word"]
+        );
     }
 }

@@ -112,13 +112,19 @@ static SUBCOMMANDS: &[Spec] = &[
     ),
 ];
 
-const SENDS: Flags = Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE).and(Flags::FAST);
+const SENDS: Flags = Flags::PUBSUB
+    .and(Flags::LOADING)
+    .and(Flags::STALE)
+    .and(Flags::FAST);
 const NO_KEY: &[&[&str]] = &[&["not_key"]];
 
 const fn subscribes(name: &'static str, syntax: &'static str, run: Run) -> Spec {
-    Spec::new(name, syntax, Group::PubSub, run)
-        .arity(-1)
-        .flags(Flags::PUBSUB.and(Flags::NOSCRIPT).and(Flags::LOADING).and(Flags::STALE))
+    Spec::new(name, syntax, Group::PubSub, run).arity(-1).flags(
+        Flags::PUBSUB
+            .and(Flags::NOSCRIPT)
+            .and(Flags::LOADING)
+            .and(Flags::STALE),
+    )
 }
 
 const fn sub(
@@ -177,24 +183,40 @@ impl Listening {
             Listening::Numbers { channels, .. } => {
                 let mut sums = vec![0i64; channels.len()];
                 for numbers in answers {
-                    sums.iter_mut().zip(numbers).for_each(|(sum, number)| *sum = sum.saturating_add(int_of(&number)));
+                    sums.iter_mut()
+                        .zip(numbers)
+                        .for_each(|(sum, number)| *sum = sum.saturating_add(int_of(&number)));
                 }
                 let pairs = channels.iter().zip(sums);
-                Reply::array(pairs.flat_map(|(name, sum)| [Reply::Bulk(name.clone()), Reply::Int(sum)]))
+                Reply::array(
+                    pairs.flat_map(|(name, sum)| [Reply::Bulk(name.clone()), Reply::Int(sum)]),
+                )
             }
-            Listening::Channels { .. } => Reply::array(united(answers).into_iter().map(Reply::Bulk)),
+            Listening::Channels { .. } => {
+                Reply::array(united(answers).into_iter().map(Reply::Bulk))
+            }
             Listening::Patterns => Reply::Int(united(answers).len().try_into().unwrap_or(i64::MAX)),
         }
     }
 }
 
 fn united(answers: impl Iterator<Item = Vec<Reply>>) -> std::collections::BTreeSet<Bytes> {
-    let name = |reply| if let Reply::Bulk(name) = reply { Some(name) } else { None };
+    let name = |reply| {
+        if let Reply::Bulk(name) = reply {
+            Some(name)
+        } else {
+            None
+        }
+    };
     answers.flatten().filter_map(name).collect()
 }
 
 fn int_of(reply: &Reply) -> i64 {
-    if let Reply::Int(number) = reply { *number } else { 0 }
+    if let Reply::Int(number) = reply {
+        *number
+    } else {
+        0
+    }
 }
 
 fn publish(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -206,8 +228,14 @@ fn publish_shard(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn send(call: &Call, host: &dyn Host, shard: bool) -> Answer {
-    let news = News { shard, channel: call.arg(1).clone(), message: call.arg(2).clone() };
-    Ok(Reply::Int(host.publish(news).try_into().unwrap_or(i64::MAX)))
+    let news = News {
+        shard,
+        channel: call.arg(1).clone(),
+        message: call.arg(2).clone(),
+    };
+    Ok(Reply::Int(
+        host.publish(news).try_into().unwrap_or(i64::MAX),
+    ))
 }
 
 fn subscribe_channels(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
@@ -241,7 +269,12 @@ fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscrip
         if host.subscribe(session.id, kind, name) {
             session.subscribed.add(kind);
         }
-        replies.push(confirmation(kind.word(), Reply::Bulk(name.clone()), session, kind));
+        replies.push(confirmation(
+            kind.word(),
+            Reply::Bulk(name.clone()),
+            session,
+            kind,
+        ));
     }
     Ok(Reply::Several(replies))
 }
@@ -274,7 +307,11 @@ fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscr
 
 fn confirmation(word: &'static str, name: Reply, session: &Session, kind: Subscription) -> Reply {
     let count = session.subscribed.counted_with(kind);
-    Reply::Push(vec![Reply::bulk_static(word), name, Reply::Int(count.into())])
+    Reply::Push(vec![
+        Reply::bulk_static(word),
+        name,
+        Reply::Int(count.into()),
+    ])
 }
 
 /// Ends all subscriptions of a connection; what it heard until then.
@@ -282,10 +319,16 @@ pub(super) fn leave(session: &mut Session, host: &dyn Host) -> Vec<Reply> {
     if !session.subscribed.any() {
         return Vec::new();
     }
-    for kind in [Subscription::Channel, Subscription::Pattern, Subscription::Shard] {
-        host.subscriptions(session.id, kind).iter().for_each(|name| {
-            host.unsubscribe(session.id, kind, name);
-        });
+    for kind in [
+        Subscription::Channel,
+        Subscription::Pattern,
+        Subscription::Shard,
+    ] {
+        host.subscriptions(session.id, kind)
+            .iter()
+            .for_each(|name| {
+                host.unsubscribe(session.id, kind, name);
+            });
     }
     session.subscribed = Default::default();
     host.messages(session.id)
@@ -301,18 +344,30 @@ fn shard_channels(call: &Call, _: &Session) -> Result<ClusterCall, CommandError>
 
 fn listed(call: &Call, shard: bool) -> Result<ClusterCall, CommandError> {
     match call.args {
-        [_, _] => Ok(ClusterCall::Listening(Listening::Channels { shard, pattern: None })),
-        [_, _, pattern] => Ok(ClusterCall::Listening(Listening::Channels { shard, pattern: Some(pattern.clone()) })),
+        [_, _] => Ok(ClusterCall::Listening(Listening::Channels {
+            shard,
+            pattern: None,
+        })),
+        [_, _, pattern] => Ok(ClusterCall::Listening(Listening::Channels {
+            shard,
+            pattern: Some(pattern.clone()),
+        })),
         _ => Err(super::errors::misused(call)),
     }
 }
 
 fn numbers(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    Ok(ClusterCall::Listening(Listening::Numbers { shard: false, channels: call.args[2..].to_vec() }))
+    Ok(ClusterCall::Listening(Listening::Numbers {
+        shard: false,
+        channels: call.args[2..].to_vec(),
+    }))
 }
 
 fn shard_numbers(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    Ok(ClusterCall::Listening(Listening::Numbers { shard: true, channels: call.args[2..].to_vec() }))
+    Ok(ClusterCall::Listening(Listening::Numbers {
+        shard: true,
+        channels: call.args[2..].to_vec(),
+    }))
 }
 
 fn patterns(_: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -328,15 +383,30 @@ mod tests {
     fn each_name_is_confirmed_with_how_many_there_are_now() {
         let mut bench = Bench::new();
         let confirmed = |word: &str, name: &str, count: u32| {
-            format!("*3\r\n${}\r\n{word}\r\n${}\r\n{name}\r\n:{count}\r\n", word.len(), name.len())
+            format!(
+                "*3\r\n${}\r\n{word}\r\n${}\r\n{name}\r\n:{count}\r\n",
+                word.len(),
+                name.len()
+            )
         };
-        let both = [confirmed("subscribe", "a", 1), confirmed("subscribe", "b", 2)].concat();
+        let both = [
+            confirmed("subscribe", "a", 1),
+            confirmed("subscribe", "b", 2),
+        ]
+        .concat();
         bench.check("SUBSCRIBE a b", &both);
         bench.check("SUBSCRIBE a", &confirmed("subscribe", "a", 2));
         bench.check("PSUBSCRIBE a*", &confirmed("psubscribe", "a*", 3));
         bench.check("SSUBSCRIBE a", &confirmed("ssubscribe", "a", 1));
         bench.check("UNSUBSCRIBE c", &confirmed("unsubscribe", "c", 3));
-        bench.check("UNSUBSCRIBE", &[confirmed("unsubscribe", "a", 2), confirmed("unsubscribe", "b", 1)].concat());
+        bench.check(
+            "UNSUBSCRIBE",
+            &[
+                confirmed("unsubscribe", "a", 2),
+                confirmed("unsubscribe", "b", 1),
+            ]
+            .concat(),
+        );
         bench.check("UNSUBSCRIBE", "*3\r\n$11\r\nunsubscribe\r\n$-1\r\n:1\r\n");
         bench.check("SUNSUBSCRIBE", &confirmed("sunsubscribe", "a", 0));
         bench.check("PUNSUBSCRIBE", &confirmed("punsubscribe", "a*", 0));
@@ -362,13 +432,35 @@ mod tests {
 
     #[test]
     fn what_nodes_answer_is_put_together() {
-        let names = |names: &[&'static str]| Reply::array(names.iter().map(|name| Reply::bulk_static(name)));
-        let channels = Listening::Channels { shard: false, pattern: None };
-        assert_eq!(channels.combine(vec![names(&["b", "a"]), names(&["a", "c"])]), names(&["a", "b", "c"]));
-        assert_eq!(Listening::Patterns.combine(vec![names(&["a*"]), names(&["a*", "b*"])]), Reply::Int(2));
-        let numbers = Listening::Numbers { shard: false, channels: vec!["a".into(), "b".into()] };
+        let names = |names: &[&'static str]| {
+            Reply::array(names.iter().map(|name| Reply::bulk_static(name)))
+        };
+        let channels = Listening::Channels {
+            shard: false,
+            pattern: None,
+        };
+        assert_eq!(
+            channels.combine(vec![names(&["b", "a"]), names(&["a", "c"])]),
+            names(&["a", "b", "c"])
+        );
+        assert_eq!(
+            Listening::Patterns.combine(vec![names(&["a*"]), names(&["a*", "b*"])]),
+            Reply::Int(2)
+        );
+        let numbers = Listening::Numbers {
+            shard: false,
+            channels: vec!["a".into(), "b".into()],
+        };
         let counts = |one, other| Reply::array([Reply::Int(one), Reply::Int(other)]);
-        let sums = [Reply::bulk_static("a"), Reply::Int(4), Reply::bulk_static("b"), Reply::Int(1)];
-        assert_eq!(numbers.combine(vec![counts(1, 0), counts(3, 1)]), Reply::array(sums));
+        let sums = [
+            Reply::bulk_static("a"),
+            Reply::Int(4),
+            Reply::bulk_static("b"),
+            Reply::Int(1),
+        ];
+        assert_eq!(
+            numbers.combine(vec![counts(1, 0), counts(3, 1)]),
+            Reply::array(sums)
+        );
     }
 }

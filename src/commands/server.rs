@@ -113,29 +113,52 @@ static MODULE: &[Spec] = &[
     node("LIST", "", module_list)
         .of("MODULE")
         .arity(2)
-        .doc("Lists modules: none.", "4.0.0", "O(N) where N is the number of loaded modules.")
+        .doc(
+            "Lists modules: none.",
+            "4.0.0",
+            "O(N) where N is the number of loaded modules.",
+        )
         .flags(ADMINS)
         .tips(&["nondeterministic_output_order"]),
     module_refused("LOAD", "path [arg [arg ...]]", -3, "4.0.0"),
-    module_refused("LOADEX", "path [CONFIG name value [CONFIG name value ...]] [ARGS arg [arg ...]]", -3, "7.0.0"),
+    module_refused(
+        "LOADEX",
+        "path [CONFIG name value [CONFIG name value ...]] [ARGS arg [arg ...]]",
+        -3,
+        "7.0.0",
+    ),
     module_refused("UNLOAD", "name", 3, "4.0.0"),
 ];
 
 const ADMINS: Flags = Flags::ADMIN.and(Flags::NOSCRIPT);
 const ANYTIME: Flags = Flags::LOADING.and(Flags::STALE);
 
-const fn node(name: &'static str, syntax: &'static str, run: fn(&Call, &Session, &dyn Host) -> Answer) -> Spec {
+const fn node(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &Session, &dyn Host) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Server, Run::Node(run))
 }
 
-const fn container(name: &'static str, summary: &'static str, since: &'static str, children: &'static [Spec]) -> Spec {
+const fn container(
+    name: &'static str,
+    summary: &'static str,
+    since: &'static str,
+    children: &'static [Spec],
+) -> Spec {
     Spec::new(name, "", Group::Server, Run::Container)
         .arity(-2)
         .doc(summary, since, "Depends on subcommand.")
         .children(children)
 }
 
-const fn module_refused(name: &'static str, syntax: &'static str, arity: i16, since: &'static str) -> Spec {
+const fn module_refused(
+    name: &'static str,
+    syntax: &'static str,
+    arity: i16,
+    since: &'static str,
+) -> Spec {
     node(name, syntax, module)
         .of("MODULE")
         .arity(arity)
@@ -148,7 +171,9 @@ const NOT_A_REPLICA: &str = "ERR this node takes no part in Redis' replication a
 
 fn time(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     let now = host.now_us();
-    Ok(Reply::array([now / 1_000_000, now % 1_000_000].map(|part| Reply::bulk(part.to_string()))))
+    Ok(Reply::array(
+        [now / 1_000_000, now % 1_000_000].map(|part| Reply::bulk(part.to_string())),
+    ))
 }
 
 fn monitor(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
@@ -160,14 +185,28 @@ fn monitor(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 fn role(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     let facts = host.facts().replication;
     let followers = facts.followers.iter().map(|follower| {
-        let words = [follower.ip.clone(), follower.port.to_string(), facts.offset_of(follower).to_string()];
+        let words = [
+            follower.ip.clone(),
+            follower.port.to_string(),
+            facts.offset_of(follower).to_string(),
+        ];
         Reply::array(words.map(Reply::bulk))
     });
-    Ok(Reply::array([Reply::bulk_static("master"), Reply::Int(facts.offset().cast_signed()), Reply::array(followers)]))
+    Ok(Reply::array([
+        Reply::bulk_static("master"),
+        Reply::Int(facts.offset().cast_signed()),
+        Reply::array(followers),
+    ]))
 }
 
 fn last_save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(Reply::Int(host.facts().persistence.last_sync_s.try_into().unwrap_or(i64::MAX)))
+    Ok(Reply::Int(
+        host.facts()
+            .persistence
+            .last_sync_s
+            .try_into()
+            .unwrap_or(i64::MAX),
+    ))
 }
 
 fn save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -184,20 +223,34 @@ fn background_save(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn background_rewrite(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::status("Background append only file rewriting started"))
+    Ok(Reply::status(
+        "Background append only file rewriting started",
+    ))
 }
 
 /// Redis says nothing when it obeys: a client that gets an answer takes the shutdown for failed.
 fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let options = &call.args[1..];
-    let asked = |word: &str| options.iter().any(|option| option.eq_ignore_ascii_case(word.as_bytes()));
-    let is_known = |option: &Bytes| SHUTDOWN.iter().any(|word| option.eq_ignore_ascii_case(word.as_bytes()));
+    let asked = |word: &str| {
+        options
+            .iter()
+            .any(|option| option.eq_ignore_ascii_case(word.as_bytes()))
+    };
+    let is_known = |option: &Bytes| {
+        SHUTDOWN
+            .iter()
+            .any(|word| option.eq_ignore_ascii_case(word.as_bytes()))
+    };
     let contradicts = (asked("ABORT") && options.len() > 1) || (asked("SAVE") && asked("NOSAVE"));
     if contradicts || !options.iter().all(is_known) {
         return Err(SYNTAX.into());
     }
     if asked("ABORT") {
-        return if host.abort_shutdown() { Ok(Reply::ok()) } else { Err("ERR No shutdown in progress.".into()) };
+        return if host.abort_shutdown() {
+            Ok(Reply::ok())
+        } else {
+            Err("ERR No shutdown in progress.".into())
+        };
     }
     host.shutdown(asked("NOW"));
     session.reply_mode = ReplyMode::Off;
@@ -217,20 +270,29 @@ fn module_list(_: &Call, _: &Session, _: &dyn Host) -> Answer {
 }
 
 fn replica_of(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let already = call.arg(1).eq_ignore_ascii_case(b"no") && call.arg(2).eq_ignore_ascii_case(b"one");
-    if already { Ok(Reply::ok()) } else { Err(NOT_A_REPLICA.into()) }
+    let already =
+        call.arg(1).eq_ignore_ascii_case(b"no") && call.arg(2).eq_ignore_ascii_case(b"one");
+    if already {
+        Ok(Reply::ok())
+    } else {
+        Err(NOT_A_REPLICA.into())
+    }
 }
 
 fn failover(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     match call.args {
-        [_, option] if option.eq_ignore_ascii_case(b"abort") => Err("ERR No failover in progress.".into()),
+        [_, option] if option.eq_ignore_ascii_case(b"abort") => {
+            Err("ERR No failover in progress.".into())
+        }
         _ => Err("ERR FAILOVER requires connected replicas.".into()),
     }
 }
 
 fn lolwut(_: &Call, _: &Session, _: &dyn Host) -> Answer {
     const RING: &str = "       . o .\n    o         .\n   .    every    o\n   o    node is  .\n   .   the same  o\n    o         .\n       . o .\n";
-    Ok(Reply::text(format!("{RING}\nRedis ver. {REDIS_VERSION} (redynamo {OWN_VERSION})\n")))
+    Ok(Reply::text(format!(
+        "{RING}\nRedis ver. {REDIS_VERSION} (redynamo {OWN_VERSION})\n"
+    )))
 }
 
 #[cfg(test)]
@@ -258,7 +320,10 @@ mod tests {
         bench.check("BGSAVE", "+Background saving started\r\n");
         bench.check("BGSAVE SCHEDULE", "+Background saving started\r\n");
         bench.check("BGSAVE foo", "-ERR syntax error\r\n");
-        bench.check("BGREWRITEAOF", "+Background append only file rewriting started\r\n");
+        bench.check(
+            "BGREWRITEAOF",
+            "+Background append only file rewriting started\r\n",
+        );
         assert_eq!(bench.host.syncs.load(Relaxed), 3);
     }
 
@@ -271,8 +336,14 @@ mod tests {
         assert!(!bench.host.stopping.load(Relaxed));
         bench.check("SHUTDOWN NOSAVE NOW", "");
         assert!(bench.host.stopping.load(Relaxed) && bench.session.closing);
-        Bench { session: Session { authenticated: true, ..Session::default() }, ..bench }
-            .check("SHUTDOWN ABORT", "+OK\r\n");
+        Bench {
+            session: Session {
+                authenticated: true,
+                ..Session::default()
+            },
+            ..bench
+        }
+        .check("SHUTDOWN ABORT", "+OK\r\n");
     }
 
     #[test]
@@ -280,7 +351,12 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("REPLICAOF no one", "+OK\r\n");
         for command in ["REPLICAOF 10.0.0.1 6379", "SLAVEOF a 1"] {
-            assert!(bench.run(command).starts_with("-ERR this node takes no part in Redis' replication"), "{command}");
+            assert!(
+                bench
+                    .run(command)
+                    .starts_with("-ERR this node takes no part in Redis' replication"),
+                "{command}"
+            );
         }
         bench.check("FAILOVER", "-ERR FAILOVER requires connected replicas.\r\n");
         bench.check("FAILOVER ABORT", "-ERR No failover in progress.\r\n");
@@ -290,7 +366,9 @@ mod tests {
     fn modules_are_refused_in_the_words_that_test_suites_know() {
         let mut bench = Bench::new();
         assert!(
-            bench.run("MODULE LOAD x").starts_with("-ERR MODULE command not allowed. If the enable-module-command")
+            bench
+                .run("MODULE LOAD x")
+                .starts_with("-ERR MODULE command not allowed. If the enable-module-command")
         );
     }
 }

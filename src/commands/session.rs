@@ -39,8 +39,15 @@ pub struct Quorum {
 
 impl Quorum {
     /// Whatever the database is set to.
-    pub const PLAIN: Quorum =
-        Quorum { read: None, write: None, zones: None, strict: None, report: false, trace: false, insists: false };
+    pub const PLAIN: Quorum = Quorum {
+        read: None,
+        write: None,
+        zones: None,
+        strict: None,
+        report: false,
+        trace: false,
+        insists: false,
+    };
 
     /// This one, and where it leaves something open the other.
     pub fn or(self, other: Quorum) -> Quorum {
@@ -272,14 +279,21 @@ impl Session {
 
     /// Back to what it was when it was accepted, but for what the library said of itself, as `RESET` in Redis.
     pub fn reset(&mut self, authenticated: bool) {
-        let fresh =
-            Session::new(self.id, std::mem::take(&mut self.addr), std::mem::take(&mut self.laddr), authenticated);
+        let fresh = Session::new(
+            self.id,
+            std::mem::take(&mut self.addr),
+            std::mem::take(&mut self.laddr),
+            authenticated,
+        );
         *self = Session {
             lib_name: std::mem::take(&mut self.lib_name),
             lib_ver: std::mem::take(&mut self.lib_ver),
             face: self.face,
             tls: self.tls,
-            early: self.early.as_ref().map(|_| (fresh.user.clone(), Credential::Nothing)),
+            early: self
+                .early
+                .as_ref()
+                .map(|_| (fresh.user.clone(), Credential::Nothing)),
             slots_seen: self.slots_seen,
             ..fresh
         };
@@ -302,7 +316,8 @@ impl Session {
     }
 }
 
-const ONLY_LISTENS: &str = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
+const ONLY_LISTENS: &str =
+    "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
 
 fn goes_with_listening(spec: &Spec) -> bool {
     let subscribes = spec.group == Group::PubSub && spec.flags.has(Flags::NOSCRIPT);
@@ -317,15 +332,35 @@ mod tests {
     #[test]
     fn before_auth_only_what_leads_to_it_is_admitted() {
         let session = Session::default();
-        for (name, admitted) in [("auth", true), ("hello", true), ("quit", true), ("reset", true), ("ping", false)] {
-            assert_eq!(session.admits(find(name.as_bytes()).unwrap()).is_ok(), admitted, "{name}");
+        for (name, admitted) in [
+            ("auth", true),
+            ("hello", true),
+            ("quit", true),
+            ("reset", true),
+            ("ping", false),
+        ] {
+            assert_eq!(
+                session.admits(find(name.as_bytes()).unwrap()).is_ok(),
+                admitted,
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn skip_leaves_itself_and_the_next_command_without_a_reply() {
-        let mut session = Session { reply_mode: ReplyMode::SkipNext, ..Session::default() };
-        assert_eq!([session.wants_reply(), session.wants_reply(), session.wants_reply()], [false, false, true]);
+        let mut session = Session {
+            reply_mode: ReplyMode::SkipNext,
+            ..Session::default()
+        };
+        assert_eq!(
+            [
+                session.wants_reply(),
+                session.wants_reply(),
+                session.wants_reply()
+            ],
+            [false, false, true]
+        );
     }
 
     #[test]
@@ -336,8 +371,17 @@ mod tests {
         session.name = "worker".into();
         session.lib_name = "redis-py".into();
         session.reset(false);
-        assert_eq!((session.id, session.addr.as_str(), session.laddr.as_str()), (7, "c:1", "s:2"));
-        assert_eq!((session.db, session.protocol, session.authenticated), (Db(0), Protocol::Resp2, false));
-        assert_eq!((&session.name[..], &session.lib_name[..]), (&b""[..], &b"redis-py"[..]));
+        assert_eq!(
+            (session.id, session.addr.as_str(), session.laddr.as_str()),
+            (7, "c:1", "s:2")
+        );
+        assert_eq!(
+            (session.db, session.protocol, session.authenticated),
+            (Db(0), Protocol::Resp2, false)
+        );
+        assert_eq!(
+            (&session.name[..], &session.lib_name[..]),
+            (&b""[..], &b"redis-py"[..])
+        );
     }
 }

@@ -14,23 +14,37 @@ use crate::resp::Reply;
 pub static TABLE: &[Spec] = &[
     sub("GET", "[count]", get)
         .arity(-2)
-        .doc("Returns the latest slow commands.", "2.2.12", "O(N) where N is the number of entries returned")
+        .doc(
+            "Returns the latest slow commands.",
+            "2.2.12",
+            "O(N) where N is the number of entries returned",
+        )
         .tips(&["request_policy:all_nodes", "nondeterministic_output"]),
     help::spec("SLOWLOG", Group::Server, "6.2.0"),
-    sub("LEN", "", len).doc("Returns how many slow commands are kept.", "2.2.12", "O(1)").tips(&[
-        "request_policy:all_nodes",
-        "response_policy:agg_sum",
-        "nondeterministic_output",
-    ]),
+    sub("LEN", "", len)
+        .doc("Returns how many slow commands are kept.", "2.2.12", "O(1)")
+        .tips(&[
+            "request_policy:all_nodes",
+            "response_policy:agg_sum",
+            "nondeterministic_output",
+        ]),
     sub("RESET", "", reset)
-        .doc("Forgets the slow commands.", "2.2.12", "O(N) where N is the number of entries in the slowlog")
+        .doc(
+            "Forgets the slow commands.",
+            "2.2.12",
+            "O(N) where N is the number of entries in the slowlog",
+        )
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"]),
 ];
 
 /// How many entries are answered unless the client says otherwise.
 const DEFAULT_COUNT: usize = 10;
 
-const fn sub(name: &'static str, syntax: &'static str, run: fn(&Call, &Session, &dyn Host) -> Answer) -> Spec {
+const fn sub(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &Session, &dyn Host) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Server, Run::Node(run))
         .of("SLOWLOG")
         .arity(2)
@@ -47,7 +61,9 @@ fn get(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         },
         _ => return Err(misused(call)),
     };
-    Ok(Reply::array(host.slow_commands(count).into_iter().map(entry)))
+    Ok(Reply::array(
+        host.slow_commands(count).into_iter().map(entry),
+    ))
 }
 
 fn entry(entry: SlowEntry) -> Reply {
@@ -63,7 +79,9 @@ fn entry(entry: SlowEntry) -> Reply {
 }
 
 fn len(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(Reply::Int(host.slow_commands_len().try_into().unwrap_or(i64::MAX)))
+    Ok(Reply::Int(
+        host.slow_commands_len().try_into().unwrap_or(i64::MAX),
+    ))
 }
 
 fn reset(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -89,7 +107,8 @@ mod tests {
             steps: vec![],
         };
         bench.host.slow = vec![slow; 12];
-        let one = "*6\r\n:4\r\n:17\r\n:99\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n$3\r\nc:1\r\n$1\r\nn\r\n";
+        let one =
+            "*6\r\n:4\r\n:17\r\n:99\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n$3\r\nc:1\r\n$1\r\nn\r\n";
         bench.check("SLOWLOG GET 1", &format!("*1\r\n{one}"));
         bench.check("SLOWLOG GET", &format!("*10\r\n{}", one.repeat(10)));
         bench.check("SLOWLOG GET -1", &format!("*12\r\n{}", one.repeat(12)));
@@ -100,9 +119,16 @@ mod tests {
     #[test]
     fn a_wrong_count_is_refused() {
         let mut bench = Bench::new();
-        bench.check("SLOWLOG GET -2", "-ERR count should be greater than or equal to -1\r\n");
-        bench.check("SLOWLOG GET x", "-ERR count should be greater than or equal to -1\r\n");
-        let text = "-ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG HELP.\r\n";
+        bench.check(
+            "SLOWLOG GET -2",
+            "-ERR count should be greater than or equal to -1\r\n",
+        );
+        bench.check(
+            "SLOWLOG GET x",
+            "-ERR count should be greater than or equal to -1\r\n",
+        );
+        let text =
+            "-ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG HELP.\r\n";
         bench.check("SLOWLOG GET 1 2", text);
     }
 }

@@ -301,25 +301,52 @@ pub enum Keys {
 
 impl Keys {
     /// One key, the first argument.
-    pub const FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
+    pub const FIRST: Keys = Keys::Range {
+        first: 1,
+        last: 1,
+        step: 1,
+    };
     /// Their number, then the keys.
-    pub const COUNTED: Keys = Keys::Counted { at: 1, beside: false };
+    pub const COUNTED: Keys = Keys::Counted {
+        at: 1,
+        beside: false,
+    };
     /// All arguments.
-    pub const ALL: Keys = Keys::Range { first: 1, last: -1, step: 1 };
+    pub const ALL: Keys = Keys::Range {
+        first: 1,
+        last: -1,
+        step: 1,
+    };
     /// Every other argument: key value key value.
-    pub const PAIRS: Keys = Keys::Range { first: 1, last: -1, step: 2 };
+    pub const PAIRS: Keys = Keys::Range {
+        first: 1,
+        last: -1,
+        step: 2,
+    };
 
     /// Positions of the keys among `args`.
     pub fn positions(&self, args: &[Bytes]) -> Vec<usize> {
         match *self {
             Keys::None => Vec::new(),
             Keys::Range { first, last, step } => {
-                let last = if last < 0 { args.len().saturating_sub(last.unsigned_abs()) } else { last as usize };
-                (first..=last.min(args.len().saturating_sub(1))).step_by(step).collect()
+                let last = if last < 0 {
+                    args.len().saturating_sub(last.unsigned_abs())
+                } else {
+                    last as usize
+                };
+                (first..=last.min(args.len().saturating_sub(1)))
+                    .step_by(step)
+                    .collect()
             }
             Keys::Counted { at, beside } => {
-                let count = args.get(at).and_then(|arg| parse_i64(arg)).and_then(|count| usize::try_from(count).ok());
-                let end = at.saturating_add(1).saturating_add(count.unwrap_or(0)).min(args.len());
+                let count = args
+                    .get(at)
+                    .and_then(|arg| parse_i64(arg))
+                    .and_then(|count| usize::try_from(count).ok());
+                let end = at
+                    .saturating_add(1)
+                    .saturating_add(count.unwrap_or(0))
+                    .min(args.len());
                 beside.then_some(1).into_iter().chain(at + 1..end).collect()
             }
             Keys::Found(find) => find(args),
@@ -440,7 +467,12 @@ impl Spec {
     }
 
     /// Adds summary, version and complexity.
-    pub const fn doc(mut self, summary: &'static str, since: &'static str, complexity: &'static str) -> Spec {
+    pub const fn doc(
+        mut self,
+        summary: &'static str,
+        since: &'static str,
+        complexity: &'static str,
+    ) -> Spec {
         self.summary = summary;
         self.since = since;
         self.complexity = complexity;
@@ -541,17 +573,30 @@ impl Spec {
     /// `get`, or `client|id` for a subcommand: as in errors, statistics and COMMAND.
     pub fn full_name(&self) -> String {
         let own = self.name.to_lowercase();
-        if self.container.is_empty() { own } else { format!("{}|{own}", self.container.to_lowercase()) }
+        if self.container.is_empty() {
+            own
+        } else {
+            format!("{}|{own}", self.container.to_lowercase())
+        }
     }
 
     /// Whether `count` arguments, name included, are allowed. Keys that come with values must come in whole pairs: so
     /// that half a pair is refused before a command is split.
     pub fn allows(&self, count: usize) -> bool {
         let whole = match self.keys {
-            Keys::Range { first, last: -1, step } => count.saturating_sub(first).is_multiple_of(step),
+            Keys::Range {
+                first,
+                last: -1,
+                step,
+            } => count.saturating_sub(first).is_multiple_of(step),
             _ => true,
         };
         let count = count as i64;
-        whole && if self.arity < 0 { count >= -i64::from(self.arity) } else { count == i64::from(self.arity) }
+        whole
+            && if self.arity < 0 {
+                count >= -i64::from(self.arity)
+            } else {
+                count == i64::from(self.arity)
+            }
     }
 }

@@ -68,7 +68,10 @@ pub struct Argument {
 /// The arguments of a command; an unfinished bracket ends with the text.
 pub fn parse(spec: &Spec) -> Vec<Argument> {
     let mut words = words(spec.syntax).into_iter();
-    let nodes = alternatives(&mut words).into_iter().next().unwrap_or_default();
+    let nodes = alternatives(&mut words)
+        .into_iter()
+        .next()
+        .unwrap_or_default();
     Builder { spec }.sequence(&nodes)
 }
 
@@ -92,7 +95,9 @@ impl Node {
     /// Whether a word of its own comes first, also where all of it may be left out.
     fn has_token(&self) -> bool {
         match self {
-            Node::Optional(all) => all.iter().any(|nodes| nodes.first().is_some_and(Node::has_token)),
+            Node::Optional(all) => all
+                .iter()
+                .any(|nodes| nodes.first().is_some_and(Node::has_token)),
             node => node.token().is_some(),
         }
     }
@@ -150,11 +155,19 @@ impl Builder<'_> {
             rest = after;
             match (first, after) {
                 (Node::Dots, _) => {}
-                (Node::Optional(all), _) if let [body @ .., Node::Dots] = &all[0][..] => self.repeat(body, &mut out),
-                (Node::Optional(all), _) => out.push(Argument { optional: true, ..self.choice(all) }),
+                (Node::Optional(all), _) if let [body @ .., Node::Dots] = &all[0][..] => {
+                    self.repeat(body, &mut out)
+                }
+                (Node::Optional(all), _) => out.push(Argument {
+                    optional: true,
+                    ..self.choice(all)
+                }),
                 (Node::Choice(all), _) => out.push(self.choice(all)),
                 (Node::Word(token), [value, later @ ..]) if is_token(token) && takes(value) => {
-                    out.push(with_token(token, self.sequence(std::slice::from_ref(value))));
+                    out.push(with_token(
+                        token,
+                        self.sequence(std::slice::from_ref(value)),
+                    ));
                     rest = later;
                 }
                 (Node::Word(token), _) if is_token(token) => out.push(pure_token(token)),
@@ -168,29 +181,49 @@ impl Builder<'_> {
     fn repeat(&self, body: &[Node], out: &mut Vec<Argument>) {
         let body = self.sequence(body);
         let before = out.len().saturating_sub(body.len());
-        let same = |one: &Argument, other: &Argument| one.name == other.name && one.kind == other.kind;
-        let repeats = out[before..].iter().zip(&body).all(|(one, other)| same(one, other)) && out.len() >= body.len();
+        let same =
+            |one: &Argument, other: &Argument| one.name == other.name && one.kind == other.kind;
+        let repeats = out[before..]
+            .iter()
+            .zip(&body)
+            .all(|(one, other)| same(one, other))
+            && out.len() >= body.len();
         let optional = !repeats;
         if repeats {
             out.truncate(before);
         }
         let multiple_token = repeats && body.first().is_some_and(|first| first.token.is_some());
-        out.push(Argument { optional, multiple: true, multiple_token, ..together(body) });
+        out.push(Argument {
+            optional,
+            multiple: true,
+            multiple_token,
+            ..together(body)
+        });
     }
 
     /// One of several, or the only one.
     fn choice(&self, all: &[Vec<Node>]) -> Argument {
-        let multiple = all.len() > 1 && all.last().is_some_and(|last| last.last() == Some(&Node::Dots));
-        let mut arguments: Vec<Argument> = all.iter().map(|nodes| self.alternative(nodes)).collect();
+        let multiple = all.len() > 1
+            && all
+                .last()
+                .is_some_and(|last| last.last() == Some(&Node::Dots));
+        let mut arguments: Vec<Argument> =
+            all.iter().map(|nodes| self.alternative(nodes)).collect();
         match arguments.len() {
             1 => arguments.remove(0),
-            _ => Argument { multiple, ..group(Kind::OneOf, arguments) },
+            _ => Argument {
+                multiple,
+                ..group(Kind::OneOf, arguments)
+            },
         }
     }
 
     /// All of an alternative as one argument.
     fn alternative(&self, nodes: &[Node]) -> Argument {
-        let Some((token, values)) = nodes.split_first().and_then(|(first, rest)| Some((first.token()?, rest))) else {
+        let Some((token, values)) = nodes
+            .split_first()
+            .and_then(|(first, rest)| Some((first.token()?, rest)))
+        else {
             return together(self.sequence(nodes));
         };
         if let [values @ .., Node::Optional(all)] = values
@@ -198,7 +231,11 @@ impl Builder<'_> {
             && body == &nodes[..nodes.len() - 1]
         {
             let once = with_token(token, self.sequence(values));
-            return Argument { multiple: true, multiple_token: true, ..once };
+            return Argument {
+                multiple: true,
+                multiple_token: true,
+                ..once
+            };
         }
         match values {
             [] | [Node::Dots] => pure_token(token),
@@ -208,19 +245,25 @@ impl Builder<'_> {
     }
 
     fn value(&self, name: &'static str) -> Argument {
-        Argument { kind: self.kind(name), ..leaf(name) }
+        Argument {
+            kind: self.kind(name),
+            ..leaf(name)
+        }
     }
 
     fn kind(&self, name: &str) -> Kind {
         match name {
-            "key" | "newkey" | "source" | "destination" | "key1" | "key2" | "destkey" | "sourcekey" | "dst" | "src"
+            "key" | "newkey" | "source" | "destination" | "key1" | "key2" | "destkey"
+            | "sourcekey" | "dst" | "src"
                 if !matches!(self.spec.keys, Keys::None) =>
             {
                 Kind::Key
             }
             "increment" if self.spec.name.ends_with("FLOAT") => Kind::Double,
             "longitude" | "latitude" | "radius" | "width" | "height" | "score" => Kind::Double,
-            "min" | "max" if self.spec.name.ends_with("SCORE") || self.spec.name == "ZCOUNT" => Kind::Double,
+            "min" | "max" if self.spec.name.ends_with("SCORE") || self.spec.name == "ZCOUNT" => {
+                Kind::Double
+            }
             "timeout" if matches!(self.spec.group, Group::List | Group::SortedSet) => Kind::Double,
             // They may be scores and members as well.
             "start" | "stop" if self.spec.name == "ZRANGE" => Kind::String,
@@ -303,21 +346,39 @@ fn leaf(name: &str) -> Argument {
 }
 
 fn pure_token(token: &'static str) -> Argument {
-    Argument { kind: Kind::PureToken, token: Some(token), ..leaf(token) }
+    Argument {
+        kind: Kind::PureToken,
+        token: Some(token),
+        ..leaf(token)
+    }
 }
 
 fn with_token(token: &'static str, values: Vec<Argument>) -> Argument {
-    Argument { token: Some(token), ..together(values) }
+    Argument {
+        token: Some(token),
+        ..together(values)
+    }
 }
 
 /// One argument of several.
 fn together(mut arguments: Vec<Argument>) -> Argument {
-    if arguments.len() == 1 { arguments.remove(0) } else { group(Kind::Block, arguments) }
+    if arguments.len() == 1 {
+        arguments.remove(0)
+    } else {
+        group(Kind::Block, arguments)
+    }
 }
 
 fn group(kind: Kind, arguments: Vec<Argument>) -> Argument {
-    let names: Vec<&str> = arguments.iter().map(|argument| argument.name.as_str()).collect();
-    Argument { kind, ..leaf(&names.join("_")) }.with(arguments)
+    let names: Vec<&str> = arguments
+        .iter()
+        .map(|argument| argument.name.as_str())
+        .collect();
+    Argument {
+        kind,
+        ..leaf(&names.join("_"))
+    }
+    .with(arguments)
 }
 
 impl Argument {
@@ -336,8 +397,15 @@ mod tests {
     fn short(arguments: &[Argument]) -> String {
         let one = |argument: &Argument| {
             let mut text = String::new();
-            let marks = [(argument.optional, "?"), (argument.multiple, "*"), (argument.multiple_token, "*")];
-            marks.into_iter().filter(|(set, _)| *set).for_each(|(_, mark)| text.push_str(mark));
+            let marks = [
+                (argument.optional, "?"),
+                (argument.multiple, "*"),
+                (argument.multiple_token, "*"),
+            ];
+            marks
+                .into_iter()
+                .filter(|(set, _)| *set)
+                .for_each(|(_, mark)| text.push_str(mark));
             text.push_str(argument.token.unwrap_or(""));
             text.push_str(&match argument.kind {
                 Kind::PureToken => String::new(),
@@ -362,7 +430,10 @@ mod tests {
         check("[message]", "?:message.s");
         check("<ON | OFF>", "<ON|OFF>");
         check("[username] password", "?:username.s :password.s");
-        check("key seconds [NX | XX | GT | LT]", ":key.k :seconds.i ?<NX|XX|GT|LT>");
+        check(
+            "key seconds [NX | XX | GT | LT]",
+            ":key.k :seconds.i ?<NX|XX|GT|LT>",
+        );
         check(
             "key value [NX | XX] [GET] [EX seconds | PXAT unix-time-milliseconds | KEEPTTL]",
             ":key.k :value.s ?<NX|XX> ?GET ?<EX:seconds.i|PXAT:unix-time-milliseconds.u|KEEPTTL>",
@@ -377,18 +448,27 @@ mod tests {
         check("[section [section ...]]", "?*:section.s");
         check("[ID client-id [client-id ...]]", "?*ID:client-id.i");
         check("[PREFIX prefix [PREFIX prefix ...]]", "?**PREFIX:prefix.s");
-        check("path [CONFIG name value [CONFIG name value ...]]", ":path.s ?**CONFIG(:name.s :value.s)");
+        check(
+            "path [CONFIG name value [CONFIG name value ...]]",
+            ":path.s ?**CONFIG(:name.s :value.s)",
+        );
     }
 
     #[test]
     fn words_take_what_belongs_to_them() {
-        check("R index W name command [arg ...]", "R:index.i W:name.s :command.s ?*:arg.s");
+        check(
+            "R index W name command [arg ...]",
+            "R:index.i W:name.s :command.s ?*:arg.s",
+        );
         check(
             "[protover [AUTH username password] [SETNAME clientname]]",
             "?(:protover.i ?AUTH(:username.s :password.s) ?SETNAME:clientname.s)",
         );
         check("<host port | NO ONE>", "<(:host.s|:port.i)|(NO|ONE)>");
-        check("[TO host port [FORCE]] [ABORT]", "?TO(:host.s :port.i ?FORCE) ?ABORT");
+        check(
+            "[TO host port [FORCE]] [ABORT]",
+            "?TO(:host.s :port.i ?FORCE) ?ABORT",
+        );
         check("[TYPE <NORMAL | PUBSUB>]", "?TYPE<NORMAL|PUBSUB>");
         check(
             "<ip:port | <[ID client-id] | [SKIPME <YES | NO>] ...>>",
@@ -407,7 +487,12 @@ mod tests {
     fn every_declared_syntax_is_whole() {
         for spec in everything() {
             let count = |bracket: char| spec.syntax.matches(bracket).count();
-            assert_eq!((count('['), count('<')), (count(']'), count('>')), "{}", spec.full_name());
+            assert_eq!(
+                (count('['), count('<')),
+                (count(']'), count('>')),
+                "{}",
+                spec.full_name()
+            );
         }
     }
 }

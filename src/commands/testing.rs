@@ -10,7 +10,9 @@ use bytes::{Bytes, BytesMut};
 use redynamo::base::glob;
 use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
 use redynamo::commands::connection::WRONG_PASSWORD;
-use redynamo::commands::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
+use redynamo::commands::facts::{
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
+};
 use redynamo::commands::host::{Host, Pause};
 use redynamo::commands::operate::Asked;
 use redynamo::commands::pubsub::News;
@@ -21,7 +23,10 @@ use redynamo::resp::{Reply, encode};
 
 /// The arguments of a command, parted at spaces.
 pub fn args(command: &str) -> Vec<Bytes> {
-    command.split_whitespace().map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect()
+    command
+        .split_whitespace()
+        .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+        .collect()
 }
 
 /// A node at one moment, which notes what is asked of it.
@@ -75,9 +80,19 @@ impl Host for FakeHost {
     fn denials(&self) -> &DenialLog {
         &self.denials
     }
-    fn authenticate(&self, _: &Call, session: &mut Session, user: &[u8], password: &[u8]) -> Result<(), CommandError> {
+    fn authenticate(
+        &self,
+        _: &Call,
+        session: &mut Session,
+        user: &[u8],
+        password: &[u8],
+    ) -> Result<(), CommandError> {
         let password = Credential::Password(PasswordHash::of(password));
-        if session.log_in(&self.users, user, password) { Ok(()) } else { Err(WRONG_PASSWORD.into()) }
+        if session.log_in(&self.users, user, password) {
+            Ok(())
+        } else {
+            Err(WRONG_PASSWORD.into())
+        }
     }
     fn clients(&self) -> Vec<ClientFacts> {
         self.others.clone()
@@ -89,17 +104,25 @@ impl Host for FakeHost {
         *self.paused.lock().unwrap() = pause;
     }
     fn unblock(&self, client: u64, _: bool) -> bool {
-        self.others.iter().any(|other| other.session.id == client && other.blocked)
+        self.others
+            .iter()
+            .any(|other| other.session.id == client && other.blocked)
     }
     fn subscribe(&self, _: u64, kind: Subscription, name: &Bytes) -> bool {
         self.subscribed.lock().unwrap().insert((kind, name.clone()))
     }
     fn unsubscribe(&self, _: u64, kind: Subscription, name: &Bytes) -> bool {
-        self.subscribed.lock().unwrap().remove(&(kind, name.clone()))
+        self.subscribed
+            .lock()
+            .unwrap()
+            .remove(&(kind, name.clone()))
     }
     fn subscriptions(&self, _: u64, kind: Subscription) -> Vec<Bytes> {
         let all = self.subscribed.lock().unwrap();
-        all.iter().filter(|(of, _)| *of == kind).map(|(_, name)| name.clone()).collect()
+        all.iter()
+            .filter(|(of, _)| *of == kind)
+            .map(|(_, name)| name.clone())
+            .collect()
     }
     fn monitor(&self, client: u64, on: bool) {
         *self.monitor.lock().unwrap() = Some(client).filter(|_| on);
@@ -111,12 +134,23 @@ impl Host for FakeHost {
         0
     }
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {
-        let all = [("maxmemory", "0"), ("maxclients", "10000"), ("port", "6379")];
+        let all = [
+            ("maxmemory", "0"),
+            ("maxclients", "10000"),
+            ("port", "6379"),
+        ];
         if *patterns == ["enable-debug-command"] {
             return vec![("enable-debug-command".into(), self.debug.into())];
         }
-        let named = |name: &str| patterns.iter().any(|pattern| glob::matches(pattern, name.as_bytes()));
-        all.into_iter().filter(|(name, _)| named(name)).map(|(name, value)| (name.into(), value.into())).collect()
+        let named = |name: &str| {
+            patterns
+                .iter()
+                .any(|pattern| glob::matches(pattern, name.as_bytes()))
+        };
+        all.into_iter()
+            .filter(|(name, _)| named(name))
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
     }
     fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         match pairs.iter().find(|(name, _)| name != "maxmemory") {
@@ -187,12 +221,18 @@ pub struct Bench {
 
 impl Bench {
     pub fn new() -> Bench {
-        Bench { host: FakeHost::default(), session: session(true) }
+        Bench {
+            host: FakeHost::default(),
+            session: session(true),
+        }
     }
 
     pub fn with_password(password: &'static str) -> Bench {
         Bench {
-            host: FakeHost { users: Users::new(0, Some(PasswordHash::of(password.as_bytes()))), ..FakeHost::default() },
+            host: FakeHost {
+                users: Users::new(0, Some(PasswordHash::of(password.as_bytes()))),
+                ..FakeHost::default()
+            },
             session: session(false),
         }
     }
@@ -207,7 +247,10 @@ impl Bench {
     }
 
     pub fn check_args(&mut self, args: &[&str], expected: &str) {
-        let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+        let args: Vec<Bytes> = args
+            .iter()
+            .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+            .collect();
         assert_eq!(self.run_args(&args), expected, "{args:?}");
     }
 
@@ -238,5 +281,10 @@ impl Bench {
 }
 
 fn session(authenticated: bool) -> Session {
-    Session::new(5, "127.0.0.1:50000".into(), "127.0.0.1:6379".into(), authenticated)
+    Session::new(
+        5,
+        "127.0.0.1:50000".into(),
+        "127.0.0.1:6379".into(),
+        authenticated,
+    )
 }

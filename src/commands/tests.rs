@@ -11,13 +11,23 @@ use crate::resp::Reply;
 /// A reply as a person reads it: statuses and errors as they are, `(3)` for integers, `nil`, lists in brackets.
 fn shown(reply: &Reply) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    let list = |items: &[Reply]| format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(" "));
+    let list = |items: &[Reply]| {
+        format!(
+            "[{}]",
+            items.iter().map(shown).collect::<Vec<_>>().join(" ")
+        )
+    };
     match reply {
         Reply::Simple(bytes) | Reply::Bulk(bytes) | Reply::Error(bytes) => text(bytes),
         Reply::Int(value) => format!("({value})"),
         Reply::Nil => "nil".into(),
         Reply::Array(items) => list(items),
-        Reply::Map(pairs) => list(&pairs.iter().flat_map(|(k, v)| [k.clone(), v.clone()]).collect::<Vec<_>>()),
+        Reply::Map(pairs) => list(
+            &pairs
+                .iter()
+                .flat_map(|(k, v)| [k.clone(), v.clone()])
+                .collect::<Vec<_>>(),
+        ),
         other => format!("{other:?}"),
     }
 }
@@ -31,7 +41,9 @@ fn check(replica: &mut Replica, line: &str, expected: &str) {
 #[track_caller]
 pub(super) fn check_all(script: &[(&str, &str)]) {
     let mut replica = Replica::new(1);
-    script.iter().for_each(|(line, expected)| check(&mut replica, line, expected));
+    script
+        .iter()
+        .for_each(|(line, expected)| check(&mut replica, line, expected));
 }
 
 /// Two replicas that have heard of each other's writes.
@@ -50,13 +62,22 @@ fn meet(one: &mut Replica, other: &mut Replica, key: &str) {
 
 /// Each named field of every sibling in a reply of DYNAMO GET.
 fn siblings(reply: &Reply, field: &str) -> Vec<String> {
-    let Some(Reply::Array(all)) = field_of(reply, "siblings") else { panic!("{reply:?}") };
-    all.iter().map(|sibling| shown(field_of(sibling, field).expect("a field"))).collect()
+    let Some(Reply::Array(all)) = field_of(reply, "siblings") else {
+        panic!("{reply:?}")
+    };
+    all.iter()
+        .map(|sibling| shown(field_of(sibling, field).expect("a field")))
+        .collect()
 }
 
 fn field_of<'a>(reply: &'a Reply, field: &str) -> Option<&'a Reply> {
-    let Reply::Map(pairs) = reply else { return None };
-    pairs.iter().find(|(name, _)| shown(name) == field).map(|(_, value)| value)
+    let Reply::Map(pairs) = reply else {
+        return None;
+    };
+    pairs
+        .iter()
+        .find(|(name, _)| shown(name) == field)
+        .map(|(_, value)| value)
 }
 
 fn context(replica: &mut Replica, key: &str) -> String {
@@ -88,8 +109,14 @@ fn an_error_changes_nothing() {
     let mut replica = Replica::new(1);
     check(&mut replica, "SET k word", "OK");
     let before = (replica.cell("k"), replica.clock());
-    for line in ["INCR k", "SET k v EX 0", "SET k v NX XX", "SETRANGE k -1 x", "DYNAMO PUT k 00 v", "EXPIRE k 1 GT LT"]
-    {
+    for line in [
+        "INCR k",
+        "SET k v EX 0",
+        "SET k v NX XX",
+        "SETRANGE k -1 x",
+        "DYNAMO PUT k 00 v",
+        "EXPIRE k 1 GT LT",
+    ] {
         assert!(replica.run(line).is_error(), "{line}");
     }
     assert_eq!((replica.cell("k"), replica.clock()), before);
@@ -164,8 +191,14 @@ fn a_put_without_context_adds_a_sibling_and_a_delete_takes_only_what_was_seen() 
     let seen = context(&mut replica, "k");
     check(&mut replica, "DYNAMO PUT k - b EX 10", "OK");
     check(&mut replica, "DYNAMO.PUT k '' c", "OK");
-    assert_eq!(siblings(&replica.run("DYNAMO GET k"), "value"), ["c", "b", "a"]);
-    assert_eq!(siblings(&replica.run("DYNAMO GET k"), "expires"), ["(-1)", "(1010000)", "(-1)"]);
+    assert_eq!(
+        siblings(&replica.run("DYNAMO GET k"), "value"),
+        ["c", "b", "a"]
+    );
+    assert_eq!(
+        siblings(&replica.run("DYNAMO GET k"), "expires"),
+        ["(-1)", "(1010000)", "(-1)"]
+    );
     check(&mut replica, &format!("DYNAMO DEL k {seen}"), "(2)");
     check(&mut replica, &format!("DYNAMO DEL k {seen}"), "(2)");
     check(&mut replica, "DYNAMO DEL k -", "(2)");
@@ -184,8 +217,16 @@ fn a_context_of_another_key_or_none_of_ours_is_refused() {
         &format!("DYNAMO PUT k {foreign} v"),
         "ERR invalid context: context was not given for this key",
     );
-    check(&mut replica, &format!("DYNAMO DEL k {foreign}"), "ERR invalid context: context was not given for this key");
-    check(&mut replica, "DYNAMO PUT k zz v", "ERR invalid context: malformed context");
+    check(
+        &mut replica,
+        &format!("DYNAMO DEL k {foreign}"),
+        "ERR invalid context: context was not given for this key",
+    );
+    check(
+        &mut replica,
+        "DYNAMO PUT k zz v",
+        "ERR invalid context: malformed context",
+    );
     check(&mut replica, "GET k", "a");
 }
 
@@ -196,7 +237,10 @@ fn a_client_may_not_leave_more_siblings_than_the_limit() {
         check(&mut replica, "DYNAMO PUT k - v", "OK");
     }
     assert!(shown(&replica.run("DYNAMO PUT k - v")).starts_with("ERR too many siblings"));
-    assert_eq!(siblings(&replica.run("DYNAMO GET k"), "value").len(), crate::base::limits::MAX_SIBLINGS);
+    assert_eq!(
+        siblings(&replica.run("DYNAMO GET k"), "value").len(),
+        crate::base::limits::MAX_SIBLINGS
+    );
     let seen = context(&mut replica, "k");
     check(&mut replica, &format!("DYNAMO PUT k {seen} v"), "OK");
     assert_eq!(siblings(&replica.run("DYNAMO GET k"), "value"), ["v"]);
@@ -236,7 +280,10 @@ fn a_delete_takes_what_it_saw_and_no_more() {
     one.run("INCRBY k 5");
     meet(&mut one, &mut other, "k");
     check(&mut one, "DEL k", "(1)");
-    assert!(one.cell("k").is_empty(), "no one else extends its own run: nothing is left");
+    assert!(
+        one.cell("k").is_empty(),
+        "no one else extends its own run: nothing is left"
+    );
     check(&mut one, "EXISTS k", "(0)");
     check(&mut other, "INCR k", "(6)");
     meet(&mut one, &mut other, "k");
@@ -315,13 +362,22 @@ fn dynamo_get_shows_counter_runs_and_an_absent_key_has_a_context_too() {
     replica.run("INCRBY k 4");
     let reply = replica.run("DYNAMO GET k");
     assert_eq!(shown(field_of(&reply, "value").unwrap()), "5");
-    let Some(Reply::Array(runs)) = field_of(&reply, "runs") else { panic!("{reply:?}") };
+    let Some(Reply::Array(runs)) = field_of(&reply, "runs") else {
+        panic!("{reply:?}")
+    };
     assert_eq!(shown(field_of(&runs[0], "sum").unwrap()), "4");
-    assert_eq!(shown(field_of(&runs[0], "actor").unwrap()), "0000000000000007");
+    assert_eq!(
+        shown(field_of(&runs[0], "actor").unwrap()),
+        "0000000000000007"
+    );
     let absent = replica.run("DYNAMO GET nothing");
     assert_eq!(shown(field_of(&absent, "value").unwrap()), "nil");
     let context = context(&mut replica, "nothing");
-    check(&mut replica, &format!("DYNAMO PUT nothing {context} v"), "OK");
+    check(
+        &mut replica,
+        &format!("DYNAMO PUT nothing {context} v"),
+        "OK",
+    );
 }
 
 #[test]
@@ -339,17 +395,32 @@ fn a_command_with_its_own_quorum_keeps_its_keys() {
             Ok(spec) => spec.keys.positions(&args),
             Err(_) => Vec::new(),
         };
-        let found: Vec<_> = positions.iter().map(|at| String::from_utf8_lossy(&args[*at]).into_owned()).collect();
+        let found: Vec<_> = positions
+            .iter()
+            .map(|at| String::from_utf8_lossy(&args[*at]).into_owned())
+            .collect();
         assert_eq!(found, keys, "{line}");
     }
     check_all(&[
         ("DYNAMO WITH W 2 SET k v", "OK"),
         ("DYNAMO WITH R 1 W 2 GET k", "v"),
-        ("DYNAMO WITH R 0 GET k", "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own"),
-        ("DYNAMO WITH R 256 GET k", "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own"),
+        (
+            "DYNAMO WITH R 0 GET k",
+            "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own",
+        ),
+        (
+            "DYNAMO WITH R 256 GET k",
+            "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own",
+        ),
         ("DYNAMO WITH R 1", "ERR DYNAMO WITH needs a command"),
-        ("DYNAMO WITH DYNAMO.WITH GET k", "ERR DYNAMO WITH and DYNAMO TRACE cannot be nested"),
-        ("DYNAMO WITH GET", "ERR wrong number of arguments for 'get' command"),
+        (
+            "DYNAMO WITH DYNAMO.WITH GET k",
+            "ERR DYNAMO WITH and DYNAMO TRACE cannot be nested",
+        ),
+        (
+            "DYNAMO WITH GET",
+            "ERR wrong number of arguments for 'get' command",
+        ),
     ]);
 }
 
@@ -365,8 +436,14 @@ fn a_prefix_piled_upon_prefixes_costs_no_stack() {
 #[test]
 fn pairs_are_whole_before_a_command_is_split() {
     check_all(&[
-        ("MSET a 1 b", "ERR wrong number of arguments for 'mset' command"),
-        ("MSETNX a 1 b", "ERR wrong number of arguments for 'msetnx' command"),
+        (
+            "MSET a 1 b",
+            "ERR wrong number of arguments for 'mset' command",
+        ),
+        (
+            "MSETNX a 1 b",
+            "ERR wrong number of arguments for 'msetnx' command",
+        ),
         ("EXISTS a b", "(0)"),
     ]);
 }
@@ -380,8 +457,19 @@ fn names_are_upper_case_and_unique() {
         assert!(seen.insert(name.clone()), "{name} is declared twice");
     }
     for container in all() {
-        assert!(container.children.iter().all(|child| child.container == container.name), "{}", container.name);
-        assert!(!matches!(container.run, Run::Container) || !container.children.is_empty(), "{}", container.name);
+        assert!(
+            container
+                .children
+                .iter()
+                .all(|child| child.container == container.name),
+            "{}",
+            container.name
+        );
+        assert!(
+            !matches!(container.run, Run::Container) || !container.children.is_empty(),
+            "{}",
+            container.name
+        );
     }
 }
 
@@ -389,13 +477,24 @@ fn names_are_upper_case_and_unique() {
 fn summaries_are_sentences() {
     for spec in everything() {
         let name = spec.full_name();
-        assert!(spec.summary.ends_with('.') && spec.summary.starts_with(char::is_uppercase), "{name}");
         assert!(
-            spec.summary.len() < 120
-                && spec.complexity.is_empty() == ["lolwut", "monitor", "psync", "sync"].contains(&&name[..]),
+            spec.summary.ends_with('.') && spec.summary.starts_with(char::is_uppercase),
             "{name}"
         );
-        assert_eq!(spec.since.split('.').filter(|part| part.parse::<u8>().is_ok()).count(), 3, "{name}");
+        assert!(
+            spec.summary.len() < 120
+                && spec.complexity.is_empty()
+                    == ["lolwut", "monitor", "psync", "sync"].contains(&&name[..]),
+            "{name}"
+        );
+        assert_eq!(
+            spec.since
+                .split('.')
+                .filter(|part| part.parse::<u8>().is_ok())
+                .count(),
+            3,
+            "{name}"
+        );
     }
 }
 
@@ -404,24 +503,44 @@ fn extent(argument: &Argument) -> (usize, bool) {
     let parts: Vec<(usize, bool)> = argument.arguments.iter().map(extent).collect();
     let least = parts.iter().map(|(least, _)| *least);
     let (words, open) = match argument.kind {
-        Kind::OneOf => (least.clone().min().unwrap_or(0).max(1), least.clone().max() > least.min()),
+        Kind::OneOf => (
+            least.clone().min().unwrap_or(0).max(1),
+            least.clone().max() > least.min(),
+        ),
         Kind::Block => (least.sum(), false),
         Kind::PureToken => (0, false),
         _ => (1, false),
     };
-    let open = open || argument.optional || argument.multiple || parts.iter().any(|(_, open)| *open);
-    (if argument.optional { 0 } else { words + usize::from(argument.token.is_some()) }, open)
+    let open =
+        open || argument.optional || argument.multiple || parts.iter().any(|(_, open)| *open);
+    (
+        if argument.optional {
+            0
+        } else {
+            words + usize::from(argument.token.is_some())
+        },
+        open,
+    )
 }
 
 #[test]
 fn arity_follows_from_the_syntax() {
     // Redis lets these have arguments that it does not look at.
     let lax = ["quit", "psync", "replconf"];
-    for spec in everything().filter(|spec| spec.children.is_empty() && !lax.contains(&spec.full_name().as_str())) {
+    for spec in everything()
+        .filter(|spec| spec.children.is_empty() && !lax.contains(&spec.full_name().as_str()))
+    {
         let extents: Vec<_> = parse(spec).iter().map(extent).collect();
-        let least = 1 + usize::from(!spec.container.is_empty()) + extents.iter().map(|(least, _)| least).sum::<usize>();
+        let least = 1
+            + usize::from(!spec.container.is_empty())
+            + extents.iter().map(|(least, _)| least).sum::<usize>();
         let open = extents.iter().any(|(_, open)| *open);
-        assert_eq!(spec.arity, if open { -1 } else { 1 } * least as i16, "{}", spec.full_name());
+        assert_eq!(
+            spec.arity,
+            if open { -1 } else { 1 } * least as i16,
+            "{}",
+            spec.full_name()
+        );
     }
 }
 
@@ -448,7 +567,10 @@ fn keys_stand_where_arguments_must() {
 #[test]
 fn flags_agree_with_how_a_command_runs() {
     for spec in everything() {
-        let (writes, reads) = (spec.flags.has(Flags::WRITE), spec.flags.has(Flags::READONLY));
+        let (writes, reads) = (
+            spec.flags.has(Flags::WRITE),
+            spec.flags.has(Flags::READONLY),
+        );
         assert!(!(writes && reads), "{}", spec.full_name());
         match spec.run {
             Run::Read(_) => assert!(reads, "{}", spec.full_name()),
@@ -462,6 +584,10 @@ fn flags_agree_with_how_a_command_runs() {
 fn whoever_finds_a_command_finds_the_same_declaration() {
     for spec in super::everything() {
         let found = super::by_full_name(spec.full_name().as_bytes()).unwrap();
-        assert!(std::ptr::eq(found, spec), "{}: statistics know a command by its address", spec.full_name());
+        assert!(
+            std::ptr::eq(found, spec),
+            "{}: statistics know a command by its address",
+            spec.full_name()
+        );
     }
 }

@@ -48,7 +48,8 @@ impl Patience {
 
     /// A timeout in milliseconds; 0 is for ever.
     pub fn milliseconds(arg: &[u8]) -> Result<Patience, CommandError> {
-        let ms = crate::base::num::parse_i64(arg).ok_or("ERR timeout is not an integer or out of range")?;
+        let ms = crate::base::num::parse_i64(arg)
+            .ok_or("ERR timeout is not an integer or out of range")?;
         Patience::of(ms as f64)
     }
 
@@ -70,8 +71,12 @@ pub fn with_arguments(
     range: std::ops::Range<usize>,
     instead: impl IntoIterator<Item = Bytes>,
 ) -> Arguments {
-    let part = |range: std::ops::Range<usize>| call.args.get(range).unwrap_or_default().iter().cloned();
-    part(0..range.start).chain(instead).chain(part(range.end..call.args.len())).collect()
+    let part =
+        |range: std::ops::Range<usize>| call.args.get(range).unwrap_or_default().iter().cloned();
+    part(0..range.start)
+        .chain(instead)
+        .chain(part(range.end..call.args.len()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -81,7 +86,12 @@ mod tests {
     #[test]
     fn timeouts_are_read_and_refused_as_in_redis() {
         let ms = |ms| Ok(Patience::For(Duration::from_millis(ms)));
-        for (arg, patience) in [("0", Ok(Patience::Endless)), ("0.0001", ms(1)), ("1.5", ms(1500)), ("3e-1", ms(300))] {
+        for (arg, patience) in [
+            ("0", Ok(Patience::Endless)),
+            ("0.0001", ms(1)),
+            ("1.5", ms(1500)),
+            ("3e-1", ms(300)),
+        ] {
             assert_eq!(Patience::seconds(arg.as_bytes()), patience, "{arg}");
         }
         for (arg, error) in [
@@ -91,9 +101,16 @@ mod tests {
             ("9223372036854775807", "ERR timeout is out of range"),
             ("1e300", "ERR timeout is out of range"),
         ] {
-            assert_eq!(Patience::seconds(arg.as_bytes()), Err(error.into()), "{arg}");
+            assert_eq!(
+                Patience::seconds(arg.as_bytes()),
+                Err(error.into()),
+                "{arg}"
+            );
         }
         assert_eq!(Patience::milliseconds(b"20"), ms(20));
-        assert_eq!(Patience::milliseconds(b"0.5"), Err("ERR timeout is not an integer or out of range".into()));
+        assert_eq!(
+            Patience::milliseconds(b"0.5"),
+            Err("ERR timeout is not an integer or out of range".into())
+        );
     }
 }

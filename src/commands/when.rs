@@ -15,18 +15,38 @@ pub struct When {
 
 impl When {
     /// Seconds from now.
-    pub const EX: When = When { unit: 1000, absolute: false };
+    pub const EX: When = When {
+        unit: 1000,
+        absolute: false,
+    };
     /// Milliseconds from now.
-    pub const PX: When = When { unit: 1, absolute: false };
+    pub const PX: When = When {
+        unit: 1,
+        absolute: false,
+    };
     /// Seconds since the epoch.
-    pub const EXAT: When = When { unit: 1000, absolute: true };
+    pub const EXAT: When = When {
+        unit: 1000,
+        absolute: true,
+    };
     /// Milliseconds since the epoch.
-    pub const PXAT: When = When { unit: 1, absolute: true };
+    pub const PXAT: When = When {
+        unit: 1,
+        absolute: true,
+    };
 
     /// The option that `word` is, in any case.
     pub fn option(word: &[u8]) -> Option<When> {
-        let options = [(&b"EX"[..], When::EX), (b"PX", When::PX), (b"EXAT", When::EXAT), (b"PXAT", When::PXAT)];
-        options.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, when)| when)
+        let options = [
+            (&b"EX"[..], When::EX),
+            (b"PX", When::PX),
+            (b"EXAT", When::EXAT),
+            (b"PXAT", When::PXAT),
+        ];
+        options
+            .into_iter()
+            .find(|(name, _)| word.eq_ignore_ascii_case(name))
+            .map(|(_, when)| when)
     }
 
     /// The time that `arg` is, in milliseconds since the epoch; `now` in the same. It may be negative.
@@ -35,8 +55,14 @@ impl When {
     /// Not an integer, or beyond the range of 64-bit milliseconds.
     pub fn time(self, arg: &[u8], now: u64, spec: &Spec) -> Result<i64, CommandError> {
         let scaled = int(arg)?.checked_mul(self.unit);
-        let base = if self.absolute { 0 } else { i64::try_from(now).unwrap_or(i64::MAX) };
-        scaled.and_then(|ms| ms.checked_add(base)).ok_or_else(|| invalid_expire(&spec.full_name()))
+        let base = if self.absolute {
+            0
+        } else {
+            i64::try_from(now).unwrap_or(i64::MAX)
+        };
+        scaled
+            .and_then(|ms| ms.checked_add(base))
+            .ok_or_else(|| invalid_expire(&spec.full_name()))
     }
 
     /// The deadline that `arg` is, for commands that take no number below one.
@@ -62,7 +88,12 @@ mod tests {
     #[test]
     fn a_number_is_read_in_its_unit_from_now_or_from_the_epoch() {
         let spec = find(b"SET").unwrap();
-        for (when, time) in [(When::EX, 1_005_000), (When::PX, 1_000_005), (When::EXAT, 5_000), (When::PXAT, 5)] {
+        for (when, time) in [
+            (When::EX, 1_005_000),
+            (When::PX, 1_000_005),
+            (When::EXAT, 5_000),
+            (When::PXAT, 5),
+        ] {
             assert_eq!(when.time(b"5", NOW, spec), Ok(time));
             assert_eq!(when.deadline(b"5", NOW, spec), Ok(time as u64));
         }
@@ -73,13 +104,19 @@ mod tests {
     fn what_does_not_fit_the_clock_is_refused_in_the_commands_name() {
         let spec = find(b"GETEX").unwrap();
         let invalid = Err(invalid_expire("getex"));
-        for (when, arg) in
-            [(When::EX, "9223372036854775807"), (When::PX, "9223372036854775807"), (When::EXAT, "9223372036854776")]
-        {
+        for (when, arg) in [
+            (When::EX, "9223372036854775807"),
+            (When::PX, "9223372036854775807"),
+            (When::EXAT, "9223372036854776"),
+        ] {
             assert_eq!(when.deadline(arg.as_bytes(), NOW, spec), invalid, "{arg}");
         }
         for arg in ["0", "-1", "-9223372036854775808"] {
-            assert_eq!(When::PXAT.deadline(arg.as_bytes(), NOW, spec), invalid, "{arg}");
+            assert_eq!(
+                When::PXAT.deadline(arg.as_bytes(), NOW, spec),
+                invalid,
+                "{arg}"
+            );
         }
         assert!(When::EX.time(b"-9223372036854775808", NOW, spec).is_err());
     }

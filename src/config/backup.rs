@@ -56,13 +56,29 @@ pub struct BucketConfig {
 impl BackupConfig {
     pub(super) fn read(values: &Values) -> Result<BackupConfig, Unfit> {
         let location = match values.named("backup-location").split_once("://") {
-            Some(("s3", path)) => Some(SharedLocation::Bucket(Box::new(BucketConfig::read(path, values)?))),
-            Some(_) => return Err(Unfit::new("backup-location", "must be a directory or s3://BUCKET/PREFIX")),
-            None => values.file("backup-location").map(SharedLocation::Directory),
+            Some(("s3", path)) => Some(SharedLocation::Bucket(Box::new(BucketConfig::read(
+                path, values,
+            )?))),
+            Some(_) => {
+                return Err(Unfit::new(
+                    "backup-location",
+                    "must be a directory or s3://BUCKET/PREFIX",
+                ));
+            }
+            None => values
+                .file("backup-location")
+                .map(SharedLocation::Directory),
         };
-        let schedule = values.optional("backup-schedule").map(|text| text.parse::<Schedule>()).transpose();
+        let schedule = values
+            .optional("backup-schedule")
+            .map(|text| text.parse::<Schedule>())
+            .transpose();
         let schedule = schedule.map_err(|why| Unfit::new("backup-schedule", why))?;
-        Ok(BackupConfig { location, schedule, keep: values.number("backup-keep")? })
+        Ok(BackupConfig {
+            location,
+            schedule,
+            keep: values.number("backup-keep")?,
+        })
     }
 }
 
@@ -70,16 +86,39 @@ impl BucketConfig {
     fn read(path: &str, values: &Values) -> Result<BucketConfig, Unfit> {
         let (name, prefix) = path.split_once('/').unwrap_or((path, ""));
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if name.is_empty() || !name.chars().all(plain) || path.split('/').any(|part| matches!(part, "." | "..")) {
-            return Err(Unfit::new("backup-location", "must be s3://BUCKET/PREFIX, without credentials, '.' or '..'"));
+        if name.is_empty()
+            || !name.chars().all(plain)
+            || path.split('/').any(|part| matches!(part, "." | ".."))
+        {
+            return Err(Unfit::new(
+                "backup-location",
+                "must be s3://BUCKET/PREFIX, without credentials, '.' or '..'",
+            ));
         }
-        let variable = |name: &&str| values.aws_variable(name).map(|value| value.as_str().to_owned());
-        let setting = |name, variables: &[&str]| values.optional(name).or_else(|| variables.iter().find_map(variable));
+        let variable = |name: &&str| {
+            values
+                .aws_variable(name)
+                .map(|value| value.as_str().to_owned())
+        };
+        let setting = |name, variables: &[&str]| {
+            values
+                .optional(name)
+                .or_else(|| variables.iter().find_map(variable))
+        };
         let region = setting("backup-s3-region", &["AWS_REGION", "AWS_DEFAULT_REGION"]);
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
-        let endpoint = setting("backup-s3-endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
-        if endpoint.as_deref().is_some_and(|endpoint| !is_endpoint(endpoint)) {
-            return Err(Unfit::new("backup-s3-endpoint", "must be https://HOST[:PORT] or http://HOST[:PORT]"));
+        let endpoint = setting(
+            "backup-s3-endpoint",
+            &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"],
+        );
+        if endpoint
+            .as_deref()
+            .is_some_and(|endpoint| !is_endpoint(endpoint))
+        {
+            return Err(Unfit::new(
+                "backup-s3-endpoint",
+                "must be https://HOST[:PORT] or http://HOST[:PORT]",
+            ));
         }
         let virtual_host = match values.named("backup-s3-url-style") {
             // Amazon's wildcard certificate does not cover a name with dots.
@@ -87,30 +126,47 @@ impl BucketConfig {
             style => style == "virtual",
         };
         // Credentials are taken as a set: a token from the environment does not belong to a key from the settings.
-        let mut credentials =
-            ["backup-s3-access-key", "backup-s3-secret-key", "backup-s3-session-token"].map(|name| values.secret(name));
+        let mut credentials = [
+            "backup-s3-access-key",
+            "backup-s3-secret-key",
+            "backup-s3-session-token",
+        ]
+        .map(|name| values.secret(name));
         if credentials.iter().all(Option::is_none) {
-            credentials = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
-                .map(|name| values.aws_variable(name).cloned());
+            credentials = [
+                "AWS_ACCESS_KEY_ID",
+                "AWS_SECRET_ACCESS_KEY",
+                "AWS_SESSION_TOKEN",
+            ]
+            .map(|name| values.aws_variable(name).cloned());
         }
         let [access_key, secret_key, session_token] = credentials;
         Ok(BucketConfig {
             name: name.to_owned(),
-            prefix: prefix.split('/').filter(|part| !part.is_empty()).flat_map(|part| [part, "/"]).collect(),
+            prefix: prefix
+                .split('/')
+                .filter(|part| !part.is_empty())
+                .flat_map(|part| [part, "/"])
+                .collect(),
             endpoint: endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com")),
             region,
             virtual_host,
             access_key,
             secret_key,
             session_token,
-            authority_file: values.file("backup-s3-ca-cert-file").or(variable(&"AWS_CA_BUNDLE").map(PathBuf::from)),
+            authority_file: values
+                .file("backup-s3-ca-cert-file")
+                .or(variable(&"AWS_CA_BUNDLE").map(PathBuf::from)),
             part_bytes: values.number("backup-s3-part-size")?,
         })
     }
 }
 
 fn is_endpoint(text: &str) -> bool {
-    !text.contains('@') && text.parse::<Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")))
+    !text.contains('@')
+        && text
+            .parse::<Uri>()
+            .is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")))
 }
 
 #[cfg(test)]
@@ -119,8 +175,17 @@ mod tests {
     use super::*;
 
     fn bucket(text: &str, environment: &[(&str, &str)]) -> BucketConfig {
-        let environment = environment.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        let settings = Sources { stdin: Some(text.into()), environment, ..Sources::default() }.load().unwrap();
+        let environment = environment
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_string()))
+            .collect();
+        let settings = Sources {
+            stdin: Some(text.into()),
+            environment,
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
         assert!(!format!("{:?} {:?}", settings.get(&["*"]), settings.config()).contains("hush"));
         match settings.config().backup.location.clone() {
             Some(SharedLocation::Bucket(bucket)) => *bucket,
@@ -138,13 +203,24 @@ mod tests {
             ("AWS_SESSION_TOKEN", "hush-token"),
         ];
         let amazon = bucket("backup-location s3://b//shop/eu", &environment);
-        assert_eq!((&*amazon.endpoint, &*amazon.prefix), ("https://s3.eu-west-1.amazonaws.com", "shop/eu/"));
+        assert_eq!(
+            (&*amazon.endpoint, &*amazon.prefix),
+            ("https://s3.eu-west-1.amazonaws.com", "shop/eu/")
+        );
         assert!(amazon.virtual_host && amazon.session_token.is_some());
         assert!(!bucket("backup-location s3://b.c", &[]).virtual_host);
         let text = "backup-location s3://b\nbackup-s3-endpoint http://127.0.0.1:9\nbackup-s3-region auto\n\
                     backup-s3-access-key own\nbackup-s3-secret-key hush-own";
         let own = bucket(text, &environment);
-        assert_eq!((&*own.region, &*own.prefix, own.virtual_host, own.session_token), ("auto", "", false, None));
+        assert_eq!(
+            (
+                &*own.region,
+                &*own.prefix,
+                own.virtual_host,
+                own.session_token
+            ),
+            ("auto", "", false, None)
+        );
         assert_eq!(own.secret_key.unwrap().as_str(), "hush-own");
     }
 
@@ -155,13 +231,28 @@ mod tests {
             ("backup-location s3://", "backup-location"),
             ("backup-location s3://b/../c", "backup-location"),
             ("backup-location s3://id:hush@b", "backup-location"),
-            ("backup-location s3://b\nbackup-s3-endpoint localhost:9", "backup-s3-endpoint"),
-            ("backup-location s3://b\nbackup-s3-endpoint http://id:hush@localhost", "backup-s3-endpoint"),
+            (
+                "backup-location s3://b\nbackup-s3-endpoint localhost:9",
+                "backup-s3-endpoint",
+            ),
+            (
+                "backup-location s3://b\nbackup-s3-endpoint http://id:hush@localhost",
+                "backup-s3-endpoint",
+            ),
             ("backup-schedule nightly", "backup-schedule"),
             ("backup-schedule 0 0 30 2 *", "backup-schedule"),
         ] {
-            let error = Sources { stdin: Some(text.into()), ..Sources::default() }.load().unwrap_err().to_string();
-            assert!(error.contains(name) && !error.contains("hush"), "{text}: {error}");
+            let error = Sources {
+                stdin: Some(text.into()),
+                ..Sources::default()
+            }
+            .load()
+            .unwrap_err()
+            .to_string();
+            assert!(
+                error.contains(name) && !error.contains("hush"),
+                "{text}: {error}"
+            );
         }
     }
 }

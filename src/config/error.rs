@@ -29,8 +29,14 @@ pub enum Origin {
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::File { path, line } => write!(f, "Reading the configuration file, at {}:{line}", path.display()),
-            Origin::Stdin { line } => write!(f, "Reading the configuration from stdin, at line {line}"),
+            Origin::File { path, line } => write!(
+                f,
+                "Reading the configuration file, at {}:{line}",
+                path.display()
+            ),
+            Origin::Stdin { line } => {
+                write!(f, "Reading the configuration from stdin, at line {line}")
+            }
             Origin::Environment(name) => write!(f, "Reading the environment, at {name}"),
             Origin::Flags => write!(f, "Reading the command line"),
             Origin::Whole => write!(f, "Checking the configuration as a whole"),
@@ -51,7 +57,11 @@ pub struct ConfigError {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n*** FATAL CONFIG FILE ERROR (redynamo {}) ***", env!("CARGO_PKG_VERSION"))?;
+        writeln!(
+            f,
+            "\n*** FATAL CONFIG FILE ERROR (redynamo {}) ***",
+            env!("CARGO_PKG_VERSION")
+        )?;
         writeln!(f, "{}", self.origin)?;
         if !self.statement.is_empty() {
             writeln!(f, ">>> '{}'", self.statement)?;
@@ -65,7 +75,9 @@ impl std::error::Error for ConfigError {}
 /// What is said of a name that no directive has, with the nearest name there is.
 pub(super) fn unknown(name: &str) -> String {
     match nearest(name) {
-        Some(known) => format!("Bad directive or wrong number of arguments. Did you mean '{known}'?"),
+        Some(known) => {
+            format!("Bad directive or wrong number of arguments. Did you mean '{known}'?")
+        }
         None => "Bad directive or wrong number of arguments".to_owned(),
     }
 }
@@ -73,7 +85,10 @@ pub(super) fn unknown(name: &str) -> String {
 /// The directive whose name is nearest to `name`.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let directives = super::table::all().filter(|directive| !directive.hidden);
-    nearest_of(name, directives.flat_map(|directive| std::iter::once(directive.name).chain(directive.alias)))
+    nearest_of(
+        name,
+        directives.flat_map(|directive| std::iter::once(directive.name).chain(directive.alias)),
+    )
 }
 
 /// The one of `known` that is fewest edits away from `name`, if that is near enough to be a slip of the hand.
@@ -95,7 +110,9 @@ fn edits(from: &str, to: &str) -> usize {
         let mut diagonal = i;
         let mut left = i + 1;
         for (slot, b) in row.iter_mut().skip(1).zip(&to) {
-            let here = (diagonal + usize::from(a != *b)).min(left + 1).min(*slot + 1);
+            let here = (diagonal + usize::from(a != *b))
+                .min(left + 1)
+                .min(*slot + 1);
             diagonal = std::mem::replace(slot, here);
             left = here;
         }
@@ -112,9 +129,13 @@ mod tests {
 
     #[test]
     fn edits_are_counted_as_levenshtein_counts_them() {
-        for (a, b, distance) in
-            [("", "", 0), ("", "abc", 3), ("kitten", "sitting", 3), ("port", "prot", 2), ("x", "x", 0)]
-        {
+        for (a, b, distance) in [
+            ("", "", 0),
+            ("", "abc", 3),
+            ("kitten", "sitting", 3),
+            ("port", "prot", 2),
+            ("x", "x", 0),
+        ] {
             assert_eq!(edits(a, b), distance, "{a} {b}");
             assert_eq!(edits(b, a), distance, "{b} {a}");
         }
@@ -132,12 +153,18 @@ mod tests {
     #[test]
     fn an_error_names_file_and_line_and_shows_the_statement() {
         let error = ConfigError {
-            origin: Origin::File { path: "/etc/x.conf".into(), line: 7 },
+            origin: Origin::File {
+                path: "/etc/x.conf".into(),
+                line: 7,
+            },
             statement: "prt 1".into(),
             why: unknown("prt"),
         };
         let text = error.to_string();
-        assert!(text.contains("/etc/x.conf:7\n>>> 'prt 1'\nBad directive"), "{text}");
+        assert!(
+            text.contains("/etc/x.conf:7\n>>> 'prt 1'\nBad directive"),
+            "{text}"
+        );
         assert!(text.ends_with("Did you mean 'port'?"), "{text}");
     }
 }

@@ -27,8 +27,18 @@ pub fn render() -> String {
         // Writing to a string cannot fail.
         let _ = write!(text, "\n\n#### {}\n", group.title);
         for directive in group.rows.iter().filter(|directive| !directive.hidden) {
-            let live = if directive.change == super::Change::Live { " *" } else { "" };
-            let _ = write!(text, "\n#{live} {}\n# {} {}\n", directive.doc, directive.name, default(directive));
+            let live = if directive.change == super::Change::Live {
+                " *"
+            } else {
+                ""
+            };
+            let _ = write!(
+                text,
+                "\n#{live} {}\n# {} {}\n",
+                directive.doc,
+                directive.name,
+                default(directive)
+            );
         }
     }
     text
@@ -37,7 +47,11 @@ pub fn render() -> String {
 /// A default as a file needs it.
 pub(crate) fn default(directive: &Directive) -> String {
     let text = directive.kind.readable(directive.default);
-    if directive.kind.takes_many() && !text.is_empty() { text } else { words::quote(&text) }
+    if directive.kind.takes_many() && !text.is_empty() {
+        text
+    } else {
+        words::quote(&text)
+    }
 }
 
 #[cfg(test)]
@@ -57,12 +71,28 @@ mod tests {
 
     #[test]
     fn the_example_without_its_comment_signs_is_the_default_configuration() {
-        let names: Vec<&str> = GROUPS.iter().flat_map(|group| group.rows).map(|directive| directive.name).collect();
+        let names: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|group| group.rows)
+            .map(|directive| directive.name)
+            .collect();
         let is_setting = |line: &&str| names.contains(&line.split(' ').next().unwrap_or_default());
-        let text: Vec<String> =
-            render().lines().filter_map(|line| line.strip_prefix("# ")).filter(is_setting).map(str::to_owned).collect();
+        let text: Vec<String> = render()
+            .lines()
+            .filter_map(|line| line.strip_prefix("# "))
+            .filter(is_setting)
+            .map(str::to_owned)
+            .collect();
         assert_eq!(text.len(), names.len() - 1, "all but the hidden one");
-        let example = Sources { stdin: Some(text.join("\n")), ..Sources::default() }.load().unwrap();
-        assert_eq!(example.get(&["*"]), Sources::default().load().unwrap().get(&["*"]));
+        let example = Sources {
+            stdin: Some(text.join("\n")),
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
+        assert_eq!(
+            example.get(&["*"]),
+            Sources::default().load().unwrap().get(&["*"])
+        );
     }
 }

@@ -8,19 +8,36 @@ impl Config {
     /// What an operator wants to see when a node starts, one line each: data, names, quorums, addresses.
     pub fn facts(&self) -> Vec<String> {
         let mut facts = vec![
-            format!("Node {} of cluster {} in zone {}", self.node_name, self.cluster_name, self.zone),
+            format!(
+                "Node {} of cluster {} in zone {}",
+                self.node_name, self.cluster_name, self.zone
+            ),
             format!("Data in {}", self.dir.display()),
-            format!("{} replicas, reads need {}, writes need {}", self.replicas, self.read_quorum, self.write_quorum),
+            format!(
+                "{} replicas, reads need {}, writes need {}",
+                self.replicas, self.read_quorum, self.write_quorum
+            ),
         ];
         for (db, read, write) in &self.database_quorums {
-            facts.push(format!("In database {db} reads need {read}, writes need {write}"));
+            facts.push(format!(
+                "In database {db} reads need {read}, writes need {write}"
+            ));
         }
-        let faces =
-            [("clients", self.port), ("clients with TLS", self.tls.port), ("cluster clients", self.cluster_port)];
-        for (who, port) in faces.into_iter().filter_map(|(who, port)| Some((who, port?))) {
+        let faces = [
+            ("clients", self.port),
+            ("clients with TLS", self.tls.port),
+            ("cluster clients", self.cluster_port),
+        ];
+        for (who, port) in faces
+            .into_iter()
+            .filter_map(|(who, port)| Some((who, port?)))
+        {
             facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
         }
-        facts.push(format!("Serving nodes on {}", addresses(&self.peer_bind, self.peer_port)));
+        facts.push(format!(
+            "Serving nodes on {}",
+            addresses(&self.peer_bind, self.peer_port)
+        ));
         if !self.join.is_empty() {
             facts.push(format!("Joining {}", self.join.join(", ")));
         }
@@ -32,8 +49,15 @@ impl Config {
 
     /// Where Prometheus finds this node, as seen from this machine.
     pub fn metrics_url(&self) -> Option<String> {
-        let scheme = if self.tls.admin_port == Requirement::Yes { "https" } else { "http" };
-        Some(format!("{scheme}://{}/metrics", join_port(self.local_host(), self.admin_port?)))
+        let scheme = if self.tls.admin_port == Requirement::Yes {
+            "https"
+        } else {
+            "http"
+        };
+        Some(format!(
+            "{scheme}://{}/metrics",
+            join_port(self.local_host(), self.admin_port?)
+        ))
     }
 
     /// `host:port` at which a program on this machine reaches the plain face, or the cluster face if that is all.
@@ -43,12 +67,17 @@ impl Config {
 
     /// The port by which the node is known.
     pub fn client_port(&self) -> u16 {
-        self.port.or(self.tls.port).or(self.cluster_port).unwrap_or_default()
+        self.port
+            .or(self.tls.port)
+            .or(self.cluster_port)
+            .unwrap_or_default()
     }
 
     /// `host:port` at which a program on this machine reaches the node with TLS, if it has to or has a port for it.
     pub fn tls_address(&self) -> Option<String> {
-        let only_port = self.cluster_port.filter(|_| self.port.is_none() && self.tls.cluster_port == Requirement::Yes);
+        let only_port = self
+            .cluster_port
+            .filter(|_| self.port.is_none() && self.tls.cluster_port == Requirement::Yes);
         Some(join_port(self.local_host(), self.tls.port.or(only_port)?))
     }
 
@@ -93,15 +122,25 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
             "syslog-enabled yes: the log goes to logfile, or to standard output".to_owned(),
         ),
     ];
-    doubts.into_iter().filter_map(|(applies, doubt)| applies.then_some(doubt)).collect()
+    doubts
+        .into_iter()
+        .filter_map(|(applies, doubt)| applies.then_some(doubt))
+        .collect()
 }
 
 fn addresses(bind: &[Bind], port: u16) -> String {
-    bind.iter().map(|bind| join_port(&bind.host, port)).collect::<Vec<_>>().join(", ")
+    bind.iter()
+        .map(|bind| join_port(&bind.host, port))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn join_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 #[cfg(test)]
@@ -111,13 +150,27 @@ mod tests {
     use std::sync::Arc;
 
     fn config(text: &str) -> arc_swap::Guard<Arc<Config>> {
-        Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap().config()
+        Sources {
+            stdin: Some(text.to_owned()),
+            ..Sources::default()
+        }
+        .load()
+        .unwrap()
+        .config()
     }
 
     #[test]
     fn facts_name_what_an_operator_looks_for() {
-        let facts = config("port 7000\nbind * ::1\njoin localhost\ncluster-name c").facts().join("\n");
-        let parts = ["cluster c", "0.0.0.0:7000, [::1]:7000", "127.0.0.1:17000", "localhost:16379", "27000/metrics"];
+        let facts = config("port 7000\nbind * ::1\njoin localhost\ncluster-name c")
+            .facts()
+            .join("\n");
+        let parts = [
+            "cluster c",
+            "0.0.0.0:7000, [::1]:7000",
+            "127.0.0.1:17000",
+            "localhost:16379",
+            "27000/metrics",
+        ];
         for part in parts {
             assert!(facts.contains(part), "{part} in {facts}");
         }
@@ -126,18 +179,35 @@ mod tests {
     #[test]
     fn what_somebody_who_comes_from_redis_relies_on_in_vain_is_said() {
         let doubts = |text: &str| config(text).doubts.clone();
-        assert_eq!(doubts("maxmemory 100mb\nappendonly yes\nsave \"\""), Vec::<String>::new());
-        assert_eq!(doubts("maxmemory-policy allkeys-lru"), Vec::<String>::new(), "Redis evicts nothing then either");
+        assert_eq!(
+            doubts("maxmemory 100mb\nappendonly yes\nsave \"\""),
+            Vec::<String>::new()
+        );
+        assert_eq!(
+            doubts("maxmemory-policy allkeys-lru"),
+            Vec::<String>::new(),
+            "Redis evicts nothing then either"
+        );
         let cases = [
-            ("maxmemory 100mb\nmaxmemory-policy allkeys-lru", "maxmemory-policy allkeys-lru: nothing is ever evicted"),
+            (
+                "maxmemory 100mb\nmaxmemory-policy allkeys-lru",
+                "maxmemory-policy allkeys-lru: nothing is ever evicted",
+            ),
             ("cluster-enabled yes", "set cluster-port"),
             ("min-replicas-to-write 1", "write-quorum"),
             ("unixsocket /run/redis.sock", "bind and port"),
             ("syslog-enabled yes", "logfile"),
         ];
         for (text, part) in cases {
-            assert!(matches!(&doubts(text)[..], [doubt] if doubt.contains(part)), "{text}: {:?}", doubts(text));
+            assert!(
+                matches!(&doubts(text)[..], [doubt] if doubt.contains(part)),
+                "{text}: {:?}",
+                doubts(text)
+            );
         }
-        assert_eq!(doubts("cluster-enabled yes\ncluster-port 7000"), Vec::<String>::new());
+        assert_eq!(
+            doubts("cluster-enabled yes\ncluster-port 7000"),
+            Vec::<String>::new()
+        );
     }
 }

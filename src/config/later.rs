@@ -25,15 +25,50 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("cluster-compatibility-sample-ratio", int(0, 100), "0", Live),
     hidden("cluster-config-save-behavior", Kind::Text, "sync", Live),
     hidden("cluster-databases", int(1, LONG), "1", Fixed),
-    hidden("cluster-manual-failover-timeout", int(0, LONG), "5000", Live),
-    hidden("cluster-slot-migration-handoff-max-lag-bytes", bytes(0, LONG), "1048576", Live),
-    hidden("cluster-slot-migration-log-max-len", int(0, LONG), "1000", Live),
-    hidden("cluster-slot-migration-write-pause-timeout", int(0, LONG), "10000", Live),
+    hidden(
+        "cluster-manual-failover-timeout",
+        int(0, LONG),
+        "5000",
+        Live,
+    ),
+    hidden(
+        "cluster-slot-migration-handoff-max-lag-bytes",
+        bytes(0, LONG),
+        "1048576",
+        Live,
+    ),
+    hidden(
+        "cluster-slot-migration-log-max-len",
+        int(0, LONG),
+        "1000",
+        Live,
+    ),
+    hidden(
+        "cluster-slot-migration-write-pause-timeout",
+        int(0, LONG),
+        "10000",
+        Live,
+    ),
     hidden("cluster-slot-stats-enabled", Kind::Text, "no", Live),
     hidden("commandlog-large-reply-max-len", int(0, LONG), "128", Live),
-    hidden("commandlog-large-request-max-len", int(0, LONG), "128", Live),
-    hidden("commandlog-reply-larger-than", int(-1, LONG), "1048576", Live),
-    hidden("commandlog-request-larger-than", int(-1, LONG), "1048576", Live),
+    hidden(
+        "commandlog-large-request-max-len",
+        int(0, LONG),
+        "128",
+        Live,
+    ),
+    hidden(
+        "commandlog-reply-larger-than",
+        int(-1, LONG),
+        "1048576",
+        Live,
+    ),
+    hidden(
+        "commandlog-request-larger-than",
+        int(-1, LONG),
+        "1048576",
+        Live,
+    ),
     hidden("dual-channel-replication-enabled", Kind::Bool, "no", Live),
     hidden("events-per-io-thread", int(0, LONG), "2", Live),
     hidden("extended-redis-compatibility", Kind::Bool, "no", Live),
@@ -55,7 +90,12 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("repl-mptcp", Kind::Bool, "no", Live),
     hidden("repl-rdb-channel", Kind::Bool, "no", Live),
     hidden("replica-full-sync-buffer-limit", bytes(0, LONG), "0", Live),
-    hidden("slot-migration-max-failover-repl-bytes", int(-1, LONG), "0", Live),
+    hidden(
+        "slot-migration-max-failover-repl-bytes",
+        int(-1, LONG),
+        "0",
+        Live,
+    ),
     hidden("slowlog-entry-max-argc", int(0, LONG), "32", Live),
     hidden("slowlog-entry-max-string-len", int(0, LONG), "128", Live),
     hidden("stream-idmp-duration", int(0, LONG), "100", Live),
@@ -63,7 +103,12 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("tcp-keepalive-probes", int(1, LONG), "3", Live),
     hidden("tls-auto-reload-interval", int(0, LONG), "0", Live),
     hidden("unixsocketgroup", Kind::Text, "", Fixed),
-    hidden("vset-force-single-threaded-execution", Kind::Bool, "no", Live),
+    hidden(
+        "vset-force-single-threaded-execution",
+        Kind::Bool,
+        "no",
+        Live,
+    ),
 ];
 
 #[cfg(test)]
@@ -78,9 +123,23 @@ mod tests {
 
     #[test]
     fn what_redis_8_and_valkey_know_beyond_redis_7_is_accepted_and_each_named_once() {
-        let settings = Sources { stdin: Some(LATER.to_owned()), ..Sources::default() }.load().unwrap();
-        let names: Vec<&str> = LATER.lines().filter_map(|line| Some(line.split_once('\t')?.0)).collect();
-        assert_eq!(settings.notes(), [format!("Directives without meaning here, ignored: {}", names.join(", "))]);
+        let settings = Sources {
+            stdin: Some(LATER.to_owned()),
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
+        let names: Vec<&str> = LATER
+            .lines()
+            .filter_map(|line| Some(line.split_once('\t')?.0))
+            .collect();
+        assert_eq!(
+            settings.notes(),
+            [format!(
+                "Directives without meaning here, ignored: {}",
+                names.join(", ")
+            )]
+        );
     }
 
     /// The file that comes with Valkey 8 sets two directives that Redis 7.2 does not know. Debian's has the server go
@@ -90,10 +149,19 @@ mod tests {
         let text = "bind 127.0.0.1 -::1\nprotected-mode yes\nport 6379\ndaemonize yes\nsupervised auto\n\
                     pidfile /run/valkey/valkey-server.pid\nlogfile /var/log/valkey/valkey-server.log\n\
                     dir /var/lib/valkey\ndual-channel-replication-enabled no\nhide-user-data-from-log yes\n";
-        let settings = Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap();
+        let settings = Sources {
+            stdin: Some(text.to_owned()),
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
         let config = settings.config();
         assert!(config.daemonize && config.supervised == Supervised::Auto);
         assert_eq!(config.dir, Path::new("/var/lib/valkey"));
-        assert!(settings.notes().is_empty(), "what stands at its default is not worth a line: {:?}", settings.notes());
+        assert!(
+            settings.notes().is_empty(),
+            "what stands at its default is not worth a line: {:?}",
+            settings.notes()
+        );
     }
 }

@@ -38,7 +38,9 @@ pub use statement::decode;
 pub use table::{Change, Directive, Meaning, find};
 pub use tls::{KeyFiles, Requirement, TlsConfig};
 pub use typed::Config;
-pub use types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised};
+pub use types::{
+    Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised,
+};
 pub use value::Kind;
 
 /// The version of Redis whose commands, replies and settings are spoken here: what `INFO` calls `redis_version`.

@@ -19,7 +19,11 @@ impl Schedule {
 
     /// The last time before `second`.
     pub fn before(&self, second: u64) -> Option<u64> {
-        to_second(self.0.find_previous_occurrence(&to_utc(second)?, false).ok()?)
+        to_second(
+            self.0
+                .find_previous_occurrence(&to_utc(second)?, false)
+                .ok()?,
+        )
     }
 }
 
@@ -27,9 +31,14 @@ impl FromStr for Schedule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Schedule, String> {
-        let wrong = |error| format!("must be a cron expression such as '0 3 * * *' or @daily ({error})");
+        let wrong =
+            |error| format!("must be a cron expression such as '0 3 * * *' or @daily ({error})");
         let schedule = Schedule(Box::new(text.parse().map_err(wrong)?));
-        if schedule.after(0).is_some() { Ok(schedule) } else { Err("no date matches it".to_owned()) }
+        if schedule.after(0).is_some() {
+            Ok(schedule)
+        } else {
+            Err("no date matches it".to_owned())
+        }
     }
 }
 
@@ -43,7 +52,12 @@ fn to_utc(second: u64) -> Option<DateTime> {
 }
 
 fn to_second(time: DateTime) -> Option<u64> {
-    Offset::UTC.to_timestamp(time).ok()?.as_second().try_into().ok()
+    Offset::UTC
+        .to_timestamp(time)
+        .ok()?
+        .as_second()
+        .try_into()
+        .ok()
 }
 
 #[cfg(test)]
@@ -55,9 +69,18 @@ mod tests {
         const DAY: u64 = 86_400;
         let nightly: Schedule = "0 3 * * *".parse().unwrap();
         let three = 20_000 * DAY + 3 * 3600;
-        assert_eq!((nightly.after(three - 1), nightly.after(three)), (Some(three), Some(three + DAY)));
-        assert_eq!((nightly.before(three + 1), nightly.before(three)), (Some(three), Some(three - DAY)));
-        assert_eq!("@hourly".parse::<Schedule>().unwrap().after(three), Some(three + 3600));
+        assert_eq!(
+            (nightly.after(three - 1), nightly.after(three)),
+            (Some(three), Some(three + DAY))
+        );
+        assert_eq!(
+            (nightly.before(three + 1), nightly.before(three)),
+            (Some(three), Some(three - DAY))
+        );
+        assert_eq!(
+            "@hourly".parse::<Schedule>().unwrap().after(three),
+            Some(three + 3600)
+        );
         assert_eq!(nightly.after(u64::MAX), None);
     }
 }

@@ -35,7 +35,9 @@ pub struct Settings {
 /// Values are left out: among them are passwords.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Settings").field("file", &self.file).finish_non_exhaustive()
+        f.debug_struct("Settings")
+            .field("file", &self.file)
+            .finish_non_exhaustive()
     }
 }
 
@@ -105,7 +107,9 @@ impl Settings {
         for pattern in patterns.iter().map(AsRef::as_ref) {
             if !statement::is_pattern(pattern) {
                 let name = str::from_utf8(pattern).unwrap_or_default();
-                table::find(name).into_iter().for_each(|directive| add(name, directive));
+                table::find(name)
+                    .into_iter()
+                    .for_each(|directive| add(name, directive));
                 continue;
             }
             for directive in table::all().filter(|directive| !directive.hidden) {
@@ -119,7 +123,10 @@ impl Settings {
     }
 
     /// `CONFIG SET`: all of `pairs` or none. The answer is the names that got another value; the error is Redis' reply.
-    pub fn set<N: AsRef<[u8]>, V: AsRef<[u8]>>(&self, pairs: &[(N, V)]) -> Result<Vec<&'static str>, String> {
+    pub fn set<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+        &self,
+        pairs: &[(N, V)],
+    ) -> Result<Vec<&'static str>, String> {
         self.set_if(pairs, |_| Ok(()))
     }
 
@@ -143,12 +150,19 @@ impl Settings {
             .map_err(|unfit| failed(unfit.name, &unfit.why))?;
         if config.cluster_secret.is_none() && self.config().cluster_secret.is_some() {
             // The peer port stays open to other machines.
-            return Err(failed("cluster-secret", "the secret of a running node can be changed, but not removed"));
+            return Err(failed(
+                "cluster-secret",
+                "the secret of a running node can be changed, but not removed",
+            ));
         }
-        accept(&config).map_err(|why| failed(pairs.first().map_or("", |(_, name, _)| name), &why))?;
+        accept(&config)
+            .map_err(|why| failed(pairs.first().map_or("", |(_, name, _)| name), &why))?;
         let changed = |directive: &Directive| values.text(directive) != next.text(directive);
-        let changed: Vec<&'static Directive> =
-            pairs.iter().map(|(directive, ..)| *directive).filter(|directive| changed(directive)).collect();
+        let changed: Vec<&'static Directive> = pairs
+            .iter()
+            .map(|(directive, ..)| *directive)
+            .filter(|directive| changed(directive))
+            .collect();
         *values = next;
         let before = self.config.swap(Arc::new(config));
         drop(values);
@@ -169,21 +183,35 @@ impl Settings {
             return Err("ERR The server is running without a config file".to_owned());
         };
         let values = self.values.lock();
-        let users = users::statements(users).map_err(|why| format!("ERR Rewriting config file: {why}"))?;
+        let users =
+            users::statements(users).map_err(|why| format!("ERR Rewriting config file: {why}"))?;
         rewrite::rewrite(path, users, |directive| values.text(directive).to_owned())
             .map_err(|error| format!("ERR Rewriting config file: {error}"))
     }
 
     /// Tells the log and who watches; of doubts the log knows `known`.
     fn tell(&self, changed: &[&'static Directive], known: &[String]) {
-        for directive in changed.iter().filter(|directive| directive.meaning == Meaning::Ignored) {
+        for directive in changed
+            .iter()
+            .filter(|directive| directive.meaning == Meaning::Ignored)
+        {
             if self.named.lock().insert(directive.name) {
-                tracing::info!("Directive without meaning here, kept and ignored: {}", directive.name);
+                tracing::info!(
+                    "Directive without meaning here, kept and ignored: {}",
+                    directive.name
+                );
             }
         }
         let config = self.config();
-        config.doubts.iter().filter(|doubt| !known.contains(doubt)).for_each(|doubt| tracing::warn!("{doubt}"));
-        self.watchers.lock().iter().for_each(|watcher| watcher(&config));
+        config
+            .doubts
+            .iter()
+            .filter(|doubt| !known.contains(doubt))
+            .for_each(|doubt| tracing::warn!("{doubt}"));
+        self.watchers
+            .lock()
+            .iter()
+            .for_each(|watcher| watcher(&config));
     }
 }
 
@@ -191,7 +219,10 @@ impl Settings {
 fn shown(values: &Values, directive: &Directive) -> String {
     let text = values.text(directive);
     match directive.kind {
-        Kind::Path => directive.kind.read(&[text.to_owned()], "").unwrap_or_else(|_| text.to_owned()),
+        Kind::Path => directive
+            .kind
+            .read(&[text.to_owned()], "")
+            .unwrap_or_else(|_| text.to_owned()),
         _ if directive.concealed && !text.is_empty() => "***".to_owned(),
         _ => text.to_owned(),
     }
@@ -206,7 +237,10 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     pairs: &'v [(N, V)],
     values: &Values,
 ) -> Result<Vec<Assignment<'v>>, String> {
-    let names: Vec<_> = pairs.iter().map(|(name, _)| String::from_utf8_lossy(name.as_ref())).collect();
+    let names: Vec<_> = pairs
+        .iter()
+        .map(|(name, _)| String::from_utf8_lossy(name.as_ref()))
+        .collect();
     let mut resolved: Vec<Assignment<'_>> = Vec::with_capacity(pairs.len());
     let mut refused = None;
     for (name, (_, value)) in names.iter().zip(pairs) {
@@ -216,7 +250,10 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
         {
             continue;
         }
-        let used = directive.alias.filter(|alias| alias.eq_ignore_ascii_case(name)).unwrap_or(directive.name);
+        let used = directive
+            .alias
+            .filter(|alias| alias.eq_ignore_ascii_case(name))
+            .unwrap_or(directive.name);
         // Two names of one setting are not noticed: the later value stands, as in Redis.
         let twice = resolved.iter().any(|(_, known, _)| *known == used);
         let why = match directive.change {
@@ -235,12 +272,17 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
 /// The new text of a setting. Lists are parted at single blanks, and nothing has no parts, as in Redis.
 fn read(directive: &Directive, value: &[u8], values: &Values) -> Result<String, String> {
     let value = str::from_utf8(value).map_err(|_| "argument must be UTF-8 text")?;
-    let words: Vec<String> = match directive.kind.takes_many() && directive.name != "notify-keyspace-events" {
-        true if value.is_empty() => Vec::new(),
-        true => value.split(' ').map(str::to_owned).collect(),
-        false => vec![value.to_owned()],
+    let words: Vec<String> =
+        match directive.kind.takes_many() && directive.name != "notify-keyspace-events" {
+            true if value.is_empty() => Vec::new(),
+            true => value.split(' ').map(str::to_owned).collect(),
+            false => vec![value.to_owned()],
+        };
+    let previous = if directive.accumulates() {
+        ""
+    } else {
+        values.text(directive)
     };
-    let previous = if directive.accumulates() { "" } else { values.text(directive) };
     let text = directive.kind.read(&words, previous)?;
     if directive.meaning == Meaning::Refused && text != directive.default {
         return Err(refusal(directive));
@@ -273,11 +315,26 @@ mod tests {
     #[test]
     fn get_answers_patterns_names_and_aliases_each_once() {
         let settings = settings();
-        let names =
-            |patterns: &[&str]| -> Vec<String> { settings.get(patterns).into_iter().map(|(name, _)| name).collect() };
-        assert_eq!(names(&["MAXmemory", "maxmemory-e*y", "nothing"]), ["MAXmemory", "maxmemory-eviction-tenacity"]);
-        assert_eq!(names(&["hash-max-*-value"]), ["hash-max-listpack-value", "hash-max-ziplist-value"]);
-        assert_eq!(names(&["rdb-key-*"]), [""; 0], "hidden ones take their exact name");
+        let names = |patterns: &[&str]| -> Vec<String> {
+            settings
+                .get(patterns)
+                .into_iter()
+                .map(|(name, _)| name)
+                .collect()
+        };
+        assert_eq!(
+            names(&["MAXmemory", "maxmemory-e*y", "nothing"]),
+            ["MAXmemory", "maxmemory-eviction-tenacity"]
+        );
+        assert_eq!(
+            names(&["hash-max-*-value"]),
+            ["hash-max-listpack-value", "hash-max-ziplist-value"]
+        );
+        assert_eq!(
+            names(&["rdb-key-*"]),
+            [""; 0],
+            "hidden ones take their exact name"
+        );
         assert_eq!(names(&["rdb-key-save-delay"]), ["rdb-key-save-delay"]);
         assert!(names(&["*"]).len() > 210);
     }
@@ -288,7 +345,10 @@ mod tests {
         let cases = [
             ("save", "3600 1 300 100 60 10000"),
             ("proto-max-bulk-len", "536870912"),
-            ("client-output-buffer-limit", "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60"),
+            (
+                "client-output-buffer-limit",
+                "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
+            ),
             ("maxmemory-policy", "noeviction"),
             ("appendonly", "no"),
         ];
@@ -301,46 +361,110 @@ mod tests {
     #[test]
     fn set_errors_are_those_of_redis() {
         let settings = settings();
-        let failed =
-            |name: &str, why: &str| format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}");
+        let failed = |name: &str, why: &str| {
+            format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")
+        };
         let cases: [(&[(&str, &str)], String); 9] = [
-            (&[("x", "1")], "ERR Unknown option or number of arguments for CONFIG SET - 'x'".into()),
-            (&[("port", "1"), ("x", "1")], "ERR Unknown option or number of arguments for CONFIG SET - 'x'".into()),
-            (&[("timeout", "abc")], failed("timeout", "argument couldn't be parsed into an integer")),
-            (&[("maxclients", "0")], failed("maxclients", "argument must be between 1 and 4294967295 inclusive")),
-            (&[("DATABASES", "4")], failed("DATABASES", "can't set immutable config")),
+            (
+                &[("x", "1")],
+                "ERR Unknown option or number of arguments for CONFIG SET - 'x'".into(),
+            ),
+            (
+                &[("port", "1"), ("x", "1")],
+                "ERR Unknown option or number of arguments for CONFIG SET - 'x'".into(),
+            ),
+            (
+                &[("timeout", "abc")],
+                failed("timeout", "argument couldn't be parsed into an integer"),
+            ),
+            (
+                &[("maxclients", "0")],
+                failed(
+                    "maxclients",
+                    "argument must be between 1 and 4294967295 inclusive",
+                ),
+            ),
+            (
+                &[("DATABASES", "4")],
+                failed("DATABASES", "can't set immutable config"),
+            ),
             (&[("dir", "/")], failed("dir", "can't set protected config")),
-            (&[("timeout", "1"), ("Timeout", "2")], failed("Timeout", "duplicate parameter")),
+            (
+                &[("timeout", "1"), ("Timeout", "2")],
+                failed("Timeout", "duplicate parameter"),
+            ),
             (&[("save", "1")], failed("save", "Invalid save parameters")),
-            (&[("read-quorum", "4")], failed("read-quorum", "no more than replicas (3) can answer a read")),
+            (
+                &[("read-quorum", "4")],
+                failed("read-quorum", "no more than replicas (3) can answer a read"),
+            ),
         ];
         for (pairs, error) in cases {
             assert_eq!(settings.set(pairs), Err(error));
         }
         let error = settings.set(&[("loglevel", "loud")]).unwrap_err();
-        assert!(error.ends_with("argument(s) must be one of the following: debug, verbose, notice, warning, nothing"));
-        assert!(settings.set(&[("tls-port", "6380")]).unwrap_err().contains("immutable"));
+        assert!(error.ends_with(
+            "argument(s) must be one of the following: debug, verbose, notice, warning, nothing"
+        ));
+        assert!(
+            settings
+                .set(&[("tls-port", "6380")])
+                .unwrap_err()
+                .contains("immutable")
+        );
         assert!(settings.set(&[("requirepass", b"\xff")]).is_err());
     }
 
     #[test]
     fn errors_name_a_setting_as_it_was_called_and_nothing_may_be_a_value() {
         let settings = settings();
-        let error = settings.set(&[("HASH-max-ziplist-value", "x")]).unwrap_err();
-        assert!(error.contains("argument 'hash-max-ziplist-value'"), "{error}");
-        assert_eq!(settings.set(&[("client-output-buffer-limit", "")]), Ok(vec![]));
-        assert_eq!(settings.set(&[("maxmemory", ""), ("cluster-announce-hostname", "")]), Ok(vec![]));
+        let error = settings
+            .set(&[("HASH-max-ziplist-value", "x")])
+            .unwrap_err();
+        assert!(
+            error.contains("argument 'hash-max-ziplist-value'"),
+            "{error}"
+        );
+        assert_eq!(
+            settings.set(&[("client-output-buffer-limit", "")]),
+            Ok(vec![])
+        );
+        assert_eq!(
+            settings.set(&[("maxmemory", ""), ("cluster-announce-hostname", "")]),
+            Ok(vec![])
+        );
         assert!(settings.set(&[("shutdown-on-sigterm", "")]).is_err());
-        assert!(settings.set(&[("cluster-announce-hostname", "a b")]).unwrap_err().ends_with("hyphens or dots"));
+        assert!(
+            settings
+                .set(&[("cluster-announce-hostname", "a b")])
+                .unwrap_err()
+                .ends_with("hyphens or dots")
+        );
     }
 
     #[test]
     fn a_set_changes_everything_or_nothing() {
         let settings = settings();
-        assert!(settings.set(&[("timeout", "5"), ("maxclients", "x")]).is_err());
-        assert_eq!((get(&settings, "timeout").as_str(), settings.config().timeout), ("0", None));
-        assert_eq!(settings.set(&[("timeout", "5"), ("maxclients", "10000")]), Ok(vec!["timeout"]));
-        assert_eq!(settings.config().timeout, Some(std::time::Duration::from_secs(5)));
+        assert!(
+            settings
+                .set(&[("timeout", "5"), ("maxclients", "x")])
+                .is_err()
+        );
+        assert_eq!(
+            (
+                get(&settings, "timeout").as_str(),
+                settings.config().timeout
+            ),
+            ("0", None)
+        );
+        assert_eq!(
+            settings.set(&[("timeout", "5"), ("maxclients", "10000")]),
+            Ok(vec!["timeout"])
+        );
+        assert_eq!(
+            settings.config().timeout,
+            Some(std::time::Duration::from_secs(5))
+        );
         assert_eq!(settings.reset("timeout"), Ok(()));
         assert_eq!(settings.config().timeout, None);
     }
@@ -348,18 +472,32 @@ mod tests {
     #[test]
     fn quorums_of_databases_are_set_one_by_one_and_whole_or_not_at_all() {
         let settings = settings();
-        assert_eq!(settings.set(&[("database-quorum", "5 2 2")]), Ok(vec!["database-quorum"]));
+        assert_eq!(
+            settings.set(&[("database-quorum", "5 2 2")]),
+            Ok(vec!["database-quorum"])
+        );
         settings.set(&[("database-quorum", "0 1 3")]).unwrap();
         for wrong in ["1 1 1 2 1 17", "1 1 1 16 1 1", "1 1 1 2", "1 1 1 2 0 1"] {
-            let error = settings.set(&[("timeout", "5"), ("database-quorum", wrong)]).unwrap_err();
+            let error = settings
+                .set(&[("timeout", "5"), ("database-quorum", wrong)])
+                .unwrap_err();
             assert!(error.contains("argument 'database-quorum'"), "{error}");
         }
         assert_eq!(
-            (get(&settings, "database-quorum").as_str(), get(&settings, "timeout").as_str()),
+            (
+                get(&settings, "database-quorum").as_str(),
+                get(&settings, "timeout").as_str()
+            ),
             ("0 1 3 5 2 2", "0")
         );
         settings.set(&[("database-quorum", "")]).unwrap();
-        assert_eq!((get(&settings, "database-quorum").as_str(), settings.config().database_quorums.len()), ("", 0));
+        assert_eq!(
+            (
+                get(&settings, "database-quorum").as_str(),
+                settings.config().database_quorums.len()
+            ),
+            ("", 0)
+        );
     }
 
     #[test]
@@ -400,9 +538,21 @@ mod tests {
     #[test]
     fn the_secret_of_the_cluster_is_shown_to_nobody() {
         let flags = ["--cluster-secret", "hush"].map(str::to_owned).to_vec();
-        let settings = Sources { flags, ..Sources::default() }.load().unwrap();
+        let settings = Sources {
+            flags,
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
         assert_eq!(get(&settings, "cluster-secret"), "***");
-        assert_eq!(settings.config().cluster_secret.as_ref().map(|secret| secret.as_str()), Some("hush"));
+        assert_eq!(
+            settings
+                .config()
+                .cluster_secret
+                .as_ref()
+                .map(|secret| secret.as_str()),
+            Some("hush")
+        );
         assert!(!format!("{:?} {:?}", settings, settings.config()).contains("hush"));
     }
 

@@ -31,8 +31,13 @@ impl Sources {
     /// Reads all sources. The first statement that cannot be used is the error.
     pub fn load(self) -> Result<Settings, ConfigError> {
         let mut loader = Loader::default();
-        let names_defaults = |name: &str| name.strip_prefix(super::ENVIRONMENT_PREFIX) == Some(DEFAULTS);
-        if let Some((_, path)) = self.environment.iter().find(|(name, _)| names_defaults(name)) {
+        let names_defaults =
+            |name: &str| name.strip_prefix(super::ENVIRONMENT_PREFIX) == Some(DEFAULTS);
+        if let Some((_, path)) = self
+            .environment
+            .iter()
+            .find(|(name, _)| names_defaults(name))
+        {
             loader.source(statement::from_file(path.as_ref())?)?;
         }
         if let Some(path) = &self.file {
@@ -56,17 +61,23 @@ fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
     for argument in arguments {
         let name = argument.strip_prefix("--");
         match (statements.last_mut(), name) {
-            (Some(last), _) if last.words.len() == 1 && !leaves_save_empty(last, argument) => push(last, argument),
+            (Some(last), _) if last.words.len() == 1 && !leaves_save_empty(last, argument) => {
+                push(last, argument)
+            }
             (_, Some(name)) => statements.push(flag(name, argument)?),
             (Some(last), None) => push(last, argument),
             (None, None) => {
                 let words = vec![argument.clone()];
                 let stray = Statement::from_words(Origin::Flags, argument.clone(), words);
-                return Err(stray.wrong("Directives begin with '--', and the configuration file comes first"));
+                return Err(stray
+                    .wrong("Directives begin with '--', and the configuration file comes first"));
             }
         }
     }
-    for statement in statements.iter_mut().filter(|statement| is_save(statement) && statement.words.len() == 1) {
+    for statement in statements
+        .iter_mut()
+        .filter(|statement| is_save(statement) && statement.words.len() == 1)
+    {
         statement.words.push(String::new());
     }
     Ok(statements)
@@ -93,7 +104,10 @@ fn leaves_save_empty(last: &Statement, next: &str) -> bool {
 }
 
 fn is_save(statement: &Statement) -> bool {
-    statement.words.first().is_some_and(|name| name.eq_ignore_ascii_case("save"))
+    statement
+        .words
+        .first()
+        .is_some_and(|name| name.eq_ignore_ascii_case("save"))
 }
 
 fn push(statement: &mut Statement, argument: &str) {
@@ -105,7 +119,9 @@ fn push(statement: &mut Statement, argument: &str) {
 fn flag(name: &str, argument: &str) -> Result<Statement, ConfigError> {
     let mut statement = Statement::from_words(Origin::Flags, argument.to_owned(), Vec::new());
     statement.words = match name.split_once('=') {
-        Some((name, value)) if table::find(name).is_some() => vec![name.to_owned(), value.to_owned()],
+        Some((name, value)) if table::find(name).is_some() => {
+            vec![name.to_owned(), value.to_owned()]
+        }
         _ => words::split(name).map_err(|why| statement.wrong(why))?,
     };
     if statement.words.is_empty() {
@@ -133,14 +149,19 @@ struct Loader {
 impl Loader {
     fn source(&mut self, statements: Vec<Statement>) -> Result<(), ConfigError> {
         self.begun.clear();
-        statements.into_iter().try_for_each(|statement| self.take(&statement))
+        statements
+            .into_iter()
+            .try_for_each(|statement| self.take(&statement))
     }
 
     fn take(&mut self, statement: &Statement) -> Result<(), ConfigError> {
-        let [name, arguments @ ..] = statement.words.as_slice() else { return Ok(()) };
+        let [name, arguments @ ..] = statement.words.as_slice() else {
+            return Ok(());
+        };
         match table::find(name) {
             Some(directive) => {
-                self.assign(directive, arguments).map_err(|why| statement.wrong(why))?;
+                self.assign(directive, arguments)
+                    .map_err(|why| statement.wrong(why))?;
                 self.judge(directive, statement);
                 Ok(())
             }
@@ -148,15 +169,29 @@ impl Loader {
                 self.users.push(statement.clone());
                 Ok(())
             }
-            None => self.other(&name.to_ascii_lowercase(), arguments).map_err(|why| statement.wrong(why)),
+            None => self
+                .other(&name.to_ascii_lowercase(), arguments)
+                .map_err(|why| statement.wrong(why)),
         }
     }
 
-    fn assign(&mut self, directive: &'static Directive, arguments: &[String]) -> Result<(), String> {
+    fn assign(
+        &mut self,
+        directive: &'static Directive,
+        arguments: &[String],
+    ) -> Result<(), String> {
         let afresh = directive.accumulates() && !self.begun.contains(&directive.name);
-        let previous = if afresh { "" } else { self.values.text(directive) };
-        let text = directive.kind.read(&spread(directive, arguments)?, previous)?;
-        if directive.meaning == Meaning::Ignored && text != directive.default && !self.ignored.contains(&directive.name)
+        let previous = if afresh {
+            ""
+        } else {
+            self.values.text(directive)
+        };
+        let text = directive
+            .kind
+            .read(&spread(directive, arguments)?, previous)?;
+        if directive.meaning == Meaning::Ignored
+            && text != directive.default
+            && !self.ignored.contains(&directive.name)
         {
             self.ignored.push(directive.name);
         }
@@ -171,8 +206,10 @@ impl Loader {
     /// says by flags.
     fn judge(&mut self, directive: &'static Directive, statement: &Statement) {
         self.refused.retain(|(name, _)| *name != directive.name);
-        if directive.meaning == Meaning::Refused && self.values.text(directive) != directive.default {
-            self.refused.push((directive.name, statement.wrong(refusal(directive))));
+        if directive.meaning == Meaning::Refused && self.values.text(directive) != directive.default
+        {
+            self.refused
+                .push((directive.name, statement.wrong(refusal(directive))));
         }
     }
 
@@ -180,9 +217,16 @@ impl Loader {
     fn other(&mut self, name: &str, arguments: &[String]) -> Result<(), String> {
         match (name, arguments) {
             ("rename-command", [from, to]) => self.renamed.push((from.clone(), to.clone())),
-            ("list-max-ziplist-entries" | "list-max-ziplist-value" | "lua-replicate-commands", [_]) => {}
-            ("loadmodule", [_, ..]) => return Err("modules of Redis cannot be loaded here".to_owned()),
-            ("sentinel", _) => return Err("there is no sentinel mode: nodes watch each other".to_owned()),
+            (
+                "list-max-ziplist-entries" | "list-max-ziplist-value" | "lua-replicate-commands",
+                [_],
+            ) => {}
+            ("loadmodule", [_, ..]) => {
+                return Err("modules of Redis cannot be loaded here".to_owned());
+            }
+            ("sentinel", _) => {
+                return Err("there is no sentinel mode: nodes watch each other".to_owned());
+            }
             _ => return Err(error::unknown(name)),
         }
         Ok(())
@@ -193,26 +237,41 @@ impl Loader {
     fn environment(&mut self, variables: Vec<(String, String)>) -> Vec<Statement> {
         let mut statements = Vec::new();
         for (variable, value) in variables {
-            let Some(part) = variable.strip_prefix(super::ENVIRONMENT_PREFIX) else { continue };
+            let Some(part) = variable.strip_prefix(super::ENVIRONMENT_PREFIX) else {
+                continue;
+            };
             let is = |name: &str| table::variable_part(name) == part;
-            let directive = table::all().find(|directive| is(directive.name) || directive.alias.is_some_and(is));
+            let directive = table::all()
+                .find(|directive| is(directive.name) || directive.alias.is_some_and(is));
             match directive {
                 Some(directive) if value.starts_with("tcp://") && !directive.concealed => {
-                    self.notes.push(format!("{variable}={value} is a service link, not a setting: passed over"));
+                    self.notes.push(format!(
+                        "{variable}={value} is a service link, not a setting: passed over"
+                    ));
                 }
                 Some(directive) => {
                     let words = vec![directive.name.to_owned(), value.clone()];
                     let origin = Origin::Environment(variable.clone());
-                    statements.push(Statement::from_words(origin, format!("{variable}={value}"), words));
+                    statements.push(Statement::from_words(
+                        origin,
+                        format!("{variable}={value}"),
+                        words,
+                    ));
                 }
                 // Not a setting, but a way to more of them.
                 None if part == "INCLUDE" => {
                     let origin = Origin::Environment(variable.clone());
                     let words = vec!["include".to_owned(), value.clone()];
-                    statements.push(Statement::from_words(origin, format!("{variable}={value}"), words));
+                    statements.push(Statement::from_words(
+                        origin,
+                        format!("{variable}={value}"),
+                        words,
+                    ));
                 }
                 None if part == DEFAULTS || variable.starts_with(super::HIDDEN_PREFIX) => {}
-                None => self.notes.push(format!("{variable} in the environment names no directive: passed over")),
+                None => self.notes.push(format!(
+                    "{variable} in the environment names no directive: passed over"
+                )),
             }
         }
         statements
@@ -222,19 +281,42 @@ impl Loader {
         if let Some((_, error)) = self.refused.into_iter().next() {
             return Err(error);
         }
-        let config =
-            self.values.read_secrets(|_| true).and_then(|()| Config::from_values(&self.values)).map_err(|unfit| {
-                ConfigError { origin: Origin::Whole, statement: unfit.name.to_owned(), why: unfit.why }
+        let config = self
+            .values
+            .read_secrets(|_| true)
+            .and_then(|()| Config::from_values(&self.values))
+            .map_err(|unfit| ConfigError {
+                origin: Origin::Whole,
+                statement: unfit.name.to_owned(),
+                why: unfit.why,
             })?;
         if !self.ignored.is_empty() {
-            self.notes.insert(0, format!("Directives without meaning here, ignored: {}", self.ignored.join(", ")));
+            self.notes.insert(
+                0,
+                format!(
+                    "Directives without meaning here, ignored: {}",
+                    self.ignored.join(", ")
+                ),
+            );
         }
         let mut users = users::from_statements(&self.users, &config)?;
         if let Some(path) = &config.acl_file {
-            let wrong = |why| ConfigError { origin: Origin::Whole, statement: "aclfile".to_owned(), why };
+            let wrong = |why| ConfigError {
+                origin: Origin::Whole,
+                statement: "aclfile".to_owned(),
+                why,
+            };
             users = users::read_file(path, config.acl_all_channels).map_err(wrong)?;
         }
-        Ok(Settings::new(self.values, config, file, self.notes, self.renamed, users, self.ignored))
+        Ok(Settings::new(
+            self.values,
+            config,
+            file,
+            self.notes,
+            self.renamed,
+            users,
+            self.ignored,
+        ))
     }
 }
 
@@ -242,14 +324,19 @@ impl Loader {
 fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, String> {
     match arguments {
         [] => Err("wrong number of arguments".to_owned()),
-        [one] if directive.kind.takes_many() && !one.is_empty() => words::split(one).map_err(str::to_owned),
+        [one] if directive.kind.takes_many() && !one.is_empty() => {
+            words::split(one).map_err(str::to_owned)
+        }
         many => Ok(many.to_vec()),
     }
 }
 
 /// Why a directive of Redis cannot be had here.
 pub(super) fn refusal(directive: &Directive) -> String {
-    format!("{} can only be '{}' here: {}", directive.name, directive.default, directive.doc)
+    format!(
+        "{} can only be '{}' here: {}",
+        directive.name, directive.default, directive.doc
+    )
 }
 
 #[cfg(test)]
@@ -261,22 +348,38 @@ mod tests {
     }
 
     fn from_flags(words: &[&str]) -> Result<Settings, ConfigError> {
-        Sources { flags: strings(words), ..Sources::default() }.load()
+        Sources {
+            flags: strings(words),
+            ..Sources::default()
+        }
+        .load()
     }
 
     fn from_text(text: &str) -> Result<Settings, ConfigError> {
-        Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load()
+        Sources {
+            stdin: Some(text.to_owned()),
+            ..Sources::default()
+        }
+        .load()
     }
 
     fn value(settings: &Settings, name: &str) -> String {
-        settings.get(&[name.as_bytes()]).pop().map(|(_, text)| text).unwrap()
+        settings
+            .get(&[name.as_bytes()])
+            .pop()
+            .map(|(_, text)| text)
+            .unwrap()
     }
 
     #[test]
     fn flags_override_the_environment_which_overrides_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x.conf");
-        std::fs::write(&file, "port 1000\nweight 1000\nmaxclients 1000\ntimeout 1000\n").unwrap();
+        std::fs::write(
+            &file,
+            "port 1000\nweight 1000\nmaxclients 1000\ntimeout 1000\n",
+        )
+        .unwrap();
         let sources = Sources {
             file: Some(file),
             stdin: Some("weight 2000\nmaxclients 2000\ntimeout 2000".into()),
@@ -293,25 +396,55 @@ mod tests {
 
     #[test]
     fn flags_are_read_as_redis_server_reads_them() {
-        let flags = ["--port", "7777", "--bind", "127.0.0.1", "::1", "--requirepass", "--x", "--save", "--timeout=5"];
+        let flags = [
+            "--port",
+            "7777",
+            "--bind",
+            "127.0.0.1",
+            "::1",
+            "--requirepass",
+            "--x",
+            "--save",
+            "--timeout=5",
+        ];
         let settings = from_flags(&flags).unwrap();
-        let values = ["port", "bind", "requirepass", "save", "timeout"].map(|name| value(&settings, name));
+        let values =
+            ["port", "bind", "requirepass", "save", "timeout"].map(|name| value(&settings, name));
         assert_eq!(values, ["7777", "127.0.0.1 ::1", "***", "", "5"]);
-        assert_eq!(settings.config().requirepass.as_ref().unwrap().as_str(), "--x");
-        let settings = from_flags(&["--save 60 1", "--loglevel verbose", "--save", "20 2"]).unwrap();
-        assert_eq!(["save", "loglevel"].map(|name| value(&settings, name)), ["60 1 20 2", "verbose"]);
-        assert_eq!(value(&from_flags(&["--port", "1", "--save"]).unwrap(), "save"), "");
+        assert_eq!(
+            settings.config().requirepass.as_ref().unwrap().as_str(),
+            "--x"
+        );
+        let settings =
+            from_flags(&["--save 60 1", "--loglevel verbose", "--save", "20 2"]).unwrap();
+        assert_eq!(
+            ["save", "loglevel"].map(|name| value(&settings, name)),
+            ["60 1 20 2", "verbose"]
+        );
+        assert_eq!(
+            value(&from_flags(&["--port", "1", "--save"]).unwrap(), "save"),
+            ""
+        );
     }
 
     #[test]
     fn flags_that_make_no_sense_are_shown() {
         let error = from_flags(&["--prt", "1"]).unwrap_err();
-        assert_eq!((error.statement.as_str(), &error.origin), ("--prt 1", &Origin::Flags));
+        assert_eq!(
+            (error.statement.as_str(), &error.origin),
+            ("--prt 1", &Origin::Flags)
+        );
         assert!(error.why.ends_with("Did you mean 'port'?"), "{error}");
         assert!(from_flags(&["stray"]).is_err());
         assert!(from_flags(&["--"]).is_err());
-        assert_eq!(from_flags(&["--port"]).unwrap_err().why, "wrong number of arguments");
-        assert_eq!(from_flags(&["--port", "1", "2"]).unwrap_err().why, "wrong number of arguments");
+        assert_eq!(
+            from_flags(&["--port"]).unwrap_err().why,
+            "wrong number of arguments"
+        );
+        assert_eq!(
+            from_flags(&["--port", "1", "2"]).unwrap_err().why,
+            "wrong number of arguments"
+        );
     }
 
     #[test]
@@ -321,15 +454,35 @@ mod tests {
             flags: strings(&["--join", "localhost:3", "--join", "localhost:4"]),
             ..Sources::default()
         };
-        assert_eq!(value(&from_text("join localhost:1\njoin 127.0.0.1:2").unwrap(), "join"), "localhost:1 127.0.0.1:2");
-        assert_eq!(sources.load().unwrap().config().join, ["localhost:3", "localhost:4"]);
+        assert_eq!(
+            value(
+                &from_text("join localhost:1\njoin 127.0.0.1:2").unwrap(),
+                "join"
+            ),
+            "localhost:1 127.0.0.1:2"
+        );
+        assert_eq!(
+            sources.load().unwrap().config().join,
+            ["localhost:3", "localhost:4"]
+        );
     }
 
     #[test]
     fn lists_may_come_as_one_quoted_word() {
-        assert_eq!(value(&from_text("bind \"127.0.0.1 ::1\"").unwrap(), "bind"), "127.0.0.1 ::1");
-        let environment = vec![("REDYNAMO_JOIN".to_owned(), "localhost:1,localhost:2".to_owned())];
-        let settings = Sources { environment, ..Sources::default() }.load().unwrap();
+        assert_eq!(
+            value(&from_text("bind \"127.0.0.1 ::1\"").unwrap(), "bind"),
+            "127.0.0.1 ::1"
+        );
+        let environment = vec![(
+            "REDYNAMO_JOIN".to_owned(),
+            "localhost:1,localhost:2".to_owned(),
+        )];
+        let settings = Sources {
+            environment,
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
         assert_eq!(settings.config().join, ["localhost:1", "localhost:2"]);
     }
 
@@ -339,13 +492,31 @@ mod tests {
         let file = dir.path().join("x.conf");
         std::fs::write(&file, "port 7000\nmaxclients 7\nrename-command KEYS \"\"\n").unwrap();
         let path = file.to_str().unwrap();
-        let settings = from_flags(&["--maxclients", "5", "--include", path, "--port", "7001"]).unwrap();
-        assert_eq!(["port", "maxclients"].map(|name| value(&settings, name)), ["7001", "7"]);
+        let settings =
+            from_flags(&["--maxclients", "5", "--include", path, "--port", "7001"]).unwrap();
+        assert_eq!(
+            ["port", "maxclients"].map(|name| value(&settings, name)),
+            ["7001", "7"]
+        );
         assert_eq!(settings.renamed_commands().len(), 1);
         let environment = vec![("REDYNAMO_INCLUDE".to_owned(), path.to_owned())];
-        assert_eq!(value(&Sources { environment, ..Sources::default() }.load().unwrap(), "port"), "7000");
+        assert_eq!(
+            value(
+                &Sources {
+                    environment,
+                    ..Sources::default()
+                }
+                .load()
+                .unwrap(),
+                "port"
+            ),
+            "7000"
+        );
         let error = from_flags(&["--include", "/no/such.conf"]).unwrap_err();
-        assert!(error.why.contains("can't open config file '/no/such.conf'"), "{error}");
+        assert!(
+            error.why.contains("can't open config file '/no/such.conf'"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -354,18 +525,55 @@ mod tests {
         let (image, own) = (dir.path().join("image.conf"), dir.path().join("redis.conf"));
         std::fs::write(&image, "dir /data\ntimeout 1\n").unwrap();
         std::fs::write(&own, "dir /mine\n").unwrap();
-        let environment = vec![("REDYNAMO_DEFAULTS".to_owned(), image.to_str().unwrap().to_owned())];
-        let settings = |file| Sources { environment: environment.clone(), file, ..Sources::default() }.load().unwrap();
-        assert_eq!(["dir", "timeout"].map(|name| value(&settings(None), name)), ["/data", "1"]);
-        assert_eq!(["dir", "timeout"].map(|name| value(&settings(Some(own.clone())), name)), ["/mine", "1"]);
+        let environment = vec![(
+            "REDYNAMO_DEFAULTS".to_owned(),
+            image.to_str().unwrap().to_owned(),
+        )];
+        let settings = |file| {
+            Sources {
+                environment: environment.clone(),
+                file,
+                ..Sources::default()
+            }
+            .load()
+            .unwrap()
+        };
+        assert_eq!(
+            ["dir", "timeout"].map(|name| value(&settings(None), name)),
+            ["/data", "1"]
+        );
+        assert_eq!(
+            ["dir", "timeout"].map(|name| value(&settings(Some(own.clone())), name)),
+            ["/mine", "1"]
+        );
         assert!(settings(None).notes().is_empty());
     }
 
     #[test]
     fn arguments_can_be_had_without_some_directives() {
-        let given = strings(&["--port", "1", "--save", "--bind", "::1", "127.0.0.1", "--lua-time-limit=5", "--dir x"]);
+        let given = strings(&[
+            "--port",
+            "1",
+            "--save",
+            "--bind",
+            "::1",
+            "127.0.0.1",
+            "--lua-time-limit=5",
+            "--dir x",
+        ]);
         let left = without(&given, &["port", "dir"]).unwrap();
-        assert_eq!(left, ["--save", "", "--bind", "::1", "127.0.0.1", "--lua-time-limit", "5"]);
+        assert_eq!(
+            left,
+            [
+                "--save",
+                "",
+                "--bind",
+                "::1",
+                "127.0.0.1",
+                "--lua-time-limit",
+                "5"
+            ]
+        );
         assert_eq!(without(&given, &["busy-reply-threshold"]).unwrap().len(), 9);
     }
 
@@ -374,25 +582,48 @@ mod tests {
         let text = "save 900 1\nsave 300 10\nappendonly yes\nslave-priority 5\nlist-max-ziplist-entries 9\n\
                     rdbcompression yes\ndaemonize no\nappendonly yes\nrename-command FLUSHALL \"\"\nreplicaof no one";
         let settings = from_text(text).unwrap();
-        assert_eq!(settings.notes(), ["Directives without meaning here, ignored: save, appendonly, replica-priority"]);
+        assert_eq!(
+            settings.notes(),
+            ["Directives without meaning here, ignored: save, appendonly, replica-priority"]
+        );
         assert_eq!(value(&settings, "save"), "900 1 300 10");
         assert_eq!(value(&settings, "replica-priority"), "5");
-        assert_eq!(settings.renamed_commands(), [("FLUSHALL".to_owned(), String::new())]);
+        assert_eq!(
+            settings.renamed_commands(),
+            [("FLUSHALL".to_owned(), String::new())]
+        );
     }
 
     #[test]
     fn what_would_be_dangerous_to_ignore_is_refused_with_a_reason() {
-        let cases =
-            [("replicaof 10.0.0.1 6379", "join"), ("slaveof 10.0.0.1 6379", "join"), ("loadmodule /x.so", "modules")];
+        let cases = [
+            ("replicaof 10.0.0.1 6379", "join"),
+            ("slaveof 10.0.0.1 6379", "join"),
+            ("loadmodule /x.so", "modules"),
+        ];
         for (line, reason) in cases {
             let error = from_text(line).unwrap_err();
             assert!(error.why.contains(reason), "{line}: {error}");
             assert_eq!(error.statement, line);
         }
-        assert!(from_text("aclfile /no/such/users.acl").unwrap_err().why.contains("opening file '/no/such/users.acl'"));
-        assert!(from_text("aclfile users.acl\nuser default on").unwrap_err().why.contains("not both"));
-        let taken_back = from_text("tls-port 6380\nreplicaof a 1\ntls-port 0\nreplicaof no one").unwrap();
-        assert_eq!(["tls-port", "slaveof"].map(|name| value(&taken_back, name)), ["0", ""]);
+        assert!(
+            from_text("aclfile /no/such/users.acl")
+                .unwrap_err()
+                .why
+                .contains("opening file '/no/such/users.acl'")
+        );
+        assert!(
+            from_text("aclfile users.acl\nuser default on")
+                .unwrap_err()
+                .why
+                .contains("not both")
+        );
+        let taken_back =
+            from_text("tls-port 6380\nreplicaof a 1\ntls-port 0\nreplicaof no one").unwrap();
+        assert_eq!(
+            ["tls-port", "slaveof"].map(|name| value(&taken_back, name)),
+            ["0", ""]
+        );
     }
 
     #[test]
@@ -403,13 +634,25 @@ mod tests {
             ("HOME", "/root"),
             ("REDYNAMO_SLAVE_PRIORITY", "7"),
         ];
-        let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-        let settings = Sources { environment, ..Sources::default() }.load().unwrap();
+        let environment = variables
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .to_vec();
+        let settings = Sources {
+            environment,
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
         assert_eq!(value(&settings, "port"), "6379");
         assert_eq!(value(&settings, "slave-priority"), "7");
         assert_eq!(settings.notes().len(), 3);
         let environment = vec![("REDYNAMO_PORT".to_owned(), "x".to_owned())];
-        let error = Sources { environment, ..Sources::default() }.load().unwrap_err();
+        let error = Sources {
+            environment,
+            ..Sources::default()
+        }
+        .load()
+        .unwrap_err();
         assert_eq!(error.origin, Origin::Environment("REDYNAMO_PORT".into()));
     }
 
@@ -428,7 +671,11 @@ mod tests {
         ];
         for (text, name) in cases {
             let error = from_text(text).unwrap_err();
-            assert_eq!((error.statement.as_str(), &error.origin), (name, &Origin::Whole), "{text}");
+            assert_eq!(
+                (error.statement.as_str(), &error.origin),
+                (name, &Origin::Whole),
+                "{text}"
+            );
         }
     }
 }

@@ -23,32 +23,54 @@ pub(super) struct Statement {
 impl Statement {
     /// A statement that was given as words.
     pub(super) fn from_words(origin: Origin, text: String, words: Vec<String>) -> Statement {
-        Statement { origin, text, words }
+        Statement {
+            origin,
+            text,
+            words,
+        }
     }
 
     /// The error that `why` makes of this statement.
     pub(super) fn wrong(&self, why: impl Into<String>) -> ConfigError {
-        ConfigError { origin: self.origin.clone(), statement: self.shown(), why: why.into() }
+        ConfigError {
+            origin: self.origin.clone(),
+            statement: self.shown(),
+            why: why.into(),
+        }
     }
 
     /// The text without what may be a secret, also where its name is misspelt.
     fn shown(&self) -> String {
         let first = self.text.split([' ', '\t', '=']).next().unwrap_or_default();
-        let name = self.words.first().map_or(first.trim_start_matches('-'), String::as_str);
+        let name = self
+            .words
+            .first()
+            .map_or(first.trim_start_matches('-'), String::as_str);
         let meant = table::find(name).or_else(|| table::find(super::error::nearest(name)?));
-        let is_secret = name.eq_ignore_ascii_case("user") || meant.is_some_and(|directive| directive.concealed);
-        if is_secret && first != self.text { format!("{first} ***") } else { self.text.clone() }
+        let is_secret =
+            name.eq_ignore_ascii_case("user") || meant.is_some_and(|directive| directive.concealed);
+        if is_secret && first != self.text {
+            format!("{first} ***")
+        } else {
+            self.text.clone()
+        }
     }
 }
 
 /// The statements of a file and of the files that it includes, in the place of the include.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Statement>, ConfigError> {
     let text = read_file(path).map_err(|why| ConfigError {
-        origin: Origin::File { path: path.to_owned(), line: 0 },
+        origin: Origin::File {
+            path: path.to_owned(),
+            line: 0,
+        },
         statement: String::new(),
         why,
     })?;
-    follow(parse(&text, &|line| Origin::File { path: path.to_owned(), line })?)
+    follow(parse(&text, &|line| Origin::File {
+        path: path.to_owned(),
+        line,
+    })?)
 }
 
 /// The statements of what stands on the standard input.
@@ -59,13 +81,19 @@ pub(super) fn from_stdin(text: &str) -> Result<Vec<Statement>, ConfigError> {
 /// Puts the statements of files into the places of the `include` statements that name them.
 pub(super) fn follow(statements: Vec<Statement>) -> Result<Vec<Statement>, ConfigError> {
     let mut followed = Vec::with_capacity(statements.len());
-    statements.into_iter().try_for_each(|statement| take(statement, 0, &mut followed))?;
+    statements
+        .into_iter()
+        .try_for_each(|statement| take(statement, 0, &mut followed))?;
     Ok(followed)
 }
 
 /// A pattern that matches nothing includes nothing, so that a directory of snippets may be empty; a plain path that is
 /// not there is an error. Relative paths start at the working directory, as in Redis.
-fn take(statement: Statement, depth: usize, followed: &mut Vec<Statement>) -> Result<(), ConfigError> {
+fn take(
+    statement: Statement,
+    depth: usize,
+    followed: &mut Vec<Statement>,
+) -> Result<(), ConfigError> {
     let path = match statement.words.as_slice() {
         [name, path] if name.eq_ignore_ascii_case("include") => path,
         _ => {
@@ -74,28 +102,46 @@ fn take(statement: Statement, depth: usize, followed: &mut Vec<Statement>) -> Re
         }
     };
     if depth >= MAX_INCLUDE_DEPTH {
-        return Err(statement.wrong(format!("Files include each other more than {MAX_INCLUDE_DEPTH} deep")));
+        return Err(statement.wrong(format!(
+            "Files include each other more than {MAX_INCLUDE_DEPTH} deep"
+        )));
     }
     for path in expand(path) {
         let text = read_file(&path).map_err(|why| statement.wrong(why))?;
-        let included = parse(&text, &|line| Origin::File { path: path.clone(), line })?;
-        included.into_iter().try_for_each(|statement| take(statement, depth + 1, followed))?;
+        let included = parse(&text, &|line| Origin::File {
+            path: path.clone(),
+            line,
+        })?;
+        included
+            .into_iter()
+            .try_for_each(|statement| take(statement, depth + 1, followed))?;
     }
     Ok(())
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
     let bytes = fs::read(path);
-    bytes
-        .map(|bytes| decode(&bytes))
-        .map_err(|error| format!("Fatal error, can't open config file '{}': {error}", path.display()))
+    bytes.map(|bytes| decode(&bytes)).map_err(|error| {
+        format!(
+            "Fatal error, can't open config file '{}': {error}",
+            path.display()
+        )
+    })
 }
 
 /// The text of a configuration in whichever encoding and with whichever ends of lines an editor left it: UTF-8 or UTF-16 with
 /// a mark at the front, else UTF-8. What is none of these is U+FFFD in the text, which only comments may contain.
 pub fn decode(bytes: &[u8]) -> String {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+        String::from_utf16_lossy(
+            &bytes
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
+                .map(unit)
+                .collect::<Vec<_>>(),
+        )
     };
     let text = match bytes {
         [0xff, 0xfe, text @ ..] => wide(text, u16::from_le_bytes),
@@ -103,7 +149,11 @@ pub fn decode(bytes: &[u8]) -> String {
         [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
     };
     // Lines that end in CR alone would all belong to the first comment.
-    if text.contains('\n') { text } else { text.replace('\r', "\n") }
+    if text.contains('\n') {
+        text
+    } else {
+        text.replace('\r', "\n")
+    }
 }
 
 fn parse(text: &str, origin: &dyn Fn(usize) -> Origin) -> Result<Vec<Statement>, ConfigError> {
@@ -113,7 +163,11 @@ fn parse(text: &str, origin: &dyn Fn(usize) -> Origin) -> Result<Vec<Statement>,
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let mut statement = Statement { origin: origin(index + 1), text: line.to_owned(), words: Vec::new() };
+        let mut statement = Statement {
+            origin: origin(index + 1),
+            text: line.to_owned(),
+            words: Vec::new(),
+        };
         if line.contains(char::REPLACEMENT_CHARACTER) {
             return Err(statement.wrong("Configuration line is not UTF-8 text"));
         }
@@ -131,8 +185,14 @@ fn expand(path: &str) -> Vec<PathBuf> {
     for component in Path::new(path).components() {
         let name = component.as_os_str().as_encoded_bytes();
         found = match is_pattern(name) {
-            true => found.iter().flat_map(|directory| entries(directory, name)).collect(),
-            false => found.into_iter().map(|directory| directory.join(component)).collect(),
+            true => found
+                .iter()
+                .flat_map(|directory| entries(directory, name))
+                .collect(),
+            false => found
+                .into_iter()
+                .map(|directory| directory.join(component))
+                .collect(),
         };
     }
     if is_pattern(path.as_bytes()) {
@@ -149,14 +209,20 @@ pub(super) fn is_pattern(text: &[u8]) -> bool {
 
 /// What in `directory` matches; hidden files only if the pattern begins with a dot, as in a shell.
 fn entries(directory: &Path, name: &[u8]) -> Vec<PathBuf> {
-    let here = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+    let here = if directory.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        directory
+    };
     let visible = |entry: &[u8]| !entry.starts_with(b".") || name.starts_with(b".");
     fs::read_dir(here)
         .into_iter()
         .flatten()
         .flatten()
         .map(|entry| entry.file_name())
-        .filter(|entry| visible(entry.as_encoded_bytes()) && glob::matches(name, entry.as_encoded_bytes()))
+        .filter(|entry| {
+            visible(entry.as_encoded_bytes()) && glob::matches(name, entry.as_encoded_bytes())
+        })
         .map(|entry| directory.join(entry))
         .collect()
 }
@@ -166,7 +232,11 @@ mod tests {
     use super::*;
 
     fn lines(path: &Path) -> Vec<String> {
-        from_file(path).unwrap().into_iter().map(|statement| statement.words.join(" ")).collect()
+        from_file(path)
+            .unwrap()
+            .into_iter()
+            .map(|statement| statement.words.join(" "))
+            .collect()
     }
 
     #[test]
@@ -182,11 +252,22 @@ mod tests {
     fn an_include_stands_for_the_lines_of_its_files_in_order_of_name() {
         let dir = tempfile::tempdir().unwrap();
         let main = dir.path().join("main.conf");
-        for (name, text) in [("10-b.conf", "b 1"), ("05-a.conf", "a 1"), (".hidden.conf", "h 1"), ("c.txt", "c 1")] {
+        for (name, text) in [
+            ("10-b.conf", "b 1"),
+            ("05-a.conf", "a 1"),
+            (".hidden.conf", "h 1"),
+            ("c.txt", "c 1"),
+        ] {
             fs::write(dir.path().join(name), text).unwrap();
         }
-        fs::write(&main, format!("x 1\ninclude {}/[01]*.conf\ninclude /no/such/*.conf\ny 1", dir.path().display()))
-            .unwrap();
+        fs::write(
+            &main,
+            format!(
+                "x 1\ninclude {}/[01]*.conf\ninclude /no/such/*.conf\ny 1",
+                dir.path().display()
+            ),
+        )
+        .unwrap();
         assert_eq!(lines(&main), ["x 1", "a 1", "b 1", "y 1"]);
     }
 
@@ -196,8 +277,19 @@ mod tests {
         let main = dir.path().join("main.conf");
         fs::write(&main, "port 1\ninclude /no/such.conf\n").unwrap();
         let error = from_file(&main).unwrap_err();
-        assert_eq!(error.origin, Origin::File { path: main, line: 2 });
-        assert!(error.why.starts_with("Fatal error, can't open config file '/no/such.conf': No such file"), "{error}");
+        assert_eq!(
+            error.origin,
+            Origin::File {
+                path: main,
+                line: 2
+            }
+        );
+        assert!(
+            error
+                .why
+                .starts_with("Fatal error, can't open config file '/no/such.conf': No such file"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -215,10 +307,18 @@ mod tests {
     #[test]
     fn a_mark_that_an_editor_puts_at_the_front_is_no_part_of_the_text() {
         let text = "port 1\n# \u{e9}\n";
-        let wide =
-            |unit: fn(u16) -> [u8; 2]| std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(unit).collect();
-        let encodings: [Vec<u8>; 4] =
-            [text.into(), format!("\u{feff}{text}").into(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)];
+        let wide = |unit: fn(u16) -> [u8; 2]| {
+            std::iter::once(0xfeff)
+                .chain(text.encode_utf16())
+                .flat_map(unit)
+                .collect()
+        };
+        let encodings: [Vec<u8>; 4] = [
+            text.into(),
+            format!("\u{feff}{text}").into(),
+            wide(u16::to_le_bytes),
+            wide(u16::to_be_bytes),
+        ];
         for bytes in encodings {
             assert_eq!(decode(&bytes), text, "{bytes:?}");
         }
@@ -230,7 +330,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let main = dir.path().join("main.conf");
         fs::write(&main, format!("include {}", main.display())).unwrap();
-        assert!(from_file(&main).unwrap_err().why.contains("more than 16 deep"));
+        assert!(
+            from_file(&main)
+                .unwrap_err()
+                .why
+                .contains("more than 16 deep")
+        );
     }
 
     #[test]

@@ -65,7 +65,10 @@ pub struct Group {
 impl Directive {
     /// Adds the second name.
     pub(super) const fn alias(self, alias: &'static str) -> Directive {
-        Directive { alias: Some(alias), ..self }
+        Directive {
+            alias: Some(alias),
+            ..self
+        }
     }
 
     /// Adds the line for people.
@@ -75,7 +78,10 @@ impl Directive {
 
     /// Makes it one that no pattern lists.
     const fn hidden(self) -> Directive {
-        Directive { hidden: true, ..self }
+        Directive {
+            hidden: true,
+            ..self
+        }
     }
 
     /// Whether statements add to it: within one source each statement adds, the next source begins afresh.
@@ -85,7 +91,10 @@ impl Directive {
 
     /// Makes it a secret.
     pub(super) const fn concealed(self) -> Directive {
-        Directive { concealed: true, ..self }
+        Directive {
+            concealed: true,
+            ..self
+        }
     }
 
     /// Its environment variable.
@@ -101,7 +110,12 @@ pub(super) fn variable_part(name: &str) -> String {
 
 /// Every directive, those with meaning first.
 pub fn all() -> impl Iterator<Item = &'static Directive> {
-    GROUPS.iter().flat_map(|group| group.rows).chain(redis::REFUSED).chain(redis::IGNORED).chain(later::IGNORED)
+    GROUPS
+        .iter()
+        .flat_map(|group| group.rows)
+        .chain(redis::REFUSED)
+        .chain(redis::IGNORED)
+        .chain(later::IGNORED)
 }
 
 /// The directive that has `name` or alias `name`, in any case.
@@ -147,16 +161,46 @@ pub(super) const SUPERVISED: &[&str] = &["upstart", "systemd", "auto", "no"];
 
 /// The settings that mean something here.
 pub static GROUPS: &[Group] = &[
-    Group { title: "Network", rows: NETWORK },
-    Group { title: "Cluster", rows: CLUSTER },
-    Group { title: "Quorums", rows: QUORUMS },
-    Group { title: "Data", rows: DATA },
-    Group { title: "Backups", rows: BACKUPS },
-    Group { title: "Background work", rows: BACKGROUND },
-    Group { title: "Clients", rows: CLIENTS },
-    Group { title: "Security", rows: SECURITY },
-    Group { title: "TLS", rows: TLS },
-    Group { title: "Log and process", rows: PROCESS },
+    Group {
+        title: "Network",
+        rows: NETWORK,
+    },
+    Group {
+        title: "Cluster",
+        rows: CLUSTER,
+    },
+    Group {
+        title: "Quorums",
+        rows: QUORUMS,
+    },
+    Group {
+        title: "Data",
+        rows: DATA,
+    },
+    Group {
+        title: "Backups",
+        rows: BACKUPS,
+    },
+    Group {
+        title: "Background work",
+        rows: BACKGROUND,
+    },
+    Group {
+        title: "Clients",
+        rows: CLIENTS,
+    },
+    Group {
+        title: "Security",
+        rows: SECURITY,
+    },
+    Group {
+        title: "TLS",
+        rows: TLS,
+    },
+    Group {
+        title: "Log and process",
+        rows: PROCESS,
+    },
 ];
 
 const NETWORK: &[Directive] = &[
@@ -423,10 +467,11 @@ mod tests {
     #[test]
     fn every_default_reads_as_itself() {
         for directive in all().filter(|directive| directive.name != "dir") {
-            let words: Vec<String> = match directive.kind.takes_many() && !directive.default.is_empty() {
-                true => directive.default.split(' ').map(str::to_owned).collect(),
-                false => vec![directive.default.to_owned()],
-            };
+            let words: Vec<String> =
+                match directive.kind.takes_many() && !directive.default.is_empty() {
+                    true => directive.default.split(' ').map(str::to_owned).collect(),
+                    false => vec![directive.default.to_owned()],
+                };
             if directive.name == "replicaof" {
                 continue;
             }
@@ -440,9 +485,13 @@ mod tests {
         let mut seen = HashSet::new();
         for directive in all() {
             // Two names of one directive may be one variable.
-            let names: HashSet<String> =
-                std::iter::once(directive.name).chain(directive.alias).map(variable_part).collect();
-            names.into_iter().for_each(|name| assert!(seen.insert(name.clone()), "{name}"));
+            let names: HashSet<String> = std::iter::once(directive.name)
+                .chain(directive.alias)
+                .map(variable_part)
+                .collect();
+            names
+                .into_iter()
+                .for_each(|name| assert!(seen.insert(name.clone()), "{name}"));
         }
     }
 
@@ -455,14 +504,21 @@ mod tests {
                 assert_eq!(directive.default, value, "{name}");
             }
         }
-        let of_7_2 = ["cluster-announce-human-nodename", "locale-collate", "set-max-listpack-entries"];
+        let of_7_2 = [
+            "cluster-announce-human-nodename",
+            "locale-collate",
+            "set-max-listpack-entries",
+        ];
         assert!(of_7_2.iter().all(|name| find(name).is_some()));
     }
 
     #[test]
     fn names_that_valkey_gave_to_settings_of_redis_mean_the_same() {
         let names = [
-            ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
+            (
+                "commandlog-execution-slower-than",
+                "slowlog-log-slower-than",
+            ),
             ("commandlog-slow-execution-max-len", "slowlog-max-len"),
             ("primaryauth", "masterauth"),
             ("primaryuser", "masteruser"),
@@ -476,9 +532,15 @@ mod tests {
     #[test]
     fn names_are_found_in_any_case_and_by_alias() {
         assert_eq!(find("PORT").map(|directive| directive.name), Some("port"));
-        assert_eq!(find("hash-max-ziplist-entries").map(|directive| directive.name), Some("hash-max-listpack-entries"));
+        assert_eq!(
+            find("hash-max-ziplist-entries").map(|directive| directive.name),
+            Some("hash-max-listpack-entries")
+        );
         assert!(find("prt").is_none());
-        assert_eq!(find("read-quorum").map(Directive::variable).as_deref(), Some("REDYNAMO_READ_QUORUM"));
+        assert_eq!(
+            find("read-quorum").map(Directive::variable).as_deref(),
+            Some("REDYNAMO_READ_QUORUM")
+        );
     }
 
     #[test]

@@ -77,7 +77,11 @@ impl TlsConfig {
         let files = |certificate, key, password| {
             let certificate = values.file(certificate)?;
             let key = values.file(key).unwrap_or_else(|| certificate.clone());
-            Some(KeyFiles { certificate, key, password: values.secret(password) })
+            Some(KeyFiles {
+                certificate,
+                key,
+                password: values.secret(password),
+            })
         };
         let sessions = match values.number("tls-session-cache-size")? {
             size @ 1..MAX_SESSIONS => size,
@@ -89,7 +93,11 @@ impl TlsConfig {
             cluster_port: requirement("cluster-port-tls"),
             admin_port: requirement("admin-port-tls"),
             server: files("tls-cert-file", "tls-key-file", "tls-key-file-pass"),
-            client: files("tls-client-cert-file", "tls-client-key-file", "tls-client-key-file-pass"),
+            client: files(
+                "tls-client-cert-file",
+                "tls-client-key-file",
+                "tls-client-key-file-pass",
+            ),
             authority_file: values.file("tls-ca-cert-file"),
             authority_dir: values.file("tls-ca-cert-dir"),
             auth_clients: requirement("tls-auth-clients"),
@@ -106,12 +114,15 @@ impl TlsConfig {
 
     /// Whether any port speaks TLS.
     pub fn is_used(&self) -> bool {
-        self.serves_clients() || self.cluster != Requirement::No || self.admin_port != Requirement::No
+        self.serves_clients()
+            || self.cluster != Requirement::No
+            || self.admin_port != Requirement::No
     }
 
     /// Whether certificates of others are judged.
     pub fn needs_authority(&self) -> bool {
-        self.cluster != Requirement::No || (self.serves_clients() && self.auth_clients != Requirement::No)
+        self.cluster != Requirement::No
+            || (self.serves_clients() && self.auth_clients != Requirement::No)
     }
 
     fn serves_clients(&self) -> bool {

@@ -9,7 +9,9 @@ use super::facts;
 use super::statement::decode;
 use super::table::{self, Directive};
 use super::tls::TlsConfig;
-use super::types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback};
+use super::types::{
+    Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
+};
 use super::value::Kind;
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -31,8 +33,12 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn note_aws_variables(&mut self, environment: &[(String, String)]) {
-        let set = environment.iter().filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
-        self.aws_variables = set.map(|(name, value)| (name.clone(), Secret::new(value.clone()))).collect();
+        let set = environment
+            .iter()
+            .filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
+        self.aws_variables = set
+            .map(|(name, value)| (name.clone(), Secret::new(value.clone())))
+            .collect();
     }
 
     pub(super) fn aws_variable(&self, name: &str) -> Option<&Secret> {
@@ -41,7 +47,9 @@ impl Values {
 
     /// The text of a setting.
     pub(super) fn text(&self, directive: &Directive) -> &str {
-        self.given.get(directive.name).map_or(directive.default, String::as_str)
+        self.given
+            .get(directive.name)
+            .map_or(directive.default, String::as_str)
     }
 
     /// Gives a setting a text.
@@ -54,7 +62,9 @@ impl Values {
     }
 
     pub(super) fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<T, Unfit> {
-        self.named(name).parse().map_err(|_| Unfit::new(name, "the number is too large for this machine"))
+        self.named(name)
+            .parse()
+            .map_err(|_| Unfit::new(name, "the number is too large for this machine"))
     }
 
     pub(super) fn yes(&self, name: &'static str) -> bool {
@@ -73,35 +83,48 @@ impl Values {
     /// started.
     pub(super) fn file(&self, name: &'static str) -> Option<PathBuf> {
         let path = PathBuf::from(self.optional(name)?);
-        Some(self.given.get("dir").map_or(path.clone(), |dir| Path::new(dir).join(path)))
+        Some(
+            self.given
+                .get("dir")
+                .map_or(path.clone(), |dir| Path::new(dir).join(path)),
+        )
     }
 
     /// Reads the files of secrets whose settings are `wanted`. The end of the line is no part of a secret.
     pub(super) fn read_secrets(&mut self, wanted: impl Fn(&str) -> bool) -> Result<(), Unfit> {
         for secret in table::all().filter(|directive| directive.concealed) {
-            let Some(Directive { name, .. }) = table::find(&format!("{}-file", secret.name)) else { continue };
+            let Some(Directive { name, .. }) = table::find(&format!("{}-file", secret.name)) else {
+                continue;
+            };
             let Some(path) = self.file(name) else {
                 self.from_files.remove(secret.name);
                 continue;
             };
             if !self.text(secret).is_empty() {
-                return Err(Unfit::new(name, format!("{} and {name} cannot both be set", secret.name)));
+                return Err(Unfit::new(
+                    name,
+                    format!("{} and {name} cannot both be set", secret.name),
+                ));
             }
             if wanted(name) {
                 let wrong = |why: &str| Unfit::new(name, format!("{}: {why}", path.display()));
-                let text = decode(&std::fs::read(&path).map_err(|error| wrong(&error.to_string()))?);
+                let text =
+                    decode(&std::fs::read(&path).map_err(|error| wrong(&error.to_string()))?);
                 let text = text.trim_end_matches(['\r', '\n']);
                 if text.is_empty() || text.contains(['\n', char::REPLACEMENT_CHARACTER]) {
                     return Err(wrong("it must hold one line of UTF-8 text"));
                 }
-                self.from_files.insert(secret.name, Secret::new(text.to_owned()));
+                self.from_files
+                    .insert(secret.name, Secret::new(text.to_owned()));
             }
         }
         Ok(())
     }
 
     pub(super) fn secret(&self, name: &'static str) -> Option<Secret> {
-        self.optional(name).map(Secret::new).or_else(|| self.from_files.get(name).cloned())
+        self.optional(name)
+            .map(Secret::new)
+            .or_else(|| self.from_files.get(name).cloned())
     }
 
     fn milliseconds(&self, name: &'static str) -> Result<Duration, Unfit> {
@@ -110,7 +133,9 @@ impl Values {
 
     /// Seconds, where 0 stands for never.
     fn seconds(&self, name: &'static str) -> Result<Option<Duration>, Unfit> {
-        Ok(Some(self.number(name)?).filter(|seconds| *seconds > 0).map(Duration::from_secs))
+        Ok(Some(self.number(name)?)
+            .filter(|seconds| *seconds > 0)
+            .map(Duration::from_secs))
     }
 }
 
@@ -123,7 +148,10 @@ pub(super) struct Unfit {
 
 impl Unfit {
     pub(super) fn new(name: &'static str, why: impl Into<String>) -> Unfit {
-        Unfit { name, why: why.into() }
+        Unfit {
+            name,
+            why: why.into(),
+        }
     }
 }
 
@@ -302,10 +330,12 @@ impl Config {
         let port = non_zero(values.number("port")?);
         let cluster_port = non_zero(values.number("cluster-port")?);
         let tls = TlsConfig::read(values)?;
-        let base = port
-            .or(tls.port)
-            .or(cluster_port)
-            .ok_or_else(|| Unfit::new("port", "port and cluster-port cannot both be 0 without a tls-port"))?;
+        let base = port.or(tls.port).or(cluster_port).ok_or_else(|| {
+            Unfit::new(
+                "port",
+                "port and cluster-port cannot both be 0 without a tls-port",
+            )
+        })?;
         let limit = |class| output_limit(values, class);
         Ok(Config {
             bind: Bind::list(values.named("bind")),
@@ -325,8 +355,14 @@ impl Config {
             tcp_keepalive: values.seconds("tcp-keepalive")?,
             timeout: values.seconds("timeout")?,
             join_staged: values.yes("join-staged"),
-            join: values.named("join").split_whitespace().map(str::to_owned).collect(),
-            node_name: values.optional("node-name").unwrap_or_else(|| format!("{}-{base}", host_name())),
+            join: values
+                .named("join")
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect(),
+            node_name: values
+                .optional("node-name")
+                .unwrap_or_else(|| format!("{}-{base}", host_name())),
             cluster_name: values.owned("cluster-name"),
             cluster_secret: values.secret("cluster-secret"),
             alternate_secret: values.secret("cluster-secret-alternate"),
@@ -350,7 +386,8 @@ impl Config {
             databases: values.number("databases")?,
             backup: BackupConfig::read(values)?,
             background_throttle: values.yes("background-throttle"),
-            background_limit: Some(values.milliseconds("background-limit-ms")?).filter(|limit| !limit.is_zero()),
+            background_limit: Some(values.milliseconds("background-limit-ms")?)
+                .filter(|limit| !limit.is_zero()),
             background_floor: values.number("background-floor")?,
             sync_interval: values.milliseconds("sync-interval-ms")?,
             hint_limit: values.number("hint-limit")?,
@@ -399,11 +436,31 @@ impl Config {
     fn check(&self) -> Result<(), Unfit> {
         let n = self.replicas;
         let fits = [
-            (self.read_quorum <= n, "read-quorum", format!("no more than replicas ({n}) can answer a read")),
-            (self.write_quorum <= n, "write-quorum", format!("no more than replicas ({n}) can acknowledge a write")),
-            (self.partitions.is_power_of_two(), "partitions", "must be a power of two".to_owned()),
-            (!self.bind.is_empty(), "bind", "at least one address is needed".to_owned()),
-            (is_name(&self.cluster_name), "cluster-name", NAME_RULE.to_owned()),
+            (
+                self.read_quorum <= n,
+                "read-quorum",
+                format!("no more than replicas ({n}) can answer a read"),
+            ),
+            (
+                self.write_quorum <= n,
+                "write-quorum",
+                format!("no more than replicas ({n}) can acknowledge a write"),
+            ),
+            (
+                self.partitions.is_power_of_two(),
+                "partitions",
+                "must be a power of two".to_owned(),
+            ),
+            (
+                !self.bind.is_empty(),
+                "bind",
+                "at least one address is needed".to_owned(),
+            ),
+            (
+                is_name(&self.cluster_name),
+                "cluster-name",
+                NAME_RULE.to_owned(),
+            ),
             (is_name(&self.node_name), "node-name", NAME_RULE.to_owned()),
             (is_name(&self.zone), "zone", NAME_RULE.to_owned()),
         ];
@@ -419,7 +476,11 @@ impl Config {
     fn check_database_quorums(&self) -> Result<(), Unfit> {
         // Its N may be another one than that of all: where R or W is larger, all owners must answer.
         let databases = self.databases;
-        match self.database_quorums.iter().find(|(db, ..)| u32::from(*db) >= databases) {
+        match self
+            .database_quorums
+            .iter()
+            .find(|(db, ..)| u32::from(*db) >= databases)
+        {
             None => Ok(()),
             Some((db, ..)) => {
                 let why = format!("there is no database {db}: databases is {databases}");
@@ -429,7 +490,9 @@ impl Config {
     }
 
     fn check_strict_databases(&self) -> Result<(), Unfit> {
-        let StrictDatabases::These(named) = &self.strict_databases else { return Ok(()) };
+        let StrictDatabases::These(named) = &self.strict_databases else {
+            return Ok(());
+        };
         match named.iter().find(|db| u32::from(**db) >= self.databases) {
             None => Ok(()),
             Some(db) => {
@@ -448,9 +511,15 @@ impl Config {
             ("admin-port", self.admin_port),
         ];
         for (i, (name, port)) in ports.iter().enumerate() {
-            let twin = ports.iter().take(i).find(|(_, other)| port.is_some() && other == port);
+            let twin = ports
+                .iter()
+                .take(i)
+                .find(|(_, other)| port.is_some() && other == port);
             if let (Some(port), Some((other, _))) = (port, twin) {
-                return Err(Unfit::new(name, format!("{name} and {other} are both {port}")));
+                return Err(Unfit::new(
+                    name,
+                    format!("{name} and {other} are both {port}"),
+                ));
             }
         }
         Ok(())
@@ -463,12 +532,20 @@ impl Config {
         }
         let open = self.peer_bind.iter().find(|bind| !bind.is_loopback());
         if let Some(open) = open {
-            let why = format!("nodes may be reached at {} only if there is a cluster-secret", open.host);
+            let why = format!(
+                "nodes may be reached at {} only if there is a cluster-secret",
+                open.host
+            );
             return Err(Unfit::new("peer-bind", why));
         }
-        let remote = self.join.iter().find(|address| !is_loopback(host_of(address)));
+        let remote = self
+            .join
+            .iter()
+            .find(|address| !is_loopback(host_of(address)));
         if let Some(remote) = remote {
-            let why = format!("joining {remote}, on another machine, needs a cluster-secret, the same on every node");
+            let why = format!(
+                "joining {remote}, on another machine, needs a cluster-secret, the same on every node"
+            );
             return Err(Unfit::new("cluster-secret", why));
         }
         Ok(())
@@ -491,7 +568,9 @@ fn derived_port(values: &Values, name: &'static str, base: u16, offset: u16) -> 
         return Ok(port);
     }
     // Above, or below where that is no port. One of both is.
-    Ok(base.checked_add(offset).unwrap_or(base.saturating_sub(offset)))
+    Ok(base
+        .checked_add(offset)
+        .unwrap_or(base.saturating_sub(offset)))
 }
 
 fn peer_bind(values: &Values) -> Vec<Bind> {
@@ -513,35 +592,70 @@ fn host_of(address: &str) -> &str {
 /// The default is relative until somebody asks for it.
 fn directory(values: &Values) -> Result<PathBuf, Unfit> {
     let text = Kind::Path.read(&[values.owned("dir")], "");
-    text.map(PathBuf::from).map_err(|why| Unfit::new("dir", why))
+    text.map(PathBuf::from)
+        .map_err(|why| Unfit::new("dir", why))
 }
 
 /// This machine's name, as the kernel or the environment has it.
 fn host_name() -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let name = kernel.or_else(|| std::env::var("HOSTNAME").ok()).unwrap_or_default();
+    let name = kernel
+        .or_else(|| std::env::var("HOSTNAME").ok())
+        .unwrap_or_default();
     let name = name.trim();
-    if is_name(name) { name.to_owned() } else { "node".to_owned() }
+    if is_name(name) {
+        name.to_owned()
+    } else {
+        "node".to_owned()
+    }
 }
 
 fn database_quorums(values: &Values) -> Vec<(u8, u8, u8)> {
-    let numbers: Vec<u8> =
-        values.named("database-quorum").split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    numbers.as_chunks().0.iter().map(|[db, read, write]| (*db, *read, *write)).collect()
+    let numbers: Vec<u8> = values
+        .named("database-quorum")
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect();
+    numbers
+        .as_chunks()
+        .0
+        .iter()
+        .map(|[db, read, write]| (*db, *read, *write))
+        .collect()
 }
 
 fn strict_databases(values: &Values) -> StrictDatabases {
     match values.named("strict-databases") {
         "all" => StrictDatabases::All,
-        named => StrictDatabases::These(named.split_whitespace().filter_map(|word| word.parse().ok()).collect()),
+        named => StrictDatabases::These(
+            named
+                .split_whitespace()
+                .filter_map(|word| word.parse().ok())
+                .collect(),
+        ),
     }
 }
 
 fn output_limit(values: &Values, class: &str) -> OutputLimit {
-    let words: Vec<&str> = values.named("client-output-buffer-limit").split_whitespace().collect();
-    let group = words.chunks_exact(4).find(|group| group.first() == Some(&class)).unwrap_or_default();
-    let number = |i: usize| group.get(i).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
-    OutputLimit { hard: number(1), soft: number(2), soft_for: Duration::from_secs(number(3)) }
+    let words: Vec<&str> = values
+        .named("client-output-buffer-limit")
+        .split_whitespace()
+        .collect();
+    let group = words
+        .chunks_exact(4)
+        .find(|group| group.first() == Some(&class))
+        .unwrap_or_default();
+    let number = |i: usize| {
+        group
+            .get(i)
+            .and_then(|word| word.parse::<u64>().ok())
+            .unwrap_or(0)
+    };
+    OutputLimit {
+        hard: number(1),
+        soft: number(2),
+        soft_for: Duration::from_secs(number(3)),
+    }
 }
 
 #[cfg(test)]
@@ -551,7 +665,13 @@ mod tests {
     use std::sync::Arc;
 
     fn config(text: &str) -> arc_swap::Guard<Arc<Config>> {
-        Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap().config()
+        Sources {
+            stdin: Some(text.to_owned()),
+            ..Sources::default()
+        }
+        .load()
+        .unwrap()
+        .config()
     }
 
     #[test]
@@ -559,10 +679,23 @@ mod tests {
         let config = config("");
         assert_eq!((config.port, config.cluster_port), (Some(6379), None));
         assert_eq!((config.peer_port, config.admin_port), (16379, Some(26379)));
-        assert_eq!((config.replicas, config.read_quorum, config.write_quorum), (3, 2, 2));
-        assert_eq!(config.bind.iter().map(|bind| bind.optional).collect::<Vec<_>>(), [false, true]);
+        assert_eq!(
+            (config.replicas, config.read_quorum, config.write_quorum),
+            (3, 2, 2)
+        );
+        assert_eq!(
+            config
+                .bind
+                .iter()
+                .map(|bind| bind.optional)
+                .collect::<Vec<_>>(),
+            [false, true]
+        );
         assert!(config.node_name.ends_with("-6379") && config.dir.is_absolute());
-        assert_eq!((config.maxmemory, config.io_threads, config.timeout), (None, None, None));
+        assert_eq!(
+            (config.maxmemory, config.io_threads, config.timeout),
+            (None, None, None)
+        );
         assert_eq!(config.tcp_keepalive, Some(Duration::from_secs(300)));
     }
 
@@ -571,9 +704,24 @@ mod tests {
         assert_eq!(config("port 7000").peer_port, 17000);
         assert_eq!(config("port 0\ncluster-port 7000").admin_port, Some(27000));
         assert_eq!(config("admin-port off").admin_port, None);
-        assert_eq!(config("port 60000\npeer-port 1\nadmin-port off").peer_port, 1);
-        assert_eq!((config("port 60000").peer_port, config("port 60000").admin_port), (50000, Some(40000)));
-        assert_eq!((config("port 50000").peer_port, config("port 50000").admin_port), (60000, Some(30000)));
+        assert_eq!(
+            config("port 60000\npeer-port 1\nadmin-port off").peer_port,
+            1
+        );
+        assert_eq!(
+            (
+                config("port 60000").peer_port,
+                config("port 60000").admin_port
+            ),
+            (50000, Some(40000))
+        );
+        assert_eq!(
+            (
+                config("port 50000").peer_port,
+                config("port 50000").admin_port
+            ),
+            (60000, Some(30000))
+        );
     }
 
     #[test]
@@ -583,24 +731,51 @@ mod tests {
         assert_eq!(log("logfile x.log\ndir /d"), Path::new("/d/x.log"));
         assert_eq!(log("dir /d\nlogfile /l/x.log"), Path::new("/l/x.log"));
         assert_eq!(log("logfile x.log"), Path::new("x.log"));
-        assert_eq!(config("dir /d\npidfile run/x.pid").pid_file.as_deref(), Some(Path::new("/d/run/x.pid")));
+        assert_eq!(
+            config("dir /d\npidfile run/x.pid").pid_file.as_deref(),
+            Some(Path::new("/d/run/x.pid"))
+        );
     }
 
     #[test]
     fn other_nodes_are_served_beyond_loopback_only_with_a_secret() {
-        let hosts = |text| config(text).peer_bind.iter().map(|bind| bind.host.clone()).collect::<Vec<_>>();
+        let hosts = |text| {
+            config(text)
+                .peer_bind
+                .iter()
+                .map(|bind| bind.host.clone())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(hosts(""), ["127.0.0.1", "::1"]);
         assert_eq!(hosts("bind *"), ["127.0.0.1", "::1"]);
         assert_eq!(hosts("bind * ::*\ncluster-secret x"), ["0.0.0.0", "::"]);
-        assert_eq!(hosts("bind *\ncluster-secret x\npeer-bind 10.0.0.1"), ["10.0.0.1"]);
+        assert_eq!(
+            hosts("bind *\ncluster-secret x\npeer-bind 10.0.0.1"),
+            ["10.0.0.1"]
+        );
     }
 
     #[test]
     fn databases_in_which_only_owners_count_are_named_or_all() {
         assert_eq!(config("").strict_databases, StrictDatabases::These(vec![]));
-        assert_eq!(config("strict-databases 7 2 7").strict_databases, StrictDatabases::These(vec![2, 7]));
-        assert!(config("strict-databases ALL").strict_databases.contains(200));
-        let why = |text: &str| Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap_err().why;
+        assert_eq!(
+            config("strict-databases 7 2 7").strict_databases,
+            StrictDatabases::These(vec![2, 7])
+        );
+        assert!(
+            config("strict-databases ALL")
+                .strict_databases
+                .contains(200)
+        );
+        let why = |text: &str| {
+            Sources {
+                stdin: Some(text.to_owned()),
+                ..Sources::default()
+            }
+            .load()
+            .unwrap_err()
+            .why
+        };
         assert!(why("strict-databases 16").contains("no database 16"));
         assert!(why("strict-databases 1 all").contains("'all' is no database"));
     }
@@ -610,7 +785,15 @@ mod tests {
         assert_eq!(config("").database_quorums, []);
         let text = "database-quorum 5 2 2\ndatabase-quorum 0 3 3\ndatabase-quorum 0 1 3";
         assert_eq!(config(text).database_quorums, [(0, 1, 3), (5, 2, 2)]);
-        let why = |text: &str| Sources { stdin: Some(text.to_owned()), ..Sources::default() }.load().unwrap_err().why;
+        let why = |text: &str| {
+            Sources {
+                stdin: Some(text.to_owned()),
+                ..Sources::default()
+            }
+            .load()
+            .unwrap_err()
+            .why
+        };
         assert!(why("database-quorum 16 1 1").contains("no database 16"));
         assert!(why("database-quorum 1 1 17").contains("between 1 and 16"));
         assert_eq!(
@@ -618,8 +801,16 @@ mod tests {
             [(1, 3, 4)],
             "its N may be larger than that of all"
         );
-        let environment = vec![("REDYNAMO_DATABASE_QUORUM".to_owned(), "1 1 3 2 3 1".to_owned())];
-        let settings = Sources { environment, ..Sources::default() }.load().unwrap();
+        let environment = vec![(
+            "REDYNAMO_DATABASE_QUORUM".to_owned(),
+            "1 1 3 2 3 1".to_owned(),
+        )];
+        let settings = Sources {
+            environment,
+            ..Sources::default()
+        }
+        .load()
+        .unwrap();
         assert_eq!(settings.config().database_quorums, [(1, 1, 3), (2, 3, 1)]);
     }
 }

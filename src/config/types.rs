@@ -18,13 +18,18 @@ impl Bind {
     }
 
     fn from_word(word: &str) -> Bind {
-        let (host, optional) = word.strip_prefix('-').map_or((word, false), |host| (host, true));
+        let (host, optional) = word
+            .strip_prefix('-')
+            .map_or((word, false), |host| (host, true));
         let host = match host {
             "*" => "0.0.0.0",
             "::*" => "::",
             host => host,
         };
-        Bind { host: host.to_owned(), optional }
+        Bind {
+            host: host.to_owned(),
+            optional,
+        }
     }
 
     /// Whether only this machine can reach it.
@@ -180,5 +185,8 @@ impl StrictDatabases {
 /// Whether `host`, an address with or without brackets or a name, is this machine as seen from itself only.
 pub(super) fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
-    host == "localhost" || bare.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+    host == "localhost"
+        || bare
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
 }

@@ -10,11 +10,15 @@ use super::{Config, rewrite, words};
 use crate::commands::acl::{Declared, User, is_word};
 
 /// The users of `user` lines.
-pub(super) fn from_statements(statements: &[Statement], config: &Config) -> Result<Declared, ConfigError> {
+pub(super) fn from_statements(
+    statements: &[Statement],
+    config: &Config,
+) -> Result<Declared, ConfigError> {
     let mut users = Declared::new();
     for statement in statements {
         if config.acl_file.is_some() {
-            return Err(statement.wrong("Users are declared either in an aclfile or by 'user' lines, not both"));
+            return Err(statement
+                .wrong("Users are declared either in an aclfile or by 'user' lines, not both"));
         }
         let mut words = statement.words.get(1..).unwrap_or_default().to_vec();
         if let [all] = &words[..] {
@@ -30,30 +34,49 @@ pub(super) fn from_statements(statements: &[Statement], config: &Config) -> Resu
 
 /// Adds the user of a name and its rules. The error shows no password.
 fn declare(users: &mut Declared, words: &[Bytes], all_channels: bool) -> Result<(), String> {
-    let (name, rules) = words.split_first().filter(|(name, _)| is_word(name)).ok_or("The username must be one word")?;
-    let user = User::new(all_channels).with(rules, all_channels).map_err(|bad| bad.cause())?;
+    let (name, rules) = words
+        .split_first()
+        .filter(|(name, _)| is_word(name))
+        .ok_or("The username must be one word")?;
+    let user = User::new(all_channels)
+        .with(rules, all_channels)
+        .map_err(|bad| bad.cause())?;
     match users.insert(name.clone(), user) {
-        Some(_) => Err(format!("Duplicate user '{}' found", String::from_utf8_lossy(name))),
+        Some(_) => Err(format!(
+            "Duplicate user '{}' found",
+            String::from_utf8_lossy(name)
+        )),
         None => Ok(()),
     }
 }
 
 /// The users of an ACL file. The error names the file, and each wrong line with its cause.
 pub fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
-    let bytes = std::fs::read(path)
-        .map_err(|error| format!("Error loading ACLs, opening file '{}': {error}", path.display()))?;
+    let bytes = std::fs::read(path).map_err(|error| {
+        format!(
+            "Error loading ACLs, opening file '{}': {error}",
+            path.display()
+        )
+    })?;
     parse(&bytes, &path.display().to_string(), all_channels)
 }
 
 /// The users in the content of the ACL file `file`.
 pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, String> {
     // Patterns are bytes, which need not be text.
-    let is_text = str::from_utf8(bytes).is_ok() || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    let bytes = if is_text { statement::decode(bytes).into_bytes() } else { bytes.to_vec() };
+    let is_text =
+        str::from_utf8(bytes).is_ok() || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    let bytes = if is_text {
+        statement::decode(bytes).into_bytes()
+    } else {
+        bytes.to_vec()
+    };
     let mut users = Declared::new();
     let mut errors = String::new();
     for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
-        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let words = line
+            .split(u8::is_ascii_whitespace)
+            .filter(|word| !word.is_empty());
         match &words.map(Bytes::copy_from_slice).collect::<Vec<_>>()[..] {
             [] => {}
             [first, ..] if first.starts_with(b"#") => {}
@@ -62,13 +85,18 @@ pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, S
                     errors += &format!("{file}:{number}: {why}. ");
                 }
             }
-            _ => errors += &format!("{file}:{number} should start with user keyword followed by the username. "),
+            _ => {
+                errors += &format!(
+                    "{file}:{number} should start with user keyword followed by the username. "
+                )
+            }
         }
     }
     if errors.is_empty() {
         return Ok(users);
     }
-    Err(errors + "WARNING: ACL errors detected, no change to the previously active ACL rules was performed")
+    Err(errors
+        + "WARNING: ACL errors detected, no change to the previously active ACL rules was performed")
 }
 
 /// Replaces an ACL file, whole or not at all.
@@ -81,8 +109,13 @@ pub fn write_file(path: &Path, users: &Declared) -> Result<(), String> {
 /// The `user` lines of a configuration file.
 pub(super) fn statements(users: &Declared) -> Result<Vec<String>, String> {
     let statement = |line: Vec<u8>| {
-        let line = String::from_utf8(line).map_err(|_| "a user has a name or a pattern that is not UTF-8 text")?;
-        Ok(line.split(' ').map(words::quote).collect::<Vec<_>>().join(" "))
+        let line = String::from_utf8(line)
+            .map_err(|_| "a user has a name or a pattern that is not UTF-8 text")?;
+        Ok(line
+            .split(' ')
+            .map(words::quote)
+            .collect::<Vec<_>>()
+            .join(" "))
     };
     lines(users)?.into_iter().map(statement).collect()
 }
@@ -91,7 +124,9 @@ pub(super) fn statements(users: &Declared) -> Result<Vec<String>, String> {
 fn lines(users: &Declared) -> Result<Vec<Vec<u8>>, String> {
     let line = |(name, user): (&Bytes, &User)| {
         let line = user.line(name);
-        if parse(&line, "", false).is_ok_and(|read| read.get(name).is_some_and(|read| read.line(name) == line)) {
+        if parse(&line, "", false)
+            .is_ok_and(|read| read.get(name).is_some_and(|read| read.line(name) == line))
+        {
             return Ok(line);
         }
         Err(format!(
@@ -106,13 +141,18 @@ fn lines(users: &Declared) -> Result<Vec<Vec<u8>>, String> {
 mod tests {
     use super::*;
 
-    const CLEAN: &str = "user app on >sesame ~app:* +@all -migrate (%R~logs:* +get)\nuser default off\n";
+    const CLEAN: &str =
+        "user app on >sesame ~app:* +@all -migrate (%R~logs:* +get)\nuser default off\n";
 
     #[test]
     fn a_file_means_the_same_however_an_editor_saved_it() {
         let clean = parse(CLEAN.as_bytes(), "f", false).unwrap();
         assert_eq!(clean.len(), 2);
-        let wide = [0xfeff].into_iter().chain(CLEAN.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+        let wide = [0xfeff]
+            .into_iter()
+            .chain(CLEAN.encode_utf16())
+            .flat_map(u16::to_le_bytes)
+            .collect();
         let latin = [b"# J\xf6rg\n", CLEAN.as_bytes()].concat();
         let texts = [
             CLEAN.replace('\n', "\r\n"),
@@ -121,18 +161,34 @@ mod tests {
             CLEAN.replace("user", "  USER"),
             format!("\u{feff}{}", CLEAN.trim_end()),
         ];
-        for bytes in texts.map(String::into_bytes).into_iter().chain([wide, latin]) {
-            assert_eq!(parse(&bytes, "f", false).as_ref(), Ok(&clean), "{}", bytes.escape_ascii());
+        for bytes in texts
+            .map(String::into_bytes)
+            .into_iter()
+            .chain([wide, latin])
+        {
+            assert_eq!(
+                parse(&bytes, "f", false).as_ref(),
+                Ok(&clean),
+                "{}",
+                bytes.escape_ascii()
+            );
         }
     }
 
     #[test]
     fn every_wrong_line_is_named_and_no_password() {
-        let error =
-            parse(b"user a +nosuch\n\nuser b <sesame\nsesame\nuser c\nuser c\n", "users.acl", false).unwrap_err();
-        for part in
-            [":1: Error in applying operation '+nosuch'", ":3: The password", ":4 should start", ":6: Duplicate"]
-        {
+        let error = parse(
+            b"user a +nosuch\n\nuser b <sesame\nsesame\nuser c\nuser c\n",
+            "users.acl",
+            false,
+        )
+        .unwrap_err();
+        for part in [
+            ":1: Error in applying operation '+nosuch'",
+            ":3: The password",
+            ":4 should start",
+            ":6: Duplicate",
+        ] {
             assert!(error.contains(&format!("users.acl{part}")), "{error}");
         }
         assert!(!error.contains("sesame"), "{error}");
@@ -140,7 +196,13 @@ mod tests {
 
     #[test]
     fn a_user_that_would_be_read_as_another_is_not_written() {
-        let user = User::new(false).with(&["(~a) +get)".into()], false).unwrap();
-        assert!(lines(&[("odd".into(), user)].into()).unwrap_err().contains("'odd'"));
+        let user = User::new(false)
+            .with(&["(~a) +get)".into()], false)
+            .unwrap();
+        assert!(
+            lines(&[("odd".into(), user)].into())
+                .unwrap_err()
+                .contains("'odd'")
+        );
     }
 }

@@ -62,7 +62,11 @@ impl Kind {
             Kind::Bool => read_bool(word),
             Kind::Int { min, max } => within(integer(word)?, *min, *max),
             Kind::Octal { max } => read_octal(word, *max),
-            Kind::Bytes { min, max } => within(bytes(word).ok_or("argument must be a memory value")?, *min, *max),
+            Kind::Bytes { min, max } => within(
+                bytes(word).ok_or("argument must be a memory value")?,
+                *min,
+                *max,
+            ),
             Kind::BytesOrPercent => read_bytes_or_percent(word),
             Kind::PortOrOff if word.eq_ignore_ascii_case("off") => Ok("off".to_owned()),
             Kind::PortOrOff => within(integer(word)?, 0, 65535),
@@ -76,7 +80,9 @@ impl Kind {
 
     /// The text as people write it: bytes with the largest unit that divides them, else as it is.
     pub fn readable(&self, text: &str) -> String {
-        let Kind::Bytes { .. } = self else { return text.to_owned() };
+        let Kind::Bytes { .. } = self else {
+            return text.to_owned();
+        };
         match text.parse::<u64>() {
             Ok(bytes) if bytes > 0 && bytes % (1 << 30) == 0 => format!("{}gb", bytes >> 30),
             Ok(bytes) if bytes > 0 && bytes % (1 << 20) == 0 => format!("{}mb", bytes >> 20),
@@ -89,7 +95,9 @@ impl Kind {
 /// A whole number as Redis' `string2ll` takes it: no blanks, no plus, no leading zero.
 pub(super) fn integer(word: &str) -> Result<i128, String> {
     let wrong = || "argument couldn't be parsed into an integer".to_owned();
-    num::parse_i64(word.as_bytes()).map(i128::from).ok_or_else(wrong)
+    num::parse_i64(word.as_bytes())
+        .map(i128::from)
+        .ok_or_else(wrong)
 }
 
 /// Bytes with a unit; `None` if it is not that, or more than 64 bits.
@@ -107,7 +115,11 @@ pub(super) fn bytes(word: &str) -> Option<i128> {
         _ => return None,
     };
     // No digits are a zero, as in Redis.
-    let number = if number.is_empty() { 0 } else { number.parse::<u64>().ok()? };
+    let number = if number.is_empty() {
+        0
+    } else {
+        number.parse::<u64>().ok()?
+    };
     number.checked_mul(factor).map(i128::from)
 }
 
@@ -115,7 +127,10 @@ pub(super) fn bytes(word: &str) -> Option<i128> {
 pub(super) fn choose(names: &[&str], word: &str) -> Result<String, String> {
     match names.iter().find(|name| name.eq_ignore_ascii_case(word)) {
         Some(name) => Ok((*name).to_owned()),
-        None => Err(format!("argument(s) must be one of the following: {}", names.join(", "))),
+        None => Err(format!(
+            "argument(s) must be one of the following: {}",
+            names.join(", ")
+        )),
     }
 }
 
@@ -127,7 +142,9 @@ fn within(number: i128, min: i128, max: i128) -> Result<String, String> {
     if (min..=max).contains(&number) {
         return Ok(number.to_string());
     }
-    Err(format!("argument must be between {min} and {max} inclusive"))
+    Err(format!(
+        "argument must be between {min} and {max} inclusive"
+    ))
 }
 
 fn read_octal(word: &str, max: u32) -> Result<String, String> {
@@ -152,21 +169,38 @@ fn read_bytes_or_percent(word: &str) -> Result<String, String> {
 }
 
 fn read_flags(names: &[&str], words: &[String]) -> Result<String, String> {
-    let words = if words.is_empty() { &[String::new()] } else { words };
-    let chosen = words.iter().map(|word| choose(names, word)).collect::<Result<Vec<_>, _>>()?;
-    let text: Vec<&str> =
-        names.iter().skip(1).copied().filter(|name| chosen.iter().any(|chosen| chosen == name)).collect();
+    let words = if words.is_empty() {
+        &[String::new()]
+    } else {
+        words
+    };
+    let chosen = words
+        .iter()
+        .map(|word| choose(names, word))
+        .collect::<Result<Vec<_>, _>>()?;
+    let text: Vec<&str> = names
+        .iter()
+        .skip(1)
+        .copied()
+        .filter(|name| chosen.iter().any(|chosen| chosen == name))
+        .collect();
     if text.contains(&"save") && text.contains(&"nosave") {
         return Err("shutdown options SAVE and NOSAVE can't be used simultaneously".to_owned());
     }
-    Ok(if text.is_empty() { names.first().copied().unwrap_or_default().to_owned() } else { text.join(" ") })
+    Ok(if text.is_empty() {
+        names.first().copied().unwrap_or_default().to_owned()
+    } else {
+        text.join(" ")
+    })
 }
 
 fn read_path(word: &str) -> Result<String, String> {
     let path = std::path::absolute(word).map_err(|error| error.to_string())?;
     // Taken apart and put together again it has no slash at its end.
     let path: std::path::PathBuf = path.components().collect();
-    path.into_os_string().into_string().map_err(|_| "the path is not UTF-8 text".to_owned())
+    path.into_os_string()
+        .into_string()
+        .map_err(|_| "the path is not UTF-8 text".to_owned())
 }
 
 #[cfg(test)]
@@ -180,7 +214,10 @@ mod tests {
 
     #[test]
     fn bytes_take_the_units_of_redis() {
-        let kind = Kind::Bytes { min: 0, max: u64::MAX.into() };
+        let kind = Kind::Bytes {
+            min: 0,
+            max: u64::MAX.into(),
+        };
         let cases = [
             ("0", "0"),
             ("", "0"),
@@ -190,11 +227,18 @@ mod tests {
             ("2M", "2000000"),
             ("512MB", "536870912"),
         ];
-        for (word, text) in cases.into_iter().chain([("1g", "1000000000"), ("1Gb", "1073741824")]) {
+        for (word, text) in cases
+            .into_iter()
+            .chain([("1g", "1000000000"), ("1Gb", "1073741824")])
+        {
             assert_eq!(read(kind, word).as_deref(), Ok(text), "{word}");
         }
         for word in ["x", "-1", "1tb", "1 kb", "1.5gb", "99999999999gb", "\u{e9}"] {
-            assert_eq!(read(kind, word), Err("argument must be a memory value".to_owned()), "{word}");
+            assert_eq!(
+                read(kind, word),
+                Err("argument must be a memory value".to_owned()),
+                "{word}"
+            );
         }
     }
 
@@ -203,10 +247,18 @@ mod tests {
         let kind = Kind::Int { min: 1, max: 65535 };
         assert_eq!(read(kind, "65535").as_deref(), Ok("65535"));
         for word in ["0", "-1", "65536"] {
-            assert_eq!(read(kind, word), Err("argument must be between 1 and 65535 inclusive".to_owned()), "{word}");
+            assert_eq!(
+                read(kind, word),
+                Err("argument must be between 1 and 65535 inclusive".to_owned()),
+                "{word}"
+            );
         }
         for word in ["", "x", "+1", "01", " 1", "1.0", "-0"] {
-            assert_eq!(read(kind, word), Err("argument couldn't be parsed into an integer".to_owned()), "{word}");
+            assert_eq!(
+                read(kind, word),
+                Err("argument couldn't be parsed into an integer".to_owned()),
+                "{word}"
+            );
         }
     }
 
@@ -217,19 +269,31 @@ mod tests {
         let error = "argument(s) must be one of the following: everysec, always, no";
         assert_eq!(read(kind, "sometimes"), Err(error.to_owned()));
         assert_eq!(read(Kind::Bool, "YES").as_deref(), Ok("yes"));
-        assert_eq!(read(Kind::Bool, "1"), Err("argument must be 'yes' or 'no'".to_owned()));
+        assert_eq!(
+            read(Kind::Bool, "1"),
+            Err("argument must be 'yes' or 'no'".to_owned())
+        );
     }
 
     #[test]
     fn flags_octals_and_percents_read_as_in_redis() {
         let flags = Kind::Flags(&["default", "save", "nosave", "now", "force"]);
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        assert_eq!(flags.read(&words("force Now"), "").as_deref(), Ok("now force"));
+        assert_eq!(
+            flags.read(&words("force Now"), "").as_deref(),
+            Ok("now force")
+        );
         assert_eq!(flags.read(&words("default"), "").as_deref(), Ok("default"));
         assert!(flags.read(&words("save nosave"), "").is_err());
-        assert_eq!(read(Kind::Octal { max: 0o777 }, "0700").as_deref(), Ok("700"));
+        assert_eq!(
+            read(Kind::Octal { max: 0o777 }, "0700").as_deref(),
+            Ok("700")
+        );
         let error = "argument must be between 0 and 777 inclusive";
-        assert_eq!(read(Kind::Octal { max: 0o777 }, "1000"), Err(error.to_owned()));
+        assert_eq!(
+            read(Kind::Octal { max: 0o777 }, "1000"),
+            Err(error.to_owned())
+        );
         assert_eq!(read(Kind::BytesOrPercent, "5%").as_deref(), Ok("5%"));
         assert_eq!(read(Kind::BytesOrPercent, "1kb").as_deref(), Ok("1024"));
         assert!(read(Kind::BytesOrPercent, "101%").is_err());
@@ -240,7 +304,10 @@ mod tests {
     fn a_port_may_be_off_where_that_means_something() {
         assert_eq!(read(Kind::PortOrOff, "OFF").as_deref(), Ok("off"));
         assert_eq!(read(Kind::PortOrOff, "9121").as_deref(), Ok("9121"));
-        assert_eq!(read(Kind::PortOrOff, "65536"), Err("argument must be between 0 and 65535 inclusive".to_owned()));
+        assert_eq!(
+            read(Kind::PortOrOff, "65536"),
+            Err("argument must be between 0 and 65535 inclusive".to_owned())
+        );
     }
 
     proptest! {

@@ -99,8 +99,10 @@ fn escape(bytes: &mut Peekable<Bytes<'_>>, word: &mut Vec<u8>) -> Option<()> {
 }
 
 fn hexadecimal(bytes: &mut Peekable<Bytes<'_>>, word: &mut Vec<u8>) -> Option<()> {
-    let digit =
-        |byte: Option<u8>| byte.and_then(|byte| char::from(byte).to_digit(16)).and_then(|d| u8::try_from(d).ok());
+    let digit = |byte: Option<u8>| {
+        byte.and_then(|byte| char::from(byte).to_digit(16))
+            .and_then(|d| u8::try_from(d).ok())
+    };
     let mut ahead = bytes.clone();
     if let (Some(high), Some(low)) = (digit(ahead.next()), digit(ahead.next())) {
         word.push(high << 4 | low);
@@ -137,9 +139,16 @@ mod tests {
     #[test]
     fn quotes_that_do_not_balance_are_refused() {
         for line in [r#"a "b"#, r#"a "b"c"#, "a 'b", "a 'b'c", r#"a "\"#] {
-            assert_eq!(split(line), Err("Unbalanced quotes in configuration line"), "{line}");
+            assert_eq!(
+                split(line),
+                Err("Unbalanced quotes in configuration line"),
+                "{line}"
+            );
         }
-        assert_eq!(split(r#"a "\xff""#), Err("Configuration line is not UTF-8 text"));
+        assert_eq!(
+            split(r#"a "\xff""#),
+            Err("Configuration line is not UTF-8 text")
+        );
     }
 
     proptest! {

@@ -33,7 +33,10 @@ struct Said {
 
 impl Said {
     fn nothing(now: Instant) -> Said {
-        Said { since: now, lines: 0 }
+        Said {
+            since: now,
+            lines: 0,
+        }
     }
 
     /// Whether it may say one more.
@@ -49,14 +52,22 @@ impl Said {
 impl<W> Quota<W> {
     /// One for what is written to `output`.
     pub fn new(output: W) -> Quota<W> {
-        Quota { output, places: Mutex::default() }
+        Quota {
+            output,
+            places: Mutex::default(),
+        }
     }
 
     fn allows(&self, place: &Metadata<'_>) -> bool {
         let now = Instant::now();
         // Whoever asks for more than notices asks for every line, and gets it.
         *place.level() > Level::INFO
-            || self.places.lock().entry(place.callsite()).or_insert_with(|| Said::nothing(now)).more(now)
+            || self
+                .places
+                .lock()
+                .entry(place.callsite())
+                .or_insert_with(|| Said::nothing(now))
+                .more(now)
     }
 }
 
@@ -84,7 +95,10 @@ mod tests {
     fn what_has_been_said_too_often_is_left_out_for_a_while() {
         let start = Instant::now();
         let mut said = Said::nothing(start);
-        assert_eq!((0..1000).filter(|_| said.more(start)).count(), MOST as usize);
+        assert_eq!(
+            (0..1000).filter(|_| said.more(start)).count(),
+            MOST as usize
+        );
         assert!(!said.more(start + WITHIN - Duration::from_millis(1)));
         assert!(said.more(start + WITHIN));
     }

@@ -11,16 +11,27 @@ type Two = fn(u32, u32) -> u32;
 /// The functions of the library.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let one: [(&'static str, One); 3] = [("tobit", |bits| bits), ("bnot", |bits| !bits), ("bswap", u32::swap_bytes)];
+    let one: [(&'static str, One); 3] = [
+        ("tobit", |bits| bits),
+        ("bnot", |bits| !bits),
+        ("bswap", u32::swap_bytes),
+    ];
     for (name, change) in one {
-        library(lua, &table, name, move |_, args| answer(change(bits(name, &args, 0)?)))?;
+        library(lua, &table, name, move |_, args| {
+            answer(change(bits(name, &args, 0)?))
+        })?;
     }
-    let many: [(&'static str, Two); 3] = [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
+    let many: [(&'static str, Two); 3] = [
+        ("band", |a, b| a & b),
+        ("bor", |a, b| a | b),
+        ("bxor", |a, b| a ^ b),
+    ];
     for (name, join) in many {
         library(lua, &table, name, move |_, args| {
             let first = bits(name, &args, 0)?;
-            let all =
-                (1..args.len()).try_fold(first, |joined, at| bits(name, &args, at).map(|next| join(joined, next)));
+            let all = (1..args.len()).try_fold(first, |joined, at| {
+                bits(name, &args, at).map(|next| join(joined, next))
+            });
             answer(all?)
         })?;
     }
@@ -32,14 +43,26 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         ("ror", u32::rotate_right),
     ];
     for (name, shift) in shifts {
-        library(lua, &table, name, move |_, args| answer(shift(bits(name, &args, 0)?, bits(name, &args, 1)? & 31)))?;
+        library(lua, &table, name, move |_, args| {
+            answer(shift(bits(name, &args, 0)?, bits(name, &args, 1)? & 31))
+        })?;
     }
     library(lua, &table, "tohex", |lua, args| {
         let value = bits("tohex", &args, 0)?;
-        let digits = if args.len() < 2 { 8 } else { bits("tohex", &args, 1)? as i32 };
-        let text = if digits < 0 { format!("{value:08X}") } else { format!("{value:08x}") };
+        let digits = if args.len() < 2 {
+            8
+        } else {
+            bits("tohex", &args, 1)? as i32
+        };
+        let text = if digits < 0 {
+            format!("{value:08X}")
+        } else {
+            format!("{value:08x}")
+        };
         let shown = digits.unsigned_abs().min(8) as usize;
-        Ok(vec![Value::String(lua.create_string(text.get(8 - shown..).unwrap_or_default())?)])
+        Ok(vec![Value::String(lua.create_string(
+            text.get(8 - shown..).unwrap_or_default(),
+        )?)])
     })?;
     Ok(table)
 }
@@ -54,7 +77,11 @@ fn bits(name: &str, args: &MultiValue, at: usize) -> Result<u32, Failure> {
         Some(number) => Ok((number + 6_755_399_441_055_744.0).to_bits() as u32),
         None => {
             let got = args.get(at).map_or("no value", super::values::type_name);
-            Err(format!("bad argument #{} to '{name}' (number expected, got {got})", at + 1).into())
+            Err(format!(
+                "bad argument #{} to '{name}' (number expected, got {got})",
+                at + 1
+            )
+            .into())
         }
     }
 }

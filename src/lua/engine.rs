@@ -60,19 +60,30 @@ pub fn check(program: &Program) -> Result<(), String> {
 ///
 /// # Errors
 /// What is wrong with it, as Redis says it; also that `overseer` has lost patience.
-pub fn load(program: &Program, overseer: Arc<dyn Overseer>) -> Result<Vec<super::functions::Function>, String> {
+pub fn load(
+    program: &Program,
+    overseer: Arc<dyn Overseer>,
+) -> Result<Vec<super::functions::Function>, String> {
     let mut functions = Err("ERR No functions registered".to_owned());
     with_engine(|engine| {
         *engine.watch.overseer.borrow_mut() = Some(overseer);
         let made = engine.made(program, true);
         *engine.watch.overseer.borrow_mut() = None;
         functions = made.and_then(|made| match made {
-            Made::Library(registered) => read_functions(&registered).map_err(|error| format!("ERR {error}")),
+            Made::Library(registered) => {
+                read_functions(&registered).map_err(|error| format!("ERR {error}"))
+            }
             Made::Script(_) => Err("ERR No functions registered".into()),
         });
         Reply::Nil
     });
-    functions.and_then(|found| if found.is_empty() { Err("ERR No functions registered".into()) } else { Ok(found) })
+    functions.and_then(|found| {
+        if found.is_empty() {
+            Err("ERR No functions registered".into())
+        } else {
+            Ok(found)
+        }
+    })
 }
 
 fn with_engine(work: impl FnOnce(&mut Engine) -> Reply) -> Reply {
@@ -91,7 +102,10 @@ fn with_engine(work: impl FnOnce(&mut Engine) -> Reply) -> Reply {
 /// The interpreter itself has failed.
 fn failed(error: &mlua::Error) -> Reply {
     let text = error.to_string();
-    Reply::error(format!("ERR Error running script: {}", text.lines().next().unwrap_or_default()))
+    Reply::error(format!(
+        "ERR Error running script: {}",
+        text.lines().next().unwrap_or_default()
+    ))
 }
 
 /// What the interpreter's own checks know of the script that runs.
@@ -105,7 +119,12 @@ struct Watch {
 impl Watch {
     fn must_end(&self) -> bool {
         if self.ended.get().is_none() {
-            self.ended.set(self.overseer.borrow().as_ref().and_then(|overseer| overseer.must_end()));
+            self.ended.set(
+                self.overseer
+                    .borrow()
+                    .as_ref()
+                    .and_then(|overseer| overseer.must_end()),
+            );
         }
         self.has_ended()
     }
@@ -158,7 +177,11 @@ impl Engine {
     fn new() -> mlua::Result<Engine> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        let (json, watch, protocol) = (Json::default(), Rc::<Watch>::default(), Rc::<Cell<Protocol>>::default());
+        let (json, watch, protocol) = (
+            Json::default(),
+            Rc::<Watch>::default(),
+            Rc::<Cell<Protocol>>::default(),
+        );
         let native = native(&lua, &json, &watch, &protocol)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (launch, load_library): (Function, Function) = prelude.call(&native)?;
@@ -166,7 +189,17 @@ impl Engine {
         lua.set_memory_limit(MEMORY)?;
         let compiled = Cache::with_weighter(500, COMPILED, BySize);
         let many = native.raw_get("many")?;
-        Ok(Engine { lua, launch, load_library, compiled, watch, json, protocol, native, many })
+        Ok(Engine {
+            lua,
+            launch,
+            load_library,
+            compiled,
+            watch,
+            json,
+            protocol,
+            native,
+            many,
+        })
     }
 
     /// What the text of a script, or of a library, has become.
@@ -182,28 +215,45 @@ impl Engine {
                     .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?,
             ),
         };
-        self.compiled.insert(program.sha.clone(), Compiled { made: made.clone(), size: program.text.len() });
+        self.compiled.insert(
+            program.sha.clone(),
+            Compiled {
+                made: made.clone(),
+                size: program.text.len(),
+            },
+        );
         Ok(made)
     }
 
     fn loaded(&self, code: &[u8]) -> Result<Table, String> {
-        let body =
-            compile(&self.lua, code, "@user_function").map_err(|why| format!("ERR Error compiling function: {why}"))?;
+        let body = compile(&self.lua, code, "@user_function")
+            .map_err(|why| format!("ERR Error compiling function: {why}"))?;
         let loaded: mlua::Result<(Option<Table>, Option<String>)> = self.load_library.call(body);
         match loaded {
-            _ if self.watch.has_ended() => Err("ERR Error registering functions: ERR FUNCTION LOAD timeout".into()),
+            _ if self.watch.has_ended() => {
+                Err("ERR Error registering functions: ERR FUNCTION LOAD timeout".into())
+            }
             Ok((Some(registered), _)) => Ok(registered),
-            Ok((None, why)) => Err(format!("ERR Error registering functions: {}", why.unwrap_or_default())),
+            Ok((None, why)) => Err(format!(
+                "ERR Error registering functions: {}",
+                why.unwrap_or_default()
+            )),
             Err(error) => Err(format!("ERR Error registering functions: {error}")),
         }
     }
 
     /// What is called: a script, or the function of a library.
     fn called(&mut self, run: &Run) -> Result<Function, String> {
-        match (self.made(run.program, run.function.is_some())?, run.function) {
+        match (
+            self.made(run.program, run.function.is_some())?,
+            run.function,
+        ) {
             (Made::Script(body), None) => Ok(body),
             (Made::Library(registered), Some(name)) => {
-                let found = self.lua.create_string(name).and_then(|name| registered.raw_get(name));
+                let found = self
+                    .lua
+                    .create_string(name)
+                    .and_then(|name| registered.raw_get(name));
                 found.map_err(|_| "ERR Function not found".to_owned())
             }
             _ => Err("ERR Function not found".into()),
@@ -218,7 +268,9 @@ impl Engine {
         };
         self.json.reset();
         self.protocol.set(Protocol::Resp2);
-        let answer = self.launch(&body, run, host).unwrap_or_else(|error| failed(&error));
+        let answer = self
+            .launch(&body, run, host)
+            .unwrap_or_else(|error| failed(&error));
         *self.watch.overseer.borrow_mut() = None;
         match self.watch.ended.get() {
             None => answer,
@@ -248,8 +300,19 @@ impl Engine {
                 answer.ok_or_else(|| mlua::Error::runtime(ENDED))
             })?;
             lua.set_memory_limit(MEMORY)?;
-            let may_give_many = run.program.text.windows(SPREADS.len()).any(|word| word == SPREADS);
-            self.launch.call((body, call, keys, args, run.function.is_some(), may_give_many))
+            let may_give_many = run
+                .program
+                .text
+                .windows(SPREADS.len())
+                .any(|word| word == SPREADS);
+            self.launch.call((
+                body,
+                call,
+                keys,
+                args,
+                run.function.is_some(),
+                may_give_many,
+            ))
         })?;
         match done {
             true => to_reply(&value, self.protocol.get()),
@@ -258,16 +321,28 @@ impl Engine {
     }
 
     /// `redis.call`; none if the script must end.
-    fn call(&self, lua: &Lua, host: &mut dyn Host, mut args: MultiValue) -> mlua::Result<Option<Value>> {
-        let refused =
-            |text: &'static str| Err(mlua::Error::external(Raised::Command(Bytes::from_static(text.as_bytes()))));
+    fn call(
+        &self,
+        lua: &Lua,
+        host: &mut dyn Host,
+        mut args: MultiValue,
+    ) -> mlua::Result<Option<Value>> {
+        let refused = |text: &'static str| {
+            Err(mlua::Error::external(Raised::Command(Bytes::from_static(
+                text.as_bytes(),
+            ))))
+        };
         // Only the prelude has these tables: it asks whether a command may be called, or gives a list of arguments.
-        let is = |value: &Value, known: &Table| matches!(value, Value::Table(table) if table == known);
+        let is =
+            |value: &Value, known: &Table| matches!(value, Value::Table(table) if table == known);
         let (asks, args) = match args.make_contiguous() {
             [marker, count, Value::Table(list)] if is(marker, &self.many) => {
                 // One after the other: there may not be room for references to all of them either.
                 let given = |at: usize| list.raw_get(at).unwrap_or(Value::Nil);
-                let (asks, count) = (is(&given(1), &self.native), number(count).unwrap_or(0.0) as usize);
+                let (asks, count) = (
+                    is(&given(1), &self.native),
+                    number(count).unwrap_or(0.0) as usize,
+                );
                 (asks, arguments((1 + usize::from(asks)..=count).map(given)))
             }
             _ => {
@@ -276,7 +351,9 @@ impl Engine {
                     args.pop_front();
                 }
                 if args.is_empty() {
-                    return refused("ERR Please specify at least one argument for this redis lib call");
+                    return refused(
+                        "ERR Please specify at least one argument for this redis lib call",
+                    );
                 }
                 (asks, arguments(args))
             }
@@ -291,7 +368,9 @@ impl Engine {
             };
         }
         match host.call(args) {
-            Called::Answered(Reply::Error(text)) => Err(mlua::Error::external(Raised::Command(text))),
+            Called::Answered(Reply::Error(text)) => {
+                Err(mlua::Error::external(Raised::Command(text)))
+            }
             Called::Answered(reply) => {
                 // As above, where there is room for it whatever it becomes.
                 let fits = most_taken(&reply) < MEMORY.saturating_sub(lua.used_memory());
@@ -322,7 +401,10 @@ fn look(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
 /// Has the hook called after so many instructions; coroutines that scripts make inherit it.
 fn look_every(lua: &Lua, watch: &Rc<Watch>, instructions: u32) -> mlua::Result<()> {
     let looking = watch.clone();
-    lua.set_global_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| look(lua, &looking))
+    lua.set_global_hook(
+        HookTriggers::new().every_nth_instruction(instructions),
+        move |lua, _| look(lua, &looking),
+    )
 }
 
 /// From now on each instruction fails: a `pcall` in a loop would go on for ever otherwise.
@@ -345,7 +427,11 @@ fn error_text(value: &Value, run: &Run) -> Bytes {
         };
         return format!("ERR Error running script {}, {said}", name(run)).into();
     };
-    let (mut said, source, line) = (text(table, "err"), text(table, "source"), text(table, "line"));
+    let (mut said, source, line) = (
+        text(table, "err"),
+        text(table, "source"),
+        text(table, "line"),
+    );
     if !source.is_empty() && !line.is_empty() {
         said.extend(format!(" script: {}, on ", name(run)).bytes());
         said.extend([source, b":".to_vec(), line, b".".to_vec()].concat());
@@ -362,7 +448,11 @@ fn name<'r>(run: &'r Run) -> std::borrow::Cow<'r, str> {
 /// being compiled away (CVE-2025-49844, which is Lua's own).
 fn compile(lua: &Lua, code: &[u8], name: &str) -> Result<Function, String> {
     lua.gc_stop();
-    let made = lua.load(code).set_name(name).set_mode(mlua::chunk::ChunkMode::Text).into_function();
+    let made = lua
+        .load(code)
+        .set_name(name)
+        .set_mode(mlua::chunk::ChunkMode::Text)
+        .into_function();
     lua.gc_restart();
     made.map_err(|error| match error {
         mlua::Error::SyntaxError { message, .. } => message,
@@ -371,10 +461,18 @@ fn compile(lua: &Lua, code: &[u8], name: &str) -> Result<Function, String> {
 }
 
 /// What the prelude builds on.
-fn native(lua: &Lua, json: &Json, watch: &Rc<Watch>, protocol: &Rc<Cell<Protocol>>) -> mlua::Result<Table> {
+fn native(
+    lua: &Lua,
+    json: &Json,
+    watch: &Rc<Watch>,
+    protocol: &Rc<Cell<Protocol>>,
+) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     native.raw_set("json", json.functions(lua)?)?;
-    native.raw_set("new_json", lua.create_function(|lua, ()| Json::default().functions(lua))?)?;
+    native.raw_set(
+        "new_json",
+        lua.create_function(|lua, ()| Json::default().functions(lua))?,
+    )?;
     native.raw_set("msgpack", msgpack::functions(lua)?)?;
     native.raw_set("struct", structs::functions(lua)?)?;
     native.raw_set("bit", bits::functions(lua)?)?;
@@ -383,7 +481,12 @@ fn native(lua: &Lua, json: &Json, watch: &Rc<Watch>, protocol: &Rc<Cell<Protocol
     native.raw_set("version_number", REDIS_VERSION.1)?;
     let sha1 = lua.create_function(|lua, text: Value| {
         let text = lua.coerce_string(text)?;
-        Ok(sha1_hex(text.as_ref().map(|text| text.as_bytes()).as_deref().unwrap_or_default()))
+        Ok(sha1_hex(
+            text.as_ref()
+                .map(|text| text.as_bytes())
+                .as_deref()
+                .unwrap_or_default(),
+        ))
     })?;
     native.raw_set("sha1hex", sha1)?;
     native.raw_set(
@@ -404,16 +507,25 @@ fn native(lua: &Lua, json: &Json, watch: &Rc<Watch>, protocol: &Rc<Cell<Protocol
         })?,
     )?;
     native.raw_set("where", lua.create_function(|lua, ()| Ok(place(lua)))?)?;
-    let compiler = lua.create_function(|lua, (text, name): (mlua::LuaString, mlua::LuaString)| {
-        Ok(match compile(lua, &text.as_bytes(), &name.to_string_lossy()) {
-            Ok(made) => (Some(made), None),
-            Err(why) => (None, Some(why)),
-        })
-    })?;
+    let compiler =
+        lua.create_function(|lua, (text, name): (mlua::LuaString, mlua::LuaString)| {
+            Ok(
+                match compile(lua, &text.as_bytes(), &name.to_string_lossy()) {
+                    Ok(made) => (Some(made), None),
+                    Err(why) => (None, Some(why)),
+                },
+            )
+        })?;
     native.raw_set("compile", compiler)?;
-    native.raw_set("reveal", lua.create_function(|lua, what: Value| reveal(lua, what))?)?;
+    native.raw_set(
+        "reveal",
+        lua.create_function(|lua, what: Value| reveal(lua, what))?,
+    )?;
     let watch = watch.clone();
-    native.raw_set("ended", lua.create_function(move |_, ()| Ok(watch.has_ended()))?)?;
+    native.raw_set(
+        "ended",
+        lua.create_function(move |_, ()| Ok(watch.has_ended()))?,
+    )?;
     let protocol = protocol.clone();
     let speak = lua.create_function(move |_, version: Option<f64>| {
         let chosen = match version {
@@ -441,7 +553,9 @@ fn log(level: i64, text: &mlua::LuaString) {
 
 /// An error as Lua would have it.
 fn reveal(lua: &Lua, what: Value) -> mlua::Result<Value> {
-    let Value::Error(wrapped) = what else { return Ok(what) };
+    let Value::Error(wrapped) = what else {
+        return Ok(what);
+    };
     let mut error = &*wrapped;
     while let mlua::Error::CallbackError { cause, .. } = error {
         error = cause;
@@ -451,7 +565,9 @@ fn reveal(lua: &Lua, what: Value) -> mlua::Result<Value> {
         Some(Raised::Text(text)) => Ok(Value::String(lua.create_string(text)?)),
         None => {
             let text = error.to_string();
-            Ok(Value::String(lua.create_string(text.lines().next().unwrap_or_default())?))
+            Ok(Value::String(
+                lua.create_string(text.lines().next().unwrap_or_default())?,
+            ))
         }
     }
 }
@@ -471,7 +587,10 @@ fn place(lua: &Lua) -> (Option<String>, Option<i64>) {
     for level in 1..LEVELS {
         let found = lua.inspect_stack(level, |debug| {
             let source = debug.source();
-            let name = source.source.map(|name| name.into_owned()).unwrap_or_default();
+            let name = source
+                .source
+                .map(|name| name.into_owned())
+                .unwrap_or_default();
             (name, source.what, debug.current_line())
         });
         match found {

@@ -21,11 +21,16 @@ pub struct Function {
 }
 
 /// The flags there are, in Redis' order.
-const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+const FLAGS: [&str; 5] = [
+    "no-writes",
+    "allow-oom",
+    "allow-stale",
+    "no-cluster",
+    "allow-cross-slot-keys",
+];
 
 /// What a name must be like.
-pub const BAD_NAME: &str =
-    "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
+pub const BAD_NAME: &str = "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
 /// The name of a library and its text as a program.
 ///
@@ -36,7 +41,8 @@ pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
         return Err("ERR Missing library metadata".into());
     }
     let end = memchr::memchr(b'\n', text).ok_or("ERR Invalid library metadata")?;
-    let words = inline::split(text.get(..end).unwrap_or_default()).map_err(|_| "ERR Invalid library metadata")?;
+    let words = inline::split(text.get(..end).unwrap_or_default())
+        .map_err(|_| "ERR Invalid library metadata")?;
     let (first, options) = words.split_first().ok_or("ERR Invalid library metadata")?;
     let engine = first.strip_prefix(b"#!").unwrap_or_default();
     let mut name = None;
@@ -44,10 +50,17 @@ pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
         match option.split_at_checked(5) {
             Some((key, value)) if key.eq_ignore_ascii_case(b"name=") => {
                 if name.replace(Bytes::copy_from_slice(value)).is_some() {
-                    return Err("ERR Invalid metadata value, name argument was given multiple times".into());
+                    return Err(
+                        "ERR Invalid metadata value, name argument was given multiple times".into(),
+                    );
                 }
             }
-            _ => return Err(format!("ERR Invalid metadata value given: {}", String::from_utf8_lossy(option))),
+            _ => {
+                return Err(format!(
+                    "ERR Invalid metadata value given: {}",
+                    String::from_utf8_lossy(option)
+                ));
+            }
         }
     }
     let name = name.ok_or("ERR Library name was not given")?;
@@ -55,15 +68,32 @@ pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
         return Err(BAD_NAME.into());
     }
     if !engine.eq_ignore_ascii_case(b"lua") {
-        return Err(format!("ERR Engine '{}' not found", String::from_utf8_lossy(engine)));
+        return Err(format!(
+            "ERR Engine '{}' not found",
+            String::from_utf8_lossy(engine)
+        ));
     }
-    let permissions = Permissions { declared: true, ..Permissions::default() };
-    Ok((name, Program { sha: sha1_hex(text).into(), text: Bytes::copy_from_slice(text), code: end, permissions }))
+    let permissions = Permissions {
+        declared: true,
+        ..Permissions::default()
+    };
+    Ok((
+        name,
+        Program {
+            sha: sha1_hex(text).into(),
+            text: Bytes::copy_from_slice(text),
+            code: end,
+            permissions,
+        },
+    ))
 }
 
 /// Whether a library or a function may be called so.
 pub fn is_name(name: &[u8]) -> bool {
-    !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+    !name.is_empty()
+        && name
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
 }
 
 /// What the prelude has collected: for each function its name, description and flags.
@@ -75,9 +105,15 @@ pub(super) fn read_functions(registered: &Table) -> mlua::Result<Vec<Function>> 
     let mut functions = Vec::new();
     for entry in registered.sequence_values::<Table>() {
         let entry = entry?;
-        let mut permissions = Permissions { declared: true, ..Permissions::default() };
+        let mut permissions = Permissions {
+            declared: true,
+            ..Permissions::default()
+        };
         let mut given = Vec::new();
-        for flag in entry.raw_get::<Table>("flags")?.sequence_values::<mlua::LuaString>() {
+        for flag in entry
+            .raw_get::<Table>("flags")?
+            .sequence_values::<mlua::LuaString>()
+        {
             let flag = flag?.as_bytes().to_ascii_lowercase();
             permissions.take(&flag);
             given.push(flag);
@@ -85,7 +121,10 @@ pub(super) fn read_functions(registered: &Table) -> mlua::Result<Vec<Function>> 
         functions.push(Function {
             name: text(entry.raw_get("name")?).unwrap_or_default(),
             description: text(entry.raw_get("description")?),
-            flags: FLAGS.into_iter().filter(|flag| given.iter().any(|given| given == flag.as_bytes())).collect(),
+            flags: FLAGS
+                .into_iter()
+                .filter(|flag| given.iter().any(|given| given == flag.as_bytes()))
+                .collect(),
             permissions,
         });
     }

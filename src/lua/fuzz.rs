@@ -34,10 +34,22 @@ const TEXTS: &[&[u8]] = &[
     b"\x01\x02\x03\x04\x05\x06\x07\x08abc\0\xff\xff\xff\xff\xff\xff\xff\xff\x7f\xf0\0\0\0\0\0\0",
 ];
 const FORMAT: &[&[u8]] = &[
-    b"b", b"B", b"h", b"H", b"l", b"L", b"T", b"i", b"I3", b"i7", b"I16", b"i33", b"f", b"d", b"x", b"c3", b"c0",
-    b"Bc0",
+    b"b", b"B", b"h", b"H", b"l", b"L", b"T", b"i", b"I3", b"i7", b"I16", b"i33", b"f", b"d", b"x",
+    b"c3", b"c0", b"Bc0",
 ];
-const LAYOUT: &[&[u8]] = &[b"<", b">", b"!", b"!4", b"!3", b" ", b"s", b"=", b"c2147483647", b"c99999999999", b"\0"];
+const LAYOUT: &[&[u8]] = &[
+    b"<",
+    b">",
+    b"!",
+    b"!4",
+    b"!3",
+    b" ",
+    b"s",
+    b"=",
+    b"c2147483647",
+    b"c99999999999",
+    b"\0",
+];
 
 /// Functions by their places; `base` are those without a library.
 const FUNCTIONS: &str = "base.assert base.error base.getmetatable base.ipairs base.load base.loadstring \
@@ -140,7 +152,9 @@ impl Host for Inputs {
         if args.len() != 1 || args[0] != "next" {
             return Called::Answered(Reply::array(args.into_iter().map(Reply::Bulk)));
         }
-        let Some(left) = self.left.checked_sub(1) else { return Called::Answered(Reply::Array(vec![Reply::Nil])) };
+        let Some(left) = self.left.checked_sub(1) else {
+            return Called::Answered(Reply::Array(vec![Reply::Nil]));
+        };
         self.left = left;
         self.last = (self.make)(&mut self.rng);
         Called::Answered(self.last.clone())
@@ -154,13 +168,20 @@ impl Host for Inputs {
 fn text_and_format(rng: &mut Rng) -> Reply {
     let mut text = rng.pick(TEXTS).unwrap().to_vec();
     for _ in 0..rng.below(4) {
-        let (at, other) = (rng.below(text.len() as u64 + 1) as usize, rng.pick(TEXTS).unwrap());
+        let (at, other) = (
+            rng.below(text.len() as u64 + 1) as usize,
+            rng.pick(TEXTS).unwrap(),
+        );
         let from = rng.below(other.len() as u64) as usize;
         match rng.below(4) {
             0 => text.truncate(at),
             1 => text.insert(at, rng.next_u64() as u8),
             2 => drop(text.splice(at..at, other[from..].iter().copied())),
-            _ => text.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << (from % 8)),
+            _ => text
+                .iter_mut()
+                .skip(at)
+                .take(1)
+                .for_each(|byte| *byte ^= 1 << (from % 8)),
         }
     }
     let mut format = Vec::new();
@@ -185,18 +206,34 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
         if batch > 0 && batch % 1_000 == 0 {
             eprintln!("{} so far", batch * BATCH);
         }
-        let mut inputs = Inputs { rng: Rng::new(batch), left: BATCH, make, last: Reply::Nil };
+        let mut inputs = Inputs {
+            rng: Rng::new(batch),
+            left: BATCH,
+            make,
+            last: Reply::Nil,
+        };
         loop {
             let left = inputs.left;
             let overseer = Arc::new(Patience(Instant::now()));
-            let run_of = Run { program: &program, function: None, keys: &[], args: &functions, overseer };
+            let run_of = Run {
+                program: &program,
+                function: None,
+                keys: &[],
+                args: &functions,
+                overseer,
+            };
             let answer = run(&run_of, &mut inputs);
             if answer == Reply::bulk("done") {
                 break;
             }
             // A script that was led to keep too much ends, and another one goes on.
-            let is_full = matches!(&answer, Reply::Error(text) if text.ends_with(b"not enough memory"));
-            assert!(is_full && inputs.left < left, "batch {batch}, at {:?}: {answer:?}", inputs.last);
+            let is_full =
+                matches!(&answer, Reply::Error(text) if text.ends_with(b"not enough memory"));
+            assert!(
+                is_full && inputs.left < left,
+                "batch {batch}, at {:?}: {answer:?}",
+                inputs.last
+            );
         }
     }
 }
@@ -215,11 +252,28 @@ fn functions_take_whatever_comes() {
     let functions = [Bytes::from_static(FUNCTIONS.as_bytes())];
     let look = || {
         let overseer = Arc::new(Patience(Instant::now()));
-        let mut nobody = Inputs { rng: Rng::new(0), left: 0, make: |_| Reply::Nil, last: Reply::Nil };
-        run(&Run { program: &program, function: None, keys: &[], args: &functions, overseer }, &mut nobody)
+        let mut nobody = Inputs {
+            rng: Rng::new(0),
+            left: 0,
+            make: |_| Reply::Nil,
+            last: Reply::Nil,
+        };
+        run(
+            &Run {
+                program: &program,
+                function: None,
+                keys: &[],
+                args: &functions,
+                overseer,
+            },
+            &mut nobody,
+        )
     };
     let before = look();
-    assert!(matches!(&before, Reply::Bulk(text) if !text.windows(3).any(|part| part == b"nil")), "{before:?}");
+    assert!(
+        matches!(&before, Reply::Bulk(text) if !text.windows(3).any(|part| part == b"nil")),
+        "{before:?}"
+    );
     feed(CALL, function_and_arguments);
     assert_eq!(look(), before);
 }

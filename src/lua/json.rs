@@ -75,19 +75,30 @@ impl Json {
         let json = self.clone();
         library(lua, &table, "encode", move |lua, args| {
             let [value] = exactly_one("encode", args)?;
-            let mut writer = Writer { settings: json.settings(), out: Vec::with_capacity(128) };
+            let mut writer = Writer {
+                settings: json.settings(),
+                out: Vec::with_capacity(128),
+            };
             writer.value(&value, 0)?;
             Ok(vec![Value::String(lua.create_string(&writer.out)?)])
         })?;
         let json = self.clone();
         library(lua, &table, "decode", move |lua, args| {
             let [value] = exactly_one("decode", args)?;
-            let text = lua.coerce_string(value.clone())?.ok_or_else(|| expected("decode", 1, "string", &value))?;
+            let text = lua
+                .coerce_string(value.clone())?
+                .ok_or_else(|| expected("decode", 1, "string", &value))?;
             let text = text.as_bytes();
             if text.len() >= 2 && (text[0] == 0 || text[1] == 0) {
                 return Err("JSON parser does not support UTF-16 or UTF-32".into());
             }
-            let mut reader = Reader { lua, text: &text, at: 0, depth: 0, settings: json.settings() };
+            let mut reader = Reader {
+                lua,
+                text: &text,
+                at: 0,
+                depth: 0,
+                settings: json.settings(),
+            };
             let first = reader.token();
             let value = reader.value(first)?;
             match reader.token() {
@@ -143,11 +154,16 @@ impl Json {
         })?;
         let json = self.clone();
         library(lua, table, "encode_invalid_numbers", move |lua, args| {
-            let is_null = matches!(args.front(), Some(Value::String(word)) if word.as_bytes() == *b"null");
+            let is_null =
+                matches!(args.front(), Some(Value::String(word)) if word.as_bytes() == *b"null");
             if is_null {
                 json.set(|settings| settings.encode_invalid = Invalid::Null);
             } else if let Some(write) = truth(args.front(), "encode_invalid_numbers")? {
-                let invalid = if write { Invalid::Write } else { Invalid::Refuse };
+                let invalid = if write {
+                    Invalid::Write
+                } else {
+                    Invalid::Refuse
+                };
                 json.set(|settings| settings.encode_invalid = invalid);
             }
             Ok(vec![match json.settings().encode_invalid {
@@ -177,7 +193,8 @@ impl Json {
 
 fn exactly_one(name: &str, args: MultiValue) -> Result<[Value; 1], Failure> {
     let args: Vec<Value> = args.into_iter().collect();
-    args.try_into().map_err(|_| format!("bad argument #1 to '{name}' (expected 1 argument)").into())
+    args.try_into()
+        .map_err(|_| format!("bad argument #1 to '{name}' (expected 1 argument)").into())
 }
 
 fn expected(name: &str, at: usize, what: &str, got: &Value) -> Failure {
@@ -202,15 +219,26 @@ fn truth(value: Option<&Value>, name: &str) -> Result<Option<bool>, Failure> {
     }
 }
 
-fn integer(value: Option<&Value>, name: &str, at: usize, least: i64, most: i64) -> Result<Option<i64>, Failure> {
+fn integer(
+    value: Option<&Value>,
+    name: &str,
+    at: usize,
+    least: i64,
+    most: i64,
+) -> Result<Option<i64>, Failure> {
     let value = match value {
         None | Some(Value::Nil) => return Ok(None),
-        Some(value) => super::values::number(value).ok_or_else(|| expected(name, at, "number", value))?,
+        Some(value) => {
+            super::values::number(value).ok_or_else(|| expected(name, at, "number", value))?
+        }
     };
     let whole = value as i64;
     match (least..=most).contains(&whole) {
         true => Ok(Some(whole)),
-        false => Err(format!("bad argument #1 to '{name}' (expected integer between {least} and {most})").into()),
+        false => Err(format!(
+            "bad argument #1 to '{name}' (expected integer between {least} and {most})"
+        )
+        .into()),
     }
 }
 
@@ -234,7 +262,11 @@ impl Writer {
             other => return Err(cannot(other, "type not supported")),
         }
         // A table that holds itself several times grows without end long before it is too deep.
-        if self.out.len() > MAX_TEXT { Err("Cannot serialise, the text is too long".into()) } else { Ok(()) }
+        if self.out.len() > MAX_TEXT {
+            Err("Cannot serialise, the text is too long".into())
+        } else {
+            Ok(())
+        }
     }
 
     fn table(&mut self, table: &Table, depth: i64) -> Result<(), Failure> {
@@ -295,8 +327,14 @@ impl Writer {
             highest = highest.max(at as i64);
             count += 1;
         }
-        let Settings { sparse_ratio, sparse_safe, sparse_convert, .. } = self.settings;
-        if sparse_ratio > 0 && highest > count.saturating_mul(sparse_ratio) && highest > sparse_safe {
+        let Settings {
+            sparse_ratio,
+            sparse_safe,
+            sparse_convert,
+            ..
+        } = self.settings;
+        if sparse_ratio > 0 && highest > count.saturating_mul(sparse_ratio) && highest > sparse_safe
+        {
             return match sparse_convert {
                 true => Ok(None),
                 false => Err("Cannot serialise table: excessively sparse array".into()),
@@ -307,11 +345,15 @@ impl Writer {
 
     fn number(&mut self, number: f64) -> Result<(), Failure> {
         match self.settings.encode_invalid {
-            _ if number.is_finite() => put_number(number, self.settings.precision as usize, &mut self.out),
+            _ if number.is_finite() => {
+                put_number(number, self.settings.precision as usize, &mut self.out)
+            }
             Invalid::Refuse => return Err("Cannot serialise number: must not be NaN or Inf".into()),
             Invalid::Null => self.out.extend(b"null"),
             Invalid::Write if number.is_nan() => self.out.extend(b"nan"),
-            Invalid::Write => self.out.extend(if number > 0.0 { &b"inf"[..] } else { b"-inf" }),
+            Invalid::Write => self
+                .out
+                .extend(if number > 0.0 { &b"inf"[..] } else { b"-inf" }),
         }
         Ok(())
     }
@@ -335,7 +377,11 @@ impl Writer {
 }
 
 fn cannot(value: &Value, why: &str) -> Failure {
-    format!("Cannot serialise {}: {why}", super::values::type_name(value)).into()
+    format!(
+        "Cannot serialise {}: {why}",
+        super::values::type_name(value)
+    )
+    .into()
 }
 
 /// A word of the text.
@@ -396,15 +442,24 @@ impl Reader<'_> {
 
     fn word(&mut self) -> Token {
         let rest = self.text.get(self.at..).unwrap_or_default();
-        let words = [(&b"true"[..], Token::Truth(true)), (b"false", Token::Truth(false)), (b"null", Token::Null)];
+        let words = [
+            (&b"true"[..], Token::Truth(true)),
+            (b"false", Token::Truth(false)),
+            (b"null", Token::Null),
+        ];
         for (word, token) in words {
             if rest.starts_with(word) {
                 self.at += word.len();
                 return token;
             }
         }
-        let starts = |word: &[u8]| rest.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
-        if self.settings.decode_invalid && (starts(b"inf") || starts(b"nan") || rest.starts_with(b"+")) {
+        let starts = |word: &[u8]| {
+            rest.get(..word.len())
+                .is_some_and(|start| start.eq_ignore_ascii_case(word))
+        };
+        if self.settings.decode_invalid
+            && (starts(b"inf") || starts(b"nan") || rest.starts_with(b"+"))
+        {
             return self.number();
         }
         Token::Wrong("invalid token")
@@ -465,12 +520,15 @@ impl Reader<'_> {
     fn unicode(&mut self) -> Option<char> {
         let code = |at: usize| {
             let digits = self.text.get(at..at.checked_add(4)?)?;
-            digits.iter().try_fold(0, |code, &digit| Some(code << 4 | char::from(digit).to_digit(16)?))
+            digits.iter().try_fold(0, |code, &digit| {
+                Some(code << 4 | char::from(digit).to_digit(16)?)
+            })
         };
         let first = code(self.at + 2)?;
         let (letter, length) = match first {
             0xD800..0xDC00 => {
-                let second = code(self.at + 8).filter(|_| self.text.get(self.at + 6..self.at + 8) == Some(b"\\u"))?;
+                let second = code(self.at + 8)
+                    .filter(|_| self.text.get(self.at + 6..self.at + 8) == Some(b"\\u"))?;
                 let low = second.checked_sub(0xDC00).filter(|low| *low < 0x400)?;
                 (0x10000 + ((first - 0xD800) << 10) + low, 12)
             }
@@ -496,9 +554,11 @@ impl Reader<'_> {
     fn descend(&mut self) -> Result<(), Failure> {
         self.depth += 1;
         match self.depth > self.settings.decode_depth.min(MAX_DEPTH) {
-            true => {
-                Err(format!("Found too many nested data structures ({}) at character {}", self.depth, self.at).into())
-            }
+            true => Err(format!(
+                "Found too many nested data structures ({}) at character {}",
+                self.depth, self.at
+            )
+            .into()),
             false => Ok(()),
         }
     }
@@ -565,7 +625,11 @@ impl Reader<'_> {
             Token::End => "T_END",
             Token::Wrong(why) => why,
         };
-        format!("Expected {wanted} but found {found} at character {}", at + 1).into()
+        format!(
+            "Expected {wanted} but found {found} at character {}",
+            at + 1
+        )
+        .into()
     }
 }
 
@@ -585,19 +649,45 @@ fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
     let rest = text.get(signed..)?;
     let negative = text.first() == Some(&b'-');
     let with_sign = |value: f64| if negative { -value } else { value };
-    for (word, value) in [(&b"infinity"[..], f64::INFINITY), (b"inf", f64::INFINITY), (b"nan", f64::NAN)] {
-        if rest.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word)) {
+    for (word, value) in [
+        (&b"infinity"[..], f64::INFINITY),
+        (b"inf", f64::INFINITY),
+        (b"nan", f64::NAN),
+    ] {
+        if rest
+            .get(..word.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(word))
+        {
             return Some((with_sign(value), signed + word.len()));
         }
     }
     if rest.len() > 2 && rest[0] == b'0' && rest[1] | 32 == b'x' {
-        let most = rest.iter().take_while(|byte| byte.is_ascii_hexdigit() || b"xXpP.+-".contains(byte)).count();
-        let read = (3..=most).rev().find_map(|length| Some((parse_f64(&rest[..length])?, signed + length)));
-        return Some(read.map_or((with_sign(0.0), signed + 1), |(value, length)| (with_sign(value), length)));
+        let most = rest
+            .iter()
+            .take_while(|byte| byte.is_ascii_hexdigit() || b"xXpP.+-".contains(byte))
+            .count();
+        let read = (3..=most)
+            .rev()
+            .find_map(|length| Some((parse_f64(&rest[..length])?, signed + length)));
+        return Some(
+            read.map_or((with_sign(0.0), signed + 1), |(value, length)| {
+                (with_sign(value), length)
+            }),
+        );
     }
-    let digits = |from: usize| rest.get(from..).unwrap_or_default().iter().take_while(|b| b.is_ascii_digit()).count();
+    let digits = |from: usize| {
+        rest.get(from..)
+            .unwrap_or_default()
+            .iter()
+            .take_while(|b| b.is_ascii_digit())
+            .count()
+    };
     let whole = digits(0);
-    let fraction = if rest.get(whole) == Some(&b'.') { 1 + digits(whole + 1) } else { 0 };
+    let fraction = if rest.get(whole) == Some(&b'.') {
+        1 + digits(whole + 1)
+    } else {
+        0
+    };
     if whole == 0 && fraction <= 1 {
         return None;
     }
@@ -607,6 +697,9 @@ fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
         let exponent = digits(length + 1 + sign);
         length += if exponent > 0 { 1 + sign + exponent } else { 0 };
     }
-    let value: f64 = std::str::from_utf8(rest.get(..length)?).ok()?.parse().ok()?;
+    let value: f64 = std::str::from_utf8(rest.get(..length)?)
+        .ok()?
+        .parse()
+        .ok()?;
     Some((with_sign(value), signed + length))
 }

@@ -38,7 +38,8 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     })?;
     library(lua, &table, "unpack_limit", |lua, args| {
         let limit = whole(&args, 1, "unpack_limit")?;
-        let limit = limit.ok_or("bad argument #2 to 'unpack_limit' (number expected, got no value)")?;
+        let limit =
+            limit.ok_or("bad argument #2 to 'unpack_limit' (number expected, got no value)")?;
         let offset = whole(&args, 2, "unpack_limit")?.unwrap_or(0);
         unpack_some(lua, "unpack_limit", &args, limit, offset)
     })?;
@@ -47,7 +48,11 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
 
 fn text(lua: &Lua, name: &str, args: &MultiValue) -> Result<mlua::LuaString, Failure> {
     let value = args.front().cloned().unwrap_or_default();
-    let got = if args.is_empty() { "no value" } else { super::values::type_name(&value) };
+    let got = if args.is_empty() {
+        "no value"
+    } else {
+        super::values::type_name(&value)
+    };
     let text = lua.coerce_string(value)?;
     text.ok_or_else(|| format!("bad argument #1 to '{name}' (string expected, got {got})").into())
 }
@@ -59,33 +64,60 @@ fn whole(args: &MultiValue, at: usize, name: &str) -> Result<Option<i64>, Failur
             Some(number) => Ok(Some(number as i64)),
             None => {
                 let got = super::values::type_name(value);
-                Err(format!("bad argument #{} to '{name}' (number expected, got {got})", at + 1).into())
+                Err(format!(
+                    "bad argument #{} to '{name}' (number expected, got {got})",
+                    at + 1
+                )
+                .into())
             }
         },
     }
 }
 
 /// So many values from an offset on; before them the offset of the next, -1 at the end.
-fn unpack_some(lua: &Lua, name: &str, args: &MultiValue, limit: i64, offset: i64) -> Result<Vec<Value>, Failure> {
+fn unpack_some(
+    lua: &Lua,
+    name: &str,
+    args: &MultiValue,
+    limit: i64,
+    offset: i64,
+) -> Result<Vec<Value>, Failure> {
     let text = text(lua, name, args)?;
     let text = text.as_bytes();
     let (Ok(most), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
-        return Err(format!("Invalid request to unpack with offset of {offset} and limit of {}.", text.len()).into());
+        return Err(format!(
+            "Invalid request to unpack with offset of {offset} and limit of {}.",
+            text.len()
+        )
+        .into());
     };
     let Some(rest) = text.get(from..) else {
-        return Err(format!("Start offset {offset} greater than input length {}.", text.len()).into());
+        return Err(format!(
+            "Start offset {offset} greater than input length {}.",
+            text.len()
+        )
+        .into());
     };
     if most == 0 && from == 0 {
         return unpack_all(lua, rest, MAX_RESULTS, "too many results").map(|(values, _)| values);
     }
     let (mut values, used) = unpack_all(lua, rest, most, "")?;
-    let next = if used == rest.len() { -1.0 } else { (from + used) as f64 };
+    let next = if used == rest.len() {
+        -1.0
+    } else {
+        (from + used) as f64
+    };
     values.insert(0, Value::Number(next));
     Ok(values)
 }
 
 /// At most so many values; with them how many bytes they took. More are an error if `too_many` says something.
-fn unpack_all(lua: &Lua, text: &[u8], most: usize, too_many: &'static str) -> Result<(Vec<Value>, usize), Failure> {
+fn unpack_all(
+    lua: &Lua,
+    text: &[u8],
+    most: usize,
+    too_many: &'static str,
+) -> Result<(Vec<Value>, usize), Failure> {
     let (mut reader, mut values) = (Reader { lua, text, at: 0 }, Vec::new());
     while reader.at < text.len() && values.len() < most {
         if values.len() >= MAX_RESULTS {
@@ -112,7 +144,11 @@ fn pack(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
         Value::Table(table) if depth < MAX_NESTING => pack_table(table, depth, out)?,
         _ => out.push(0xc0),
     }
-    if out.len() > MAX_TEXT { Err("too much to pack".into()) } else { Ok(()) }
+    if out.len() > MAX_TEXT {
+        Err("too much to pack".into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Numbers that are whole, as C finds it: what does not fit 64 bits is none.
@@ -164,7 +200,12 @@ fn pack_integer(value: i64, out: &mut Vec<u8>) {
 }
 
 /// A length: within the mark if it is below a bound, else behind the mark for one (where there is one), two or four bytes.
-fn pack_length(length: usize, (mark, below): (u8, usize), marks: &[u8], out: &mut Vec<u8>) -> Result<(), Failure> {
+fn pack_length(
+    length: usize,
+    (mark, below): (u8, usize),
+    marks: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), Failure> {
     let long = u32::try_from(length).map_err(|_| "too much to pack")?;
     match *marks {
         _ if length < below => out.push(mark | length as u8),
@@ -228,7 +269,10 @@ impl Reader<'_> {
 
     /// A length of so many bytes.
     fn length(&mut self, bytes: usize) -> Result<usize, Failure> {
-        Ok(self.take(bytes)?.iter().fold(0, |length, &byte| length << 8 | usize::from(byte)))
+        Ok(self
+            .take(bytes)?
+            .iter()
+            .fold(0, |length, &byte| length << 8 | usize::from(byte)))
     }
 
     fn string(&mut self, length: usize) -> Result<Value, Failure> {

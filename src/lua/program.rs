@@ -59,12 +59,20 @@ impl Program {
             true => read_shebang(&text)?,
             false => (0, Permissions::default()),
         };
-        Ok(Program { sha: sha1_hex(&text).into(), text, code, permissions })
+        Ok(Program {
+            sha: sha1_hex(&text).into(),
+            text,
+            code,
+            permissions,
+        })
     }
 
     /// With a text of its own, to be kept: what a client sent is a piece of the buffer that it came in.
     pub fn owned(self) -> Program {
-        Program { text: Bytes::copy_from_slice(&self.text), ..self }
+        Program {
+            text: Bytes::copy_from_slice(&self.text),
+            ..self
+        }
     }
 }
 
@@ -73,17 +81,32 @@ fn read_shebang(text: &[u8]) -> Result<(usize, Permissions), String> {
     let line = text.get(..end).unwrap_or_default();
     let words = inline::split(line).map_err(|_| "ERR Invalid engine in script shebang")?;
     let shown = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
-    let (engine, options) = words.split_first().ok_or("ERR Invalid engine in script shebang")?;
+    let (engine, options) = words
+        .split_first()
+        .ok_or("ERR Invalid engine in script shebang")?;
     if engine != "#!lua" {
-        return Err(format!("ERR Unexpected engine in script shebang: {}", shown(engine)));
+        return Err(format!(
+            "ERR Unexpected engine in script shebang: {}",
+            shown(engine)
+        ));
     }
-    let mut permissions = Permissions { declared: true, ..Permissions::default() };
+    let mut permissions = Permissions {
+        declared: true,
+        ..Permissions::default()
+    };
     for option in options {
         let flags = option.strip_prefix(b"flags=");
-        let flags = flags.ok_or_else(|| format!("ERR Unknown lua shebang option: {}", shown(option)))?;
-        for flag in flags.split(|&byte| byte == b',').filter(|_| !flags.is_empty()) {
+        let flags =
+            flags.ok_or_else(|| format!("ERR Unknown lua shebang option: {}", shown(option)))?;
+        for flag in flags
+            .split(|&byte| byte == b',')
+            .filter(|_| !flags.is_empty())
+        {
             if !permissions.take(flag) {
-                return Err(format!("ERR Unexpected flag in script shebang: {}", shown(flag)));
+                return Err(format!(
+                    "ERR Unexpected flag in script shebang: {}",
+                    shown(flag)
+                ));
             }
         }
     }
@@ -98,13 +121,29 @@ mod tests {
     fn the_first_line_says_what_a_script_may_do() {
         let program = Program::new("#!lua flags=no-writes,allow-stale\nreturn 1".into()).unwrap();
         assert_eq!(program.code, 33);
-        assert!(program.permissions.declared && program.permissions.no_writes && !program.permissions.allow_oom);
-        assert_eq!(Program::new("return 1".into()).unwrap().permissions, Permissions::default());
+        assert!(
+            program.permissions.declared
+                && program.permissions.no_writes
+                && !program.permissions.allow_oom
+        );
+        assert_eq!(
+            Program::new("return 1".into()).unwrap().permissions,
+            Permissions::default()
+        );
         for (text, error) in [
             ("#!lua", "ERR Invalid script shebang"),
-            ("#!not-lua\n", "ERR Unexpected engine in script shebang: not-lua"),
-            ("#!lua badger=data\n", "ERR Unknown lua shebang option: badger=data"),
-            ("#!lua flags=allow-what\n", "ERR Unexpected flag in script shebang: allow-what"),
+            (
+                "#!not-lua\n",
+                "ERR Unexpected engine in script shebang: not-lua",
+            ),
+            (
+                "#!lua badger=data\n",
+                "ERR Unknown lua shebang option: badger=data",
+            ),
+            (
+                "#!lua flags=allow-what\n",
+                "ERR Unexpected flag in script shebang: allow-what",
+            ),
         ] {
             let found = Program::new(text.into()).unwrap_err();
             assert_eq!(found.replace("#!not", "not"), error);

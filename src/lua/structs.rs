@@ -39,8 +39,18 @@ struct Format<'a> {
 
 impl Format<'_> {
     fn new(text: &[u8]) -> Format<'_> {
-        let end = text.iter().position(|&byte| byte == 0).unwrap_or(text.len());
-        Format { text: text.get(..end).unwrap_or_default(), at: 0, layout: Layout { big: false, align: 1 } }
+        let end = text
+            .iter()
+            .position(|&byte| byte == 0)
+            .unwrap_or(text.len());
+        Format {
+            text: text.get(..end).unwrap_or_default(),
+            at: 0,
+            layout: Layout {
+                big: false,
+                align: 1,
+            },
+        }
     }
 
     fn number(&mut self, otherwise: usize) -> Result<usize, Failure> {
@@ -59,8 +69,14 @@ impl Format<'_> {
     }
 
     /// The next field, its size, and how many bytes are left out before it where `position` bytes are behind.
-    fn next(&mut self, name: &str, position: usize) -> Result<Option<(Field, usize, usize)>, Failure> {
-        let Some(&letter) = self.text.get(self.at) else { return Ok(None) };
+    fn next(
+        &mut self,
+        name: &str,
+        position: usize,
+    ) -> Result<Option<(Field, usize, usize)>, Failure> {
+        let Some(&letter) = self.text.get(self.at) else {
+            return Ok(None);
+        };
         self.at += 1;
         let signed = letter.is_ascii_lowercase();
         let (field, size) = match letter {
@@ -70,7 +86,10 @@ impl Format<'_> {
             b'i' | b'I' => {
                 let size = self.number(4)?;
                 if size > MAX_INTEGER {
-                    return Err(format!("integral size {size} is larger than limit of {MAX_INTEGER}").into());
+                    return Err(format!(
+                        "integral size {size} is larger than limit of {MAX_INTEGER}"
+                    )
+                    .into());
                 }
                 (Field::Integer { signed }, size)
             }
@@ -108,7 +127,10 @@ impl Format<'_> {
             }
             other => {
                 let other = char::from(other);
-                return Err(format!("bad argument #1 to '{name}' (invalid format option '{other}')").into());
+                return Err(format!(
+                    "bad argument #1 to '{name}' (invalid format option '{other}')"
+                )
+                .into());
             }
         }
         Ok(())
@@ -126,7 +148,9 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         let (mut format, mut position) = (Format::new(&text), 0_usize);
         while let Some((field, size, skipped)) = format.next("size", position)? {
             match field {
-                Field::Text => return Err("bad argument #1 to 'size' (option 's' has no fixed size)".into()),
+                Field::Text => {
+                    return Err("bad argument #1 to 'size' (option 's' has no fixed size)".into());
+                }
                 Field::Chars if size == 0 => {
                     return Err("bad argument #1 to 'size' (option 'c0' has no fixed size)".into());
                 }
@@ -140,7 +164,11 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
 
 fn missing(name: &str, args: &MultiValue, at: usize, what: &str) -> Failure {
     let got = args.get(at).map_or("no value", super::values::type_name);
-    format!("bad argument #{} to '{name}' ({what} expected, got {got})", at + 1).into()
+    format!(
+        "bad argument #{} to '{name}' ({what} expected, got {got})",
+        at + 1
+    )
+    .into()
 }
 
 fn string(lua: &Lua, name: &str, args: &MultiValue, at: usize) -> Result<mlua::LuaString, Failure> {
@@ -149,7 +177,9 @@ fn string(lua: &Lua, name: &str, args: &MultiValue, at: usize) -> Result<mlua::L
 }
 
 fn number(name: &str, args: &MultiValue, at: usize) -> Result<f64, Failure> {
-    args.get(at).and_then(super::values::number).ok_or_else(|| missing(name, args, at, "number"))
+    args.get(at)
+        .and_then(super::values::number)
+        .ok_or_else(|| missing(name, args, at, "number"))
 }
 
 fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
@@ -174,7 +204,11 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
             }
             Field::Integer { .. } => {
                 let value = number("pack", &args, at)?;
-                let value = if value < 0.0 { value as i64 as u64 } else { value as u64 };
+                let value = if value < 0.0 {
+                    value as i64 as u64
+                } else {
+                    value as u64
+                };
                 let mut bytes = [0; MAX_INTEGER];
                 bytes[..8].copy_from_slice(&value.to_le_bytes());
                 put(bytes.get(..size).unwrap_or_default());
@@ -186,7 +220,9 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
                 let value = value.as_bytes();
                 let size = if size == 0 { value.len() } else { size };
                 let taken = value.get(..size);
-                out.extend(taken.ok_or_else(|| format!("bad argument #{} to 'pack' (string too short)", at + 2))?);
+                out.extend(taken.ok_or_else(|| {
+                    format!("bad argument #{} to 'pack' (string too short)", at + 2)
+                })?);
                 out.extend(matches!(field, Field::Text).then_some(0));
             }
         }
@@ -197,7 +233,10 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
 
 fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     const SHORT: &str = "bad argument #2 to 'unpack' (data string too short)";
-    let (text, data) = (string(lua, "unpack", &args, 0)?, string(lua, "unpack", &args, 1)?);
+    let (text, data) = (
+        string(lua, "unpack", &args, 0)?,
+        string(lua, "unpack", &args, 1)?,
+    );
     let (text, data) = (text.as_bytes(), data.as_bytes());
     let from = match args.get(2) {
         None | Some(Value::Nil) => 1.0,
@@ -217,12 +256,20 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
             Field::Integer { signed } => values.push(Value::Number(integer(taken, big, signed))),
             Field::Float => {
                 let bytes: [u8; 4] = taken.try_into().map_err(|_| SHORT)?;
-                let value = if big { f32::from_be_bytes(bytes) } else { f32::from_le_bytes(bytes) };
+                let value = if big {
+                    f32::from_be_bytes(bytes)
+                } else {
+                    f32::from_le_bytes(bytes)
+                };
                 values.push(Value::Number(value.into()));
             }
             Field::Double => {
                 let bytes: [u8; 8] = taken.try_into().map_err(|_| SHORT)?;
-                values.push(Value::Number(if big { f64::from_be_bytes(bytes) } else { f64::from_le_bytes(bytes) }));
+                values.push(Value::Number(if big {
+                    f64::from_be_bytes(bytes)
+                } else {
+                    f64::from_le_bytes(bytes)
+                }));
             }
             Field::Chars => {
                 if size == 0 {
@@ -236,7 +283,9 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
                 let rest = data.get(at..).unwrap_or_default();
                 let end = memchr::memchr(0, rest).ok_or("unfinished string in data")?;
                 size = end + 1;
-                values.push(Value::String(lua.create_string(rest.get(..end).unwrap_or_default())?));
+                values.push(Value::String(
+                    lua.create_string(rest.get(..end).unwrap_or_default())?,
+                ));
             }
         }
         at += size;
@@ -250,10 +299,18 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
 
 fn integer(bytes: &[u8], big: bool, signed: bool) -> f64 {
     let join = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
-    let value = if big { bytes.iter().fold(0, join) } else { bytes.iter().rev().fold(0, join) };
+    let value = if big {
+        bytes.iter().fold(0, join)
+    } else {
+        bytes.iter().rev().fold(0, join)
+    };
     if !signed {
         return value as f64;
     }
     let spare = 64_u32.saturating_sub(bytes.len() as u32 * 8);
-    if spare == 64 { 0.0 } else { ((value << spare) as i64 >> spare) as f64 }
+    if spare == 64 {
+        0.0
+    } else {
+        ((value << spare) as i64 >> spare) as f64
+    }
 }

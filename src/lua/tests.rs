@@ -31,7 +31,11 @@ struct After(AtomicU32);
 
 impl Overseer for After {
     fn must_end(&self) -> Option<&'static str> {
-        let left = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        let left = self
+            .0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                left.checked_sub(1)
+            });
         left.is_err().then_some("It was told to.")
     }
 }
@@ -40,7 +44,16 @@ fn answer_within(looks: u32, text: &str) -> Reply {
     let program = Program::new(Bytes::copy_from_slice(text.as_bytes())).unwrap();
     let (keys, args) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("b")]);
     let overseer = Arc::new(After(AtomicU32::new(looks)));
-    run(&Run { program: &program, function: None, keys: &keys, args: &args, overseer }, &mut Echo)
+    run(
+        &Run {
+            program: &program,
+            function: None,
+            keys: &keys,
+            args: &args,
+            overseer,
+        },
+        &mut Echo,
+    )
 }
 
 fn answer(text: &str) -> Reply {
@@ -57,16 +70,29 @@ fn refusal(text: &str) -> String {
 #[test]
 fn a_script_sees_its_keys_and_answers() {
     assert_eq!(answer("return {KEYS[1], ARGV[2], 3.99, true, false}"), {
-        Reply::Array(vec![Reply::bulk("k"), Reply::bulk("b"), Reply::Int(3), Reply::Int(1), Reply::Nil])
+        Reply::Array(vec![
+            Reply::bulk("k"),
+            Reply::bulk("b"),
+            Reply::Int(3),
+            Reply::Int(1),
+            Reply::Nil,
+        ])
     });
     assert_eq!(answer("return redis.call('x', 1, 2.5, 1e15)"), {
         Reply::array(["x", "1", "2.5", "1000000000000000"].map(Reply::bulk))
     });
-    assert_eq!(answer("return redis.pcall('fail').err"), Reply::bulk("WRONGTYPE no"));
-    assert_eq!(answer("redis.setresp(3); return redis.call('map').map.a"), Reply::Double(1.5));
-    assert_eq!(answer("return {redis.acl_check_cmd('x'), redis.replicate_commands()}"), {
-        Reply::Array(vec![Reply::Int(1), Reply::Int(1)])
-    });
+    assert_eq!(
+        answer("return redis.pcall('fail').err"),
+        Reply::bulk("WRONGTYPE no")
+    );
+    assert_eq!(
+        answer("redis.setresp(3); return redis.call('map').map.a"),
+        Reply::Double(1.5)
+    );
+    assert_eq!(
+        answer("return {redis.acl_check_cmd('x'), redis.replicate_commands()}"),
+        { Reply::Array(vec![Reply::Int(1), Reply::Int(1)]) }
+    );
 }
 
 #[test]
@@ -75,16 +101,41 @@ fn errors_say_where_they_came_from() {
     for (text, said, line) in [
         ("return redis.call('fail')", "WRONGTYPE no", 1),
         ("\n\nerror('mine')", "ERR user_script:3: mine", 3),
-        ("\nreturn nil + 1", "ERR user_script:2: attempt to perform arithmetic on a nil value", 2),
+        (
+            "\nreturn nil + 1",
+            "ERR user_script:2: attempt to perform arithmetic on a nil value",
+            2,
+        ),
         ("error({err='CODE mine'})", "CODE mine", 1),
-        ("return foo", "ERR user_script:1: Script attempted to access nonexistent global variable 'foo'", 1),
-        ("cjson.decode('{')", "ERR user_script:1: Expected object key string but found T_END at character 2", 1),
-        ("local x = 1\nx = cjson.encode()", "ERR user_script:2: bad argument #1 to 'encode' (expected 1 argument)", 2),
+        (
+            "return foo",
+            "ERR user_script:1: Script attempted to access nonexistent global variable 'foo'",
+            1,
+        ),
+        (
+            "cjson.decode('{')",
+            "ERR user_script:1: Expected object key string but found T_END at character 2",
+            1,
+        ),
+        (
+            "local x = 1\nx = cjson.encode()",
+            "ERR user_script:2: bad argument #1 to 'encode' (expected 1 argument)",
+            2,
+        ),
     ] {
-        assert_eq!(refusal(text), format!("{said} script: {}, on @user_script:{line}.", name(text)));
+        assert_eq!(
+            refusal(text),
+            format!("{said} script: {}, on @user_script:{line}.", name(text))
+        );
     }
-    assert!(refusal("return (").starts_with("ERR Error compiling script (new function): user_script:1: "));
-    assert_eq!(answer("local ok, why = pcall(redis.call, 'fail'); return why"), Reply::bulk("WRONGTYPE no"));
+    assert!(
+        refusal("return (")
+            .starts_with("ERR Error compiling script (new function): user_script:1: ")
+    );
+    assert_eq!(
+        answer("local ok, why = pcall(redis.call, 'fail'); return why"),
+        Reply::bulk("WRONGTYPE no")
+    );
 }
 
 #[test]
@@ -104,7 +155,11 @@ fn nothing_that_outlives_a_script_can_be_changed() {
         "getmetatable(_G).__index = 1",
         "getmetatable('').__index = 1",
     ] {
-        assert!(refusal(text).contains("Attempt to modify a readonly table"), "{text}: {}", refusal(text));
+        assert!(
+            refusal(text).contains("Attempt to modify a readonly table"),
+            "{text}: {}",
+            refusal(text)
+        );
     }
     answer("collectgarbage('stop')");
     assert_eq!(
@@ -116,13 +171,22 @@ fn nothing_that_outlives_a_script_can_be_changed() {
 #[test]
 fn there_is_no_way_out() {
     for name in [
-        "io", "os", "debug", "package", "require", "module", "dofile", "loadfile", "print", "newproxy", "getfenv",
-        "setfenv",
+        "io", "os", "debug", "package", "require", "module", "dofile", "loadfile", "print",
+        "newproxy", "getfenv", "setfenv",
     ] {
-        assert!(refusal(&format!("return {name}")).contains("nonexistent global variable"), "{name}");
+        assert!(
+            refusal(&format!("return {name}")).contains("nonexistent global variable"),
+            "{name}"
+        );
     }
-    assert_eq!(answer("return {loadstring(string.dump(function() end))}"), Reply::Array(vec![]));
-    assert_eq!(answer("return loadstring('return KEYS[1]')()"), Reply::bulk("k"));
+    assert_eq!(
+        answer("return {loadstring(string.dump(function() end))}"),
+        Reply::Array(vec![])
+    );
+    assert_eq!(
+        answer("return loadstring('return KEYS[1]')()"),
+        Reply::bulk("k")
+    );
     assert!(refusal("return loadstring('x = 1')()").contains("readonly"));
 }
 
@@ -131,23 +195,35 @@ fn there_is_no_way_out() {
 fn a_command_may_have_as_many_arguments_as_unpack_answers() {
     for element in ["at", "'word ' .. at"] {
         let list = format!("local list = {{}} for at = 1, 8000 do list[at] = {element} end");
-        let Reply::Array(said) = answer(&format!("{list} list[8000] = nil return redis.call('x', 'y', unpack(list))"))
-        else {
+        let Reply::Array(said) = answer(&format!(
+            "{list} list[8000] = nil return redis.call('x', 'y', unpack(list))"
+        )) else {
             panic!("{element}")
         };
         assert_eq!(said.len(), 8_001);
-        assert!(matches!(&said[8_000], Reply::Bulk(last) if last.ends_with(b"7999")), "{:?}", said[8_000]);
         assert!(
-            refusal(&format!("{list} local one = unpack(list)")).contains("user_script:1: too many results to unpack")
+            matches!(&said[8_000], Reply::Bulk(last) if last.ends_with(b"7999")),
+            "{:?}",
+            said[8_000]
+        );
+        assert!(
+            refusal(&format!("{list} local one = unpack(list)"))
+                .contains("user_script:1: too many results to unpack")
         );
     }
-    assert_eq!(answer("return {unpack({1, 2, 3, 4}, '2', 3)}"), Reply::Array(vec![Reply::Int(2), Reply::Int(3)]));
+    assert_eq!(
+        answer("return {unpack({1, 2, 3, 4}, '2', 3)}"),
+        Reply::Array(vec![Reply::Int(2), Reply::Int(3)])
+    );
     assert_eq!(answer("return {unpack({}, 5, 4)}"), Reply::Array(vec![]));
     assert!(
         refusal("local one = unpack(1)")
             .contains("user_script:1: bad argument #1 to 'unpack' (table expected, got number)")
     );
-    assert!(refusal("return unpack({}, 'x')").contains("bad argument #2 to 'unpack' (number expected, got string)"));
+    assert!(
+        refusal("return unpack({}, 'x')")
+            .contains("bad argument #2 to 'unpack' (number expected, got string)")
+    );
     assert!(
         refusal("local t = {} for at = 1, 2000 do t[at] = {} end return redis.call(unpack(t))")
             .contains("must be strings")
@@ -206,6 +282,10 @@ fn no_list_is_longer_than_there_is_memory_for() {
         format!("{long} table.sort(t, rawequal)"),
         format!("{long} table.foreachi(t, select)"),
     ] {
-        assert!(refusal(&text).starts_with("ERR user_script:1: list too long"), "{text}: {}", refusal(&text));
+        assert!(
+            refusal(&text).starts_with("ERR user_script:1: list too long"),
+            "{text}: {}",
+            refusal(&text)
+        );
     }
 }

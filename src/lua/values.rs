@@ -44,10 +44,12 @@ pub(super) fn number(value: &Value) -> Option<f64> {
 pub(super) fn arguments(values: impl IntoIterator<Item = Value>) -> Option<Arguments> {
     let text = |value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(whole) => Some(Bytes::copy_from_slice(itoa::Buffer::new().format(whole).as_bytes())),
-        Value::Number(number) if number.fract() == 0.0 && number.abs() <= MAX_WHOLE => {
-            Some(Bytes::copy_from_slice(itoa::Buffer::new().format(number as i64).as_bytes()))
-        }
+        Value::Integer(whole) => Some(Bytes::copy_from_slice(
+            itoa::Buffer::new().format(whole).as_bytes(),
+        )),
+        Value::Number(number) if number.fract() == 0.0 && number.abs() <= MAX_WHOLE => Some(
+            Bytes::copy_from_slice(itoa::Buffer::new().format(number as i64).as_bytes()),
+        ),
         Value::Number(number) => Some(Bytes::copy_from_slice(format_f64(number).as_bytes())),
         _ => None,
     };
@@ -85,7 +87,10 @@ pub(super) fn most_taken(reply: &Reply) -> usize {
     match reply {
         Reply::Int(_) | Reply::Nil => VALUE,
         Reply::Bulk(text) | Reply::Simple(text) => text.len().saturating_add(2 * VALUE),
-        Reply::Array(items) => items.iter().map(most_taken).fold(VALUE, usize::saturating_add),
+        Reply::Array(items) => items
+            .iter()
+            .map(most_taken)
+            .fold(VALUE, usize::saturating_add),
         _ => usize::MAX,
     }
 }
@@ -101,7 +106,9 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
         Reply::Error(text) => error(lua, text),
         Reply::Nil | Reply::NilArray | Reply::NotYet(_) if rich => Ok(Value::Nil),
         Reply::Nil | Reply::NilArray | Reply::NotYet(_) => Ok(Value::Boolean(false)),
-        Reply::Array(items) | Reply::Several(items) | Reply::Push(items) => list(lua, items.iter(), protocol),
+        Reply::Array(items) | Reply::Several(items) | Reply::Push(items) => {
+            list(lua, items.iter(), protocol)
+        }
         Reply::Set(items) if rich => {
             let set = lua.create_table()?;
             for item in items {
@@ -114,7 +121,11 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
         Reply::Map(pairs) | Reply::Named(pairs) if rich => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
-                put(&map, from_reply(lua, key, protocol)?, from_reply(lua, value, protocol)?)?;
+                put(
+                    &map,
+                    from_reply(lua, key, protocol)?,
+                    from_reply(lua, value, protocol)?,
+                )?;
             }
             single(lua, "map", Value::Table(map))
         }
@@ -132,12 +143,18 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
             }
             Ok(Value::Table(table))
         }
-        Reply::Map(pairs) | Reply::Pairs(pairs) => {
-            list(lua, pairs.iter().flat_map(|(first, second)| [first, second]), protocol)
-        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) => list(
+            lua,
+            pairs.iter().flat_map(|(first, second)| [first, second]),
+            protocol,
+        ),
         Reply::Double(number) if rich => single(lua, "double", Value::Number(*number)),
         Reply::Double(number) => string(format_f64(*number).as_bytes()),
-        Reply::Decimal(digits) if rich => single(lua, "double", Value::Number(parse_f64(digits).unwrap_or_default())),
+        Reply::Decimal(digits) if rich => single(
+            lua,
+            "double",
+            Value::Number(parse_f64(digits).unwrap_or_default()),
+        ),
         Reply::Decimal(digits) => string(digits),
         Reply::Bool(truth) if rich => Ok(Value::Boolean(*truth)),
         Reply::Bool(truth) => Ok(Value::Number(f64::from(u8::from(*truth)))),
@@ -153,7 +170,11 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
     }
 }
 
-fn list<'r>(lua: &Lua, items: impl IntoIterator<Item = &'r Reply>, protocol: Protocol) -> mlua::Result<Value> {
+fn list<'r>(
+    lua: &Lua,
+    items: impl IntoIterator<Item = &'r Reply>,
+    protocol: Protocol,
+) -> mlua::Result<Value> {
     let table = lua.create_table()?;
     for (at, item) in items.into_iter().enumerate() {
         table.raw_set(at + 1, from_reply(lua, item, protocol)?)?;
@@ -174,7 +195,12 @@ pub(super) fn to_reply(value: &Value, protocol: Protocol) -> mlua::Result<Reply>
     to_reply_at(value, protocol, 0, &mut 0)
 }
 
-fn to_reply_at(value: &Value, protocol: Protocol, depth: usize, count: &mut usize) -> mlua::Result<Reply> {
+fn to_reply_at(
+    value: &Value,
+    protocol: Protocol,
+    depth: usize,
+    count: &mut usize,
+) -> mlua::Result<Reply> {
     *count += 1;
     Ok(match value {
         Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
@@ -196,7 +222,12 @@ fn truncated(number: f64) -> i64 {
     }
 }
 
-fn table_to_reply(table: &Table, protocol: Protocol, depth: usize, count: &mut usize) -> mlua::Result<Reply> {
+fn table_to_reply(
+    table: &Table,
+    protocol: Protocol,
+    depth: usize,
+    count: &mut usize,
+) -> mlua::Result<Reply> {
     let text = |name: &str| match table.raw_get(name) {
         Ok(Value::String(text)) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         _ => None,
@@ -214,11 +245,18 @@ fn table_to_reply(table: &Table, protocol: Protocol, depth: usize, count: &mut u
         return Ok(Reply::BigNumber(digits));
     }
     if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
-        && let (Value::String(format), Value::String(text)) = (verbatim.raw_get("format")?, verbatim.raw_get("string")?)
+        && let (Value::String(format), Value::String(text)) =
+            (verbatim.raw_get("format")?, verbatim.raw_get("string")?)
     {
         let mut letters = [b' '; 3];
-        letters.iter_mut().zip(format.as_bytes().iter()).for_each(|(letter, given)| *letter = *given);
-        return Ok(Reply::Verbatim { format: letters, text: Bytes::copy_from_slice(&text.as_bytes()) });
+        letters
+            .iter_mut()
+            .zip(format.as_bytes().iter())
+            .for_each(|(letter, given)| *letter = *given);
+        return Ok(Reply::Verbatim {
+            format: letters,
+            text: Bytes::copy_from_slice(&text.as_bytes()),
+        });
     }
     let mut inner = |value: &Value| to_reply_at(value, protocol, depth + 1, count);
     if let Value::Table(map) = table.raw_get("map")? {

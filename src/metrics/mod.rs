@@ -55,7 +55,15 @@ pub struct Count {
 
 impl Count {
     const fn new(name: &'static str, help: &'static str) -> Count {
-        Count { metric: Metric { name, kind: Kind::Counter, labels: &[], help }, value: AtomicU64::new(0) }
+        Count {
+            metric: Metric {
+                name,
+                kind: Kind::Counter,
+                labels: &[],
+                help,
+            },
+            value: AtomicU64::new(0),
+        }
     }
 
     /// Its declaration.
@@ -104,9 +112,21 @@ impl Split {
         values: &'static [&'static str],
         help: &'static str,
     ) -> Split {
-        assert!(values.len() <= MOST_VALUES && labels.len() == 1, "a label with few values");
-        let metric = Metric { name, kind: Kind::Counter, labels, help };
-        Split { metric, values, counts: [const { AtomicU64::new(0) }; MOST_VALUES] }
+        assert!(
+            values.len() <= MOST_VALUES && labels.len() == 1,
+            "a label with few values"
+        );
+        let metric = Metric {
+            name,
+            kind: Kind::Counter,
+            labels,
+            help,
+        };
+        Split {
+            metric,
+            values,
+            counts: [const { AtomicU64::new(0) }; MOST_VALUES],
+        }
     }
 
     /// Its declaration.
@@ -116,7 +136,10 @@ impl Split {
 
     /// Each value of its label with the count so far.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        self.values.iter().zip(&self.counts).map(|(value, count)| (*value, count.load(Ordering::Relaxed)))
+        self.values
+            .iter()
+            .zip(&self.counts)
+            .map(|(value, count)| (*value, count.load(Ordering::Relaxed)))
     }
 
     /// Counts one under a value of its label.
@@ -134,7 +157,9 @@ impl Split {
 
     /// Starts again at 0.
     pub fn reset(&self) {
-        self.counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
+        self.counts
+            .iter()
+            .for_each(|count| count.store(0, Ordering::Relaxed));
     }
 }
 
@@ -389,8 +414,13 @@ families! {
 
 /// Every metric there is.
 pub fn declared() -> impl Iterator<Item = &'static Metric> {
-    let counts = COUNTS.iter().map(|count| count.metric()).chain(SPLITS.iter().map(|split| split.metric()));
-    counts.chain(TIMES.iter().map(|times| times.metric())).chain(FAMILIES.iter().copied())
+    let counts = COUNTS
+        .iter()
+        .map(|count| count.metric())
+        .chain(SPLITS.iter().map(|split| split.metric()));
+    counts
+        .chain(TIMES.iter().map(|times| times.metric()))
+        .chain(FAMILIES.iter().copied())
 }
 
 #[cfg(test)]
@@ -407,35 +437,65 @@ mod tests {
     #[test]
     fn names_follow_the_rules_of_prometheus() {
         for Metric { name, kind, .. } in declared() {
-            assert!(name.starts_with("redynamo_") || name.starts_with("process_"), "{name}");
             assert!(
-                name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_'),
+                name.starts_with("redynamo_") || name.starts_with("process_"),
+                "{name}"
+            );
+            assert!(
+                name.bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_'),
                 "{name}"
             );
             let counts = matches!(kind, Kind::Counter | Kind::Fractions);
-            assert_eq!(name.ends_with("_total"), counts, "{name}: counters end in _total, nothing else does");
+            assert_eq!(
+                name.ends_with("_total"),
+                counts,
+                "{name}: counters end in _total, nothing else does"
+            );
             for ending in ["_sum", "_count", "_bucket"] {
-                assert!(!name.ends_with(ending), "{name}: the parts of histograms end so");
+                assert!(
+                    !name.ends_with(ending),
+                    "{name}: the parts of histograms end so"
+                );
             }
-            let odd_units = ["_ms", "_us", "_micros", "_millis", "_kb", "_mb", "_minutes", "_percent"];
-            assert!(!odd_units.iter().any(|unit| name.contains(unit)), "{name}: base units only");
+            let odd_units = [
+                "_ms", "_us", "_micros", "_millis", "_kb", "_mb", "_minutes", "_percent",
+            ];
+            assert!(
+                !odd_units.iter().any(|unit| name.contains(unit)),
+                "{name}: base units only"
+            );
             // Points in time are gauges, and durations that say which: ages and estimates. Others are histograms or sums.
-            let is_gauge =
-                ["_time_", "_age_", "_mean_", "_p99_", "_offset_", "_eta_"].iter().any(|word| name.contains(word));
+            let is_gauge = ["_time_", "_age_", "_mean_", "_p99_", "_offset_", "_eta_"]
+                .iter()
+                .any(|word| name.contains(word));
             let is_duration = name.contains("_seconds") && !is_gauge;
-            assert_eq!(is_duration, matches!(kind, Kind::Histogram | Kind::Fractions), "{name}");
+            assert_eq!(
+                is_duration,
+                matches!(kind, Kind::Histogram | Kind::Fractions),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn labels_are_words_and_help_is_a_sentence() {
-        for Metric { name, labels, help, .. } in declared() {
+        for Metric {
+            name, labels, help, ..
+        } in declared()
+        {
             assert!(
-                help.ends_with('.') && help.starts_with(|first: char| first.is_ascii_uppercase() || first == '1'),
+                help.ends_with('.')
+                    && help.starts_with(|first: char| first.is_ascii_uppercase() || first == '1'),
                 "{name}: {help}"
             );
             for label in *labels {
-                assert!(label.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'), "{name}: {label}");
+                assert!(
+                    label
+                        .bytes()
+                        .all(|byte| byte.is_ascii_lowercase() || byte == b'_'),
+                    "{name}: {label}"
+                );
                 assert!(
                     !["le", "quantile", "instance", "job", "key", "client", "user"].contains(label),
                     "{name}: {label}"

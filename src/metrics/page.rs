@@ -42,19 +42,26 @@ impl Page {
                 Kind::Fractions | Kind::Histogram => {}
             }
         }
-        Page { recorder, rest: String::new() }
+        Page {
+            recorder,
+            rest: String::new(),
+        }
     }
 
     /// Writes a counter; `labels` in the order in which they are declared.
     pub fn count(&mut self, metric: &Metric, labels: &[&str], value: u64) {
         debug_assert_eq!(metric.kind, Kind::Counter, "{}", metric.name);
-        self.recorder.register_counter(&key(metric, labels), &ABOUT).absolute(value);
+        self.recorder
+            .register_counter(&key(metric, labels), &ABOUT)
+            .absolute(value);
     }
 
     /// Writes a gauge.
     pub fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
         debug_assert_eq!(metric.kind, Kind::Gauge, "{}", metric.name);
-        self.recorder.register_gauge(&key(metric, labels), &ABOUT).set(value.into());
+        self.recorder
+            .register_gauge(&key(metric, labels), &ABOUT)
+            .set(value.into());
     }
 
     /// Writes a gauge of a whole number: exact up to 2^53.
@@ -76,7 +83,11 @@ impl Page {
         debug_assert_eq!(metric.kind, Kind::Fractions, "{}", metric.name);
         self.head(metric, "counter");
         for (labels, value) in all {
-            self.line(format_args!("{}{} {value}\n", metric.name, labelled(metric, labels.as_ref(), "")));
+            self.line(format_args!(
+                "{}{} {value}\n",
+                metric.name,
+                labelled(metric, labels.as_ref(), "")
+            ));
         }
     }
 
@@ -89,15 +100,28 @@ impl Page {
         debug_assert_eq!(metric.kind, Kind::Histogram, "{}", metric.name);
         self.head(metric, "histogram");
         let name = metric.name;
-        for (labels, Timings { cumulative, count, sum }) in all {
+        for (
+            labels,
+            Timings {
+                cumulative,
+                count,
+                sum,
+            },
+        ) in all
+        {
             let labels = labels.as_ref();
             for (bound, so_far) in cumulative {
                 let labels = labelled(metric, labels, &format!("le=\"{bound}\""));
                 self.line(format_args!("{name}_bucket{labels} {so_far}\n"));
             }
-            self.line(format_args!("{name}_bucket{} {count}\n", labelled(metric, labels, "le=\"+Inf\"")));
+            self.line(format_args!(
+                "{name}_bucket{} {count}\n",
+                labelled(metric, labels, "le=\"+Inf\"")
+            ));
             let labels = labelled(metric, labels, "");
-            self.line(format_args!("{name}_sum{labels} {sum}\n{name}_count{labels} {count}\n"));
+            self.line(format_args!(
+                "{name}_sum{labels} {sum}\n{name}_count{labels} {count}\n"
+            ));
         }
         self.rest.push('\n');
     }
@@ -110,7 +134,11 @@ impl Page {
     }
 
     fn head(&mut self, metric: &Metric, kind: &str) {
-        self.line(format_args!("# HELP {name} {}\n# TYPE {name} {kind}\n", metric.help, name = metric.name));
+        self.line(format_args!(
+            "# HELP {name} {}\n# TYPE {name} {kind}\n",
+            metric.help,
+            name = metric.name
+        ));
     }
 
     fn line(&mut self, line: std::fmt::Arguments) {
@@ -131,16 +159,35 @@ static ABOUT: Metadata<'static> = Metadata::new("redynamo", Level::INFO, None);
 /// Labels as they stand behind a name; `last` is one more.
 fn labelled(metric: &Metric, values: &[impl AsRef<str>], last: &str) -> String {
     debug_assert_eq!(metric.labels.len(), values.len(), "{}", metric.name);
-    let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    let pairs = metric.labels.iter().zip(values).map(|(name, value)| format!("{name}=\"{}\"", escaped(value.as_ref())));
-    let all: Vec<String> = pairs.chain((!last.is_empty()).then(|| last.to_owned())).collect();
-    if all.is_empty() { String::new() } else { format!("{{{}}}", all.join(",")) }
+    let escaped = |value: &str| {
+        value
+            .replace('\\', r"\\")
+            .replace('"', "\\\"")
+            .replace('\n', r"\n")
+    };
+    let pairs = metric
+        .labels
+        .iter()
+        .zip(values)
+        .map(|(name, value)| format!("{name}=\"{}\"", escaped(value.as_ref())));
+    let all: Vec<String> = pairs
+        .chain((!last.is_empty()).then(|| last.to_owned()))
+        .collect();
+    if all.is_empty() {
+        String::new()
+    } else {
+        format!("{{{}}}", all.join(","))
+    }
 }
 
 fn key(metric: &Metric, labels: &[&str]) -> Key {
     debug_assert_eq!(metric.labels.len(), labels.len(), "{}", metric.name);
-    let labels: Vec<Label> =
-        metric.labels.iter().zip(labels).map(|(name, value)| Label::new(*name, (*value).to_owned())).collect();
+    let labels: Vec<Label> = metric
+        .labels
+        .iter()
+        .zip(labels)
+        .map(|(name, value)| Label::new(*name, (*value).to_owned()))
+        .collect();
     Key::from_parts(metric.name, labels)
 }
 
@@ -176,8 +223,15 @@ mod tests {
     #[test]
     fn a_histogram_has_buckets_sum_and_count_for_each_class() {
         let mut page = Page::new();
-        let timings = Timings { cumulative: vec![(0.000025, 1), (0.5, 4)], count: 6, sum: 9.5 };
-        page.histogram(&COMMAND_DURATION, [(["read"], timings), (["write"], Timings::default())]);
+        let timings = Timings {
+            cumulative: vec![(0.000025, 1), (0.5, 4)],
+            count: 6,
+            sum: 9.5,
+        };
+        page.histogram(
+            &COMMAND_DURATION,
+            [(["read"], timings), (["write"], Timings::default())],
+        );
         let text = page.render();
         let shown: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
         let name = "redynamo_command_duration_seconds";

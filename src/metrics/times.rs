@@ -6,13 +6,17 @@ use std::time::Duration;
 use super::{COUNTS_ANYTHING, Kind, Metric, Timings};
 
 /// Upper bounds of the buckets, in microseconds; what is above the last counts without a bound.
-pub const BUCKETS_US: [u64; 16] =
-    [25, 50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 409_600, 1_638_400, 6_553_600];
+pub const BUCKETS_US: [u64; 16] = [
+    25, 50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 409_600,
+    1_638_400, 6_553_600,
+];
 
 /// The bucket that a time falls into.
 pub fn bucket_of(micros: u64) -> usize {
     // Calculated, not searched for: every command comes here. Bounds double up to the thirteenth, then they quadruple.
-    let doublings = (micros.saturating_sub(1) / BUCKETS_US[0]).checked_ilog2().map_or(0, |log| log as usize + 1);
+    let doublings = (micros.saturating_sub(1) / BUCKETS_US[0])
+        .checked_ilog2()
+        .map_or(0, |log| log as usize + 1);
     if doublings <= DOUBLING {
         doublings
     } else {
@@ -48,9 +52,21 @@ impl Times {
         series: &'static [&'static [&'static str]],
         help: &'static str,
     ) -> Times {
-        assert!(!series.is_empty() && series.len() <= MOST_SERIES, "a few series");
-        let metric = Metric { name, kind: Kind::Histogram, labels, help };
-        Times { metric, series, sets: [const { Set::new() }; MOST_SERIES] }
+        assert!(
+            !series.is_empty() && series.len() <= MOST_SERIES,
+            "a few series"
+        );
+        let metric = Metric {
+            name,
+            kind: Kind::Histogram,
+            labels,
+            help,
+        };
+        Times {
+            metric,
+            series,
+            sets: [const { Set::new() }; MOST_SERIES],
+        }
     }
 
     /// Its declaration.
@@ -69,7 +85,10 @@ impl Times {
 
     /// The values of the labels of each series, with what was counted.
     pub fn all(&self) -> impl Iterator<Item = (&'static [&'static str], Timings)> + '_ {
-        self.series.iter().zip(&self.sets).map(|(labels, set)| (*labels, set.timings()))
+        self.series
+            .iter()
+            .zip(&self.sets)
+            .map(|(labels, set)| (*labels, set.timings()))
     }
 
     /// Starts again at 0.
@@ -80,16 +99,25 @@ impl Times {
 
 impl Set {
     const fn new() -> Set {
-        Set { buckets: [const { AtomicU64::new(0) }; BUCKETS_US.len() + 1], micros: AtomicU64::new(0) }
+        Set {
+            buckets: [const { AtomicU64::new(0) }; BUCKETS_US.len() + 1],
+            micros: AtomicU64::new(0),
+        }
     }
 
     fn timings(&self) -> Timings {
-        let counts = self.buckets.each_ref().map(|count| count.load(Ordering::Relaxed));
+        let counts = self
+            .buckets
+            .each_ref()
+            .map(|count| count.load(Ordering::Relaxed));
         Timings::of(&counts, self.micros.load(Ordering::Relaxed))
     }
 
     fn reset(&self) {
-        self.buckets.iter().chain([&self.micros]).for_each(|number| number.store(0, Ordering::Relaxed));
+        self.buckets
+            .iter()
+            .chain([&self.micros])
+            .for_each(|number| number.store(0, Ordering::Relaxed));
     }
 }
 
@@ -101,9 +129,17 @@ impl Timings {
             so_far += count;
             so_far
         };
-        let cumulative = BUCKETS_US.iter().zip(counts).map(|(us, count)| (*us as f64 / 1e6, sum_up(count))).collect();
+        let cumulative = BUCKETS_US
+            .iter()
+            .zip(counts)
+            .map(|(us, count)| (*us as f64 / 1e6, sum_up(count)))
+            .collect();
         // The sum of the buckets, whatever has come since: the last must not lag behind the ones below it.
-        Timings { cumulative, count: counts.iter().sum(), sum: micros as f64 / 1e6 }
+        Timings {
+            cumulative,
+            count: counts.iter().sum(),
+            sum: micros as f64 / 1e6,
+        }
     }
 }
 
@@ -113,9 +149,15 @@ mod tests {
 
     #[test]
     fn a_time_falls_into_the_first_bucket_that_does_not_end_below_it() {
-        let near = BUCKETS_US.iter().flat_map(|bound| [bound - 1, *bound, bound + 1]);
+        let near = BUCKETS_US
+            .iter()
+            .flat_map(|bound| [bound - 1, *bound, bound + 1]);
         for micros in near.chain([0, 1, 307_200, u64::MAX]) {
-            assert_eq!(bucket_of(micros), BUCKETS_US.partition_point(|bound| *bound < micros), "{micros}");
+            assert_eq!(
+                bucket_of(micros),
+                BUCKETS_US.partition_point(|bound| *bound < micros),
+                "{micros}"
+            );
         }
     }
 
@@ -128,10 +170,20 @@ mod tests {
         TIMES.note(MOST_SERIES, Duration::ZERO);
         let all: Vec<_> = TIMES.all().collect();
         assert_eq!((all.len(), all[0].0, all[0].1.count), (2, &["read"][..], 0));
-        let Timings { cumulative, count, sum } = &all[1].1;
-        assert_eq!((&cumulative[..3], *count), (&[(0.000025, 1), (0.00005, 3), (0.0001, 3)][..], 4));
+        let Timings {
+            cumulative,
+            count,
+            sum,
+        } = &all[1].1;
+        assert_eq!(
+            (&cumulative[..3], *count),
+            (&[(0.000025, 1), (0.00005, 3), (0.0001, 3)][..], 4)
+        );
         assert!((sum - 7.000101).abs() < 1e-9, "{sum}");
         TIMES.reset();
-        assert_eq!(TIMES.all().map(|(_, timings)| timings.count).sum::<u64>(), 0);
+        assert_eq!(
+            TIMES.all().map(|(_, timings)| timings.count).sum::<u64>(),
+            0
+        );
     }
 }

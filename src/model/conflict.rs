@@ -24,24 +24,42 @@ impl Delta {
     /// since the epoch) that the command had not seen. Increments are in no conflict with increments, nor with a
     /// deadline; and a deadline is none for what sets no value.
     pub fn conflicts(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
-        let known = |dot: Dot| change.new.iter().any(|version| version.dot == dot) || self.kept.contains(&dot);
+        let known = |dot: Dot| {
+            change.new.iter().any(|version| version.dot == dot) || self.kept.contains(&dot)
+        };
         let unknown: &dyn Fn(&&Version) -> bool = &|version| !known(version.dot);
         // Nearly always all of it is the command's own.
         if cell.versions().iter().all(|version| known(version.dot)) {
             return false;
         }
-        let values =
-            || Visible::of(cell.versions(), now).is_some_and(|v| v.values().any(|(version, _)| unknown(&version)));
-        let runs = || cell.versions().iter().filter(unknown).any(|version| counts(version, cell, now));
-        let deadlines =
-            || cell.versions().iter().filter(unknown).any(|version| matches!(version.payload, Payload::Expiry(_)));
+        let values = || {
+            Visible::of(cell.versions(), now)
+                .is_some_and(|v| v.values().any(|(version, _)| unknown(&version)))
+        };
+        let runs = || {
+            cell.versions()
+                .iter()
+                .filter(unknown)
+                .any(|version| counts(version, cell, now))
+        };
+        let deadlines = || {
+            cell.versions()
+                .iter()
+                .filter(unknown)
+                .any(|version| matches!(version.payload, Payload::Expiry(_)))
+        };
         values() || (!adds_runs(change) && runs()) || (sets_values(change) && deadlines())
     }
 
     /// What became of what `change` of this delta wrote, now that its row is `cell`.
     pub fn fate(&self, change: &RowChange, cell: &Cell, now: u64) -> Fate {
-        let removes = |version: &&Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
-        let mut written = change.new.iter().filter(|version| !removes(version)).peekable();
+        let removes =
+            |version: &&Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
+        let mut written = change
+            .new
+            .iter()
+            .filter(|version| !removes(version))
+            .peekable();
         if written.peek().is_none() {
             // What only removes has written nothing that could be beside anything.
             return Fate::Stands;
@@ -51,7 +69,13 @@ impl Delta {
         }
         match self.conflicts(change, cell, now) {
             // What was between them has not arrived yet; whoever wrote that had seen this.
-            true if cell.versions().iter().any(|version| goes_on_from(version, change)) => Fate::Replaced,
+            true if cell
+                .versions()
+                .iter()
+                .any(|version| goes_on_from(version, change)) =>
+            {
+                Fate::Replaced
+            }
             true => Fate::Contested,
             false => Fate::Stands,
         }
@@ -60,8 +84,17 @@ impl Delta {
 
 /// Whether a version was made of what `change` wrote, by commands that change a part of a string.
 fn goes_on_from(version: &Version, change: &RowChange) -> bool {
-    let Payload::Value(Value { generation: Some(first), .. }) = &version.payload else { return false };
-    change.new.iter().any(|own| own.dot == *first && own.dot != version.dot)
+    let Payload::Value(Value {
+        generation: Some(first),
+        ..
+    }) = &version.payload
+    else {
+        return false;
+    };
+    change
+        .new
+        .iter()
+        .any(|own| own.dot == *first && own.dot != version.dot)
 }
 
 /// Whether a change decides about values: not only about counters' sums or when the key ends.
@@ -73,9 +106,17 @@ fn sets_values(change: &RowChange) -> bool {
 
 /// Whether a version is a live part of a counter's sum: the last of its run that is here, and not spent.
 fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
-    let Some((run, _)) = run_of(version) else { return false };
+    let Some((run, _)) = run_of(version) else {
+        return false;
+    };
     let counter = version.dot.counter;
-    let later = |other: &Version| run_of(other).is_some_and(|(name, _)| name == run) && other.dot.counter > counter;
-    let spent = seen_over(cell.versions().iter()).of(run).is_some_and(|(covered, _)| counter <= covered);
-    !spent && !cell.versions().iter().any(later) && !of_key(cell.versions()).hides(version.stamp, now)
+    let later = |other: &Version| {
+        run_of(other).is_some_and(|(name, _)| name == run) && other.dot.counter > counter
+    };
+    let spent = seen_over(cell.versions().iter())
+        .of(run)
+        .is_some_and(|(covered, _)| counter <= covered);
+    !spent
+        && !cell.versions().iter().any(later)
+        && !of_key(cell.versions()).hides(version.stamp, now)
 }

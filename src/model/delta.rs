@@ -38,30 +38,49 @@ pub struct Answered {
 impl Delta {
     /// A delta that changes nothing yet.
     pub fn new(region: Region) -> Self {
-        Delta { region, clear: None, rows: Vec::new(), kept: Vec::new(), first: None, answered: None }
+        Delta {
+            region,
+            clear: None,
+            rows: Vec::new(),
+            kept: Vec::new(),
+            first: None,
+            answered: None,
+        }
     }
 
     /// A delta that changes one row.
     pub fn of_row(region: Region, row: Bytes, change: RowChange) -> Self {
-        Delta { rows: vec![(row, change)], ..Delta::new(region) }
+        Delta {
+            rows: vec![(row, change)],
+            ..Delta::new(region)
+        }
     }
 
     /// Whether it consists of increments. Those are never withdrawn: they count wherever they stand in the order of
     /// things, and only what was replied is to be computed again.
     pub fn only_runs(&self) -> bool {
-        self.clear.is_none() && !self.rows.is_empty() && self.rows.iter().all(|(_, change)| adds_runs(change))
+        self.clear.is_none()
+            && !self.rows.is_empty()
+            && self.rows.iter().all(|(_, change)| adds_runs(change))
     }
 
     /// The counters that it increments, if its command saw a version that `clock` lacks. The number that the client
     /// is told includes that version, so a replica without it would give the same number again.
     pub fn counters_ahead_of(&self, clock: &Clock) -> impl Iterator<Item = &Bytes> + use<'_> {
-        let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) { &[][..] } else { &self.rows[..] };
-        rows.iter().filter(|(_, change)| adds_runs(change)).map(|(row, _)| row)
+        let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) {
+            &[][..]
+        } else {
+            &self.rows[..]
+        };
+        rows.iter()
+            .filter(|(_, change)| adds_runs(change))
+            .map(|(row, _)| row)
     }
 
     /// Whether a dot is one that its command gave and replaced.
     pub fn passed(&self, dot: Dot) -> bool {
-        self.first.is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
+        self.first
+            .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
     /// True when it changes nothing.
@@ -71,8 +90,17 @@ impl Delta {
 
     /// About how many bytes it takes.
     pub fn weight(&self) -> usize {
-        let change = |change: &RowChange| change.new.iter().map(|version| version.payload.data_len()).sum::<usize>();
-        self.rows.iter().map(|(row, changed)| ROW_BYTES + row.len() + change(changed)).sum()
+        let change = |change: &RowChange| {
+            change
+                .new
+                .iter()
+                .map(|version| version.payload.data_len())
+                .sum::<usize>()
+        };
+        self.rows
+            .iter()
+            .map(|(row, changed)| ROW_BYTES + row.len() + change(changed))
+            .sum()
     }
 
     /// Appends the delta. Nothing may stand behind it: see [`Delta::read`].
@@ -104,11 +132,23 @@ impl Delta {
             1 => Some(Clock::read(reader)?),
             _ => return Err(DecodeError::Invalid("delta")),
         };
-        let rows =
-            (0..reader.count()?).map(|_| Ok((reader.bytes()?, RowChange::read(reader)?))).collect::<Decoded<_>>()?;
+        let rows = (0..reader.count()?)
+            .map(|_| Ok((reader.bytes()?, RowChange::read(reader)?)))
+            .collect::<Decoded<_>>()?;
         let kept = read_dots(reader)?;
-        let first = if reader.remaining() > 0 { read_dots::<Vec<_>>(reader)?.pop() } else { None };
-        Ok(Delta { region, clear, rows, kept, first, answered: None })
+        let first = if reader.remaining() > 0 {
+            read_dots::<Vec<_>>(reader)?.pop()
+        } else {
+            None
+        };
+        Ok(Delta {
+            region,
+            clear,
+            rows,
+            kept,
+            first,
+            answered: None,
+        })
     }
 }
 
@@ -118,7 +158,8 @@ const ROW_BYTES: usize = 64;
 /// Whether a change adds to counters and sets nothing.
 pub(super) fn adds_runs(change: &RowChange) -> bool {
     let run = |version: &Version| matches!(version.payload, Payload::Run(_));
-    let run_or_void = |version: &Version| run(version) || matches!(version.payload, Payload::Void(_));
+    let run_or_void =
+        |version: &Version| run(version) || matches!(version.payload, Payload::Void(_));
     change.new.iter().any(run) && change.new.iter().all(run_or_void)
 }
 
@@ -130,5 +171,8 @@ pub fn put_region(region: Region, out: &mut impl BufMut) {
 
 /// Reads what [`put_region`] wrote. Whether the partition exists is for the caller to check.
 pub fn read_region(reader: &mut Reader) -> Decoded<Region> {
-    Ok(Region { db: Db(reader.u8()?), partition: Partition(reader.u16()?) })
+    Ok(Region {
+        db: Db(reader.u8()?),
+        partition: Partition(reader.u16()?),
+    })
 }

@@ -34,7 +34,11 @@ impl Dirty {
     pub fn new(head: &Cell) -> Dirty {
         match kind_of_head(head, 0) {
             None | Some(Kind::Text) => Dirty::Whole,
-            Some(kind) => Dirty::Rows { kind, deadline: of_whole(head.versions()), former: FormerRows::new() },
+            Some(kind) => Dirty::Rows {
+                kind,
+                deadline: of_whole(head.versions()),
+                former: FormerRows::new(),
+            },
         }
     }
 }

@@ -128,14 +128,33 @@ pub struct Changed {
 impl Changed {
     /// The difference, as other replicas are told it.
     pub fn change(&self) -> RowChange {
-        let new = self.after.versions().iter().filter(|version| self.made.contains(&version.dot)).cloned().collect();
-        RowChange { new, superseded: self.superseded.clone() }
+        let new = self
+            .after
+            .versions()
+            .iter()
+            .filter(|version| self.made.contains(&version.dot))
+            .cloned()
+            .collect();
+        RowChange {
+            new,
+            superseded: self.superseded.clone(),
+        }
     }
 
     /// Whether it ended runs of a counter, rather than going on with them.
     pub fn takes_sums(&self) -> bool {
-        let goes_on = |name: Dot| self.after.versions().iter().filter_map(run_of).any(|(other, _)| other == name);
-        let taken = self.before.versions().iter().filter(|version| self.superseded.contains(&version.dot));
+        let goes_on = |name: Dot| {
+            self.after
+                .versions()
+                .iter()
+                .filter_map(run_of)
+                .any(|(other, _)| other == name)
+        };
+        let taken = self
+            .before
+            .versions()
+            .iter()
+            .filter(|version| self.superseded.contains(&version.dot));
         taken.filter_map(run_of).any(|(name, _)| !goes_on(name))
     }
 
@@ -151,7 +170,19 @@ impl<'a> Draft<'a> {
         let (rows, touched, places) = (SmallVec::new(), SmallVec::new(), HashMap::new());
         let (looked, names_unborn, withdrew) = (false, false, false);
         let (saved, saves) = (None, 0);
-        Draft { heads, sealer, context, rows, places, touched, looked, names_unborn, withdrew, saved, saves }
+        Draft {
+            heads,
+            sealer,
+            context,
+            rows,
+            places,
+            touched,
+            looked,
+            names_unborn,
+            withdrew,
+            saved,
+            saves,
+        }
     }
 
     /// Whether the command looked at a row before it decided what to do: everything but a plain SET does, and a PUT or
@@ -187,7 +218,11 @@ impl<'a> Draft<'a> {
         let (sealer, db) = (self.sealer, self.context.region.db);
         let more = !self.known(key)?.parts().is_empty();
         let clear = more.then(|| self.heads.clock());
-        Ok(Context { clear, ..Context::of(self.row(key)?.cell.versions()) }.seal(sealer, db, key))
+        Ok(Context {
+            clear,
+            ..Context::of(self.row(key)?.cell.versions())
+        }
+        .seal(sealer, db, key))
     }
 
     /// The database that it changes.
@@ -212,8 +247,18 @@ impl<'a> Draft<'a> {
 
     /// Has `OBJECT IDLETIME` or `OBJECT FREQ` go on from what another server knew of a key.
     pub fn restore_usage(&self, key: &[u8], idle_seconds: Option<u64>, frequency: Option<u8>) {
-        let last_ms = idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
-        self.heads.restore_usage(self.db(), key, self.now(), Usage { last_ms, frequency, backdated: true });
+        let last_ms =
+            idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
+        self.heads.restore_usage(
+            self.db(),
+            key,
+            self.now(),
+            Usage {
+                last_ms,
+                frequency,
+                backdated: true,
+            },
+        );
     }
 
     /// The dot of the next version that is written: what is named by it shares its name with nothing else.
@@ -259,7 +304,11 @@ impl<'a> Draft<'a> {
             return Ok(text);
         }
         let holds = self.holds(key)?;
-        Ok(if holds.parts.is_empty() { text } else { Some(holds.ends) })
+        Ok(if holds.parts.is_empty() {
+            text
+        } else {
+            Some(holds.ends)
+        })
     }
 
     /// The cell of `key` as the draft has it.
@@ -379,7 +428,8 @@ impl<'a> Draft<'a> {
         if row.row.more {
             return self.reap_collections(key, &may);
         }
-        let spent = |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
+        let spent =
+            |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
         if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {
             return Ok(false);
         }
@@ -389,12 +439,21 @@ impl<'a> Draft<'a> {
 
     /// How many versions `key` would be left with: for the limit on siblings.
     pub fn siblings(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        Ok(self.row(key)?.cell.versions().iter().filter(|version| matches!(version.payload, Payload::Value(_))).count())
+        Ok(self
+            .row(key)?
+            .cell
+            .versions()
+            .iter()
+            .filter(|version| matches!(version.payload, Payload::Value(_)))
+            .count())
     }
 
     /// What changed, and the last counter that was given.
     pub fn finish(self) -> (SmallVec<[Changed; 1]>, u64) {
-        let changed = self.rows.into_iter().filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
+        let changed = self
+            .rows
+            .into_iter()
+            .filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
         (changed.map(Row::finish).collect(), self.context.counter)
     }
 
@@ -410,17 +469,32 @@ impl<'a> Draft<'a> {
 
     fn edit_at(&mut self, at: usize) -> Edit<'_> {
         self.keep(at);
-        Edit { row: &mut self.rows[at], context: &mut self.context, key_ends: Deadline::Never }
+        Edit {
+            row: &mut self.rows[at],
+            context: &mut self.context,
+            key_ends: Deadline::Never,
+        }
     }
 
     /// Refuses a context that knows of this node what this node does not.
     fn check_born(&mut self, context: &Context) -> Result<(), Fault> {
         let DraftContext { actor, counter, .. } = self.context;
-        let runs = context.seen.iter().map(|(run, counter, _)| Dot::new(run.actor, *counter));
-        self.names_unborn |= context.clear.as_ref().is_some_and(|clear| clear.highest(actor) > counter);
-        self.names_unborn |=
-            runs.chain(context.dots.iter().copied()).any(|dot| dot.actor == actor && dot.counter > counter);
-        if self.names_unborn { Err(Fault::NoDots(UNBORN)) } else { Ok(()) }
+        let runs = context
+            .seen
+            .iter()
+            .map(|(run, counter, _)| Dot::new(run.actor, *counter));
+        self.names_unborn |= context
+            .clear
+            .as_ref()
+            .is_some_and(|clear| clear.highest(actor) > counter);
+        self.names_unborn |= runs
+            .chain(context.dots.iter().copied())
+            .any(|dot| dot.actor == actor && dot.counter > counter);
+        if self.names_unborn {
+            Err(Fault::NoDots(UNBORN))
+        } else {
+            Ok(())
+        }
     }
 
     /// The place of `key` among the rows, loaded if it was not.
@@ -453,14 +527,23 @@ impl<'a> Draft<'a> {
     /// A row that the draft does not have yet.
     fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
         // What a clearing of this draft hides was never there to what comes after it.
-        if self.is_cleared(key) { Ok(Arc::default()) } else { self.heads.head(key) }
+        if self.is_cleared(key) {
+            Ok(Arc::default())
+        } else {
+            self.heads.head(key)
+        }
     }
 
     /// Takes in a row that was loaded; answers its place.
     fn place(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
         if self.rows.len() >= FEW {
             if self.places.is_empty() {
-                self.places = self.rows.iter().enumerate().map(|(at, row)| (row.key.clone(), at)).collect();
+                self.places = self
+                    .rows
+                    .iter()
+                    .enumerate()
+                    .map(|(at, row)| (row.key.clone(), at))
+                    .collect();
             }
             self.places.insert(key.clone(), self.rows.len());
         }
@@ -490,20 +573,43 @@ const FEW: usize = 16;
 
 impl Row {
     fn finish(self) -> Changed {
-        let Row { key, before, cell, made, superseded, .. } = self;
-        Changed { row: key, before, after: cell, made, superseded }
+        let Row {
+            key,
+            before,
+            cell,
+            made,
+            superseded,
+            ..
+        } = self;
+        Changed {
+            row: key,
+            before,
+            after: cell,
+            made,
+            superseded,
+        }
     }
 
     /// Takes out the versions that `replaced` names, and remembers their dots. What ended a collection stays: see
     /// [`Row::supersede_clears`].
     fn supersede(&mut self, replaced: impl Fn(&Version) -> bool) {
-        let replaced = |version: &Version| !matches!(version.payload, Payload::Cleared(_)) && replaced(version);
+        let replaced = |version: &Version| {
+            !matches!(version.payload, Payload::Cleared(_)) && replaced(version)
+        };
         let before = self.superseded.len();
-        self.superseded.extend(self.cell.versions().iter().filter(|version| replaced(version)).map(|v| v.dot));
+        self.superseded.extend(
+            self.cell
+                .versions()
+                .iter()
+                .filter(|version| replaced(version))
+                .map(|v| v.dot),
+        );
         match self.superseded.len() - before {
             0 => {}
             // All of them: nothing of a cell that readers share need be copied.
-            all if all == self.cell.versions().len() && self.cell.local().is_none() => self.cell = Arc::default(),
+            all if all == self.cell.versions().len() && self.cell.local().is_none() => {
+                self.cell = Arc::default()
+            }
             _ => Arc::make_mut(&mut self.cell).retain(|version| !replaced(version)),
         }
     }
@@ -536,14 +642,30 @@ impl Edit<'_> {
             Ttl::Set(deadline) => (deadline, None, false),
             Ttl::Keep => self.time_to_carry(),
         };
-        let until = if keeps_expiry { self.deadline() } else { deadline };
-        let seen = self.replace(|version| !(keeps_expiry && matches!(version.payload, Payload::Expiry(_))));
-        self.write_until(until, Payload::Value(Value { data, deadline: deadline.ms(), generation, seen }));
+        let until = if keeps_expiry {
+            self.deadline()
+        } else {
+            deadline
+        };
+        let seen = self
+            .replace(|version| !(keeps_expiry && matches!(version.payload, Payload::Expiry(_))));
+        self.write_until(
+            until,
+            Payload::Value(Value {
+                data,
+                deadline: deadline.ms(),
+                generation,
+                seen,
+            }),
+        );
     }
 
     fn amend(&mut self, data: Bytes) {
-        let Some((winner, mut stamp)) = self.winner_among_siblings() else { return self.set(data, Ttl::Keep) };
-        let ((deadline, generation, _), until) = (self.time_to_carry(), self.deadline().min(self.key_ends));
+        let Some((winner, mut stamp)) = self.winner_among_siblings() else {
+            return self.set(data, Ttl::Keep);
+        };
+        let ((deadline, generation, _), until) =
+            (self.time_to_carry(), self.deadline().min(self.key_ends));
         let seen = self.replace(|version| match version.payload {
             Payload::Value(_) => version.dot == winner,
             Payload::Expiry(_) | Payload::Cleared(_) => false,
@@ -552,7 +674,15 @@ impl Edit<'_> {
         // It goes on being what a reader sees, however far ahead the clock was that wrote what it replaces.
         stamp = stamp.next().max(self.context.moment.stamp);
         stamp = until.ms().map_or(stamp, |ms| stamp.min(Stamp::last_in(ms)));
-        self.write_at(stamp, Payload::Value(Value { data, deadline: deadline.ms(), generation, seen }));
+        self.write_at(
+            stamp,
+            Payload::Value(Value {
+                data,
+                deadline: deadline.ms(),
+                generation,
+                seen,
+            }),
+        );
     }
 
     fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
@@ -569,17 +699,31 @@ impl Edit<'_> {
 
     /// Gives what is there a deadline. `collections` are those beside, if there are any: when they were last written.
     fn expire(&mut self, deadline: Deadline, collections: Option<u64>) {
-        let values = self.visible().into_iter().flat_map(|visible| visible.values().collect::<SmallVec<[_; 2]>>());
-        let mut generations: Vec<Dot> = values.map(|(version, value)| expiry::generation(version, value)).collect();
+        let values = self
+            .visible()
+            .into_iter()
+            .flat_map(|visible| visible.values().collect::<SmallVec<[_; 2]>>());
+        let mut generations: Vec<Dot> = values
+            .map(|(version, value)| expiry::generation(version, value))
+            .collect();
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE);
         }
         // What it saw fell before it, whatever the clocks of those who wrote it said.
-        let stamps = self.row.cell.versions().iter().map(|version| version.stamp.ms());
+        let stamps = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .map(|version| version.stamp.ms());
         let latest = stamps.chain(collections).max().unwrap_or_default();
         let deadline = deadline.ms().map(|ms| ms.max(latest));
-        self.row.supersede(|version| matches!(version.payload, Payload::Expiry(_)));
-        self.write(Payload::Expiry(Expiry { deadline, generations }));
+        self.row
+            .supersede(|version| matches!(version.payload, Payload::Expiry(_)));
+        self.write(Payload::Expiry(Expiry {
+            deadline,
+            generations,
+        }));
     }
 
     /// Writes an image in place of all that is there.
@@ -587,7 +731,12 @@ impl Edit<'_> {
         let seen = self.replace(|_| true);
         // The winner is written last: of equal stamps the higher dot wins.
         for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
-            let value = Value { data: data.clone(), deadline: deadline.ms(), generation: None, seen: seen.clone() };
+            let value = Value {
+                data: data.clone(),
+                deadline: deadline.ms(),
+                generation: None,
+                seen: seen.clone(),
+            };
             self.write_until(*deadline, Payload::Value(value));
         }
     }
@@ -596,7 +745,12 @@ impl Edit<'_> {
     fn put_with_context(&mut self, data: Bytes, deadline: Deadline, context: &Context) {
         self.supersede_named(context);
         let seen = self.still_needed(context.seen.clone());
-        let value = Value { data, deadline: deadline.ms(), generation: None, seen };
+        let value = Value {
+            data,
+            deadline: deadline.ms(),
+            generation: None,
+            seen,
+        };
         self.write_until(deadline, Payload::Value(value));
     }
 
@@ -612,7 +766,10 @@ impl Edit<'_> {
     /// Writes a version that is to end at `deadline`, which has not passed. Stamps may run ahead of the wall clock; one
     /// beyond the deadline would say that the write fell after it, and nothing would ever hide it.
     fn write_until(&mut self, deadline: Deadline, payload: Payload) {
-        let latest = deadline.min(self.key_ends).ms().map_or(self.context.moment.stamp, Stamp::at);
+        let latest = deadline
+            .min(self.key_ends)
+            .ms()
+            .map_or(self.context.moment.stamp, Stamp::at);
         self.write_at(self.context.moment.stamp.min(latest), payload);
     }
 
@@ -620,13 +777,19 @@ impl Edit<'_> {
         self.context.counter += 1;
         let dot = Dot::new(self.context.actor, self.context.counter);
         self.row.made.push(dot);
-        Arc::make_mut(&mut self.row.cell).insert(Version { dot, stamp, payload });
+        Arc::make_mut(&mut self.row.cell).insert(Version {
+            dot,
+            stamp,
+            payload,
+        });
     }
 
     /// The value that a reader sees and its stamp, where there are others beside it.
     fn winner_among_siblings(&self) -> Option<(Dot, Stamp)> {
         let visible = self.visible()?;
-        let winner = visible.winner().map(|(version, _)| (version.dot, version.stamp))?;
+        let winner = visible
+            .winner()
+            .map(|(version, _)| (version.dot, version.stamp))?;
         (visible.values().count() > 1).then_some(winner)
     }
 
@@ -641,7 +804,14 @@ impl Edit<'_> {
     /// clock, so wherever one is left, merging takes it away. Only others' runs may have gone on unseen, and those of a
     /// former life, which may have known more than is left of it here.
     fn still_needed(&self, mut seen: Seen) -> Seen {
-        let live = |run: Dot| self.row.cell.versions().iter().filter_map(run_of).any(|(name, _)| name == run);
+        let live = |run: Dot| {
+            self.row
+                .cell
+                .versions()
+                .iter()
+                .filter_map(run_of)
+                .any(|(name, _)| name == run)
+        };
         let DraftContext { actor, forgot, .. } = *self.context;
         seen.retain(|run| run.actor != actor || run.counter <= forgot || live(run));
         seen
@@ -659,9 +829,10 @@ impl Edit<'_> {
         let known = seen_over(versions.iter());
         torn.retain(|run| {
             let removed = seen.of(run).map_or(0, |(counter, _)| counter);
-            let went_on = versions
-                .iter()
-                .any(|version| version.dot.counter > removed && run_of(version).is_some_and(|(name, _)| name == run));
+            let went_on = versions.iter().any(|version| {
+                version.dot.counter > removed
+                    && run_of(version).is_some_and(|(name, _)| name == run)
+            });
             went_on && known.of(run).is_none_or(|(counter, _)| counter < removed)
         });
         self.leave_void(torn);
@@ -676,9 +847,15 @@ impl Edit<'_> {
     /// What a write that keeps the time to live carries on: own deadline, generation, and whether the expiry versions
     /// of the row stay.
     fn time_to_carry(&self) -> (Deadline, Option<Dot>, bool) {
-        let Some(visible) = self.visible() else { return (Deadline::Never, None, false) };
+        let Some(visible) = self.visible() else {
+            return (Deadline::Never, None, false);
+        };
         match visible.winner() {
-            Some((version, value)) => (value.deadline.into(), Some(expiry::generation(version, value)), true),
+            Some((version, value)) => (
+                value.deadline.into(),
+                Some(expiry::generation(version, value)),
+                true,
+            ),
             // A counter without a base has no generation: its deadline moves into the value.
             None => (visible.deadline(), None, false),
         }
@@ -686,42 +863,73 @@ impl Edit<'_> {
 
     /// When the key, which is there, ends.
     fn deadline(&self) -> Deadline {
-        self.visible().map_or(Deadline::Never, |visible| visible.deadline())
+        self.visible()
+            .map_or(Deadline::Never, |visible| visible.deadline())
     }
 
     /// Adds `by` to this actor's live run, or begins one.
     fn extend_run(&mut self, by: i64) {
         let until = expiry::of_key(self.row.cell.versions());
         let (first, sum) = self.take_run().unzip();
-        self.write_until(until, Payload::Run(Run::of(first, sum.unwrap_or(0).saturating_add(by.into()))));
+        self.write_until(
+            until,
+            Payload::Run(Run::of(first, sum.unwrap_or(0).saturating_add(by.into()))),
+        );
     }
 
     /// Takes out this actor's live run, if there is one, for it to be extended: its name and its sum.
     fn take_run(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
-        let runs = self.row.cell.versions().iter().filter(|version| version.dot.actor == actor).filter_map(run_of);
+        let runs = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .filter(|version| version.dot.actor == actor)
+            .filter_map(run_of);
         // Ascending by dot: the last is the latest.
-        let own = runs.filter(|(run, _)| run.actor == actor && run.counter > forgot).last();
+        let own = runs
+            .filter(|(run, _)| run.actor == actor && run.counter > forgot)
+            .last();
         let (name, sum) = own.map(|(name, run)| (name, run.sum))?;
-        self.row.supersede(|version| version.dot.actor == actor && run_of(version).is_some_and(|(run, _)| run == name));
+        self.row.supersede(|version| {
+            version.dot.actor == actor && run_of(version).is_some_and(|(run, _)| run == name)
+        });
         Some((name, sum))
     }
 
     /// Replaces exactly what a client has seen, also what has not arrived here yet.
     fn supersede_named(&mut self, context: &Context) {
-        self.row.supersede(|version| context.dots.contains(&version.dot));
+        self.row
+            .supersede(|version| context.dots.contains(&version.dot));
         self.row.say_superseded(context.dots.iter().copied());
     }
 
     fn withdraw(&mut self, change: &RowChange) {
         // What a clearing hid may be gone from the store: it cannot be brought back.
-        let stays = |version: &Version| run_of(version).is_some() || matches!(version.payload, Payload::Cleared(_));
-        let withdrawn: SmallVec<[Dot; 2]> =
-            change.new.iter().filter(|version| !stays(version)).map(|version| version.dot).collect();
-        let going = self.row.cell.versions().iter().filter(|version| withdrawn.contains(&version.dot));
+        let stays = |version: &Version| {
+            run_of(version).is_some() || matches!(version.payload, Payload::Cleared(_))
+        };
+        let withdrawn: SmallVec<[Dot; 2]> = change
+            .new
+            .iter()
+            .filter(|version| !stays(version))
+            .map(|version| version.dot)
+            .collect();
+        let going = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .filter(|version| withdrawn.contains(&version.dot));
         let seen = seen_over(going);
-        self.row.supersede(|version| withdrawn.contains(&version.dot));
-        self.row.say_superseded(withdrawn.into_iter().chain(change.superseded.iter().copied()));
+        self.row
+            .supersede(|version| withdrawn.contains(&version.dot));
+        self.row.say_superseded(
+            withdrawn
+                .into_iter()
+                .chain(change.superseded.iter().copied()),
+        );
         self.leave_void(self.still_needed(seen));
     }
 }

@@ -42,7 +42,14 @@ impl Heads for Rows {
 
 impl Rows {
     fn new(actor: u64) -> Rows {
-        Rows { actor: ActorId(actor), cells: HashMap::new(), clock: Clock::new(), counter: 0, forgot: 0, broken: false }
+        Rows {
+            actor: ActorId(actor),
+            cells: HashMap::new(),
+            clock: Clock::new(),
+            counter: 0,
+            forgot: 0,
+            broken: false,
+        }
     }
 
     /// Runs a draft and commits it; the changes are for the other replica.
@@ -59,16 +66,25 @@ impl Rows {
         self.counter = counter;
         for row in &changed {
             self.apply(row);
-            assert_eq!(self.cells[&row.row], row.after, "the change says what became of the row");
+            assert_eq!(
+                self.cells[&row.row], row.after,
+                "the change says what became of the row"
+            );
         }
         changed.into_vec()
     }
 
     fn context(&self, now: u64) -> DraftContext {
         DraftContext {
-            region: Region { db: Db(0), partition: Partition(0) },
+            region: Region {
+                db: Db(0),
+                partition: Partition(0),
+            },
             partitions: Partitions::new(1).unwrap(),
-            moment: Moment { now, stamp: Stamp::at(now) },
+            moment: Moment {
+                now,
+                stamp: Stamp::at(now),
+            },
             actor: self.actor,
             counter: self.counter,
             forgot: self.forgot,
@@ -82,26 +98,46 @@ impl Rows {
 
     fn read<T>(&mut self, run: impl FnOnce(&mut Draft) -> T) -> T {
         let mut answer = None;
-        assert!(self.edit(|draft| answer = Some(run(draft))).is_empty(), "reading changes nothing");
+        assert!(
+            self.edit(|draft| answer = Some(run(draft))).is_empty(),
+            "reading changes nothing"
+        );
         answer.unwrap()
     }
 
     fn text(&mut self, key: &str) -> Option<String> {
-        self.read(|draft| draft.text(key.as_bytes()).unwrap()).map(|text| String::from_utf8_lossy(&text).into_owned())
+        self.read(|draft| draft.text(key.as_bytes()).unwrap())
+            .map(|text| String::from_utf8_lossy(&text).into_owned())
     }
 
     fn payloads(&self, key: &str) -> Vec<Payload> {
-        let cell = self.cells.get(&RowKey::head(Db(0), key.as_bytes())).cloned().unwrap_or_default();
-        cell.versions().iter().map(|version| version.payload.clone()).collect()
+        let cell = self
+            .cells
+            .get(&RowKey::head(Db(0), key.as_bytes()))
+            .cloned()
+            .unwrap_or_default();
+        cell.versions()
+            .iter()
+            .map(|version| version.payload.clone())
+            .collect()
     }
 }
 
 fn sealer() -> Sealer {
-    Sealer { cluster: ClusterId(1), key: ContextKey::derive(b"test") }
+    Sealer {
+        cluster: ClusterId(1),
+        key: ContextKey::derive(b"test"),
+    }
 }
 
 fn set(draft: &mut Draft, key: &str, value: &str) {
-    draft.set(key.as_bytes(), Bytes::copy_from_slice(value.as_bytes()), Ttl::Set(Deadline::Never)).unwrap();
+    draft
+        .set(
+            key.as_bytes(),
+            Bytes::copy_from_slice(value.as_bytes()),
+            Ttl::Set(Deadline::Never),
+        )
+        .unwrap();
 }
 
 #[test]
@@ -125,12 +161,21 @@ fn a_draft_reads_its_own_writes() {
 #[test]
 fn versions_made_and_replaced_in_one_draft_leave_only_their_dots() {
     let mut rows = Rows::new(1);
-    let changed = rows.edit(|draft| ["a", "b", "c"].iter().for_each(|value| set(draft, "k", value)));
-    let [changed] = changed.as_slice() else { panic!("one row") };
+    let changed = rows.edit(|draft| {
+        ["a", "b", "c"]
+            .iter()
+            .for_each(|value| set(draft, "k", value))
+    });
+    let [changed] = changed.as_slice() else {
+        panic!("one row")
+    };
     let change = changed.change();
     assert_eq!(change.new.len(), 1);
     assert_eq!(change.new[0].dot, Dot::new(ActorId(1), 3));
-    assert_eq!(change.superseded.as_slice(), [Dot::new(ActorId(1), 1), Dot::new(ActorId(1), 2)]);
+    assert_eq!(
+        change.superseded.as_slice(),
+        [Dot::new(ActorId(1), 1), Dot::new(ActorId(1), 2)]
+    );
 }
 
 #[test]
@@ -155,7 +200,10 @@ fn a_store_that_fails_is_a_fault_of_every_verb() {
     let gone = Fault::Store("gone".into());
     assert_eq!(draft.text(b"k"), Err(gone.clone()));
     assert_eq!(draft.set(b"k", Bytes::new(), Ttl::Keep), Err(gone.clone()));
-    assert_eq!(draft.increment(b"k", 1), Err(IncrError::Fault(gone.clone())));
+    assert_eq!(
+        draft.increment(b"k", 1),
+        Err(IncrError::Fault(gone.clone()))
+    );
     assert_eq!(draft.remove(b"k"), Err(gone));
     assert!(draft.finish().0.is_empty());
 }
@@ -195,30 +243,54 @@ fn a_deleted_counter_leaves_a_void_only_for_the_runs_of_others() {
         assert_eq!(draft.remove(b"k"), Ok(true));
     });
     assert_eq!(mine.payloads("k").len(), 0);
-    theirs.edit(|draft| assert_eq!(draft.increment(b"k", 5), Ok(5))).iter().for_each(|row| mine.apply(row));
+    theirs
+        .edit(|draft| assert_eq!(draft.increment(b"k", 5), Ok(5)))
+        .iter()
+        .for_each(|row| mine.apply(row));
     mine.edit(|draft| assert_eq!(draft.remove(b"k"), Ok(true)));
     assert_eq!(mine.payloads("k").len(), 1);
     assert_eq!(mine.text("k"), None);
-    assert!(mine.edit(|draft| assert_eq!(draft.reap(b"k", |_| true), Ok(false))).is_empty(), "a void is not reaped");
+    assert!(
+        mine.edit(|draft| assert_eq!(draft.reap(b"k", |_| true), Ok(false)))
+            .is_empty(),
+        "a void is not reaped"
+    );
 }
 
 #[test]
 fn a_counter_that_is_set_again_and_again_remembers_nothing_of_its_own_runs() {
     let mut rows = Rows::new(1);
     for _ in 0..50 {
-        rows.edit(|draft| draft.set(b"k", "0".into(), Ttl::Set(Deadline::Never)).unwrap());
+        rows.edit(|draft| {
+            draft
+                .set(b"k", "0".into(), Ttl::Set(Deadline::Never))
+                .unwrap()
+        });
         rows.edit(|draft| assert_eq!(draft.increment(b"k", 1), Ok(1)));
     }
-    rows.edit(|draft| draft.set(b"k", "0".into(), Ttl::Set(Deadline::Never)).unwrap());
-    assert_eq!(rows.payloads("k"), [Payload::Value(Value::plain("0".into()))]);
+    rows.edit(|draft| {
+        draft
+            .set(b"k", "0".into(), Ttl::Set(Deadline::Never))
+            .unwrap()
+    });
+    assert_eq!(
+        rows.payloads("k"),
+        [Payload::Value(Value::plain("0".into()))]
+    );
 }
 
 #[test]
 fn what_has_expired_is_reaped_once_and_a_new_value_owes_it_nothing() {
     let mut rows = Rows::new(1);
-    let until = |draft: &mut Draft, at| draft.set(b"k", "v".into(), Ttl::Set(Deadline::At(at))).unwrap();
+    let until = |draft: &mut Draft, at| {
+        draft
+            .set(b"k", "v".into(), Ttl::Set(Deadline::At(at)))
+            .unwrap()
+    };
     rows.edit(|draft| until(draft, NOW + 10));
-    rows.edit_at(NOW + 10, |draft| assert_eq!(draft.reap(b"k", |_| true), Ok(false)));
+    rows.edit_at(NOW + 10, |draft| {
+        assert_eq!(draft.reap(b"k", |_| true), Ok(false))
+    });
     rows.edit_at(NOW + 11, |draft| {
         assert_eq!(draft.exists(b"k"), Ok(false));
         assert_eq!(draft.reap(b"k", |_| true), Ok(true));
@@ -255,12 +327,17 @@ fn what_is_amended_leaves_its_siblings_and_stays_in_front_of_them() {
     for (word, value) in [("a;", "ahead;a;"), ("b;", "ahead;a;b;")] {
         one.edit(|draft| {
             let old = draft.text(b"k").unwrap().unwrap();
-            draft.amend(b"k", [&old[..], word.as_bytes()].concat().into()).unwrap();
+            draft
+                .amend(b"k", [&old[..], word.as_bytes()].concat().into())
+                .unwrap();
         });
         assert_eq!(one.text("k").as_deref(), Some(value));
         let siblings = one.payloads("k");
         assert_eq!(siblings.len(), 2);
-        assert!(siblings.contains(&Payload::Value(Value::plain("behind;".into()))), "{siblings:?}");
+        assert!(
+            siblings.contains(&Payload::Value(Value::plain("behind;".into()))),
+            "{siblings:?}"
+        );
     }
 }
 
@@ -268,21 +345,31 @@ fn what_is_amended_leaves_its_siblings_and_stays_in_front_of_them() {
 fn what_is_amended_ends_when_what_it_replaces_would_have() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
-        draft.put_with_context(b"k", "a".into(), Deadline::Never, &Context::default()).unwrap();
-        draft.put_with_context(b"k", "b".into(), Deadline::At(NOW + 7), &Context::default()).unwrap();
+        draft
+            .put_with_context(b"k", "a".into(), Deadline::Never, &Context::default())
+            .unwrap();
+        draft
+            .put_with_context(b"k", "b".into(), Deadline::At(NOW + 7), &Context::default())
+            .unwrap();
         draft.amend(b"k", "bc".into()).unwrap();
         assert_eq!(draft.text(b"k"), Ok(Some("bc".into())));
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 7))));
     });
-    rows.edit_at(NOW + 8, |draft| assert_eq!(draft.text(b"k"), Ok(Some("a".into()))));
+    rows.edit_at(NOW + 8, |draft| {
+        assert_eq!(draft.text(b"k"), Ok(Some("a".into())))
+    });
 }
 
 #[test]
 fn an_image_takes_siblings_and_deadlines_to_another_key() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
-        draft.put_with_context(b"k", "a".into(), Deadline::At(NOW + 7), &Context::default()).unwrap();
-        draft.put_with_context(b"k", "b".into(), Deadline::Never, &Context::default()).unwrap();
+        draft
+            .put_with_context(b"k", "a".into(), Deadline::At(NOW + 7), &Context::default())
+            .unwrap();
+        draft
+            .put_with_context(b"k", "b".into(), Deadline::Never, &Context::default())
+            .unwrap();
         let image = draft.image(b"k").unwrap().unwrap();
         assert_eq!(image.winner, ("b".into(), Deadline::Never));
         assert_eq!(image.siblings, [("a".into(), Deadline::At(NOW + 7))]);
@@ -300,21 +387,35 @@ fn a_context_replaces_what_it_names_also_what_has_not_arrived() {
     let text = one.read(|draft| draft.seal(b"k").unwrap());
     let put = other.edit(|draft| {
         let context = draft.open_context(b"k", text.as_bytes()).unwrap();
-        draft.put_with_context(b"k", "late".into(), Deadline::Never, &context).unwrap();
+        draft
+            .put_with_context(b"k", "late".into(), Deadline::Never, &context)
+            .unwrap();
     });
     early.iter().for_each(|changed| other.apply(changed));
     put.iter().for_each(|changed| one.apply(changed));
-    assert_eq!(other.payloads("k"), [Payload::Value(Value::plain("late".into()))]);
+    assert_eq!(
+        other.payloads("k"),
+        [Payload::Value(Value::plain("late".into()))]
+    );
     assert_eq!(one.payloads("k"), other.payloads("k"));
 }
 
 #[test]
 fn a_context_that_names_a_dot_this_node_never_gave_is_a_fault() {
     let mut rows = Rows::new(1);
-    let context = Context { dots: vec![Dot::new(ActorId(1), 9)], ..Context::default() };
+    let context = Context {
+        dots: vec![Dot::new(ActorId(1), 9)],
+        ..Context::default()
+    };
     rows.edit(|draft| {
-        assert!(matches!(draft.put_with_context(b"k", Bytes::new(), Deadline::Never, &context), Err(Fault::NoDots(_))));
-        assert!(matches!(draft.remove_with_context(b"k", &context), Err(Fault::NoDots(_))));
+        assert!(matches!(
+            draft.put_with_context(b"k", Bytes::new(), Deadline::Never, &context),
+            Err(Fault::NoDots(_))
+        ));
+        assert!(matches!(
+            draft.remove_with_context(b"k", &context),
+            Err(Fault::NoDots(_))
+        ));
     });
 }
 
@@ -332,7 +433,10 @@ enum Verb {
 }
 
 fn verb() -> impl Strategy<Value = Verb> {
-    let deadline = prop_oneof![Just(Deadline::Never), (0u64..6).prop_map(|ms| Deadline::At(NOW + ms))];
+    let deadline = prop_oneof![
+        Just(Deadline::Never),
+        (0u64..6).prop_map(|ms| Deadline::At(NOW + ms))
+    ];
     prop_oneof![
         (-5i64..5).prop_map(Verb::Set),
         (-5i64..5).prop_map(Verb::Keep),
@@ -348,18 +452,24 @@ fn verb() -> impl Strategy<Value = Verb> {
 fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
     let text = |number: &i64| Bytes::from(number.to_string());
     match verb {
-        Verb::Set(number) => draft.set(key, text(number), Ttl::Set(Deadline::Never)).unwrap(),
+        Verb::Set(number) => draft
+            .set(key, text(number), Ttl::Set(Deadline::Never))
+            .unwrap(),
         Verb::Keep(number) => draft.set(key, text(number), Ttl::Keep).unwrap(),
         Verb::Increment(by) => drop(draft.increment(key, *by).unwrap()),
         Verb::Remove => drop(draft.remove(key).unwrap()),
         Verb::Expire(deadline) => drop(draft.expire(key, *deadline).unwrap()),
         Verb::Add(number) => {
-            draft.put_with_context(key, text(number), Deadline::Never, &Context::default()).unwrap();
+            draft
+                .put_with_context(key, text(number), Deadline::Never, &Context::default())
+                .unwrap();
         }
         Verb::Replace => {
             let sealed = draft.seal(key).unwrap();
             let context = draft.open_context(key, sealed.as_bytes()).unwrap();
-            draft.put_with_context(key, text(&0), Deadline::Never, &context).unwrap();
+            draft
+                .put_with_context(key, text(&0), Deadline::Never, &context)
+                .unwrap();
         }
         Verb::Rename => {
             if let Some(image) = draft.image(key).unwrap() {
@@ -374,16 +484,22 @@ fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
 type Step = Option<(bool, u64, Vec<(bool, Verb)>)>;
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let draft = (any::<bool>(), 0u64..8, proptest::collection::vec((any::<bool>(), verb()), 1..4));
-    proptest::collection::vec(prop_oneof![4 => draft.prop_map(Some), 1 => Just(None)], 1..20)
+    let draft = (
+        any::<bool>(),
+        0u64..8,
+        proptest::collection::vec((any::<bool>(), verb()), 1..4),
+    );
+    proptest::collection::vec(
+        prop_oneof![4 => draft.prop_map(Some), 1 => Just(None)],
+        1..20,
+    )
 }
 
 /// Whether a dot is in a change, as new or as superseded.
 fn names(changed: &[Changed], dot: Dot) -> bool {
-    changed
-        .iter()
-        .map(Changed::change)
-        .any(|change| change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot))
+    changed.iter().map(Changed::change).any(|change| {
+        change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot)
+    })
 }
 
 proptest! {

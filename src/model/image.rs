@@ -25,6 +25,9 @@ impl Image {
             .filter(|(version, _)| Some(version.dot) != first)
             .map(|(version, value)| (value.data.clone(), visible.deadline_of(version, value)))
             .collect();
-        Some(Image { winner: (visible.text(), visible.deadline()), siblings })
+        Some(Image {
+            winner: (visible.text(), visible.deadline()),
+            siblings,
+        })
     }
 }

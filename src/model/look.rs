@@ -46,7 +46,10 @@ pub struct Held {
 impl Holds {
     /// The kind that answers plain commands: of several the greatest. None when the key is absent.
     pub fn kind(&self) -> Option<Kind> {
-        self.parts.last().map(|held| held.kind).or(self.text.then_some(Kind::Text))
+        self.parts
+            .last()
+            .map(|held| held.kind)
+            .or(self.text.then_some(Kind::Text))
     }
 
     /// What there is of `kind`.
@@ -60,7 +63,9 @@ impl Holds {
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = of_whole(head.versions()).ms().filter(|ms| *ms < now);
     let there = |part: &&Part| part.is_there() && past.is_none_or(|past| part.latest > past);
-    let last = head.local().and_then(|local| local.parts.iter().rfind(there));
+    let last = head
+        .local()
+        .and_then(|local| local.parts.iter().rfind(there));
     let text = || Visible::of(head.versions(), now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
 }
@@ -73,16 +78,24 @@ pub fn has_ended(head: &Cell, now: u64) -> bool {
         _ => false,
     };
     // At time 0 nothing has ended: what is there is all that was.
-    head.versions().iter().any(may_end) && kind_of_head(head, now).is_none() && kind_of_head(head, 0).is_some()
+    head.versions().iter().any(may_end)
+        && kind_of_head(head, now).is_none()
+        && kind_of_head(head, 0).is_some()
 }
 
 /// When something of a key ends next, as far as its head row tells.
 pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
-    let Some(local) = head.local() else { return text };
+    let Some(local) = head.local() else {
+        return text;
+    };
     let there = || local.parts.iter().filter(|part| part.is_there());
-    let whole = of_whole(head.versions()).ms().filter(|_| there().next().is_some());
-    let own = there().filter(|part| part.ending > 0).map(|part| part.next_end);
+    let whole = of_whole(head.versions())
+        .ms()
+        .filter(|_| there().next().is_some());
+    let own = there()
+        .filter(|part| part.ending > 0)
+        .map(|part| part.next_end);
     text.into_iter().chain(whole).chain(own).min()
 }
 
@@ -98,7 +111,9 @@ pub struct Element {
 impl Element {
     /// Its value: the winner, with what counters add.
     pub fn text(&self, now: u64) -> Bytes {
-        Visible::of(self.cell.versions(), now).map(|visible| visible.text()).unwrap_or_default()
+        Visible::of(self.cell.versions(), now)
+            .map(|visible| visible.text())
+            .unwrap_or_default()
     }
 }
 
@@ -114,7 +129,10 @@ pub struct Span<'a> {
 impl Span<'_> {
     /// The first row of a key's that may be in it, and the first that is not.
     fn rows(&self, head: &Bytes, tag: Tag) -> (Bytes, Bytes) {
-        let to = self.to.map_or_else(|| RowKey::after_tag(head, tag), |to| RowKey::element(head, tag, to));
+        let to = self.to.map_or_else(
+            || RowKey::after_tag(head, tag),
+            |to| RowKey::element(head, tag, to),
+        );
         (RowKey::element(head, tag, self.from), to)
     }
 }
@@ -180,7 +198,11 @@ pub trait Look {
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// See [`Heads::outermost`](super::Heads::outermost).
-    fn outermost_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault>;
+    fn outermost_row(
+        &mut self,
+        kin: &Bytes,
+        last: bool,
+    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault>;
 
     /// See [`Heads::rank`](super::Heads::rank).
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
@@ -193,7 +215,12 @@ pub trait Look {
 
     /// What is known of the key's part of `kind`.
     fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<Part>, Fault> {
-        Ok(self.known(key)?.parts().iter().find(|part| part.kind == kind).cloned())
+        Ok(self
+            .known(key)?
+            .parts()
+            .iter()
+            .find(|part| part.kind == kind)
+            .cloned())
     }
 
     /// What `key` holds.
@@ -206,7 +233,15 @@ pub trait Look {
         for part in known.parts() {
             parts.extend(self.held(key, part, past)?);
         }
-        Ok(Holds { text, ends: if parts.is_empty() { Deadline::Never } else { ends }, parts })
+        Ok(Holds {
+            text,
+            ends: if parts.is_empty() {
+                Deadline::Never
+            } else {
+                ends
+            },
+            parts,
+        })
     }
 
     /// What is to be seen of a part whose deadline has passed at `past`, if it has.
@@ -216,12 +251,18 @@ pub trait Look {
         if !part.is_there() || (past.is_some() && hidden_until.is_none()) {
             return Ok(None);
         }
-        let held = Held { kind, count: part.count, hidden_until };
+        let held = Held {
+            kind,
+            count: part.count,
+            hidden_until,
+        };
         if hidden_until.is_none() && (part.ending == 0 || part.next_end >= now) {
             return Ok(Some(held));
         }
         let count = match hidden_until {
-            None => part.count.saturating_sub(self.ended(key, kind, u64::MAX)?.len() as u64),
+            None => part
+                .count
+                .saturating_sub(self.ended(key, kind, u64::MAX)?.len() as u64),
             Some(_) => {
                 // Some ended with the key and some were written after that: only a walk can tell.
                 let mut count = 0;
@@ -280,48 +321,97 @@ pub trait Look {
     }
 
     /// The same of another row of the collection.
-    fn beside(&mut self, key: &[u8], held: Held, tag: Tag, name: &[u8]) -> Result<Option<Element>, Fault> {
+    fn beside(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        tag: Tag,
+        name: &[u8],
+    ) -> Result<Option<Element>, Fault> {
         let row = RowKey::element(&self.head_row(key), tag, name);
         let (cell, now) = (self.row(&row)?, self.now());
-        Ok(seen(cell, held, now).map(|cell| Element { name: Bytes::copy_from_slice(name), cell }))
+        Ok(seen(cell, held, now).map(|cell| Element {
+            name: Bytes::copy_from_slice(name),
+            cell,
+        }))
     }
 
     /// Elements of what was opened, in order, about `limit` of them.
-    fn page(&mut self, key: &[u8], held: Held, span: Span, limit: usize) -> Result<Elements, Fault> {
+    fn page(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        span: Span,
+        limit: usize,
+    ) -> Result<Elements, Fault> {
         self.page_of(key, held, held.kind.tag(), span, limit)
     }
 
     /// The same of other rows of the collection.
-    fn page_of(&mut self, key: &[u8], held: Held, tag: Tag, span: Span, limit: usize) -> Result<Elements, Fault> {
+    fn page_of(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        tag: Tag,
+        span: Span,
+        limit: usize,
+    ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.rows(&self.head_row(key), tag), self.now());
         let (rows, next) = self.rows(&from, &to, limit)?;
-        let there = rows
-            .into_iter()
-            .filter_map(|(row, cell)| Some(Element { name: RowKey::element_of(&row), cell: seen(cell, held, now)? }));
+        let there = rows.into_iter().filter_map(|(row, cell)| {
+            Some(Element {
+                name: RowKey::element_of(&row),
+                cell: seen(cell, held, now)?,
+            })
+        });
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
     /// Elements of what was opened from the end of a span, descending, about `limit` of them; with them before which to go
     /// on, if there may be more.
-    fn page_back(&mut self, key: &[u8], held: Held, span: Span, limit: usize) -> Result<Elements, Fault> {
+    fn page_back(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        span: Span,
+        limit: usize,
+    ) -> Result<Elements, Fault> {
         self.page_back_of(key, held, held.kind.tag(), span, limit)
     }
 
     /// The same of other rows of the collection.
-    fn page_back_of(&mut self, key: &[u8], held: Held, tag: Tag, span: Span, limit: usize) -> Result<Elements, Fault> {
+    fn page_back_of(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        tag: Tag,
+        span: Span,
+        limit: usize,
+    ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.rows(&self.head_row(key), tag), self.now());
         let (rows, next) = self.rows_back(&from, &to, limit)?;
-        let there = rows
-            .into_iter()
-            .filter_map(|(row, cell)| Some(Element { name: RowKey::element_of(&row), cell: seen(cell, held, now)? }));
+        let there = rows.into_iter().filter_map(|(row, cell)| {
+            Some(Element {
+                name: RowKey::element_of(&row),
+                cell: seen(cell, held, now)?,
+            })
+        });
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
     /// The first element of what was opened, or the last, if it is known without reading any: else a page tells.
     fn outermost(&mut self, key: &[u8], held: Held, last: bool) -> Result<Option<Element>, Fault> {
-        let (kin, now) = (RowKey::element(&self.head_row(key), held.kind.tag(), b""), self.now());
+        let (kin, now) = (
+            RowKey::element(&self.head_row(key), held.kind.tag(), b""),
+            self.now(),
+        );
         let known = self.outermost_row(&kin, last)?;
-        Ok(known.and_then(|(row, cell)| Some(Element { name: RowKey::element_of(&row), cell: seen(cell, held, now)? })))
+        Ok(known.and_then(|(row, cell)| {
+            Some(Element {
+                name: RowKey::element_of(&row),
+                cell: seen(cell, held, now)?,
+            })
+        }))
     }
 
     /// How many rows of `tag` stand before `name`, be it there or not, of what was opened.
@@ -331,14 +421,29 @@ pub trait Look {
         }
         let (mut from, mut rank) = (Some(Bytes::new()), 0);
         while let Some(first) = from {
-            let (page, next) = self.page_of(key, held, tag, Span { from: &first, to: Some(name) }, PAGE)?;
+            let (page, next) = self.page_of(
+                key,
+                held,
+                tag,
+                Span {
+                    from: &first,
+                    to: Some(name),
+                },
+                PAGE,
+            )?;
             (from, rank) = (next, rank + page.len() as u64);
         }
         Ok(rank)
     }
 
     /// The name of the row of `tag` that has so many before it; none if there are not so many.
-    fn at_rank(&mut self, key: &[u8], held: Held, tag: Tag, rank: u64) -> Result<Option<Bytes>, Fault> {
+    fn at_rank(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        tag: Tag,
+        rank: u64,
+    ) -> Result<Option<Bytes>, Fault> {
         let from_end = held.count.saturating_sub(rank);
         if from_end == 0 {
             return Ok(None);
@@ -347,12 +452,25 @@ pub trait Look {
             let row = self.row_at_rank(&RowKey::element(&self.head_row(key), tag, b""), rank)?;
             return Ok(row.map(|row| RowKey::element_of(&row)));
         }
-        let (mut left, back) = if rank < from_end { (rank, false) } else { (from_end - 1, true) };
+        let (mut left, back) = if rank < from_end {
+            (rank, false)
+        } else {
+            (from_end - 1, true)
+        };
         let mut from = Some(Bytes::new());
         while let Some(place) = from {
             let limit = usize::try_from(left + 1).unwrap_or(PAGE).min(PAGE);
             let (page, next) = match back {
-                false => self.page_of(key, held, tag, Span { from: &place, to: None }, limit)?,
+                false => self.page_of(
+                    key,
+                    held,
+                    tag,
+                    Span {
+                        from: &place,
+                        to: None,
+                    },
+                    limit,
+                )?,
                 true => {
                     let to = Some(&place[..]).filter(|place| !place.is_empty());
                     self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
@@ -368,8 +486,14 @@ pub trait Look {
 
     /// How many rows of `tag` lie in a span of what was opened.
     fn count_in(&mut self, key: &[u8], held: Held, tag: Tag, span: Span) -> Result<u64, Fault> {
-        let before = if span.from.is_empty() { 0 } else { self.rank(key, held, tag, span.from)? };
-        let until = span.to.map_or(Ok(held.count), |to| self.rank(key, held, tag, to))?;
+        let before = if span.from.is_empty() {
+            0
+        } else {
+            self.rank(key, held, tag, span.from)?
+        };
+        let until = span
+            .to
+            .map_or(Ok(held.count), |to| self.rank(key, held, tag, to))?;
         Ok(until.saturating_sub(before))
     }
 
@@ -377,14 +501,24 @@ pub trait Look {
     /// to go on, empty to begin with. Those of a page are in the order in which they were put: what is made of them has it too.
     fn parcels(&mut self, key: &[u8], from: &Bytes) -> Result<Parcels, Fault> {
         let (holds, head, now) = (self.holds(key)?, self.head_row(key), self.now());
-        let first = if from.is_empty() { RowKey::element(&head, Kind::Hash.tag(), b"") } else { from.clone() };
+        let first = if from.is_empty() {
+            RowKey::element(&head, Kind::Hash.tag(), b"")
+        } else {
+            from.clone()
+        };
         let (mut rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
         order::as_put(&mut rows, |(_, cell)| cell);
         let parcels = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, name) = RowKey::split(&row)?;
-            let held = holds.part(tag.kind()?).filter(|_| tag.role() != Role::Index)?;
+            let held = holds
+                .part(tag.kind()?)
+                .filter(|_| tag.role() != Role::Index)?;
             let image = Image::of(&*seen(cell, held, now)?, now)?;
-            Some(Parcel { tag, name: Bytes::copy_from_slice(name), image })
+            Some(Parcel {
+                tag,
+                name: Bytes::copy_from_slice(name),
+                image,
+            })
         });
         Ok((parcels.collect(), next))
     }
@@ -398,7 +532,15 @@ pub trait Look {
     ) -> Result<(), E> {
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (elements, next) = self.page(key, held, Span { from: &first, to: None }, PAGE)?;
+            let (elements, next) = self.page(
+                key,
+                held,
+                Span {
+                    from: &first,
+                    to: None,
+                },
+                PAGE,
+            )?;
             elements.into_iter().try_for_each(&mut each)?;
             from = next;
         }
@@ -412,7 +554,10 @@ pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 /// What is to be seen of an element's cell; none if nothing is.
 pub fn seen(mut cell: Arc<Cell>, held: Held, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
-        && cell.versions().iter().any(|version| version.stamp.ms() <= until)
+        && cell
+            .versions()
+            .iter()
+            .any(|version| version.stamp.ms() <= until)
     {
         Arc::make_mut(&mut cell).retain(|version| version.stamp.ms() > until);
     }
@@ -450,9 +595,16 @@ impl View<'_> {
 }
 
 /// What is to be seen of rows.
-fn elements(rows: Scroll, held: Held, now: u64) -> impl Iterator<Item = Result<Element, Fault>> + Send {
+fn elements(
+    rows: Scroll,
+    held: Held,
+    now: u64,
+) -> impl Iterator<Item = Result<Element, Fault>> + Send {
     rows.filter_map(move |row| match row {
-        Ok((row, cell)) => Some(Ok(Element { name: RowKey::element_of(&row), cell: seen(cell, held, now)? })),
+        Ok((row, cell)) => Some(Ok(Element {
+            name: RowKey::element_of(&row),
+            cell: seen(cell, held, now)?,
+        })),
         Err(fault) => Some(Err(fault)),
     })
 }
@@ -482,7 +634,11 @@ impl Look for View<'_> {
         self.heads().range_back(from, to, limit)
     }
 
-    fn outermost_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+    fn outermost_row(
+        &mut self,
+        kin: &Bytes,
+        last: bool,
+    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         self.heads().outermost(kin, last)
     }
 
@@ -495,6 +651,9 @@ impl Look for View<'_> {
     }
 
     fn known(&mut self, key: &[u8]) -> Result<Known, Fault> {
-        Ok(Known { head: self.row(&self.head_row(key))?, changed: None })
+        Ok(Known {
+            head: self.row(&self.head_row(key))?,
+            changed: None,
+        })
     }
 }

@@ -17,5 +17,9 @@ pub fn name_of(member: &[u8]) -> Bytes {
 
 /// The member or field of a name.
 pub fn member_of(name: &Bytes) -> Bytes {
-    if name.len() < HASH_BYTES { Bytes::new() } else { name.slice(HASH_BYTES..) }
+    if name.len() < HASH_BYTES {
+        Bytes::new()
+    } else {
+        name.slice(HASH_BYTES..)
+    }
 }

@@ -38,7 +38,12 @@ fn walk_by(
     let mut from = Some(from.clone());
     while let Some(first) = from {
         let (rows, next) = heads.range(&first, to, page)?;
-        if rows.iter().filter(|(_, cell)| has_place(cell)).try_for_each(|(row, _)| each(row)).is_break() {
+        if rows
+            .iter()
+            .filter(|(_, cell)| has_place(cell))
+            .try_for_each(|(row, _)| each(row))
+            .is_break()
+        {
             return Ok(());
         }
         from = next;
@@ -48,7 +53,9 @@ fn walk_by(
 
 /// [`Heads::rank`] by a walk.
 pub fn walked(heads: &mut (impl Heads + ?Sized), row: &Bytes) -> Result<u64, Fault> {
-    let Some((first, _)) = RowKey::kin_of(row) else { return Ok(0) };
+    let Some((first, _)) = RowKey::kin_of(row) else {
+        return Ok(0);
+    };
     let mut rank = 0;
     walk(heads, &first, row, |_| {
         rank += 1;
@@ -58,13 +65,24 @@ pub fn walked(heads: &mut (impl Heads + ?Sized), row: &Bytes) -> Result<u64, Fau
 }
 
 /// [`Heads::at_rank`] by a walk.
-pub fn found(heads: &mut (impl Heads + ?Sized), kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-    let Some((first, end)) = RowKey::kin_of(kin) else { return Ok(None) };
+pub fn found(
+    heads: &mut (impl Heads + ?Sized),
+    kin: &Bytes,
+    rank: u64,
+) -> Result<Option<Bytes>, Fault> {
+    let Some((first, end)) = RowKey::kin_of(kin) else {
+        return Ok(None);
+    };
     find(heads, &first, &end, rank)
 }
 
 /// The row of `[from, to)` that has `skipped` others of it before it.
-pub fn find(heads: &mut (impl Heads + ?Sized), from: &Bytes, to: &Bytes, skipped: u64) -> Result<Option<Bytes>, Fault> {
+pub fn find(
+    heads: &mut (impl Heads + ?Sized),
+    from: &Bytes,
+    to: &Bytes,
+    skipped: u64,
+) -> Result<Option<Bytes>, Fault> {
     let (mut left, mut found) = (skipped, None);
     let page = usize::try_from(skipped).map_or(PAGE, |skipped| PAGE.min(skipped + 1));
     walk_by(heads, from, to, page, |row| {

@@ -18,11 +18,19 @@ type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 /// What becomes of the index rows of the key of `head` when `clear` takes a part of it. Those of `touched` elements are for
 /// the caller.
-pub fn of_key(heads: &mut impl Heads, head: &Bytes, clear: Option<&Clock>, touched: &[Touched]) -> Result<Rows, Fault> {
+pub fn of_key(
+    heads: &mut impl Heads,
+    head: &Bytes,
+    clear: Option<&Clock>,
+    touched: &[Touched],
+) -> Result<Rows, Fault> {
     let mut anew = Vec::new();
     let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
     for tag in [Tag::HASH_ENDS, Tag::ZSET_INDEX, Tag::STREAM_PENDING] {
-        let (mut from, end) = (Some(RowKey::element(head, tag, b"")), RowKey::after_tag(head, tag));
+        let (mut from, end) = (
+            Some(RowKey::element(head, tag, b"")),
+            RowKey::after_tag(head, tag),
+        );
         while let Some(first) = from {
             let (rows, next) = heads.range(&first, &end, PAGE)?;
             for (row, _) in rows {
@@ -39,8 +47,12 @@ pub fn of_key(heads: &mut impl Heads, head: &Bytes, clear: Option<&Clock>, touch
 /// The same of one row; nothing of one that is right, or no index row.
 pub fn of_row(heads: &mut impl Heads, row: &Bytes, clear: Option<&Clock>) -> Result<Rows, Fault> {
     let is_index = RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index);
-    let Some(head) = RowKey::head_of(row).filter(|_| is_index) else { return Ok(Vec::new()) };
-    let Some(element) = indexed_by(&head, row) else { return Ok(Vec::new()) };
+    let Some(head) = RowKey::head_of(row).filter(|_| is_index) else {
+        return Ok(Vec::new());
+    };
+    let Some(element) = indexed_by(&head, row) else {
+        return Ok(Vec::new());
+    };
     let clears: Vec<&Clock> = clear.into_iter().collect();
     if without(&*heads.head(row)?, &clears).is_empty() {
         return Ok(Vec::new());
@@ -49,6 +61,8 @@ pub fn of_row(heads: &mut impl Heads, row: &Bytes, clear: Option<&Clock>) -> Res
     let cell = without(&cell, &clears);
     let right = RowKey::split(&element).and_then(|(tag, _)| index_of(&head, tag, &element, &cell));
     let is_right = right.as_ref().is_some_and(|(right, _)| right == row);
-    let rows = [(row.clone(), Arc::default())].into_iter().chain(right.map(|(row, cell)| (row, Arc::new(cell))));
+    let rows = [(row.clone(), Arc::default())]
+        .into_iter()
+        .chain(right.map(|(row, cell)| (row, Arc::new(cell))));
     Ok(rows.filter(|_| !is_right).collect())
 }

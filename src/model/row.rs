@@ -120,7 +120,8 @@ impl RowKey {
 
     /// Whether a row is of the key whose head row is `head`.
     pub fn is_of(row: &[u8], head: &[u8]) -> bool {
-        head.split_last().is_some_and(|(_, key)| row.starts_with(key))
+        head.split_last()
+            .is_some_and(|(_, key)| row.starts_with(key))
     }
 
     /// What a row is, and its element; none of what is no row key.
@@ -136,7 +137,8 @@ impl RowKey {
 
     /// Whether it is the head row of its key.
     pub fn is_head(row: &[u8]) -> bool {
-        row.last() == Some(&Tag::HEAD.byte()) && Self::tag_at(row).is_some_and(|at| at + 1 == row.len())
+        row.last() == Some(&Tag::HEAD.byte())
+            && Self::tag_at(row).is_some_and(|at| at + 1 == row.len())
     }
 
     /// The head row of the key that a row is of; none of what is no row key.
@@ -151,12 +153,19 @@ impl RowKey {
         let mut reader = Reader::new(row);
         let db = Db(reader.u8()?);
         let token = Token::from_raw(reader.u64()?).ok_or(DecodeError::Invalid("token"))?;
-        Ok(RowKey { db, token, key: reader.bytes()? })
+        Ok(RowKey {
+            db,
+            token,
+            key: reader.bytes()?,
+        })
     }
 
     /// The token of an encoded row key; none of what is no row key.
     pub fn token_of(row: &[u8]) -> Option<Token> {
-        row.get(1..9).and_then(|raw| raw.try_into().ok()).map(u64::from_be_bytes).and_then(Token::from_raw)
+        row.get(1..9)
+            .and_then(|raw| raw.try_into().ok())
+            .map(u64::from_be_bytes)
+            .and_then(Token::from_raw)
     }
 }
 

@@ -13,12 +13,20 @@ pub const SCORE_BYTES: usize = 8;
 /// Where a score stands among others: the places of two scores compare as they do.
 pub fn place_of(score: f64) -> u64 {
     let bits = kept(score).to_bits();
-    if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
+    if bits >> 63 == 0 {
+        bits | 1 << 63
+    } else {
+        !bits
+    }
 }
 
 /// The score that has a place.
 pub fn score_at(place: u64) -> f64 {
-    f64::from_bits(if place >> 63 == 1 { place & !(1 << 63) } else { !place })
+    f64::from_bits(if place >> 63 == 1 {
+        place & !(1 << 63)
+    } else {
+        !place
+    })
 }
 
 /// A score as it is kept: -0 is 0, as in Redis' small sorted sets.
@@ -33,14 +41,19 @@ pub fn to_value(score: f64) -> Bytes {
 
 /// The score that a member's value says.
 pub fn of_value(value: &[u8]) -> f64 {
-    let score = value.first_chunk().map_or(0.0, |bytes| f64::from_be_bytes(*bytes));
+    let score = value
+        .first_chunk()
+        .map_or(0.0, |bytes| f64::from_be_bytes(*bytes));
     if score.is_nan() { 0.0 } else { score }
 }
 
 impl Visible<'_> {
     /// The score, of a sorted set's member.
     pub fn score(&self) -> f64 {
-        score_of(self.versions(), self.winner().map(|(_, value)| of_value(&value.data)))
+        score_of(
+            self.versions(),
+            self.winner().map(|(_, value)| of_value(&value.data)),
+        )
     }
 }
 
@@ -61,7 +74,17 @@ mod tests {
 
     #[test]
     fn the_ends_of_the_order_are_infinite_and_zero_has_one_place() {
-        let places = [f64::NEG_INFINITY, f64::MIN, -1.5, -0.0, 0.0, 5e-324, 1.5, f64::INFINITY].map(place_of);
+        let places = [
+            f64::NEG_INFINITY,
+            f64::MIN,
+            -1.5,
+            -0.0,
+            0.0,
+            5e-324,
+            1.5,
+            f64::INFINITY,
+        ]
+        .map(place_of);
         assert!(places.is_sorted());
         assert_eq!(places[3], places[4]);
     }

@@ -44,7 +44,11 @@ pub fn settle(
     let mut local = before.local().cloned().unwrap_or_default();
     let fresh: Vec<&Clock> = fresh_clears(before, after).collect();
     for clear in &fresh {
-        if !local.parts.iter().all(|part| part.lies_within(clear, clock)) {
+        if !local
+            .parts
+            .iter()
+            .all(|part| part.lies_within(clear, clock))
+        {
             return None;
         }
         if !local.parts.is_empty() {
@@ -52,7 +56,13 @@ pub fn settle(
             local.hidden.get_or_insert_default().join(clear);
         }
     }
-    for Touched { tag, row, before, after } in touched {
+    for Touched {
+        tag,
+        row,
+        before,
+        after,
+    } in touched
+    {
         let Some(kind) = tag.kind() else { continue };
         let (before, after) = (without(before, &fresh), without(after, &fresh));
         let part = local.part_mut(kind);
@@ -66,8 +76,15 @@ pub fn settle(
 /// The local facts of a key whose head row was `before` and will be `after`, its other rows not counted yet: see
 /// [`count_row`].
 pub fn recount(before: &Cell, after: &Cell) -> Local {
-    let (hidden, remembers) = before.local().map(|local| (local.hidden.clone(), local.remembers)).unwrap_or_default();
-    let mut local = Local { hidden, remembers, ..Local::default() };
+    let (hidden, remembers) = before
+        .local()
+        .map(|local| (local.hidden.clone(), local.remembers))
+        .unwrap_or_default();
+    let mut local = Local {
+        hidden,
+        remembers,
+        ..Local::default()
+    };
     for clear in fresh_clears(before, after) {
         local.hidden.get_or_insert_default().join(clear);
     }
@@ -76,8 +93,12 @@ pub fn recount(before: &Cell, after: &Cell) -> Local {
 
 /// Counts one of a key's other rows, without what is hidden of it.
 pub fn count_row(local: &mut Local, row: &[u8], cell: &Cell, hash: impl Fn(&[u8], &Cell) -> u128) {
-    let tag = RowKey::split(row).map(|(tag, _)| tag).filter(|tag| tag.role() != Role::Index && !cell.is_empty());
-    let Some((tag, kind)) = tag.and_then(|tag| Some((tag, tag.kind()?))) else { return };
+    let tag = RowKey::split(row)
+        .map(|(tag, _)| tag)
+        .filter(|tag| tag.role() != Role::Index && !cell.is_empty());
+    let Some((tag, kind)) = tag.and_then(|tag| Some((tag, tag.kind()?))) else {
+        return;
+    };
     let part = local.part_mut(kind);
     move_row(part, tag, called(row), &Cell::default(), cell);
     part.digest ^= hash(row, cell);
@@ -85,7 +106,10 @@ pub fn count_row(local: &mut Local, row: &[u8], cell: &Cell, hash: impl Fn(&[u8]
 
 /// Clearings that a change of the head row brings.
 pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
-    after.cleared().filter(|(dot, _)| !before.holds(*dot)).map(|(_, clock)| clock)
+    after
+        .cleared()
+        .filter(|(dot, _)| !before.holds(*dot))
+        .map(|(_, clock)| clock)
 }
 
 /// All that those name together; none if none came.
@@ -111,13 +135,25 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
     let name = match index {
         Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
         Tag::STREAM_PENDING => by_owner(name, &visible.winner()?.1.data)?,
-        _ => [&place_of(visible.score()).to_be_bytes(), name.get(HASH_BYTES..)?].concat(),
+        _ => [
+            &place_of(visible.score()).to_be_bytes(),
+            name.get(HASH_BYTES..)?,
+        ]
+        .concat(),
     };
     let says = |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Run(_));
-    let stands_for = cell.versions().iter().filter(says).map(|Version { dot, stamp, .. }| {
-        let payload = Payload::Value(Value::plain(Bytes::new()));
-        Version { dot: *dot, stamp: *stamp, payload }
-    });
+    let stands_for = cell
+        .versions()
+        .iter()
+        .filter(says)
+        .map(|Version { dot, stamp, .. }| {
+            let payload = Payload::Value(Value::plain(Bytes::new()));
+            Version {
+                dot: *dot,
+                stamp: *stamp,
+                payload,
+            }
+        });
     Some((RowKey::element(head, index, &name), stands_for.collect()))
 }
 
@@ -129,7 +165,9 @@ const ID_BYTES: usize = 16;
 
 /// The name of the index row of a pending entry: group, who has it, which the row's value begins with, then the id.
 fn by_owner(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
-    let (group, id) = name.strip_prefix(&[PENDING_ROW])?.split_last_chunk::<ID_BYTES>()?;
+    let (group, id) = name
+        .strip_prefix(&[PENDING_ROW])?
+        .split_last_chunk::<ID_BYTES>()?;
     let len = usize::from(u16::from_be_bytes(*data.first_chunk()?));
     Some([group, data.get(..2 + len)?, id].concat())
 }
@@ -170,7 +208,12 @@ struct Adds {
 impl Adds {
     fn of(tag: Tag, cell: &Cell) -> Adds {
         if cell.is_empty() {
-            return Adds { count: 0, side: 0, runs: 0, end: None };
+            return Adds {
+                count: 0,
+                side: 0,
+                runs: 0,
+                end: None,
+            };
         }
         // At time 0 nothing has expired: what is counted is what is there.
         let visible = Visible::of(cell.versions(), 0);
@@ -178,7 +221,11 @@ impl Adds {
         Adds {
             count: there(Role::Element),
             side: there(Role::Side),
-            runs: cell.versions().iter().any(|version| run_of(version).is_some() || seen_in(version).is_some()).into(),
+            runs: cell
+                .versions()
+                .iter()
+                .any(|version| run_of(version).is_some() || seen_in(version).is_some())
+                .into(),
             end: visible.as_ref().and_then(|visible| visible.deadline().ms()),
         }
     }
@@ -188,16 +235,34 @@ impl Adds {
 pub(super) fn move_row(part: &mut Part, tag: Tag, name: &[u8], before: &Cell, after: &Cell) {
     let moved = |count: u64, old: u64, new: u64| (count + new).saturating_sub(old);
     let (old, new) = (Adds::of(tag, before), Adds::of(tag, after));
-    part.rows = moved(part.rows, (!before.is_empty()).into(), (!after.is_empty()).into());
+    part.rows = moved(
+        part.rows,
+        (!before.is_empty()).into(),
+        (!after.is_empty()).into(),
+    );
     part.count = moved(part.count, old.count, new.count);
     part.side = moved(part.side, old.side, new.side);
     part.runs = moved(part.runs, old.runs, new.runs);
-    part.ending = moved(part.ending, old.end.is_some().into(), new.end.is_some().into());
-    part.next_end =
-        if part.ending == 0 { u64::MAX } else { new.end.map_or(part.next_end, |end| end.min(part.next_end)) };
-    after.versions().iter().for_each(|version| part.note(version.dot, version.stamp.ms()));
+    part.ending = moved(
+        part.ending,
+        old.end.is_some().into(),
+        new.end.is_some().into(),
+    );
+    part.next_end = if part.ending == 0 {
+        u64::MAX
+    } else {
+        new.end.map_or(part.next_end, |end| end.min(part.next_end))
+    };
+    after
+        .versions()
+        .iter()
+        .for_each(|version| part.note(version.dot, version.stamp.ms()));
     // Who only remembers what others have counted must not take it for his own.
-    let seen = after.versions().iter().filter_map(seen_in).flat_map(Seen::iter);
+    let seen = after
+        .versions()
+        .iter()
+        .filter_map(seen_in)
+        .flat_map(Seen::iter);
     seen.for_each(|(run, counter, _)| part.note(Dot::new(run.actor, *counter), 0));
     if part.kind == Kind::List && !after.is_empty() {
         part.reach(name);

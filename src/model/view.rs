@@ -65,8 +65,12 @@ pub trait Heads {
             next = rest;
         }
         rows.reverse();
-        let more =
-            (rows.len() > limit).then(|| rows.get(limit.saturating_sub(1)).map(|(row, _)| row.clone())).flatten();
+        let more = (rows.len() > limit)
+            .then(|| {
+                rows.get(limit.saturating_sub(1))
+                    .map(|(row, _)| row.clone())
+            })
+            .flatten();
         rows.truncate(limit);
         Ok((rows, more))
     }
@@ -152,14 +156,23 @@ pub struct View<'a> {
 impl<'a> View<'a> {
     /// A view of `db` at `moment`.
     pub fn new(heads: &'a mut dyn Heads, sealer: &'a Sealer, db: Db, moment: Moment) -> Self {
-        View { heads, sealer, db, moment }
+        View {
+            heads,
+            sealer,
+            db,
+            moment,
+        }
     }
 
     /// The context of having read `cell` under `key`, as text for the client.
     pub fn seal(&self, key: &[u8], cell: &Cell) -> String {
         let more = cell.local().is_some_and(|local| !local.parts.is_empty());
         let clear = more.then(|| self.heads.clock());
-        Context { clear, ..Context::of(cell.versions()) }.seal(self.sealer, self.db, key)
+        Context {
+            clear,
+            ..Context::of(cell.versions())
+        }
+        .seal(self.sealer, self.db, key)
     }
 
     /// The context of having read one row of a collection.
@@ -223,7 +236,11 @@ impl<'a> View<'a> {
             return Ok(text);
         }
         let holds = self.holds(key)?;
-        Ok(if holds.parts.is_empty() { text } else { Some(holds.ends) })
+        Ok(if holds.parts.is_empty() {
+            text
+        } else {
+            Some(holds.ends)
+        })
     }
 
     /// All that a reader may see of `key`, to be kept or written elsewhere.

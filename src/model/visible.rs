@@ -22,26 +22,51 @@ impl<'a> Visible<'a> {
     /// What of `row` is visible at `now` (milliseconds since the epoch); none when the key is absent.
     pub fn of(row: &'a [Version], now: u64) -> Option<Visible<'a>> {
         // One plain value, no deadline: nearly every key.
-        if let [only @ Version { payload: Payload::Value(value), .. }] = row
+        if let [
+            only @ Version {
+                payload: Payload::Value(value),
+                ..
+            },
+        ] = row
             && value.deadline.is_none()
         {
-            return Some(Visible { row, now, winner: Some((only, value)), runs: None });
+            return Some(Visible {
+                row,
+                now,
+                winner: Some((only, value)),
+                runs: None,
+            });
         }
-        let mut visible = Visible { row, now, winner: None, runs: None };
-        visible.winner = visible.values().max_by_key(|(version, _)| (version.stamp, version.dot));
+        let mut visible = Visible {
+            row,
+            now,
+            winner: None,
+            runs: None,
+        };
+        visible.winner = visible
+            .values()
+            .max_by_key(|(version, _)| (version.stamp, version.dot));
         let end = of_key(row);
         let seen = seen_over(row.iter());
-        visible.runs = total(row.iter().filter(|version| !end.hides(version.stamp, now)), &seen);
+        visible.runs = total(
+            row.iter().filter(|version| !end.hides(version.stamp, now)),
+            &seen,
+        );
         (visible.winner.is_some() || visible.runs.is_some()).then_some(visible)
     }
 
     /// The live values: siblings when there are several. In the order of their dots.
     pub fn values(&self) -> impl Iterator<Item = (&'a Version, &'a Value)> + use<'a> {
         let (row, now) = (self.row, self.now);
-        row.iter().filter_map(move |version| match &version.payload {
-            Payload::Value(value) if !of_value(version, value, row).hides(version.stamp, now) => Some((version, value)),
-            _ => None,
-        })
+        row.iter()
+            .filter_map(move |version| match &version.payload {
+                Payload::Value(value)
+                    if !of_value(version, value, row).hides(version.stamp, now) =>
+                {
+                    Some((version, value))
+                }
+                _ => None,
+            })
     }
 
     /// The value that a plain read answers: highest stamp, then dot; none for a counter without a base.
@@ -61,7 +86,12 @@ impl<'a> Visible<'a> {
 
     /// The string: the winner, with what the runs add if it is a number. Of a score that was raised: its value.
     pub fn text(&self) -> Bytes {
-        let of_score = || self.row.iter().filter_map(run_of).any(|(_, run)| run.reached.is_some());
+        let of_score = || {
+            self.row
+                .iter()
+                .filter_map(run_of)
+                .any(|(_, run)| run.reached.is_some())
+        };
         match (self.winner, self.runs) {
             (_, Some(_)) if of_score() => score::to_value(self.score()),
             (Some((_, value)), None) => value.data.clone(),
@@ -79,7 +109,9 @@ impl<'a> Visible<'a> {
         match (self.winner, self.runs) {
             (Some((_, value)), None) => parse_i64(&value.data),
             (None, runs) => i64::try_from(runs.unwrap_or(0)).ok(),
-            (Some((_, value)), Some(runs)) => i64::try_from(runs.saturating_add(parse_i64(&value.data)?.into())).ok(),
+            (Some((_, value)), Some(runs)) => {
+                i64::try_from(runs.saturating_add(parse_i64(&value.data)?.into())).ok()
+            }
         }
     }
 

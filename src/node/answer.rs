@@ -44,7 +44,13 @@ impl Node {
             // What memory knows may not be what the store has: whatever is asked, others know better.
             return now(refused(fault));
         }
-        if self.coordinator.scripts.running.holding_one_of(|region| wants_rows_of(&request, region)).is_some() {
+        if self
+            .coordinator
+            .scripts
+            .running
+            .holding_one_of(|region| wants_rows_of(&request, region))
+            .is_some()
+        {
             // Whoever waited for it would keep a thread; a peer that takes no answer for a loss asks others.
             return now(Response::Refused("a script holds these rows".into()));
         }
@@ -55,11 +61,26 @@ impl Node {
             return now(answer);
         }
         match request {
-            Request::Ping { digest, health, sees_you, outlook } => {
-                self.watch.detector.lock().asked(from, self.watch.now(), health, sees_you);
+            Request::Ping {
+                digest,
+                health,
+                sees_you,
+                outlook,
+            } => {
+                self.watch
+                    .detector
+                    .lock()
+                    .asked(from, self.watch.now(), health, sees_you);
                 let tells = outlook.is_some();
                 self.note_outlook(from, outlook, &digest);
-                if self.coordinator.view.load().nodes.get(&from).is_some_and(|standing| !standing.live) {
+                if self
+                    .coordinator
+                    .view
+                    .load()
+                    .nodes
+                    .get(&from)
+                    .is_some_and(|standing| !standing.live)
+                {
                     // As long as only one of two takes the other for live, both may coordinate.
                     self.env.spawn(Box::pin(self.clone().ping(from)));
                 }
@@ -73,21 +94,42 @@ impl Node {
                 self.found(&mut members);
                 now(Response::Members(members))
             }
-            Request::Will(about) => {
-                now(Response::Reply { reply: self.coordinator.heed_will(from, about), wrote: None })
-            }
+            Request::Will(about) => now(Response::Reply {
+                reply: self.coordinator.heed_will(from, about),
+                wrote: None,
+            }),
             Request::Users { records, digest } => self.exchange_users(&records, digest),
             Request::Feed { number, step } => self.feed(number, step),
             Request::Errand(number) => now(self.coordinator.errand(number)),
-            Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. } if self.is_too_late(until_ms) => {
-                now(Response::Refused("it came when nobody waited for it any more".into()))
+            Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }
+                if self.is_too_late(until_ms) =>
+            {
+                now(Response::Refused(
+                    "it came when nobody waited for it any more".into(),
+                ))
             }
-            Request::Execute { hops, db, quorum, args, errand, until_ms } => {
+            Request::Execute {
+                hops,
+                db,
+                quorum,
+                args,
+                errand,
+                until_ms,
+            } => {
                 let answer = self.execute(from, (db, args), quorum, (hops, errand, until_ms));
                 self.answer_late(answer)
             }
-            Request::Apply { delta, term, conditional, exact } => self.apply(from, (delta, exact), term, conditional),
-            Request::Keep { owner, delta, conditional } => self.keep_hint(from, owner, delta, conditional),
+            Request::Apply {
+                delta,
+                term,
+                conditional,
+                exact,
+            } => self.apply(from, (delta, exact), term, conditional),
+            Request::Keep {
+                owner,
+                delta,
+                conditional,
+            } => self.keep_hint(from, owner, delta, conditional),
             Request::Written { region, dots } => {
                 let terms = self.coordinator.written_under(region, &dots);
                 now(terms.map_or_else(|| Response::Refused("forgotten".into()), Response::Terms))
@@ -98,60 +140,123 @@ impl Node {
                 true if self.replica().is_amnesiac() => now(Response::Uncounted),
                 true => match self.replica().answer(region, &row, &dots) {
                     // Who asks may count this node among those that have it.
-                    Ok(answer) => self.stored(self.replica().submitted(region), Response::Row(answer)),
+                    Ok(answer) => {
+                        self.stored(self.replica().submitted(region), Response::Row(answer))
+                    }
                     Err(fault) => now(refused(fault)),
                 },
                 false => now(stranger(region)),
             },
             Request::Roots(partitions) => {
-                let all = partitions.iter().flat_map(|p| self.replica().digests(self.options.databases, *p));
-                now(Response::Roots { regions: all.collect(), counted: self.health().counted })
+                let all = partitions
+                    .iter()
+                    .flat_map(|p| self.replica().digests(self.options.databases, *p));
+                now(Response::Roots {
+                    regions: all.collect(),
+                    counted: self.health().counted,
+                })
             }
             Request::Snapshot(region) => self.snapshot(region),
             Request::Leaves { region, branches } => {
-                let leaves = branches.iter().flat_map(|branch| self.replica().leaves(region, usize::from(*branch)));
+                let leaves = branches
+                    .iter()
+                    .flat_map(|branch| self.replica().leaves(region, usize::from(*branch)));
                 now(Response::Leaves(leaves.collect()))
             }
-            Request::Compare { region, stretches, settling, names_end } => {
-                self.stretches(region, stretches, Work::of(settling), names_end)
+            Request::Compare {
+                region,
+                stretches,
+                settling,
+                names_end,
+            } => self.stretches(region, stretches, Work::of(settling), names_end),
+            Request::Held {
+                region,
+                leaves,
+                from,
+                due,
+            } => self.held_of(region, leaves, from, due),
+            Request::LeafRows {
+                region,
+                leaves,
+                from,
+                settling,
+            } => self.leaf_rows(region, leaves, from, Work::of(settling)),
+            Request::Backup {
+                name,
+                number,
+                place,
+            } => self.frame_of_backup(name, number, place),
+            Request::Incarnation(region) => {
+                now(Response::Number(self.replica().incarnation(region)))
             }
-            Request::Held { region, leaves, from, due } => self.held_of(region, leaves, from, due),
-            Request::LeafRows { region, leaves, from, settling } => {
-                self.leaf_rows(region, leaves, from, Work::of(settling))
-            }
-            Request::Backup { name, number, place } => self.frame_of_backup(name, number, place),
-            Request::Incarnation(region) => now(Response::Number(self.replica().incarnation(region))),
-            Request::Scan { region, from, count, of } => self.scan(region, from, count, of),
+            Request::Scan {
+                region,
+                from,
+                count,
+                of,
+            } => self.scan(region, from, count, of),
             Request::Tally(regions) => {
                 let coordinator = self.coordinator.clone();
-                async move { coordinator.tally_here(&regions).await.map_or_else(Response::Refused, Response::Tally) }
-                    .boxed()
+                async move {
+                    coordinator
+                        .tally_here(&regions)
+                        .await
+                        .map_or_else(Response::Refused, Response::Tally)
+                }
+                .boxed()
             }
             Request::Clear { regions, .. } => {
                 let coordinator = self.coordinator.clone();
-                async move { coordinator.clear_here(&regions).await.map_or_else(Response::Refused, |()| Response::Done) }
-                    .boxed()
+                async move {
+                    coordinator
+                        .clear_here(&regions)
+                        .await
+                        .map_or_else(Response::Refused, |()| Response::Done)
+                }
+                .boxed()
             }
-            Request::Has { region, dot, synced } => {
+            Request::Has {
+                region,
+                dot,
+                synced,
+            } => {
                 let coordinator = self.coordinator.clone();
                 async move {
                     let limit = tokio::time::Instant::now() + coordinator.patience;
                     let replica = &coordinator.replica;
                     let has = replica.has(region, dot)
-                        && replica.committer().wait(replica.submitted(region)).await.is_ok()
+                        && replica
+                            .committer()
+                            .wait(replica.submitted(region))
+                            .await
+                            .is_ok()
                         && (!synced || coordinator.synced(limit).await);
-                    if has { Response::Done } else { Response::Refused("not here".into()) }
+                    if has {
+                        Response::Done
+                    } else {
+                        Response::Refused("not here".into())
+                    }
                 }
                 .boxed()
             }
             Request::Publish(news) => now(Response::Number(self.coordinator.hear(&news) as u64)),
-            Request::Describe => now(Response::Reply { reply: self.description(), wrote: None }),
-            Request::Listening(asked) => {
-                now(Response::Reply { reply: self.coordinator.listening_here(&asked), wrote: None })
-            }
-            Request::Scripts(notice) => now(Response::Reply { reply: self.coordinator.heed(&notice), wrote: None }),
+            Request::Describe => now(Response::Reply {
+                reply: self.description(),
+                wrote: None,
+            }),
+            Request::Listening(asked) => now(Response::Reply {
+                reply: self.coordinator.listening_here(&asked),
+                wrote: None,
+            }),
+            Request::Scripts(notice) => now(Response::Reply {
+                reply: self.coordinator.heed(&notice),
+                wrote: None,
+            }),
             Request::Await(awaited) => {
-                let turn = self.coordinator.queues.enter((from, awaited.waiter), awaited);
+                let turn = self
+                    .coordinator
+                    .queues
+                    .enter((from, awaited.waiter), awaited);
                 let lost = || Response::Refused("the place is lost".into());
                 async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
             }
@@ -177,7 +282,11 @@ impl Node {
     pub fn may_take_long(&self, request: &Request) -> bool {
         match request {
             Request::Execute { args, .. } if parcels::may_run_scripts(args) => true,
-            Request::Apply { delta, .. } | Request::Keep { delta, .. } if delta.rows.len() >= MANY_ROWS => true,
+            Request::Apply { delta, .. } | Request::Keep { delta, .. }
+                if delta.rows.len() >= MANY_ROWS =>
+            {
+                true
+            }
             // It takes a place in a queue, which whoever gives up leaves by the next request: that must not come first.
             Request::Await(_) => false,
             request => !concerns_no_rows(request) && self.coordinator.scripts.running.any_holds(),
@@ -190,20 +299,33 @@ impl Node {
         match request {
             Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some())),
             Request::Members(_) => Some(Response::Members(self.membership())),
-            Request::Execute { .. } | Request::Scan { .. } | Request::Tally(_) | Request::Clear { .. } => None,
+            Request::Execute { .. }
+            | Request::Scan { .. }
+            | Request::Tally(_)
+            | Request::Clear { .. } => None,
             Request::Publish(_) | Request::Listening(_) => None,
-            _ => Some(Response::Refused("you were removed from this cluster".into())),
+            _ => Some(Response::Refused(
+                "you were removed from this cluster".into(),
+            )),
         }
     }
 
     /// Takes in a peer's users; answers with all of this node's if they are still others than `theirs`.
     fn exchange_users(self: &Arc<Self>, records: &[Record], theirs: Option<u128>) -> Answer {
-        let Some(access) = self.coordinator.access() else { return now(Response::Refused("no users here".into())) };
+        let Some(access) = self.coordinator.access() else {
+            return now(Response::Refused("no users here".into()));
+        };
         let ticket = access.learn_users(records);
         let digest = access.all_users().digest();
         let differs = theirs.is_some_and(|theirs| theirs != digest);
-        let response =
-            Response::Users { records: if differs { access.all_users().records() } else { Vec::new() }, digest };
+        let response = Response::Users {
+            records: if differs {
+                access.all_users().records()
+            } else {
+                Vec::new()
+            },
+            digest,
+        };
         match ticket {
             Ok(Some(ticket)) => self.stored(ticket, response),
             // They hold in memory, also while the store takes nothing.
@@ -214,7 +336,12 @@ impl Node {
     /// How this node is, for whoever asks; what it sees only for those who `can` be told.
     fn pong(&self, can: bool) -> Response {
         let outlook = can.then(|| self.outlook());
-        Response::Pong { digest: self.digest(), health: self.health(), now_ms: self.env.now_ms(), outlook }
+        Response::Pong {
+            digest: self.digest(),
+            health: self.health(),
+            now_ms: self.env.now_ms(),
+            outlook,
+        }
     }
 
     /// Whether what was asked may not be begun any more: it waited in a buffer, or this process stood still, and whoever sent it has
@@ -233,28 +360,39 @@ impl Node {
     ) -> Answer {
         let name = args.first().map(|name| &name[..]).unwrap_or_default();
         let found = parcels::internal(name).or_else(|| crate::commands::resolve(&args).ok());
-        let Some(spec) =
-            found.filter(|spec| spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < self.options.databases))
-        else {
-            return now(Response::Refused("this node does not know the command".into()));
+        let Some(spec) = found.filter(|spec| {
+            spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < self.options.databases)
+        }) else {
+            return now(Response::Refused(
+                "this node does not know the command".into(),
+            ));
         };
         let args = args.into_iter().collect();
-        let task = Task { hops: hops.max(1), errand, until_ms, ..Task::new(spec, args, db, quorum) };
+        let task = Task {
+            hops: hops.max(1),
+            errand,
+            until_ms,
+            ..Task::new(spec, args, db, quorum)
+        };
         let coordinator = self.coordinator.clone();
         if quorum.trace {
             let trace = Trace::begin();
             let (started, ()) = trace.around(|| (coordinator.start(task), ()));
             return async move {
                 let (finished, steps) = coordinator.explained(&trace, started).await;
-                Response::Reply { reply: fold(finished.reply, steps), wrote: finished.wrote }
+                Response::Reply {
+                    reply: fold(finished.reply, steps),
+                    wrote: finished.wrote,
+                }
             }
             .boxed();
         }
         match coordinator.start(task) {
             Started::Done(finished) => now(coordinator.answer(from, finished)),
-            Started::Committed(finished, ticket) => {
-                async move { coordinator.answer(from, coordinator.committed(finished, ticket).await) }.boxed()
+            Started::Committed(finished, ticket) => async move {
+                coordinator.answer(from, coordinator.committed(finished, ticket).await)
             }
+            .boxed(),
             Started::Later(later) => {
                 let began = Instant::now();
                 async move {
@@ -297,17 +435,28 @@ impl Node {
             // The node that uses it has it stored; what is lost here is heard of again.
             let _ = self.replica().adopt(region.partition, term);
         }
-        let deposed = term.filter(|term| *term < known).map(|_| Response::Deposed(known));
+        let deposed = term
+            .filter(|term| *term < known)
+            .map(|_| Response::Deposed(known));
         self.applied((from, &delta), applied, deposed, began)
     }
 
     /// Applies a delta for an owner that is away, and keeps it for that owner.
-    fn keep_hint(self: &Arc<Self>, from: NodeId, owner: NodeId, delta: Delta, conditional: bool) -> Answer {
+    fn keep_hint(
+        self: &Arc<Self>,
+        from: NodeId,
+        owner: NodeId,
+        delta: Delta,
+        conditional: bool,
+    ) -> Answer {
         if !self.replica().knows(delta.region) {
             return now(stranger(delta.region));
         }
         let began = Instant::now();
-        match self.replica().keep(owner, &delta, self.env.now_ms(), conditional) {
+        match self
+            .replica()
+            .keep(owner, &delta, self.env.now_ms(), conditional)
+        {
             Ok(applied) => {
                 self.coordinator.note_errand(delta.answered.as_deref());
                 self.applied((from, &delta), applied, None, began)
@@ -336,7 +485,11 @@ impl Node {
             true => self.stored(applied.ticket, done),
             false => async move {
                 let is_whole = this.clone().fill(from, region, missing).await;
-                let done = if is_whole || !matches!(done, Response::Done) { done } else { Response::Uncounted };
+                let done = if is_whole || !matches!(done, Response::Done) {
+                    done
+                } else {
+                    Response::Uncounted
+                };
                 this.stored(this.replica().submitted(region), done).await
             }
             .boxed(),
@@ -353,7 +506,9 @@ impl Node {
     /// that counts.
     fn grant(&self, claims: &[(Partition, Term)]) -> Answer {
         match self.replica().grant(claims) {
-            Ok((_, ticket)) if self.replica().is_amnesiac() => self.stored(ticket, Response::Uncounted),
+            Ok((_, ticket)) if self.replica().is_amnesiac() => {
+                self.stored(ticket, Response::Uncounted)
+            }
             Ok((terms, ticket)) => self.stored(ticket, Response::Terms(terms)),
             Err(fault) => now(refused(fault)),
         }
@@ -393,7 +548,13 @@ impl Node {
     }
 
     /// Background work of another node, and so of this one.
-    fn stretches(self: &Arc<Self>, region: Region, stretches: Vec<Described>, work: Work, names_end: bool) -> Answer {
+    fn stretches(
+        self: &Arc<Self>,
+        region: Region,
+        stretches: Vec<Described>,
+        work: Work,
+        names_end: bool,
+    ) -> Answer {
         if !self.replica().knows(region) {
             return now(stranger(region));
         }
@@ -404,7 +565,11 @@ impl Node {
             let page = this.coordinator.admission.page(work);
             let compare = move || {
                 let found = replica.compare(region, &stretches, page)?;
-                Ok(if names_end { found } else { found.by_row(&stretches) })
+                Ok(if names_end {
+                    found
+                } else {
+                    found.by_row(&stretches)
+                })
             };
             let found = blocking(&*this.env, compare).await;
             match found {
@@ -413,7 +578,9 @@ impl Node {
                     let (admission, bytes) = (&this.coordinator.admission, bytes + read);
                     hands.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
-                    admission.take_rows_within(work, rows, bytes, this.options.peer_timeout).await;
+                    admission
+                        .take_rows_within(work, rows, bytes, this.options.peer_timeout)
+                        .await;
                     Response::Compared(found)
                 }
                 Some(Err(fault)) => refused(fault),
@@ -440,14 +607,24 @@ impl Node {
     }
 
     /// Whoever pulls asks at the end whether all has come.
-    fn held_of(self: &Arc<Self>, region: Region, leaves: BTreeSet<u16>, from: Bytes, due: Clock) -> Answer {
+    fn held_of(
+        self: &Arc<Self>,
+        region: Region,
+        leaves: BTreeSet<u16>,
+        from: Bytes,
+        due: Clock,
+    ) -> Answer {
         if !self.replica().knows(region) {
             return now(stranger(region));
         }
         let this = self.clone();
         async move {
             let replica = this.replica().clone();
-            match blocking(&*this.env, move || replica.held(region, &leaves, &from, &due)).await {
+            match blocking(&*this.env, move || {
+                replica.held(region, &leaves, &from, &due)
+            })
+            .await
+            {
                 Some(Ok(held)) => Response::Held(held),
                 Some(Err(fault)) => refused(fault),
                 None => Response::Refused("stopping".into()),
@@ -457,7 +634,13 @@ impl Node {
     }
 
     /// The same for a program that compares whole leaves.
-    fn leaf_rows(self: &Arc<Self>, region: Region, leaves: Vec<LeafHashes>, from: Bytes, work: Work) -> Answer {
+    fn leaf_rows(
+        self: &Arc<Self>,
+        region: Region,
+        leaves: Vec<LeafHashes>,
+        from: Bytes,
+        work: Work,
+    ) -> Answer {
         if !self.replica().knows(region) {
             return now(stranger(region));
         }
@@ -473,7 +656,10 @@ impl Node {
                     let (rows, bytes) = found.weight();
                     hands.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
-                    this.coordinator.admission.take_rows_within(work, rows, bytes, this.options.peer_timeout).await;
+                    this.coordinator
+                        .admission
+                        .take_rows_within(work, rows, bytes, this.options.peer_timeout)
+                        .await;
                     Response::LeafRows(found)
                 }
                 Some(Err(fault)) => refused(fault),

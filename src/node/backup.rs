@@ -44,7 +44,9 @@ enum BackupError {
     Damaged { path: String, source: io::Error },
     #[error("{0}; add 'partial' to restore the other files")]
     NeedsPartial(Box<BackupError>),
-    #[error("the backup is incomplete: too many nodes have no verified file in it; add 'partial' to restore the rest")]
+    #[error(
+        "the backup is incomplete: too many nodes have no verified file in it; add 'partial' to restore the rest"
+    )]
     Incomplete,
     #[error("every file of the backup is damaged")]
     AllDamaged,
@@ -147,7 +149,10 @@ impl Node {
     /// Records an attempt: when it began if it succeeded, `None` if it failed.
     pub fn note_backup(&self, good_ms: Option<u64>) {
         let mut last = self.backup_record().lock();
-        *last = LastBackup { good_ms: good_ms.or(last.good_ms), failed: good_ms.is_none() };
+        *last = LastBackup {
+            good_ms: good_ms.or(last.good_ms),
+            failed: good_ms.is_none(),
+        };
         let Some(good_ms) = good_ms else { return };
         let change = Change::put(Space::Node, LAST_GOOD_KEY, good_ms.to_be_bytes().to_vec());
         if let Err(error) = self.replica().committer().submit([change], &[]) {
@@ -157,9 +162,19 @@ impl Node {
 
     fn backup_record(&self) -> &Mutex<LastBackup> {
         self.last_backup.get_or_init(|| {
-            let stored = self.replica().store().get(Space::Node, LAST_GOOD_KEY).ok().flatten();
-            let good_ms = stored.and_then(|raw| raw.first_chunk().copied()).map(u64::from_be_bytes);
-            Mutex::new(LastBackup { good_ms, failed: false })
+            let stored = self
+                .replica()
+                .store()
+                .get(Space::Node, LAST_GOOD_KEY)
+                .ok()
+                .flatten();
+            let good_ms = stored
+                .and_then(|raw| raw.first_chunk().copied())
+                .map(u64::from_be_bytes);
+            Mutex::new(LastBackup {
+                good_ms,
+                failed: false,
+            })
         })
     }
 
@@ -168,7 +183,12 @@ impl Node {
     ///
     /// # Errors
     /// The whole text for the client.
-    pub fn begin_backup(self: &Arc<Self>, name: &str, config: BackupConfig, reserve: u64) -> Result<(), String> {
+    pub fn begin_backup(
+        self: &Arc<Self>,
+        name: &str,
+        config: BackupConfig,
+        reserve: u64,
+    ) -> Result<(), String> {
         if self.replica().is_amnesiac() {
             return Err(
                 "ERR this node may have forgotten what it held and has not caught up: back up another one".into()
@@ -176,9 +196,16 @@ impl Node {
         }
         let owned = name.to_owned();
         self.begin(name, Stage::Writing, move |node| async move {
-            let site = Site { location: node.location(&config, reserve).await?, name: owned };
+            let site = Site {
+                location: node.location(&config, reserve).await?,
+                name: owned,
+            };
             node.write_backup(&site, &config).await?;
-            tracing::info!("Backup {} was written to {} and verified", site.name, site.location);
+            tracing::info!(
+                "Backup {} was written to {} and verified",
+                site.name,
+                site.location
+            );
             Ok(())
         })
     }
@@ -195,9 +222,18 @@ impl Node {
     {
         let mut status = self.backup.lock();
         if status.is_running() {
-            return Err(format!("ERR this node is still {} the backup {}", status.stage.name(), status.name));
+            return Err(format!(
+                "ERR this node is still {} the backup {}",
+                status.stage.name(),
+                status.name
+            ));
         }
-        *status = BackupStatus { stage, name: name.to_owned(), began_ms: self.env.now_ms(), ..BackupStatus::default() };
+        *status = BackupStatus {
+            stage,
+            name: name.to_owned(),
+            began_ms: self.env.now_ms(),
+            ..BackupStatus::default()
+        };
         let node = self.clone();
         self.env.spawn(Box::pin(async move {
             let done = work(node.clone()).await;
@@ -224,7 +260,8 @@ impl Node {
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
     ) -> Result<T, String> {
         let done = blocking(&*self.env, work).await;
-        done.ok_or("the node is stopping")?.map_err(|error| error.to_string())
+        done.ok_or("the node is stopping")?
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -234,17 +271,30 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
     files.retain(|file| file.to_string_lossy().ends_with(DATA));
     files.sort();
-    if files.is_empty() { Err(io::Error::new(io::ErrorKind::NotFound, "no file of it is whole")) } else { Ok(files) }
+    if files.is_empty() {
+        Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "no file of it is whole",
+        ))
+    } else {
+        Ok(files)
+    }
 }
 
 /// The frame at a place of one of the files of a backup, and where the next one begins; none behind the last, and of a file that
 /// is not there.
-pub(super) fn read_frame(directory: &Path, number: u32, place: Place) -> io::Result<Option<(Bytes, Place)>> {
+pub(super) fn read_frame(
+    directory: &Path,
+    number: u32,
+    place: Place,
+) -> io::Result<Option<(Bytes, Place)>> {
     let files = files_of(directory).or_else(|error| match error.kind() {
         io::ErrorKind::NotFound => Ok(Vec::new()),
         _ => Err(error),
     })?;
-    let Some(file) = files.get(number as usize) else { return Ok(None) };
+    let Some(file) = files.get(number as usize) else {
+        return Ok(None);
+    };
     let mut reader = BackupReader::resume(file, place)?;
     Ok(reader.read()?.map(|frame| (frame, reader.place())))
 }

@@ -33,7 +33,10 @@ impl Node {
     /// What every member says of itself, by its id, or why it says nothing.
     pub async fn descriptions(&self) -> BTreeMap<String, Result<Reply, String>> {
         let view = self.coordinator.view.load_full();
-        let asked = view.nodes.keys().map(|id| async { (id.to_string(), self.description_of(&view, *id).await) });
+        let asked = view
+            .nodes
+            .keys()
+            .map(|id| async { (id.to_string(), self.description_of(&view, *id).await) });
         join_all(asked).await.into_iter().collect()
     }
 
@@ -47,7 +50,12 @@ impl Node {
         if !view.can(id, DESCRIBES) {
             return Err("its program is older, and must be asked by 'redynamo status'".into());
         }
-        match timeout(self.options.peer_timeout, self.env.call(id, &Request::Describe)).await {
+        match timeout(
+            self.options.peer_timeout,
+            self.env.call(id, &Request::Describe),
+        )
+        .await
+        {
             Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
             _ => Err("it takes too long".into()),
         }

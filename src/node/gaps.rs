@@ -34,7 +34,10 @@ pub(super) struct Gaps {
 
 impl Gaps {
     pub(super) fn new() -> Gaps {
-        Gaps { places: Semaphore::new(AT_ONCE), open: Mutex::default() }
+        Gaps {
+            places: Semaphore::new(AT_ONCE),
+            open: Mutex::default(),
+        }
     }
 
     /// Notes the rows of a delta that had a gap before it or have one since; answers them.
@@ -51,13 +54,20 @@ impl Gaps {
             open.insert((delta.region, row));
         }
         let rows = delta.rows.iter().map(|(row, _)| row);
-        rows.filter(|row| open.contains(&(delta.region, (*row).clone()))).cloned().collect()
+        rows.filter(|row| open.contains(&(delta.region, (*row).clone())))
+            .cloned()
+            .collect()
     }
 }
 
 impl Node {
     /// Fetches rows with gaps; says whether none is left in them.
-    pub(super) async fn fill(self: Arc<Self>, from: NodeId, region: Region, rows: Vec<Bytes>) -> bool {
+    pub(super) async fn fill(
+        self: Arc<Self>,
+        from: NodeId,
+        region: Region,
+        rows: Vec<Bytes>,
+    ) -> bool {
         let filled = join_all(rows.into_iter().map(|row| self.fetch(from, region, row))).await;
         filled.into_iter().all(|filled| filled)
     }

@@ -47,11 +47,17 @@ impl<K: Ord + Copy> BackOff<K> {
     }
 
     fn is_due(&self, what: K) -> bool {
-        self.0.get(&what).is_none_or(|(at, _)| Instant::now() >= *at)
+        self.0
+            .get(&what)
+            .is_none_or(|(at, _)| Instant::now() >= *at)
     }
 
     fn note(&mut self, what: K, succeeded: bool) {
-        let last = self.0.get(&what).map(|(_, last)| *last).filter(|_| !succeeded);
+        let last = self
+            .0
+            .get(&what)
+            .map(|(_, last)| *last)
+            .filter(|_| !succeeded);
         let pause = last.map_or(BACK_OFF.0, |last| (last * 2).min(BACK_OFF.1));
         self.0.insert(what, (Instant::now() + pause, pause));
     }
@@ -72,12 +78,18 @@ impl Node {
     pub(super) async fn hint_loop(self: Arc<Self>) {
         let mut back_off = BackOff::new();
         while !self.is_stopping() {
-            let kept = self.replica().hint_stats().into_iter().filter(|(_, kept)| kept.count > 0);
+            let kept = self
+                .replica()
+                .hint_stats()
+                .into_iter()
+                .filter(|(_, kept)| kept.count > 0);
             let ends = self.resignation.is_given();
             let is_due = |id: &NodeId| (ends || back_off.is_due(*id)) && self.takes_hints(*id);
             let due: Vec<NodeId> = kept.map(|(id, _)| id).filter(is_due).collect();
             let this = &self;
-            let deliveries = due.into_iter().map(|owner| async move { (owner, this.deliver_hints(owner).await) });
+            let deliveries = due
+                .into_iter()
+                .map(|owner| async move { (owner, this.deliver_hints(owner).await) });
             for (owner, delivered) in join_all(deliveries).await {
                 back_off.note(owner, delivered);
             }
@@ -89,7 +101,10 @@ impl Node {
     pub async fn hand_off_hints(&self) -> u64 {
         loop {
             let kept = self.replica().hint_stats();
-            if !kept.iter().any(|(owner, kept)| kept.count > 0 && self.takes_hints(*owner)) {
+            if !kept
+                .iter()
+                .any(|(owner, kept)| kept.count > 0 && self.takes_hints(*owner))
+            {
                 return kept.values().map(|kept| kept.count).sum();
             }
             sleep(LOOK).await;
@@ -107,11 +122,21 @@ impl Node {
         let mut after = None;
         for _ in 0..WINDOWS {
             let replica = self.replica().clone();
-            let read = blocking(&*self.env, move || replica.hints_after(owner, after, WINDOW_BYTES)).await;
+            let read = blocking(&*self.env, move || {
+                replica.hints_after(owner, after, WINDOW_BYTES)
+            })
+            .await;
             let Some(Ok(hints)) = read else { return false };
-            let Some((last, ..)) = hints.last() else { return true };
+            let Some((last, ..)) = hints.last() else {
+                return true;
+            };
             after = Some(*last);
-            let (sent, rows) = (hints.len(), hints.iter().map(|(number, _, delta)| (*number, delta.rows.len())));
+            let (sent, rows) = (
+                hints.len(),
+                hints
+                    .iter()
+                    .map(|(number, _, delta)| (*number, delta.rows.len())),
+            );
             let rows: BTreeMap<u64, usize> = rows.collect();
             let delivered = self.deliver(owner, hints).await;
             let all = delivered.len() == sent;
@@ -127,21 +152,34 @@ impl Node {
 
     /// Delivers some hints; answers the numbers of those that arrived.
     async fn deliver(self: &Arc<Self>, owner: NodeId, hints: Vec<(u64, u64, Delta)>) -> Vec<u64> {
-        let (rows, bytes) =
-            hints.iter().fold((0, 0), |sum, (.., delta)| (sum.0 + delta.rows.len(), sum.1 + delta.weight()));
-        self.coordinator.admission.take_rows(Work::Repair, rows, bytes).await;
+        let (rows, bytes) = hints.iter().fold((0, 0), |sum, (.., delta)| {
+            (sum.0 + delta.rows.len(), sum.1 + delta.weight())
+        });
+        self.coordinator
+            .admission
+            .take_rows(Work::Repair, rows, bytes)
+            .await;
         // All leave before the first is waited for, in their order.
-        let sent: Vec<_> = hints.into_iter().map(|(number, _, delta)| (number, self.send_hint(owner, delta))).collect();
+        let sent: Vec<_> = hints
+            .into_iter()
+            .map(|(number, _, delta)| (number, self.send_hint(owner, delta)))
+            .collect();
         let patience = self.coordinator.patience * 5;
         let arrived = sent.into_iter().map(|(number, calls)| async move {
             // Nobody is asked where this node alone owns it by now: it has it.
             let answers = timeout(patience, join_all(calls)).await;
-            answers.is_ok_and(|answers| answers.iter().all(has_it)).then_some(number)
+            answers
+                .is_ok_and(|answers| answers.iter().all(has_it))
+                .then_some(number)
         });
         join_all(arrived).await.into_iter().flatten().collect()
     }
 
-    fn send_hint(&self, owner: NodeId, delta: Delta) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
+    fn send_hint(
+        &self,
+        owner: NodeId,
+        delta: Delta,
+    ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
         let view = self.coordinator.view.load();
         let holders = view.holders(delta.region);
         // It may have left, or own something else by now.
@@ -149,8 +187,15 @@ impl Node {
             true => vec![owner],
             false => holders.into_iter().filter(|id| *id != self.me).collect(),
         };
-        let request = Request::Apply { delta, term: None, conditional: false, exact: false };
-        to.into_iter().map(|peer| self.env.call(peer, &request)).collect()
+        let request = Request::Apply {
+            delta,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
+        to.into_iter()
+            .map(|peer| self.env.call(peer, &request))
+            .collect()
     }
 
     async fn forgot_hints(&self, owner: NodeId, delivered: Vec<u64>) -> bool {
@@ -168,7 +213,8 @@ impl Node {
 
     /// Gives back what this node holds and does not own, once the owners are there or have all hints.
     pub(super) async fn give_back_loop(self: Arc<Self>) {
-        let (mut back_off, mut given, mut rests_until) = (BackOff::new(), BTreeMap::new(), Instant::now());
+        let (mut back_off, mut given, mut rests_until) =
+            (BackOff::new(), BTreeMap::new(), Instant::now());
         while !self.is_stopping() {
             let held = self.to_give_back();
             given.retain(|region, _| held.contains(region));
@@ -197,7 +243,12 @@ impl Node {
             return Duration::ZERO;
         }
         let view = self.coordinator.view.load();
-        let owns_any = || view.ring.partitions().iter().any(|partition| view.owns(partition));
+        let owns_any = || {
+            view.ring
+                .partitions()
+                .iter()
+                .any(|partition| view.owns(partition))
+        };
         match self.coordinator.admission.slice().foreground.is_some() && owns_any() {
             true => (took * REST.0).min(REST.1),
             false => Duration::ZERO,
@@ -206,7 +257,11 @@ impl Node {
 
     fn to_give_back(&self) -> Vec<Region> {
         let view = self.coordinator.view.load();
-        let all_live = |region: Region| view.holders(region).iter().all(|owner| view.is_live(*owner));
+        let all_live = |region: Region| {
+            view.holders(region)
+                .iter()
+                .all(|owner| view.is_live(*owner))
+        };
         let mut held = self.replica().regions_outside(|region| self.keeps(region));
         held.retain(|region| all_live(*region) || !self.replica().has_hints(region.partition));
         held
@@ -216,7 +271,8 @@ impl Node {
     /// that are not ready, since what it has heard of a key must be there when it evaluates.
     fn keeps(&self, region: Region) -> bool {
         let view = self.coordinator.view.load();
-        view.holds(region) || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.me))
+        view.holds(region)
+            || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.me))
     }
 
     /// Has every live owner pull a region, W of them at least that count in quorums; says whether all have it as it was when
@@ -225,15 +281,22 @@ impl Node {
         let committer = self.replica().committer();
         let digest = self.replica().digest(region);
         if given.digest != digest {
-            *given = Given { digest, to: BTreeMap::new(), timeouts: given.timeouts };
+            *given = Given {
+                digest,
+                to: BTreeMap::new(),
+                timeouts: given.timeouts,
+            };
         }
         // What owners pull is read from the store.
         if committer.wait(committer.last()).await.is_err() {
             return false;
         }
-        let Some(live) = self.takers(region) else { return false };
+        let Some(live) = self.takers(region) else {
+            return false;
+        };
         self.have_pulled(region, &live, given).await;
-        live.iter().all(|(owner, life)| given.to.get(owner) == Some(life))
+        live.iter()
+            .all(|(owner, life)| given.to.get(owner) == Some(life))
     }
 
     /// Forgets a region unless it has changed since its digest was this one; says whether it did.
@@ -242,9 +305,14 @@ impl Node {
         // By a new layout it may have to own what it was about to forget.
         let node = self.clone();
         let wanted = move |node: &Node| node.keeps(region);
-        let forget = move || node.replica().forget_region(region, digest, || wanted(&node));
+        let forget = move || {
+            node.replica()
+                .forget_region(region, digest, || wanted(&node))
+        };
         let forgotten = blocking(&*self.env, forget).await;
-        let Some(Ok(Some(ticket))) = forgotten else { return false };
+        let Some(Ok(Some(ticket))) = forgotten else {
+            return false;
+        };
         let stored = committer.wait(ticket).await.is_ok();
         metrics::REGIONS_GIVEN_BACK.add(stored.into());
         stored
@@ -254,17 +322,25 @@ impl Node {
     fn takers(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
         let view = self.coordinator.view.load();
         let owners = view.holders(region);
-        let live = owners.iter().filter_map(|owner| view.nodes.get(owner)).filter(|standing| standing.live);
-        let live: BTreeMap<NodeId, u64> = live.map(|owner| (owner.member.id, owner.member.incarnation)).collect();
+        let live = owners
+            .iter()
+            .filter_map(|owner| view.nodes.get(owner))
+            .filter(|standing| standing.live);
+        let live: BTreeMap<NodeId, u64> = live
+            .map(|owner| (owner.member.id, owner.member.incarnation))
+            .collect();
         let counted = live.keys().filter(|owner| view.counts(**owner)).count();
-        let need = usize::from(self.coordinator.quorums.write_of(region.db)).clamp(1, owners.len().max(1));
+        let need =
+            usize::from(self.coordinator.quorums.write_of(region.db)).clamp(1, owners.len().max(1));
         (counted >= need).then_some(live)
     }
 
     async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
         let patience = self.coordinator.patience * (PULL_PATIENCE << given.timeouts.min(DOUBLINGS));
         let began = Instant::now();
-        let left = owners.iter().filter(|(owner, life)| given.to.get(owner) != Some(life));
+        let left = owners
+            .iter()
+            .filter(|(owner, life)| given.to.get(owner) != Some(life));
         let pulls = left.map(|(owner, life)| async move {
             let answer = timeout(patience, self.env.call(*owner, &Request::Pull(region))).await;
             matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *life))
@@ -277,11 +353,22 @@ impl Node {
     /// Has every other owner that is live pull a region as it is here; says whether all did.
     pub(super) async fn offer(&self, region: Region) -> bool {
         let view = self.coordinator.view.load_full();
-        let owners = view.ring.owners_of(region).iter().filter(|owner| **owner != self.me);
-        let live = owners.filter_map(|owner| view.nodes.get(owner)).filter(|standing| standing.live);
-        let live: BTreeMap<NodeId, u64> = live.map(|owner| (owner.member.id, owner.member.incarnation)).collect();
+        let owners = view
+            .ring
+            .owners_of(region)
+            .iter()
+            .filter(|owner| **owner != self.me);
+        let live = owners
+            .filter_map(|owner| view.nodes.get(owner))
+            .filter(|standing| standing.live);
+        let live: BTreeMap<NodeId, u64> = live
+            .map(|owner| (owner.member.id, owner.member.incarnation))
+            .collect();
         // The caller keeps no count of its attempts.
-        let mut given = Given { timeouts: DOUBLINGS, ..Given::default() };
+        let mut given = Given {
+            timeouts: DOUBLINGS,
+            ..Given::default()
+        };
         self.have_pulled(region, &live, &mut given).await;
         given.to.len() == live.len()
     }
@@ -291,7 +378,11 @@ impl Node {
         if !self.replica().knows(region) || !self.coordinator.view.load().holds(region) {
             return Response::Refused(format!("this node does not own {region}"));
         }
-        match self.coordinator.sync_region(from, region, Work::Repair).await {
+        match self
+            .coordinator
+            .sync_region(from, region, Work::Repair)
+            .await
+        {
             Ok(_) => Response::Done,
             Err(error) => Response::Refused(error.to_string()),
         }
@@ -300,5 +391,8 @@ impl Node {
 
 /// Whether who was asked to apply a delta has it, whatever else it says.
 fn has_it(answer: &Result<Response, CallError>) -> bool {
-    matches!(answer, Ok(Response::Done | Response::Uncounted | Response::Deposed(_) | Response::Conflict))
+    matches!(
+        answer,
+        Ok(Response::Done | Response::Uncounted | Response::Deposed(_) | Response::Conflict)
+    )
 }

@@ -80,7 +80,10 @@ pub struct Transfer {
 impl Transfer {
     fn begin(&mut self, version: u64) {
         if self.version != version {
-            *self = Transfer { version, ..Transfer::default() };
+            *self = Transfer {
+                version,
+                ..Transfer::default()
+            };
         }
     }
 }
@@ -99,7 +102,11 @@ impl Node {
         let mut membership = self.membership.lock();
         self.note_pulling(&membership);
         let changing = membership.layouts.change().is_some();
-        if !membership.members.get(&self.me).is_some_and(Member::is_present) {
+        if !membership
+            .members
+            .get(&self.me)
+            .is_some_and(Member::is_present)
+        {
             return false;
         }
         let founded = self.found(&mut membership);
@@ -108,14 +115,19 @@ impl Node {
         }
         let drained = changing && self.acts_by(&membership) && self.past_is_over();
         let before = membership.settled().version();
-        let news = founded | membership.advance(self.me, drained) | self.see_to_itself(&mut membership);
+        let news =
+            founded | membership.advance(self.me, drained) | self.see_to_itself(&mut membership);
         if !news {
             return changing;
         }
         if membership.settled().version() > before {
             tracing::info!("Layout {} is in force", membership.settled().version());
         }
-        if !membership.members.get(&self.me).is_some_and(Member::is_present) {
+        if !membership
+            .members
+            .get(&self.me)
+            .is_some_and(Member::is_present)
+        {
             self.part();
             return false;
         }
@@ -130,7 +142,8 @@ impl Node {
     /// With the first data that a cluster holds its layout becomes one that only a change replaces: who comes after that owns
     /// nothing until it has what it is to own. Whether it has become so now.
     pub(super) fn found(&self, membership: &mut Membership) -> bool {
-        let founds = membership.is_founding() && self.holds_data() && membership.present().count() > 1;
+        let founds =
+            membership.is_founding() && self.holds_data() && membership.present().count() > 1;
         if founds {
             membership.settle_on(membership.settled());
         }
@@ -144,7 +157,8 @@ impl Node {
         self.env.spawn(Box::pin(async move {
             while !this.is_stopping() {
                 let others = this.others_live(this.me);
-                let told = join_all(others.into_iter().map(|peer| this.exchange_members(peer))).await;
+                let told =
+                    join_all(others.into_iter().map(|peer| this.exchange_members(peer))).await;
                 if told.contains(&true) {
                     this.finish_commands().await;
                     return this.dismiss(LEFT);
@@ -186,7 +200,9 @@ impl Node {
         if membership.layouts.change().is_some() || !self.is_ready() {
             return false;
         }
-        let Some(own) = membership.members.get(&self.me).cloned() else { return false };
+        let Some(own) = membership.members.get(&self.me).cloned() else {
+            return false;
+        };
         let latest = membership.latest();
         let has_place = latest.member(self.me).is_some();
         if membership.state_of(&own) == MemberState::Leaving && !has_place && self.holds_nothing() {
@@ -194,26 +210,46 @@ impl Node {
         }
         let mut news = false;
         if own.state == MemberState::Up && !has_place && !membership.has_wish(self.me) {
-            membership.wish(self.me, Some(Place { weight: own.weight, zone: own.zone }));
+            membership.wish(
+                self.me,
+                Some(Place {
+                    weight: own.weight,
+                    zone: own.zone,
+                }),
+            );
             news = true;
         }
         let staged = membership.staged();
-        let removed = |id: &NodeId| !membership.members.get(id).is_some_and(|member| member.is_present());
+        let removed = |id: &NodeId| {
+            !membership
+                .members
+                .get(id)
+                .is_some_and(|member| member.is_present())
+        };
         // Whoever has not heard yet how this node is would find too few of the new owners.
         let has_met = self.watch.now() >= self.options.failure_timeout / 4 && !self.sees_nobody();
-        let takes_place = !has_place && !self.options.joins_staged && has_met && self.is_known_to_all();
+        let takes_place =
+            !has_place && !self.options.joins_staged && has_met && self.is_known_to_all();
         let joins = |id: &NodeId| *id == self.me && takes_place;
-        let due = |subject: &Subject| matches!(subject, Subject::Member(id) if removed(id) || joins(id));
+        let due =
+            |subject: &Subject| matches!(subject, Subject::Member(id) if removed(id) || joins(id));
         let due: Vec<Subject> = staged.into_iter().filter(due).collect();
         if !due.is_empty() {
-            news |= membership.propose(&due).inspect(|next| log_proposal(next)).is_ok();
+            news |= membership
+                .propose(&due)
+                .inspect(|next| log_proposal(next))
+                .is_ok();
         }
         news
     }
 
     /// Whether this node has given back all that it ever held.
     fn holds_nothing(&self) -> bool {
-        let kept = self.replica().hint_stats().values().any(|kept| kept.count > 0);
+        let kept = self
+            .replica()
+            .hint_stats()
+            .values()
+            .any(|kept| kept.count > 0);
         !kept && self.replica().regions_outside(|_| false).is_empty()
     }
 
@@ -248,20 +284,31 @@ impl Node {
     }
 
     /// Pulls partitions from all their owners; says whether all of them could be.
-    async fn pull_to_own(self: &Arc<Self>, next: &Layout, wanted: BTreeMap<Partition, Vec<NodeId>>) -> bool {
+    async fn pull_to_own(
+        self: &Arc<Self>,
+        next: &Layout,
+        wanted: BTreeMap<Partition, Vec<NodeId>>,
+    ) -> bool {
         let wanted: Vec<(Partition, Vec<NodeId>)> = wanted.into_iter().collect();
         self.transfer.lock().begin(next.version());
         let mut all = true;
         for group in wanted.chunks(AT_ONCE) {
             let mut heard: BTreeMap<Partition, usize> = BTreeMap::new();
             // Each partition begins with another of its owners: the first has the most to send.
-            for round in 0..group.iter().map(|(_, owners)| owners.len()).max().unwrap_or_default() {
+            for round in 0..group
+                .iter()
+                .map(|(_, owners)| owners.len())
+                .max()
+                .unwrap_or_default()
+            {
                 let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
                 for (partition, owners) in group.iter().filter(|(_, owners)| round < owners.len()) {
                     let at = (usize::from(partition.0) + round) % owners.len();
                     peers.entry(owners[at]).or_default().push(*partition);
                 }
-                let pulls = peers.iter().map(|(peer, some)| self.coordinator.sync_with(*peer, some, Work::Repair));
+                let pulls = peers
+                    .iter()
+                    .map(|(peer, some)| self.coordinator.sync_with(*peer, some, Work::Repair));
                 for pulled in join_all(pulls).await {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
                     self.transfer.lock().brought += pulled.brought;
@@ -269,8 +316,14 @@ impl Node {
                     counted.for_each(|partition| *heard.entry(partition).or_default() += 1);
                 }
             }
-            let whole = |(at, owners): &&(Partition, Vec<NodeId>)| heard.get(at).copied().unwrap_or(0) == owners.len();
-            let whole: Vec<Partition> = group.iter().filter(whole).map(|(partition, _)| *partition).collect();
+            let whole = |(at, owners): &&(Partition, Vec<NodeId>)| {
+                heard.get(at).copied().unwrap_or(0) == owners.len()
+            };
+            let whole: Vec<Partition> = group
+                .iter()
+                .filter(whole)
+                .map(|(partition, _)| *partition)
+                .collect();
             all &= whole.len() == group.len();
             self.has_pulled(next, &whole);
         }
@@ -312,12 +365,17 @@ impl Node {
             let subjects = self.note_wish(next, wish)?;
             let planned = next.planned(&next.staged());
             let owns = planned.members().iter().any(|member| member.weight > 0);
-            if owns { Ok(subjects) } else { Err("nobody would be left to own anything".into()) }
+            if owns {
+                Ok(subjects)
+            } else {
+                Err("nobody would be left to own anything".into())
+            }
         })?;
         // Whoever was removed loses its places without being asked for it again.
         let is_sure = matches!(wish, Wish::Remove(_));
         if commit && !subjects.is_empty() {
-            self.commit(&subjects).or_else(|why| if is_sure { Ok(()) } else { Err(why) })
+            self.commit(&subjects)
+                .or_else(|why| if is_sure { Ok(()) } else { Err(why) })
         } else {
             Ok(())
         }
@@ -364,17 +422,28 @@ impl Node {
 
     /// One that has just started may not have heard of a change that all others have begun.
     fn check_informed(&self) -> Result<(), String> {
-        if self.is_ready() { Ok(()) } else { Err("this node has not caught up with the others yet".into()) }
+        if self.is_ready() {
+            Ok(())
+        } else {
+            Err("this node has not caught up with the others yet".into())
+        }
     }
 
     /// To one that has just started everybody looks dead.
     fn check_looked_around(&self) -> Result<(), String> {
         let has_looked = self.is_ready() || self.watch.now() >= self.options.failure_timeout;
-        if has_looked { Ok(()) } else { Err("this node has not looked yet who is live".into()) }
+        if has_looked {
+            Ok(())
+        } else {
+            Err("this node has not looked yet who is live".into())
+        }
     }
 
     /// Changes what is known of the members, all of it or nothing, and tells the others.
-    fn decide<T>(self: &Arc<Self>, decide: impl FnOnce(&mut Membership) -> Result<T, String>) -> Result<T, String> {
+    fn decide<T>(
+        self: &Arc<Self>,
+        decide: impl FnOnce(&mut Membership) -> Result<T, String>,
+    ) -> Result<T, String> {
         let decided = {
             let mut membership = self.membership.lock();
             let mut next = membership.clone();
@@ -397,7 +466,11 @@ impl Node {
                 let own = own_place(next, *node)?;
                 let place = next.wished_place(*node).unwrap_or_else(|| own.clone());
                 // One that was drained joins again as it would for the first time.
-                let usual = if place.weight == 0 { own.weight } else { place.weight };
+                let usual = if place.weight == 0 {
+                    own.weight
+                } else {
+                    place.weight
+                };
                 let (weight, zone) = (weight.unwrap_or(usual), zone.clone().unwrap_or(place.zone));
                 next.wish(*node, Some(Place { weight, zone }));
                 Ok(vec![Subject::Member(*node)])
@@ -405,18 +478,33 @@ impl Node {
             Wish::Zone { node, zone } => {
                 let own = own_place(next, *node)?;
                 let place = next.wished_place(*node).unwrap_or(own);
-                next.wish(*node, Some(Place { zone: zone.clone(), ..place }));
+                next.wish(
+                    *node,
+                    Some(Place {
+                        zone: zone.clone(),
+                        ..place
+                    }),
+                );
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Leave(node) => {
-                next.members.get(node).filter(|member| member.is_present()).ok_or("no such member")?;
+                next.members
+                    .get(node)
+                    .filter(|member| member.is_present())
+                    .ok_or("no such member")?;
                 next.wish_away(*node);
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Remove(node) => self.note_removal(next, *node),
             Wish::Replace { gone, by } => {
-                let place = next.place_of(*gone).ok_or("whoever is to be replaced owns nothing")?;
-                if next.members.get(by).is_none_or(|member| next.state_of(member) != MemberState::Up) {
+                let place = next
+                    .place_of(*gone)
+                    .ok_or("whoever is to be replaced owns nothing")?;
+                if next
+                    .members
+                    .get(by)
+                    .is_none_or(|member| next.state_of(member) != MemberState::Up)
+                {
                     return Err("whoever is to take its place is no member".into());
                 }
                 let mut subjects = self.note_removal(next, *gone)?;
@@ -429,8 +517,14 @@ impl Node {
                 Ok(vec![Subject::Replicas])
             }
             Wish::ReplicasOf(db, replicas) => {
-                if let Some(old) = next.present().find(|member| member.features & OWN_REPLICAS == 0) {
-                    return Err(format!("the program of node {} is older, and has one N for all databases", old.name));
+                if let Some(old) = next
+                    .present()
+                    .find(|member| member.features & OWN_REPLICAS == 0)
+                {
+                    return Err(format!(
+                        "the program of node {} is older, and has one N for all databases",
+                        old.name
+                    ));
                 }
                 next.wish_replicas_of(*db, *replicas);
                 Ok(vec![Subject::ReplicasOf(*db)])
@@ -439,9 +533,15 @@ impl Node {
     }
 
     fn note_removal(&self, next: &mut Membership, id: NodeId) -> Result<Vec<Subject>, String> {
-        let name = next.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
+        let name = next
+            .members
+            .get(&id)
+            .map(|member| member.name.clone())
+            .unwrap_or_default();
         if id == self.me || self.coordinator.view.load().is_live(id) {
-            return Err(format!("node {name} ({id}) is live: have it leave, or stop it first"));
+            return Err(format!(
+                "node {name} ({id}) is live: have it leave, or stop it first"
+            ));
         }
         match next.remove(id) {
             true => Ok(vec![Subject::Member(id)]),
@@ -484,11 +584,22 @@ impl Node {
 }
 
 fn log_proposal(next: &Layout) {
-    tracing::info!("Layout {} ({:032x}) is on its way", next.version(), next.hash());
+    tracing::info!(
+        "Layout {} ({:032x}) is on its way",
+        next.version(),
+        next.hash()
+    );
 }
 
 /// The place that a member names itself.
 fn own_place(members: &Membership, node: NodeId) -> Result<Place, String> {
-    let member = members.members.get(&node).filter(|member| member.is_present()).ok_or("no such member")?;
-    Ok(Place { weight: member.weight, zone: member.zone.clone() })
+    let member = members
+        .members
+        .get(&node)
+        .filter(|member| member.is_present())
+        .ok_or("no such member")?;
+    Ok(Place {
+        weight: member.weight,
+        zone: member.zone.clone(),
+    })
 }

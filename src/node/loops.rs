@@ -36,7 +36,12 @@ impl Node {
             if takes {
                 self.coordinator.reap(self.options.max_skew).await;
             }
-            for region in self.replica().regions().filter(|_| takes).collect::<Vec<_>>() {
+            for region in self
+                .replica()
+                .regions()
+                .filter(|_| takes)
+                .collect::<Vec<_>>()
+            {
                 if let Err(fault) = self.purge(region).await {
                     tracing::debug!(%region, %fault, "not purged");
                 }
@@ -50,15 +55,23 @@ impl Node {
 
     /// Takes rows that a clear has hidden out of the store, then lets the clear go.
     async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
-        let Some(ticket) = self.replica().hidden_until(region) else { return Ok(()) };
+        let Some(ticket) = self.replica().hidden_until(region) else {
+            return Ok(());
+        };
         let committer = self.replica().committer().clone();
         let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
         committer.wait(ticket).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            self.coordinator.admission.take_rows(Work::Repair, PURGE_BATCH, 0).await;
+            self.coordinator
+                .admission
+                .take_rows(Work::Repair, PURGE_BATCH, 0)
+                .await;
             let replica = self.replica().clone();
-            let step = blocking(&*self.env, move || replica.purge(region, ticket, &row, PURGE_BATCH)).await;
+            let step = blocking(&*self.env, move || {
+                replica.purge(region, ticket, &row, PURGE_BATCH)
+            })
+            .await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
         }
@@ -81,18 +94,30 @@ impl Node {
     }
 
     async fn purge_key(self: &Arc<Self>, region: Region, head: &Bytes) -> Result<(), Fault> {
-        let Some(hidden) = self.replica().hidden_in(region, head)? else { return Ok(()) };
+        let Some(hidden) = self.replica().hidden_in(region, head)? else {
+            return Ok(());
+        };
         let committer = self.replica().committer().clone();
         let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
         committer.wait(committer.last()).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
             let (replica, head) = (self.replica().clone(), head.clone());
-            let step = blocking(&*self.env, move || replica.purge_key(region, &head, &row, PURGE_BATCH)).await;
+            let step = blocking(&*self.env, move || {
+                replica.purge_key(region, &head, &row, PURGE_BATCH)
+            })
+            .await;
             // What was not looked at may be there still.
             let Some(step) = step else { return Ok(()) };
             from = step?;
-            self.coordinator.admission.take_rows(Work::Repair, if from.is_some() { PURGE_BATCH } else { 0 }, 0).await;
+            self.coordinator
+                .admission
+                .take_rows(
+                    Work::Repair,
+                    if from.is_some() { PURGE_BATCH } else { 0 },
+                    0,
+                )
+                .await;
         }
         // What was taken out must be out before nothing says any more that it was hidden.
         committer.wait(committer.last()).await.map_err(stored)?;

@@ -69,7 +69,8 @@ impl Node {
 
     /// Somebody else's proposal has won over the one that was known here.
     fn note_refusal(&self, members: &Membership, before: &Membership) {
-        let next = |members: &Membership| members.layouts.change().map(|change| change.next.clone());
+        let next =
+            |members: &Membership| members.layouts.change().map(|change| change.next.clone());
         if let (Some(lost), Some(won)) = (next(before), next(members))
             && lost != won
             && lost.version() == won.version()
@@ -101,18 +102,28 @@ impl Node {
     fn stand_for_itself(&self, members: &mut Membership, own: Option<Member>) {
         // One that has left by itself is about to end.
         let own = own.filter(Member::is_present);
-        let (Some(own), Some(said)) = (own, members.members.get_mut(&self.me)) else { return };
+        let (Some(own), Some(said)) = (own, members.members.get_mut(&self.me)) else {
+            return;
+        };
         if !said.is_present() {
             self.dismiss(&removed(self.me));
         } else if said.incarnation > own.incarnation {
-            let is_here = said.peer_port == own.peer_port && (said.host == own.host || own.host.is_empty());
+            let is_here =
+                said.peer_port == own.peer_port && (said.host == own.host || own.host.is_empty());
             if is_here {
                 self.is_outlived();
                 let incarnation = said.incarnation.saturating_add(1);
-                *said = Member { incarnation, state: said.state, decision: said.decision, ..own };
+                *said = Member {
+                    incarnation,
+                    state: said.state,
+                    decision: said.decision,
+                    ..own
+                };
             } else {
                 let place = said.peer_addr();
-                self.dismiss(&format!("another node took the place of this one: it is at {place} under the same id"));
+                self.dismiss(&format!(
+                    "another node took the place of this one: it is at {place} under the same id"
+                ));
             }
         }
     }
@@ -127,7 +138,9 @@ impl Node {
     /// here.
     pub fn was_known(&self, former: Option<u64>) {
         let own = self.member().map(|member| member.incarnation);
-        if former.is_some_and(|former| former > self.last_life.load(Ordering::Relaxed)) && former != own {
+        if former.is_some_and(|former| former > self.last_life.load(Ordering::Relaxed))
+            && former != own
+        {
             self.is_outlived();
         }
     }
@@ -147,7 +160,11 @@ impl Node {
     }
 
     pub(super) fn was_removed(&self, id: NodeId) -> bool {
-        self.membership.lock().members.get(&id).is_some_and(|member| !member.is_present())
+        self.membership
+            .lock()
+            .members
+            .get(&id)
+            .is_some_and(|member| !member.is_present())
     }
 
     /// Why this node is no member any more, if it is none.
@@ -191,8 +208,13 @@ impl Node {
             let taken = format!("the name {} is taken by node {id}", newcomer.name);
             // One that has just started does not know who is there.
             let knows = self.watch.now() >= self.options.failure_timeout;
-            let free = id != self.me && joining && knows && !self.is_reached_by_anyone(id, u64::MAX).await;
-            return if free { Ok(Entry::Known(life)) } else { Err(taken) };
+            let free =
+                id != self.me && joining && knows && !self.is_reached_by_anyone(id, u64::MAX).await;
+            return if free {
+                Ok(Entry::Known(life))
+            } else {
+                Err(taken)
+            };
         }
         if may_hold_data {
             // It owns nothing until it has what it is to own.
@@ -208,13 +230,27 @@ impl Node {
         if !member.is_present() {
             return Some(removed(member.id));
         }
-        let moved = newcomer.incarnation > member.incarnation && newcomer.peer_addr() != member.peer_addr();
-        let there = moved && self.is_reached_by_anyone(member.id, member.incarnation).await;
+        let moved =
+            newcomer.incarnation > member.incarnation && newcomer.peer_addr() != member.peer_addr();
+        let there = moved
+            && self
+                .is_reached_by_anyone(member.id, member.incarnation)
+                .await;
         // Others may have told of its new place meanwhile.
         let known = |known: &Member| known.incarnation >= newcomer.incarnation;
-        let there = there && !self.membership.lock().members.get(&member.id).is_some_and(known);
+        let there = there
+            && !self
+                .membership
+                .lock()
+                .members
+                .get(&member.id)
+                .is_some_and(known);
         there.then(|| {
-            format!("another node took the place of this one: {} is live at {}", member.id, member.peer_addr())
+            format!(
+                "another node took the place of this one: {} is live at {}",
+                member.id,
+                member.peer_addr()
+            )
         })
     }
 
@@ -258,31 +294,59 @@ impl Node {
             let ids = || membership.present().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {
-                    Seen { live: true, health: detector.health(id), via: None }
+                    Seen {
+                        live: true,
+                        health: detector.health(id),
+                        via: None,
+                    }
                 } else {
-                    Seen { via: detector.way_to(id, now, ids()), ..Seen::default() }
+                    Seen {
+                        via: detector.way_to(id, now, ids()),
+                        ..Seen::default()
+                    }
                 }
             };
-            let own = Seen { live: true, health: own, via: None };
-            ids().map(|id| (id, if id == self.me { own } else { of(id) })).collect::<BTreeMap<_, _>>()
+            let own = Seen {
+                live: true,
+                health: own,
+                via: None,
+            };
+            ids()
+                .map(|id| (id, if id == self.me { own } else { of(id) }))
+                .collect::<BTreeMap<_, _>>()
         };
         let same = |standing: &Standing| {
-            let Standing { live, health, via, .. } = *standing;
+            let Standing {
+                live, health, via, ..
+            } = *standing;
             opinion.get(&standing.member.id) == Some(&Seen { live, health, via })
         };
         if !members_changed && old.nodes.values().all(same) {
             return;
         }
-        let nodes = standings(&membership, self.me, own, |id| opinion.get(&id).copied().unwrap_or_default());
-        let era = if members_changed { era_of(&membership, &old) } else { old.era.clone() };
+        let nodes = standings(&membership, self.me, own, |id| {
+            opinion.get(&id).copied().unwrap_or_default()
+        });
+        let era = if members_changed {
+            era_of(&membership, &old)
+        } else {
+            old.era.clone()
+        };
         if !Arc::ptr_eq(&era, &old.era) {
             self.past.lock().push(Arc::downgrade(&old.era));
         }
         let view = ClusterView::new(self.me, era, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
-        let serves = |view: &ClusterView, id| view.nodes.get(id).is_some_and(|node| node.live && node.health.ready);
-        let is_missed = old.nodes.keys().any(|id| serves(&old, id) && !serves(&view, id));
+        let serves = |view: &ClusterView, id| {
+            view.nodes
+                .get(id)
+                .is_some_and(|node| node.live && node.health.ready)
+        };
+        let is_missed = old
+            .nodes
+            .keys()
+            .any(|id| serves(&old, id) && !serves(&view, id));
         self.unsettle(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.coordinator.swap(view);
@@ -298,16 +362,30 @@ impl Node {
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
     fn unsettle(&self, old: &ClusterView, new: &ClusterView) {
-        let life =
-            |view: &ClusterView, id| view.nodes.get(id).filter(|node| node.live).map(|node| node.member.incarnation);
+        let life = |view: &ClusterView, id| {
+            view.nodes
+                .get(id)
+                .filter(|node| node.live)
+                .map(|node| node.member.incarnation)
+        };
         // Who ended and came back at once was never away.
-        let came_up = new.nodes.keys().filter(|id| new.is_live(**id) && life(new, id) != life(old, id));
+        let came_up = new
+            .nodes
+            .keys()
+            .filter(|id| new.is_live(**id) && life(new, id) != life(old, id));
         came_up.for_each(|id| self.coordinator.doubt_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.me);
         // Whoever comes up sees the others one by one, and each may coordinate until the next is seen.
-        let changes_hands = |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
-        let left = new.ring.partitions().iter().filter(changes_hands).filter_map(|at| Some((at, new.coordinator(at)?)));
-        self.coordinator.hand_over(left.filter(|(_, next)| *next != self.me));
+        let changes_hands =
+            |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
+        let left = new
+            .ring
+            .partitions()
+            .iter()
+            .filter(changes_hands)
+            .filter_map(|at| Some((at, new.coordinator(at)?)));
+        self.coordinator
+            .hand_over(left.filter(|(_, next)| *next != self.me));
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.me);
             // Who becomes an owner by a change of layout holds all that the others do.
@@ -315,7 +393,14 @@ impl Node {
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
             // What it coordinated for others it has not heard of as an owner does.
             let gained = |(region, _)| new.owns_region(region) && !old.owns_region(region);
-            let gains = || changing && self.coordinator.kinds(new, partition).into_iter().any(gained);
+            let gains = || {
+                changing
+                    && self
+                        .coordinator
+                        .kinds(new, partition)
+                        .into_iter()
+                        .any(gained)
+            };
             if moved && !new.is_alone() {
                 self.coordinator.set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
@@ -340,7 +425,8 @@ impl Node {
 
     /// One that had peers and has none serves what it can, and says once that it is by itself.
     fn note_loneliness(&self, old: &ClusterView, new: &ClusterView) {
-        let live = |view: &ClusterView| view.nodes.values().filter(|standing| standing.live).count();
+        let live =
+            |view: &ClusterView| view.nodes.values().filter(|standing| standing.live).count();
         let others = new.nodes.len().saturating_sub(1);
         if live(new) > 1 || others == 0 {
             if self.lonely.swap(false, Ordering::Relaxed) {
@@ -377,7 +463,11 @@ fn removed(id: NodeId) -> String {
 /// How owners stand by these members: as before, if nothing changed.
 fn era_of(membership: &Membership, old: &ClusterView) -> Arc<Era> {
     let era = Era::new(membership.in_force(), Some(&old.era));
-    if era == *old.era { old.era.clone() } else { Arc::new(era) }
+    if era == *old.era {
+        old.era.clone()
+    } else {
+        Arc::new(era)
+    }
 }
 
 /// How another node looks from here: see [`Standing`].
@@ -396,9 +486,25 @@ pub fn standings(
     others: impl Fn(NodeId) -> Seen,
 ) -> BTreeMap<NodeId, Standing> {
     let standing = |member: &Member| {
-        let seen = if member.id == me { Seen { live: true, health: own, via: None } } else { others(member.id) };
+        let seen = if member.id == me {
+            Seen {
+                live: true,
+                health: own,
+                via: None,
+            }
+        } else {
+            others(member.id)
+        };
         let Seen { live, health, via } = seen;
-        (member.id, Standing { member: member.clone(), live, health, via })
+        (
+            member.id,
+            Standing {
+                member: member.clone(),
+                live,
+                health,
+                via,
+            },
+        )
     };
     membership.present().map(standing).collect()
 }

@@ -154,20 +154,42 @@ impl Node {
         if alone {
             trust_alone(&replica);
         }
-        let own = Health { ready: alone, counted: !replica.is_amnesiac() };
-        let view =
-            ClusterView::new(me, era, membership::standings(&membership, me, own, |_| membership::Seen::default()));
+        let own = Health {
+            ready: alone,
+            counted: !replica.is_amnesiac(),
+        };
+        let view = ClusterView::new(
+            me,
+            era,
+            membership::standings(&membership, me, own, |_| membership::Seen::default()),
+        );
         let quorums = Quorums::new(options.databases, options.read_quorum, options.write_quorum);
-        quorums.set(options.read_quorum, options.write_quorum, &options.database_quorums);
+        quorums.set(
+            options.read_quorum,
+            options.write_quorum,
+            &options.database_quorums,
+        );
         quorums.set_strict(|db| options.strict.contains(db.0));
         let watch = Watch::new(options.failure_timeout);
-        let watched = Watched { env: env.clone(), watch: watch.clone(), patience: options.peer_timeout };
-        let coordinator =
-            Coordinator::new(Arc::new(watched), replica, view, quorums, options.databases, options.peer_timeout);
+        let watched = Watched {
+            env: env.clone(),
+            watch: watch.clone(),
+            patience: options.peer_timeout,
+        };
+        let coordinator = Coordinator::new(
+            Arc::new(watched),
+            replica,
+            view,
+            quorums,
+            options.databases,
+            options.peer_timeout,
+        );
         if alone {
             coordinator.replica.prove();
             let partitions = coordinator.replica.partitions();
-            partitions.iter().for_each(|at| coordinator.set_settled(at, coordinator.replica.term(at)));
+            partitions
+                .iter()
+                .for_each(|at| coordinator.set_settled(at, coordinator.replica.term(at)));
         }
         Arc::new(Node {
             me,
@@ -230,7 +252,10 @@ impl Node {
             return;
         }
         self.ready.store(false, Ordering::Relaxed);
-        self.replica().partitions().iter().for_each(|partition| self.coordinator.set_caught_up(partition, false));
+        self.replica()
+            .partitions()
+            .iter()
+            .for_each(|partition| self.coordinator.set_caught_up(partition, false));
         self.unsettled.notify_one();
     }
 
@@ -264,7 +289,10 @@ impl Node {
     pub fn health(&self) -> Health {
         // One with little room still answers for all that it has, and stores what peers tell while it can.
         let counted = self.replica().check_sound().is_ok() && !self.replica().is_amnesiac();
-        Health { ready: self.is_ready(), counted }
+        Health {
+            ready: self.is_ready(),
+            counted,
+        }
     }
 
     fn is_stopping(&self) -> bool {
@@ -276,7 +304,9 @@ impl Node {
 fn trust_alone(replica: &Replica) {
     replica.prove();
     if replica.is_amnesiac() {
-        tracing::warn!("This node may have lost what it acknowledged last, and there is nobody else who has it");
+        tracing::warn!(
+            "This node may have lost what it acknowledged last, and there is nobody else who has it"
+        );
         if let Err(error) = replica.recovered() {
             tracing::warn!("that it goes on could not be written down: {error}");
         }

@@ -40,12 +40,16 @@ impl Node {
 
     /// Waits until the others send it no commands any more, and have the answers to those that they had sent.
     pub async fn be_forgotten(&self) {
-        let Resignation { begun, answered, .. } = &self.resignation;
+        let Resignation {
+            begun, answered, ..
+        } = &self.resignation;
         let quiet = async {
             loop {
                 let before = begun.load(Ordering::Relaxed);
                 sleep(QUIET).await;
-                if begun.load(Ordering::Relaxed) == before && answered.load(Ordering::Relaxed) == before {
+                if begun.load(Ordering::Relaxed) == before
+                    && answered.load(Ordering::Relaxed) == before
+                {
                     return;
                 }
             }

@@ -49,12 +49,20 @@ pub(super) struct Recollection {
 impl Recollection {
     fn new() -> Recollection {
         let (heard, stand_ins, informants) = Default::default();
-        Recollection { began: Instant::now(), heard, stand_ins, informants }
+        Recollection {
+            began: Instant::now(),
+            heard,
+            stand_ins,
+            informants,
+        }
     }
 
     /// Whether all was pulled from a peer that counted.
     fn has_heard(&self, peer: NodeId, partition: Partition) -> bool {
-        self.heard.get(&partition).and_then(|heard| heard.get(&peer)).is_some_and(|counted| *counted)
+        self.heard
+            .get(&partition)
+            .and_then(|heard| heard.get(&peer))
+            .is_some_and(|counted| *counted)
     }
 }
 
@@ -79,9 +87,14 @@ impl Node {
 
     /// Somebody knows more of this node than it does: it goes on as another actor that may have forgotten anything.
     async fn begin_anew(&self) -> bool {
-        tracing::warn!("This node takes a new actor id and counts in no quorum until it has what others have");
+        tracing::warn!(
+            "This node takes a new actor id and counts in no quorum until it has what others have"
+        );
         self.ready.store(false, Ordering::Relaxed);
-        self.replica().partitions().iter().for_each(|partition| self.coordinator.set_caught_up(partition, false));
+        self.replica()
+            .partitions()
+            .iter()
+            .for_each(|partition| self.coordinator.set_caught_up(partition, false));
         let taken = self.take_actor(true).await;
         self.refresh(false);
         taken
@@ -117,7 +130,8 @@ impl Node {
             return self.be_someone(recollection).await;
         }
         let holds = self.coordinator.claim(&coordinated).await;
-        self.pull_all(&coordinated, &holds, Work::Settling, recollection).await;
+        self.pull_all(&coordinated, &holds, Work::Settling, recollection)
+            .await;
         let left: BTreeSet<Partition> = match trusts_itself {
             true => self.unsettled_partitions().0.into_iter().collect(),
             false => self.held().into_iter().collect(),
@@ -137,7 +151,9 @@ impl Node {
     /// them all.
     fn is_looking_around(&self) -> bool {
         let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others().into_iter().any(|id| detector.is_unknown(id, now))
+        self.others()
+            .into_iter()
+            .any(|id| detector.is_unknown(id, now))
     }
 
     /// Until this node coordinates a partition that it is not settled in, beside these; or it is time to try these again.
@@ -163,11 +179,17 @@ impl Node {
     ) {
         let mut away = BTreeSet::new();
         for group in partitions.chunks(AT_ONCE) {
-            let mut heard: BTreeMap<Partition, Vec<NodeId>> = group.iter().map(|at| (*at, Vec::new())).collect();
-            let needed: BTreeSet<Partition> =
-                group.iter().copied().filter(|at| self.needs_others(*at, holds)).collect();
+            let mut heard: BTreeMap<Partition, Vec<NodeId>> =
+                group.iter().map(|at| (*at, Vec::new())).collect();
+            let needed: BTreeSet<Partition> = group
+                .iter()
+                .copied()
+                .filter(|at| self.needs_others(*at, holds))
+                .collect();
             for (peer, mut partitions) in self.co_owned(group) {
-                partitions.retain(|partition| needed.contains(partition) || !recollection.has_heard(peer, *partition));
+                partitions.retain(|partition| {
+                    needed.contains(partition) || !recollection.has_heard(peer, *partition)
+                });
                 if partitions.is_empty() || away.contains(&peer) {
                     continue;
                 }
@@ -180,7 +202,11 @@ impl Node {
                 }
                 self.note_verified(peer, &pulled.partitions);
                 for partition in pulled.partitions {
-                    recollection.heard.entry(partition).or_default().insert(peer, pulled.counted);
+                    recollection
+                        .heard
+                        .entry(partition)
+                        .or_default()
+                        .insert(peer, pulled.counted);
                     if pulled.counted {
                         heard.entry(partition).or_default().push(peer);
                     }
@@ -196,13 +222,23 @@ impl Node {
         holds.contains_key(&partition) || !self.coordinator.is_caught_up(partition)
     }
 
-    fn settle_heard(&self, heard: &BTreeMap<Partition, Vec<NodeId>>, holds: &BTreeMap<Partition, Hold>) {
+    fn settle_heard(
+        &self,
+        heard: &BTreeMap<Partition, Vec<NodeId>>,
+        holds: &BTreeMap<Partition, Hold>,
+    ) {
         for (partition, others) in heard {
             if self.coordinator.is_enough(*partition, others) {
                 self.coordinator.set_caught_up(*partition, true);
             }
-            let Some(hold) = holds.get(partition) else { continue };
-            let granted: Vec<NodeId> = others.iter().copied().filter(|peer| hold.granted.contains(peer)).collect();
+            let Some(hold) = holds.get(partition) else {
+                continue;
+            };
+            let granted: Vec<NodeId> = others
+                .iter()
+                .copied()
+                .filter(|peer| hold.granted.contains(peer))
+                .collect();
             if self.coordinator.is_enough(*partition, &granted) {
                 self.coordinator.set_settled(*partition, hold.term);
             }
@@ -228,8 +264,12 @@ impl Node {
         }
         let replica = self.replica().clone();
         match blocking(&*self.env, move || replica.recovered()).await {
-            Some(Ok(())) => tracing::info!("This node has again what it ever acknowledged, and counts in quorums"),
-            Some(Err(error)) => tracing::warn!("that this node has recovered could not be written down: {error}"),
+            Some(Ok(())) => tracing::info!(
+                "This node has again what it ever acknowledged, and counts in quorums"
+            ),
+            Some(Err(error)) => {
+                tracing::warn!("that this node has recovered could not be written down: {error}")
+            }
             None => {}
         }
         self.refresh(false);
@@ -238,13 +278,27 @@ impl Node {
     /// Whether this node knows what it owns. What its disk says of that may be as old as the rest, and whoever owned nothing
     /// then has nobody to hear. A member that counts knows every layout that came into force, or else all others together do.
     async fn is_informed(&self, recollection: &mut Recollection) -> bool {
-        let missing = self.others().into_iter().filter(|peer| !recollection.informants.contains(peer));
-        let asked = join_all(missing.map(|peer| async move { (peer, self.exchange_members(peer).await) })).await;
-        recollection.informants.extend(asked.into_iter().filter(|(_, has_told)| *has_told).map(|(peer, _)| peer));
+        let missing = self
+            .others()
+            .into_iter()
+            .filter(|peer| !recollection.informants.contains(peer));
+        let asked =
+            join_all(missing.map(|peer| async move { (peer, self.exchange_members(peer).await) }))
+                .await;
+        recollection.informants.extend(
+            asked
+                .into_iter()
+                .filter(|(_, has_told)| *has_told)
+                .map(|(peer, _)| peer),
+        );
         // They may have told of others.
         let (others, view) = (self.others(), self.coordinator.view.load());
         let has_told = |peer: &NodeId| recollection.informants.contains(peer);
-        let counts = |peer: &NodeId| view.nodes.get(peer).is_some_and(|standing| standing.health.counted);
+        let counts = |peer: &NodeId| {
+            view.nodes
+                .get(peer)
+                .is_some_and(|standing| standing.health.counted)
+        };
         others.iter().all(has_told) || others.iter().any(|peer| has_told(peer) && counts(peer))
     }
 
@@ -255,7 +309,12 @@ impl Node {
         let view = self.coordinator.view.load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
-            let heard = |id: &NodeId| recollection.heard.get(&region.partition).and_then(|heard| heard.get(id));
+            let heard = |id: &NodeId| {
+                recollection
+                    .heard
+                    .get(&region.partition)
+                    .and_then(|heard| heard.get(id))
+            };
             let is_there = |id: &&NodeId| **id != self.me && view.nodes.contains_key(id);
             owners.iter().filter(|id| heard(id) == Some(&true)).count() >= need
                 || owners.iter().filter(is_there).all(|id| heard(id).is_some())
@@ -263,7 +322,9 @@ impl Node {
         let kinds = |partition| self.coordinator.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {
             let sides = [view.ring.owners_of(kind.0), view.also(kind.0)];
-            sides.into_iter().all(|owners| !owners.contains(&self.me) || enough(kind, owners))
+            sides
+                .into_iter()
+                .all(|owners| !owners.contains(&self.me) || enough(kind, owners))
         })
     }
 
@@ -272,13 +333,18 @@ impl Node {
         let view = self.coordinator.view.load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
-            let counted = owners.iter().filter(|id| recollection.has_heard(**id, region.partition)).count();
+            let counted = owners
+                .iter()
+                .filter(|id| recollection.has_heard(**id, region.partition))
+                .count();
             counted < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
         let kinds = |partition| self.coordinator.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).any(|kind| {
             let sides = [view.ring.owners_of(kind.0), view.also(kind.0)];
-            sides.into_iter().any(|owners| owners.contains(&self.me) && lacks(kind, owners))
+            sides
+                .into_iter()
+                .any(|owners| owners.contains(&self.me) && lacks(kind, owners))
         })
     }
 
@@ -297,7 +363,11 @@ impl Node {
             }
             recollection.stand_ins.insert(peer);
         }
-        !self.lacks_owners(recollection) || self.others().iter().all(|peer| recollection.stand_ins.contains(peer))
+        !self.lacks_owners(recollection)
+            || self
+                .others()
+                .iter()
+                .all(|peer| recollection.stand_ins.contains(peer))
     }
 
     /// An actor that nobody can vouch for gives no dots, and somebody may wait for one: a new one needs nobody's word.
@@ -306,13 +376,18 @@ impl Node {
         if self.replica().is_proven() || !waited || !self.coordinates_anything() {
             return;
         }
-        tracing::info!("Nobody is there to vouch for the actor id of this node: it takes a new one");
+        tracing::info!(
+            "Nobody is there to vouch for the actor id of this node: it takes a new one"
+        );
         self.take_actor(false).await;
     }
 
     fn coordinates_anything(&self) -> bool {
         let view = self.coordinator.view.load();
-        view.ring.partitions().iter().any(|partition| view.coordinator(partition) == Some(self.me))
+        view.ring
+            .partitions()
+            .iter()
+            .any(|partition| view.coordinator(partition) == Some(self.me))
     }
 
     fn become_ready(self: &Arc<Self>) {
@@ -322,33 +397,51 @@ impl Node {
             // Who coordinated them until now is to hear of it before it hears of claims: as long as two take themselves for
             // the coordinator they depose each other.
             let this = self.clone();
-            self.env.spawn(Box::pin(async move { this.ping_all().await }));
+            self.env
+                .spawn(Box::pin(async move { this.ping_all().await }));
         }
     }
 
     /// Partitions that this node owns and has not caught up with, and those that it coordinates and is not settled in.
     fn unsettled_partitions(&self) -> (Vec<Partition>, Vec<Partition>) {
-        let behind = self.owned().into_iter().filter(|at| !self.coordinator.is_caught_up(*at));
-        let unsettled = self.coordinated().into_iter().filter(|at| !self.coordinator.is_settled(*at));
+        let behind = self
+            .owned()
+            .into_iter()
+            .filter(|at| !self.coordinator.is_caught_up(*at));
+        let unsettled = self
+            .coordinated()
+            .into_iter()
+            .filter(|at| !self.coordinator.is_settled(*at));
         (behind.collect(), unsettled.collect())
     }
 
     /// Partitions that this node owns and coordinates.
     fn coordinated(&self) -> Vec<Partition> {
         let view = self.coordinator.view.load();
-        self.owned().into_iter().filter(|partition| view.coordinator(*partition) == Some(self.me)).collect()
+        self.owned()
+            .into_iter()
+            .filter(|partition| view.coordinator(*partition) == Some(self.me))
+            .collect()
     }
 
     /// Partitions that this node owns.
     pub(super) fn owned(&self) -> Vec<Partition> {
         let view = self.coordinator.view.load();
-        view.ring.partitions().iter().filter(|partition| view.owns(*partition)).collect()
+        view.ring
+            .partitions()
+            .iter()
+            .filter(|partition| view.owns(*partition))
+            .collect()
     }
 
     /// Partitions that this node owns, did until now, or is about to.
     fn held(&self) -> Vec<Partition> {
         let view = self.coordinator.view.load();
-        view.ring.partitions().iter().filter(|partition| view.sharers(*partition).contains(&self.me)).collect()
+        view.ring
+            .partitions()
+            .iter()
+            .filter(|partition| view.sharers(*partition).contains(&self.me))
+            .collect()
     }
 
     /// Live co-owners, each with those of `partitions` that it owns as well, or is about to.
@@ -356,7 +449,11 @@ impl Node {
         let view = self.coordinator.view.load();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in partitions {
-            for peer in view.sharers(*partition).into_iter().filter(|id| *id != self.me && view.is_live(*id)) {
+            for peer in view
+                .sharers(*partition)
+                .into_iter()
+                .filter(|id| *id != self.me && view.is_live(*id))
+            {
                 peers.entry(peer).or_default().push(*partition);
             }
         }

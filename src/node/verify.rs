@@ -72,7 +72,11 @@ pub struct SyncStatus {
 
 impl Verified {
     pub fn new() -> Verified {
-        Verified { began: Instant::now(), state: Mutex::default(), rung: Notify::new() }
+        Verified {
+            began: Instant::now(),
+            state: Mutex::default(),
+            rung: Notify::new(),
+        }
     }
 
     fn note(&self, peer: NodeId, partitions: &[Partition]) {
@@ -85,7 +89,12 @@ impl Verified {
 
     fn of(&self, (partition, peer): Pair) -> Unverified {
         let at = self.state.lock().verified.get(&(partition, peer)).copied();
-        Unverified { partition, peer, age: at.unwrap_or(self.began).elapsed(), once: at.is_some() }
+        Unverified {
+            partition,
+            peer,
+            age: at.unwrap_or(self.began).elapsed(),
+            once: at.is_some(),
+        }
     }
 }
 
@@ -94,7 +103,8 @@ impl Node {
     pub(super) async fn sync_loop(self: Arc<Self>) {
         while !self.is_stopping() {
             let pause = self.options.sync_interval / STEPS;
-            let jitter = Duration::from_millis(self.env.random() % (pause.as_millis() as u64 / 2).max(1));
+            let jitter =
+                Duration::from_millis(self.env.random() % (pause.as_millis() as u64 / 2).max(1));
             let _ = timeout(pause + jitter, self.verified.rung.notified()).await;
             let mut away = BTreeSet::new();
             for (peer, partitions) in self.due() {
@@ -112,12 +122,19 @@ impl Node {
         let view = self.coordinator.view.load();
         let mut due = self.sync_pairs();
         due.retain(|pair| {
-            view.is_live(pair.peer) && (pair.age >= after || wanted.contains(&(pair.partition, pair.peer)))
+            view.is_live(pair.peer)
+                && (pair.age >= after || wanted.contains(&(pair.partition, pair.peer)))
         });
         due.sort_by_key(|pair| std::cmp::Reverse(pair.age));
         let mut batches: Vec<(NodeId, Vec<Partition>)> = Vec::new();
-        for Unverified { partition, peer, .. } in due {
-            match batches.iter_mut().find(|(with, some)| *with == peer && some.len() < AT_ONCE) {
+        for Unverified {
+            partition, peer, ..
+        } in due
+        {
+            match batches
+                .iter_mut()
+                .find(|(with, some)| *with == peer && some.len() < AT_ONCE)
+            {
                 Some((_, some)) => some.push(partition),
                 None => batches.push((peer, vec![partition])),
             }
@@ -127,7 +144,10 @@ impl Node {
 
     async fn compare(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
         self.verified.state.lock().running = Some((peer, partitions.len()));
-        let pulled = self.coordinator.sync_with(peer, partitions, Work::Repair).await;
+        let pulled = self
+            .coordinator
+            .sync_with(peer, partitions, Work::Repair)
+            .await;
         self.verified.state.lock().running = None;
         self.note_verified(peer, &pulled.partitions);
         if let Some(error) = &pulled.ended {
@@ -144,16 +164,30 @@ impl Node {
     /// Every pair of a partition of this node and another owner of it.
     pub fn sync_pairs(&self) -> Vec<Unverified> {
         let view = self.coordinator.view.load();
-        let mine = view.ring.partitions().iter().filter(|partition| view.owns(*partition));
-        let others = |partition| view.ring.owners(partition).iter().filter(|owner| **owner != self.me);
-        mine.flat_map(|partition| others(partition).map(move |peer| self.verified.of((partition, *peer)))).collect()
+        let mine = view
+            .ring
+            .partitions()
+            .iter()
+            .filter(|partition| view.owns(*partition));
+        let others = |partition| {
+            view.ring
+                .owners(partition)
+                .iter()
+                .filter(|owner| **owner != self.me)
+        };
+        mine.flat_map(|partition| {
+            others(partition).map(move |peer| self.verified.of((partition, *peer)))
+        })
+        .collect()
     }
 
     /// How comparing gets on.
     pub fn sync_status(&self) -> SyncStatus {
         let period = self.options.sync_interval;
         let (pairs, view) = (self.sync_pairs(), self.coordinator.view.load());
-        let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| pairs.max_by_key(|pair| pair.age).copied();
+        let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| {
+            pairs.max_by_key(|pair| pair.age).copied()
+        };
         let overdue = || pairs.iter().filter(|pair| pair.age > period * 2);
         let state = self.verified.state.lock();
         SyncStatus {
@@ -173,7 +207,11 @@ impl Node {
         let mut pairs = self.sync_pairs();
         pairs.retain(|pair| partition.is_none_or(|partition| partition == pair.partition));
         pairs.retain(|pair| peer.is_none_or(|peer| peer == pair.peer));
-        self.verified.state.lock().wanted.extend(pairs.iter().map(|pair| (pair.partition, pair.peer)));
+        self.verified
+            .state
+            .lock()
+            .wanted
+            .extend(pairs.iter().map(|pair| (pair.partition, pair.peer)));
         self.verified.rung.notify_one();
         pairs.len()
     }

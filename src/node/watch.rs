@@ -34,7 +34,11 @@ pub(super) struct Watch {
 
 impl Watch {
     pub fn new(patience: Duration) -> Arc<Watch> {
-        Arc::new(Watch { detector: Mutex::new(Detector::new(patience)), started: Instant::now(), rung: Notify::new() })
+        Arc::new(Watch {
+            detector: Mutex::new(Detector::new(patience)),
+            started: Instant::now(),
+            rung: Notify::new(),
+        })
     }
 
     /// Time since the node was made.
@@ -83,7 +87,10 @@ impl Waiting {
         match answer {
             // Pings may wait behind what is being moved: what arrives meanwhile is a sign of life as well.
             Ok(_) if self.began.elapsed() >= self.patience / 8 => {
-                self.watch.detector.lock().heard(self.peer, self.watch.now());
+                self.watch
+                    .detector
+                    .lock()
+                    .heard(self.peer, self.watch.now());
             }
             Ok(_) => {}
             Err(_) => self.watch.doubt(self.peer, Doubt::Unanswered),
@@ -124,11 +131,21 @@ impl Env for Watched {
         self.env.step_aside();
     }
 
-    fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Result<Response, CallError>> {
+    fn call(
+        &self,
+        to: NodeId,
+        request: &Request,
+    ) -> BoxFuture<'static, Result<Response, CallError>> {
         let call = self.env.call(to, request);
         let (watch, patience) = (self.watch.clone(), self.patience);
         Box::pin(async move {
-            let waiting = Waiting { watch, peer: to, began: Instant::now(), patience, answered: false };
+            let waiting = Waiting {
+                watch,
+                peer: to,
+                began: Instant::now(),
+                patience,
+                answered: false,
+            };
             let answer = call.await;
             waiting.ended(&answer);
             answer
@@ -145,7 +162,11 @@ impl Node {
                 self.env.spawn(Box::pin(self.clone().ping(peer)));
             }
             self.refresh(false);
-            let questionable = self.watch.detector.lock().questionable(&others, self.watch.now());
+            let questionable = self
+                .watch
+                .detector
+                .lock()
+                .questionable(&others, self.watch.now());
             for peer in questionable {
                 self.env.spawn(Box::pin(self.clone().probe_some(peer)));
             }
@@ -164,11 +185,24 @@ impl Node {
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let digest = self.digest();
         let outlook = Some(self.outlook());
-        let request = Request::Ping { digest, health: self.health(), sees_you: self.watch.is_live(peer), outlook };
+        let request = Request::Ping {
+            digest,
+            health: self.health(),
+            sees_you: self.watch.is_live(peer),
+            outlook,
+        };
         let asked_ms = self.env.now_ms();
         match timeout(self.options.failure_timeout, self.env.call(peer, &request)).await {
-            Ok(Ok(Response::Pong { digest: theirs, health, now_ms, outlook })) => {
-                self.watch.detector.lock().answered(peer, self.watch.now(), health);
+            Ok(Ok(Response::Pong {
+                digest: theirs,
+                health,
+                now_ms,
+                outlook,
+            })) => {
+                self.watch
+                    .detector
+                    .lock()
+                    .answered(peer, self.watch.now(), health);
                 self.note_outlook(peer, outlook, &theirs);
                 self.compare_clocks(peer, now_ms, asked_ms);
                 self.refresh(false);
@@ -186,32 +220,54 @@ impl Node {
     /// What this node sees.
     pub(super) fn outlook(&self) -> Outlook {
         let view = self.coordinator.view.load();
-        let misses = view.nodes.iter().filter(|(_, standing)| !standing.live || !standing.health.ready);
-        Outlook { uptime_ms: self.env.uptime_ms(), misses: misses.map(|(id, _)| *id).collect() }
+        let misses = view
+            .nodes
+            .iter()
+            .filter(|(_, standing)| !standing.live || !standing.health.ready);
+        Outlook {
+            uptime_ms: self.env.uptime_ms(),
+            misses: misses.map(|(id, _)| *id).collect(),
+        }
     }
 
     /// A peer says what it sees, and of which members it knows.
     pub(super) fn note_outlook(&self, peer: NodeId, outlook: Option<Outlook>, theirs: &Digest) {
-        let Some(Outlook { uptime_ms, misses }) = outlook else { return };
-        self.coordinator.uptimes.note(peer, uptime_ms, self.env.uptime_ms());
+        let Some(Outlook { uptime_ms, misses }) = outlook else {
+            return;
+        };
+        self.coordinator
+            .uptimes
+            .note(peer, uptime_ms, self.env.uptime_ms());
         // Whom it has not heard of it does not miss.
         let misses = (theirs.members == self.digest().members).then_some(misses);
-        self.watch.detector.lock().looked(peer, self.watch.now(), misses);
+        self.watch
+            .detector
+            .lock()
+            .looked(peer, self.watch.now(), misses);
     }
 
     /// A peer's clock showed `theirs_ms` at some moment since `asked_ms`: by how much it is ahead is known as far as that was
     /// long. One that is too far off is worth a line, once: its stamps are rejected, or it rejects ours.
     fn compare_clocks(&self, peer: NodeId, theirs_ms: u64, asked_ms: u64) {
-        let ahead_of = |here_ms: u64| theirs_ms.cast_signed().saturating_sub(here_ms.cast_signed());
+        let ahead_of = |here_ms: u64| {
+            theirs_ms
+                .cast_signed()
+                .saturating_sub(here_ms.cast_signed())
+        };
         let possible = [ahead_of(self.env.now_ms()), ahead_of(asked_ms)];
         let mut detector = self.watch.detector.lock();
         let known = detector.ahead_ms(peer);
         // The nearest to what was known that is possible.
-        let ahead_ms = known.unwrap_or(0).max(possible[0].min(possible[1])).min(possible[0].max(possible[1]));
+        let ahead_ms = known
+            .unwrap_or(0)
+            .max(possible[0].min(possible[1]))
+            .min(possible[0].max(possible[1]));
         let before = detector.compared(peer, ahead_ms);
         drop(detector);
         let limit = self.options.max_skew.as_millis() as u64;
-        if ahead_ms.unsigned_abs() > limit && before.is_none_or(|before| before.unsigned_abs() <= limit) {
+        if ahead_ms.unsigned_abs() > limit
+            && before.is_none_or(|before| before.unsigned_abs() <= limit)
+        {
             let name = self.name_of(peer);
             tracing::warn!(
                 "The clock of node {name} ({peer}) is off by {:+.1} s from this one's",
@@ -223,7 +279,10 @@ impl Node {
     /// Tells a peer what this node knows of the members, and learns what it knows. Whether it has heard.
     pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
         let call = self.env.call(peer, &Request::Members(self.membership()));
-        let Ok(Ok(Response::Members(theirs))) = timeout(self.options.peer_timeout, call).await else { return false };
+        let Ok(Ok(Response::Members(theirs))) = timeout(self.options.peer_timeout, call).await
+        else {
+            return false;
+        };
         self.learn(&theirs);
         true
     }
@@ -233,7 +292,9 @@ impl Node {
         let mut disputed = self.disputed.lock();
         if disputes && disputed.insert(peer) {
             let name = self.name_of(peer);
-            tracing::warn!("Node {name} ({peer}) knows the same members and has made another layout of them");
+            tracing::warn!(
+                "Node {name} ({peer}) knows the same members and has made another layout of them"
+            );
         }
         if !disputes {
             disputed.remove(&peer);
@@ -242,7 +303,8 @@ impl Node {
 
     /// Asks a few others when they last heard of a member that is silent. What they say is for people.
     async fn probe_some(self: Arc<Self>, about: NodeId) {
-        self.probe(about, u64::MAX, self.some_live(about, WITNESSES)).await;
+        self.probe(about, u64::MAX, self.some_live(about, WITNESSES))
+            .await;
     }
 
     /// Whether any of those who are live here reaches a member, or it reaches this node: in a life no later than `life`.
@@ -252,7 +314,12 @@ impl Node {
             return true;
         }
         // It reached this node a moment ago, and may have ended since: one that lives asks again before that is forgotten.
-        while self.watch.detector.lock().has_asked(about, self.watch.now()) {
+        while self
+            .watch
+            .detector
+            .lock()
+            .has_asked(about, self.watch.now())
+        {
             if self.watch.detector.lock().has_asked_since(about, began) {
                 return true;
             }
@@ -264,10 +331,18 @@ impl Node {
     /// Asks `witnesses` when they last heard of a member; says whether one of them reaches it.
     async fn probe(&self, about: NodeId, life: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
-            let call = self.env.call(witness, &Request::Probe { node: about, life });
-            let Ok(Ok(Response::Heard(ago))) = timeout(self.options.peer_timeout, call).await else { return false };
+            let call = self
+                .env
+                .call(witness, &Request::Probe { node: about, life });
+            let Ok(Ok(Response::Heard(ago))) = timeout(self.options.peer_timeout, call).await
+            else {
+                return false;
+            };
             let ago = ago.map(Duration::from_millis);
-            self.watch.detector.lock().testified(about, witness, self.watch.now(), ago);
+            self.watch
+                .detector
+                .lock()
+                .testified(about, witness, self.watch.now(), ago);
             ago.is_some_and(|ago| ago <= self.options.failure_timeout)
         });
         join_all(asked).await.into_iter().any(|reached| reached)
@@ -276,19 +351,32 @@ impl Node {
     /// How many milliseconds ago a member answered this node; none if it did not, is known to be away, or lives on in a
     /// later life than the one that is meant.
     pub(super) fn heard_ago(&self, about: NodeId, life: u64) -> Option<u64> {
-        if self.membership.lock().members.get(&about).is_some_and(|member| member.incarnation > life) {
+        if self
+            .membership
+            .lock()
+            .members
+            .get(&about)
+            .is_some_and(|member| member.incarnation > life)
+        {
             return None;
         }
         if about == self.me {
             return Some(0);
         }
-        self.watch.detector.lock().silence(about, self.watch.now()).map(|silence| silence.as_millis() as u64)
+        self.watch
+            .detector
+            .lock()
+            .silence(about, self.watch.now())
+            .map(|silence| silence.as_millis() as u64)
     }
 
     /// What is believed of each other member, and why.
     pub fn opinions(&self) -> Vec<(NodeId, Opinion)> {
         let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others().into_iter().map(|id| (id, detector.opinion(id, now))).collect()
+        self.others()
+            .into_iter()
+            .map(|id| (id, detector.opinion(id, now)))
+            .collect()
     }
 
     /// Members that know the same members as this node and have another layout.
@@ -305,7 +393,9 @@ impl Node {
     pub fn is_known_to_all(&self) -> bool {
         let view = self.coordinator.view.load();
         let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others().into_iter().all(|id| !view.is_live(id) || detector.has_asked(id, now))
+        self.others()
+            .into_iter()
+            .all(|id| !view.is_live(id) || detector.has_asked(id, now))
     }
 
     /// A link to `peer` was made: it is there. How it is, it says when it answers.
@@ -333,12 +423,22 @@ impl Node {
 
     /// All other members.
     pub(super) fn others(&self) -> Vec<NodeId> {
-        self.coordinator.view.load().nodes.keys().copied().filter(|id| *id != self.me).collect()
+        self.coordinator
+            .view
+            .load()
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| *id != self.me)
+            .collect()
     }
 
     pub(super) fn others_live(&self, but: NodeId) -> Vec<NodeId> {
         let view = self.coordinator.view.load();
-        self.others().into_iter().filter(|id| *id != but && view.is_live(*id)).collect()
+        self.others()
+            .into_iter()
+            .filter(|id| *id != but && view.is_live(*id))
+            .collect()
     }
 
     /// The same, but no more than so many, whichever chance has it.
@@ -351,6 +451,12 @@ impl Node {
     }
 
     fn name_of(&self, id: NodeId) -> String {
-        self.coordinator.view.load().nodes.get(&id).map(|standing| standing.member.name.clone()).unwrap_or_default()
+        self.coordinator
+            .view
+            .load()
+            .nodes
+            .get(&id)
+            .map(|standing| standing.member.name.clone())
+            .unwrap_or_default()
     }
 }

@@ -49,7 +49,13 @@ mod tests {
     #[test]
     fn what_is_awaited_arrives_as_it_was_sent() {
         for kind in [None, Some(Kind::List)] {
-            let awaited = Awaited { waiter: 7, db: Db(3), keys: vec!["a".into(), "".into()], kind, again: true };
+            let awaited = Awaited {
+                waiter: 7,
+                db: Db(3),
+                keys: vec!["a".into(), "".into()],
+                kind,
+                again: true,
+            };
             let mut wire = BytesMut::new();
             awaited.put(&mut wire);
             assert_eq!(Awaited::read(&mut Reader::new(wire.freeze())), Ok(awaited));

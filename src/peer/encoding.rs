@@ -8,8 +8,9 @@ use super::export::FeedStep;
 use super::message::{Request, Response};
 use super::news::{put_listening, put_news, read_listening, read_news};
 use super::parts::{
-    put_all, put_delta, put_option, put_quorum, put_snapshot, put_term, put_terms, read_all, read_claim, read_delta,
-    read_kind, read_option, read_quorum, read_shape, read_snapshot, read_term,
+    put_all, put_delta, put_option, put_quorum, put_snapshot, put_term, put_terms, read_all,
+    read_claim, read_delta, read_kind, read_option, read_quorum, read_shape, read_snapshot,
+    read_term,
 };
 use super::scripts::{put_notice, put_will, read_notice, read_will};
 use super::stretches::{put_described, put_found, put_held, read_described, read_found, read_held};
@@ -29,12 +30,20 @@ impl Request {
     /// Appends number and content, for a peer that can do `features`.
     pub fn put(&self, features: u64, out: &mut BytesMut) {
         match self {
-            Request::Ping { digest, health, sees_you, outlook } => {
+            Request::Ping {
+                digest,
+                health,
+                sees_you,
+                outlook,
+            } => {
                 out.put_u8(1);
                 digest.put(out);
                 health.put(out);
                 out.put_u8((*sees_you).into());
-                outlook.iter().filter(|_| features & OUTLOOKS != 0).for_each(|outlook| outlook.put(out));
+                outlook
+                    .iter()
+                    .filter(|_| features & OUTLOOKS != 0)
+                    .for_each(|outlook| outlook.put(out));
             }
             Request::Members(members) => {
                 out.put_u8(2);
@@ -48,7 +57,14 @@ impl Request {
                 out.put_u8(41);
                 out.put_u64(*number);
             }
-            Request::Execute { hops, db, quorum, args, errand, until_ms } => {
+            Request::Execute {
+                hops,
+                db,
+                quorum,
+                args,
+                errand,
+                until_ms,
+            } => {
                 let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
                 out.put_u8(if until_ms.is_some() { 43 } else { 3 });
                 until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
@@ -58,7 +74,12 @@ impl Request {
                 put_all(out, args, |out, arg| put_bytes(out, arg));
                 put_errand(*errand, features, out);
             }
-            Request::Apply { delta, term, conditional, exact } => {
+            Request::Apply {
+                delta,
+                term,
+                conditional,
+                exact,
+            } => {
                 let exact = *exact && features & OUTLOOKS != 0;
                 out.put_u8(4);
                 put_option(out, term.as_ref(), put_term);
@@ -84,7 +105,12 @@ impl Request {
                 put_region(*region, out);
                 put_bytes(out, branches);
             }
-            Request::LeafRows { region, leaves, from, settling } => {
+            Request::LeafRows {
+                region,
+                leaves,
+                from,
+                settling,
+            } => {
                 out.put_u8(9);
                 put_region(*region, out);
                 put_all(out, leaves, |out, LeafHashes { leaf, hashes }| {
@@ -94,14 +120,24 @@ impl Request {
                 put_bytes(out, from);
                 out.put_u8((*settling).into());
             }
-            Request::Compare { region, stretches, settling, names_end } => {
+            Request::Compare {
+                region,
+                stretches,
+                settling,
+                names_end,
+            } => {
                 out.put_u8(40);
                 put_region(*region, out);
                 put_described(out, stretches);
                 let names_end = *names_end && features & NAMED_ENDS != 0;
                 out.put_u8(u8::from(*settling) | u8::from(names_end) << 1);
             }
-            Request::Held { region, leaves, from, due } => {
+            Request::Held {
+                region,
+                leaves,
+                from,
+                due,
+            } => {
                 out.put_u8(45);
                 put_region(*region, out);
                 let leaves: Vec<u16> = leaves.iter().copied().collect();
@@ -109,7 +145,11 @@ impl Request {
                 put_bytes(out, from);
                 due.put(out);
             }
-            Request::Backup { name, number, place } => {
+            Request::Backup {
+                name,
+                number,
+                place,
+            } => {
                 out.put_u8(47);
                 put_bytes(out, name.as_bytes());
                 out.put_u32(*number);
@@ -119,7 +159,12 @@ impl Request {
                 out.put_u8(10);
                 put_region(*region, out);
             }
-            Request::Scan { region, from, count, of } => {
+            Request::Scan {
+                region,
+                from,
+                count,
+                of,
+            } => {
                 out.put_u8(11);
                 put_region(*region, out);
                 out.put_u64(*from);
@@ -136,13 +181,21 @@ impl Request {
                 until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
                 put_all(out, regions, |out, region| put_region(*region, out));
             }
-            Request::Has { region, dot, synced } => {
+            Request::Has {
+                region,
+                dot,
+                synced,
+            } => {
                 out.put_u8(14);
                 put_region(*region, out);
                 dot.put(out);
                 out.put_u8((*synced).into());
             }
-            Request::Keep { owner, delta, conditional } => {
+            Request::Keep {
+                owner,
+                delta,
+                conditional,
+            } => {
                 out.put_u8(15);
                 out.put_u64(owner.0);
                 out.put_u8((*conditional).into());
@@ -231,17 +284,35 @@ impl Request {
             4 => {
                 let (term, how) = (read_option(reader, read_term)?, reader.u8()?);
                 let (conditional, exact) = (how & 1 != 0, how & 2 != 0);
-                Request::Apply { delta: read_delta(reader)?, term, conditional, exact }
+                Request::Apply {
+                    delta: read_delta(reader)?,
+                    term,
+                    conditional,
+                    exact,
+                }
             }
-            46 => Request::Written { region: read_region(reader)?, dots: read_dots(reader)? },
-            5 => Request::Row { region: read_region(reader)?, row: reader.bytes()?, dots: read_dots(reader)? },
+            46 => Request::Written {
+                region: read_region(reader)?,
+                dots: read_dots(reader)?,
+            },
+            5 => Request::Row {
+                region: read_region(reader)?,
+                row: reader.bytes()?,
+                dots: read_dots(reader)?,
+            },
             6 => Request::Roots(read_all(reader, |reader| reader.u16().map(Partition))?),
             7 => Request::Snapshot(read_region(reader)?),
-            8 => Request::Leaves { region: read_region(reader)?, branches: reader.bytes()?.to_vec() },
+            8 => Request::Leaves {
+                region: read_region(reader)?,
+                branches: reader.bytes()?.to_vec(),
+            },
             9 => Request::LeafRows {
                 region: read_region(reader)?,
                 leaves: read_all(reader, |reader| {
-                    Ok(LeafHashes { leaf: reader.u16()?, hashes: read_all(reader, Reader::u128)? })
+                    Ok(LeafHashes {
+                        leaf: reader.u16()?,
+                        hashes: read_all(reader, Reader::u128)?,
+                    })
                 })?,
                 from: reader.bytes()?,
                 settling: reader.u8()? != 0,
@@ -252,20 +323,31 @@ impl Request {
                 from: reader.bytes()?,
                 due: Clock::read(reader)?,
             },
-            47 => Request::Backup { name: reader.text()?, number: reader.u32()?, place: read_place(reader)? },
+            47 => Request::Backup {
+                name: reader.text()?,
+                number: reader.u32()?,
+                place: read_place(reader)?,
+            },
             10 => Request::Incarnation(read_region(reader)?),
             11 => Request::Scan {
                 region: read_region(reader)?,
                 from: reader.u64()?,
                 count: reader.u32()?,
-                of: Some(reader.u8()?).filter(|kind| *kind != u8::MAX).map(read_kind).transpose()?,
+                of: Some(reader.u8()?)
+                    .filter(|kind| *kind != u8::MAX)
+                    .map(read_kind)
+                    .transpose()?,
             },
             12 => Request::Tally(read_all(reader, read_region)?),
             number @ (13 | 44) => Request::Clear {
                 until_ms: (number == 44).then(|| reader.u64()).transpose()?,
                 regions: read_all(reader, read_region)?,
             },
-            14 => Request::Has { region: read_region(reader)?, dot: Dot::read(reader)?, synced: reader.u8()? != 0 },
+            14 => Request::Has {
+                region: read_region(reader)?,
+                dot: Dot::read(reader)?,
+                synced: reader.u8()? != 0,
+            },
             15 => Request::Keep {
                 owner: NodeId(reader.u64()?),
                 conditional: reader.u8()? != 0,
@@ -273,14 +355,21 @@ impl Request {
             },
             16 => Request::Claim(read_all(reader, read_claim)?),
             17 => Request::Pull(read_region(reader)?),
-            18 => Request::Probe { node: NodeId(reader.u64()?), life: reader.u64()? },
+            18 => Request::Probe {
+                node: NodeId(reader.u64()?),
+                life: reader.u64()?,
+            },
             32 => Request::Publish(read_news(reader)?),
             33 => Request::Listening(read_listening(reader)?),
             38 => Request::Scripts(read_notice(reader)?),
-            48 => {
-                Request::Users { records: read_all(reader, Record::read)?, digest: read_option(reader, Reader::u128)? }
-            }
-            49 => Request::Feed { number: reader.u64()?, step: FeedStep::read(reader)? },
+            48 => Request::Users {
+                records: read_all(reader, Record::read)?,
+                digest: read_option(reader, Reader::u128)?,
+            },
+            49 => Request::Feed {
+                number: reader.u64()?,
+                step: FeedStep::read(reader)?,
+            },
             39 => Request::Describe,
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),
@@ -289,12 +378,22 @@ impl Request {
             41 => Request::Errand(reader.u64()?),
             42 => Request::Will(read_will(reader)?),
             40 => {
-                let (region, stretches, how) = (read_region(reader)?, read_described(reader)?, reader.u8()?);
-                Request::Compare { region, stretches, settling: how & 1 != 0, names_end: how & 2 != 0 }
+                let (region, stretches, how) =
+                    (read_region(reader)?, read_described(reader)?, reader.u8()?);
+                Request::Compare {
+                    region,
+                    stretches,
+                    settling: how & 1 != 0,
+                    names_end: how & 2 != 0,
+                }
             }
             _ => return Err(DecodeError::Unknown("request")),
         };
-        if reader.remaining() == 0 { Ok(request) } else { Err(DecodeError::Trailing) }
+        if reader.remaining() == 0 {
+            Ok(request)
+        } else {
+            Err(DecodeError::Trailing)
+        }
     }
 }
 
@@ -302,7 +401,12 @@ impl Response {
     /// Appends number and content.
     pub fn put(&self, out: &mut BytesMut) {
         match self {
-            Response::Pong { digest, health, now_ms, outlook } => {
+            Response::Pong {
+                digest,
+                health,
+                now_ms,
+                outlook,
+            } => {
                 out.put_u8(1);
                 digest.put(out);
                 health.put(out);
@@ -350,7 +454,12 @@ impl Response {
                 out.put_u8(9);
                 put_all(out, hashes, |out, hash| out.put_u128(*hash));
             }
-            Response::LeafRows(Difference { rows, lacking, next, incarnation }) => {
+            Response::LeafRows(Difference {
+                rows,
+                lacking,
+                next,
+                incarnation,
+            }) => {
                 out.put_u8(10);
                 put_all(out, rows, |out, (row, cell)| {
                     put_bytes(out, row);
@@ -453,19 +562,34 @@ impl Response {
             },
             2 => Response::Members(Membership::read(reader)?),
             3 => {
-                let wrote = read_option(reader, |reader| Ok((read_region(reader)?, Dot::read(reader)?)))?;
-                Response::Reply { reply: Reply::read(reader)?, wrote }
+                let wrote = read_option(reader, |reader| {
+                    Ok((read_region(reader)?, Dot::read(reader)?))
+                })?;
+                Response::Reply {
+                    reply: Reply::read(reader)?,
+                    wrote,
+                }
             }
             4 => Response::Done,
-            26 => Response::Users { records: read_all(reader, Record::read)?, digest: reader.u128()? },
+            26 => Response::Users {
+                records: read_all(reader, Record::read)?,
+                digest: reader.u128()?,
+            },
             5 => Response::Refused(reader.text()?),
             6 => {
-                let (change, unseen, digest) = (RowChange::read(reader)?, read_dots(reader)?, reader.u128()?);
-                Response::Row(RowAnswer { change, unseen, digest })
+                let (change, unseen, digest) =
+                    (RowChange::read(reader)?, read_dots(reader)?, reader.u128()?);
+                Response::Row(RowAnswer {
+                    change,
+                    unseen,
+                    digest,
+                })
             }
             7 => Response::Roots {
                 counted: reader.u8()? != 0,
-                regions: read_all(reader, |reader| Ok((read_region(reader)?, reader.u128()?, reader.u64()?)))?,
+                regions: read_all(reader, |reader| {
+                    Ok((read_region(reader)?, reader.u128()?, reader.u64()?))
+                })?,
             },
             8 => Response::Snapshot(read_snapshot(reader)?),
             9 => Response::Leaves(read_all(reader, Reader::u128)?),
@@ -476,7 +600,9 @@ impl Response {
                 incarnation: reader.u64()?,
             }),
             24 => Response::Held(read_held(reader)?),
-            25 => Response::Backup(read_option(reader, |reader| Ok((reader.bytes()?, read_place(reader)?)))?),
+            25 => Response::Backup(read_option(reader, |reader| {
+                Ok((reader.bytes()?, read_place(reader)?))
+            })?),
             11 => Response::Number(reader.u64()?),
             12 => Response::Keys {
                 keys: read_all(reader, |reader| Ok((reader.u64()?, reader.bytes()?)))?,
@@ -494,12 +620,21 @@ impl Response {
             16 => Response::Conflict,
             17 => Response::Terms(read_all(reader, read_claim)?),
             18 => Response::Heard(read_option(reader, Reader::u64)?),
-            19 => Response::Long { shape: read_shape(reader)?, number: reader.u64()? },
-            20 => Response::Part { left: reader.u64()?, items: reader.bytes()? },
+            19 => Response::Long {
+                shape: read_shape(reader)?,
+                number: reader.u64()?,
+            },
+            20 => Response::Part {
+                left: reader.u64()?,
+                items: reader.bytes()?,
+            },
             21 => Response::Compared(read_found(reader)?),
             23 => {
                 let mut found = read_found(reader)?;
-                let reached = found.reached.as_mut().ok_or(DecodeError::Invalid("end of a page"))?;
+                let reached = found
+                    .reached
+                    .as_mut()
+                    .ok_or(DecodeError::Invalid("end of a page"))?;
                 reached.stretch = Some(reader.u32()?);
                 Response::Compared(found)
             }
@@ -508,7 +643,11 @@ impl Response {
             })?),
             _ => return Err(DecodeError::Unknown("response")),
         };
-        if reader.remaining() == 0 { Ok(response) } else { Err(DecodeError::Trailing) }
+        if reader.remaining() == 0 {
+            Ok(response)
+        } else {
+            Err(DecodeError::Trailing)
+        }
     }
 }
 
@@ -518,12 +657,19 @@ fn put_place(out: &mut BytesMut, place: &Place) {
 }
 
 fn read_place(reader: &mut Reader) -> Decoded<Place> {
-    Ok(Place { at: reader.u64()?, frames: reader.u64()? })
+    Ok(Place {
+        at: reader.u64()?,
+        frames: reader.u64()?,
+    })
 }
 
 /// Comes last in its message, if at all.
 fn read_outlook(reader: &mut Reader) -> Decoded<Option<Outlook>> {
-    if reader.remaining() == 0 { Ok(None) } else { Outlook::read(reader).map(Some) }
+    if reader.remaining() == 0 {
+        Ok(None)
+    } else {
+        Outlook::read(reader).map(Some)
+    }
 }
 
 #[cfg(test)]
@@ -535,11 +681,31 @@ mod tests {
     fn a_quorum_arrives_as_it_was_sent() {
         for strict in [None, Some(false), Some(true)] {
             for (read, write, report) in [(None, Some(2), true), (Some(3), None, false)] {
-                let quorum = Quorum { read, write, zones: read, strict, report, trace: !report, insists: false };
+                let quorum = Quorum {
+                    read,
+                    write,
+                    zones: read,
+                    strict,
+                    report,
+                    trace: !report,
+                    insists: false,
+                };
                 let mut wire = BytesMut::new();
-                Request::Execute { hops: 2, db: Db(3), quorum, args: vec!["get".into()], errand: None, until_ms: None }
-                    .put(0, &mut wire);
-                let Ok(Request::Execute { hops: 2, quorum: read, .. }) = Request::read(wire.freeze()) else {
+                Request::Execute {
+                    hops: 2,
+                    db: Db(3),
+                    quorum,
+                    args: vec!["get".into()],
+                    errand: None,
+                    until_ms: None,
+                }
+                .put(0, &mut wire);
+                let Ok(Request::Execute {
+                    hops: 2,
+                    quorum: read,
+                    ..
+                }) = Request::read(wire.freeze())
+                else {
                     panic!("a command")
                 };
                 assert_eq!(read, quorum);
@@ -549,11 +715,19 @@ mod tests {
 
     #[test]
     fn a_tally_arrives_as_it_was_sent_and_not_cut_short() {
-        let tally = Tally { keys: 1, expiring: 2, voids: 3, siblings: 4, next_deadline: 5 };
+        let tally = Tally {
+            keys: 1,
+            expiring: 2,
+            voids: 3,
+            siblings: 4,
+            next_deadline: 5,
+        };
         let mut wire = BytesMut::new();
         Response::Tally(tally).put(&mut wire);
         let wire = wire.freeze();
-        let Ok(Response::Tally(read)) = Response::read(wire.clone()) else { panic!("a tally") };
+        let Ok(Response::Tally(read)) = Response::read(wire.clone()) else {
+            panic!("a tally")
+        };
         assert_eq!(read, tally);
         assert!(Response::read(wire.slice(..wire.len() - 1)).is_err());
     }

@@ -25,7 +25,10 @@ pub(super) fn put_errand(errand: Option<Errand>, features: u64, out: &mut BytesM
 pub(super) fn read_errand(reader: &mut Reader) -> Decoded<Option<Errand>> {
     match reader.remaining() {
         0 => Ok(None),
-        _ => Ok(Some(Errand { number: reader.u64()?, again: reader.u8()? != 0 })),
+        _ => Ok(Some(Errand {
+            number: reader.u64()?,
+            again: reader.u8()? != 0,
+        })),
     }
 }
 
@@ -49,14 +52,48 @@ mod tests {
 
     #[test]
     fn an_errand_and_its_reply_reach_programs_that_know_of_them_and_do_not_disturb_others() {
-        let (errand, args) = (Some(Errand { number: 7, again: true }), vec![Bytes::from("GET")]);
-        let execute = Request::Execute { hops: 1, db: Db(0), quorum: Quorum::default(), args, errand, until_ms: None };
-        let answered = Some(Box::new(Answered { errand: 7, reply: "+OK".into() }));
-        let delta = Delta { answered: answered.clone(), ..Delta::new(Region { db: Db(0), partition: Partition(1) }) };
-        let apply = Request::Apply { delta, term: None, conditional: false, exact: false };
-        for (features, errand, answered) in [(FEATURES, errand, answered), (FEATURES & !ERRANDS, None, None)] {
-            assert!(matches!(sent(&execute, features), Request::Execute { errand: read, .. } if read == errand));
-            assert!(matches!(sent(&apply, features), Request::Apply { delta, .. } if delta.answered == answered));
+        let (errand, args) = (
+            Some(Errand {
+                number: 7,
+                again: true,
+            }),
+            vec![Bytes::from("GET")],
+        );
+        let execute = Request::Execute {
+            hops: 1,
+            db: Db(0),
+            quorum: Quorum::default(),
+            args,
+            errand,
+            until_ms: None,
+        };
+        let answered = Some(Box::new(Answered {
+            errand: 7,
+            reply: "+OK".into(),
+        }));
+        let delta = Delta {
+            answered: answered.clone(),
+            ..Delta::new(Region {
+                db: Db(0),
+                partition: Partition(1),
+            })
+        };
+        let apply = Request::Apply {
+            delta,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
+        for (features, errand, answered) in [
+            (FEATURES, errand, answered),
+            (FEATURES & !ERRANDS, None, None),
+        ] {
+            assert!(
+                matches!(sent(&execute, features), Request::Execute { errand: read, .. } if read == errand)
+            );
+            assert!(
+                matches!(sent(&apply, features), Request::Apply { delta, .. } if delta.answered == answered)
+            );
         }
     }
 }

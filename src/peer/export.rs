@@ -44,10 +44,19 @@ pub enum FeedStep {
 impl FeedStep {
     pub(super) fn put(&self, out: &mut BytesMut) {
         match self {
-            FeedStep::Open(FeedPlan { partitions, version, snapshot, changes }) => {
+            FeedStep::Open(FeedPlan {
+                partitions,
+                version,
+                snapshot,
+                changes,
+            }) => {
                 out.put_u8(0);
                 put_all(out, partitions, |out, partition| out.put_u16(partition.0));
-                out.put_slice(&[version.map_or(0, |version| version as u8), u8::from(*snapshot), u8::from(*changes)]);
+                out.put_slice(&[
+                    version.map_or(0, |version| version as u8),
+                    u8::from(*snapshot),
+                    u8::from(*changes),
+                ]);
             }
             FeedStep::Hold => out.put_u8(1),
             FeedStep::Cut => out.put_u8(2),
@@ -65,7 +74,10 @@ impl FeedStep {
                 partitions: read_all(reader, |reader| reader.u16().map(Partition))?,
                 version: match reader.u8()? {
                     0 => None,
-                    number => Some(Version::from_number(number.into()).ok_or(DecodeError::Invalid("RDB version"))?),
+                    number => Some(
+                        Version::from_number(number.into())
+                            .ok_or(DecodeError::Invalid("RDB version"))?,
+                    ),
                 },
                 snapshot: reader.u8()? != 0,
                 changes: reader.u8()? != 0,

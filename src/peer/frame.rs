@@ -36,7 +36,9 @@ pub fn put_frame(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut))
 /// # Errors
 /// A length over the limit or a wrong checksum: the link is to be closed, since nothing after it can be trusted.
 pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, DecodeError> {
-    let Some(header) = buffer.get(..HEADER) else { return Ok(None) };
+    let Some(header) = buffer.get(..HEADER) else {
+        return Ok(None);
+    };
     let len = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
     let checked = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
     if len > MAX_FRAME_BYTES {
@@ -94,7 +96,10 @@ mod tests {
     #[test]
     fn a_length_over_the_limit_is_refused_before_it_is_allocated() {
         let mut wire = BytesMut::from(&[0xff; 16][..]);
-        assert_eq!(take_frame(&mut wire), Err(DecodeError::Invalid("frame length")));
+        assert_eq!(
+            take_frame(&mut wire),
+            Err(DecodeError::Invalid("frame length"))
+        );
         assert!(wire.capacity() < 1024);
     }
 }

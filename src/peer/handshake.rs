@@ -102,7 +102,13 @@ impl LinkSecret {
     }
 
     /// Whether a proof is right; takes as long whatever is wrong with it.
-    pub fn accepts(&self, proof: &Proof, side: Side, hello: &[u8], nonce: &[u8; NONCE_BYTES]) -> bool {
+    pub fn accepts(
+        &self,
+        proof: &Proof,
+        side: Side,
+        hello: &[u8],
+        nonce: &[u8; NONCE_BYTES],
+    ) -> bool {
         blake3::Hash::from_bytes(*proof) == blake3::Hash::from_bytes(self.proof(side, hello, nonce))
     }
 }
@@ -172,20 +178,37 @@ impl Step {
                 let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
                 let (member, seeks) = Member::read_with(reader)?;
                 let seeks = String::from_utf8_lossy(&seeks).into_owned();
-                Step::Hello(Hello { version, cluster_name, cluster, member, seeks, nonce: array(reader)? })
+                Step::Hello(Hello {
+                    version,
+                    cluster_name,
+                    cluster,
+                    member,
+                    seeks,
+                    nonce: array(reader)?,
+                })
             }
-            2 => Step::Challenge { nonce: array(reader)?, proof: array(reader)? },
+            2 => Step::Challenge {
+                nonce: array(reader)?,
+                proof: array(reader)?,
+            },
             3 => Step::Proof(array(reader)?),
             4 => {
                 let former = reader.varint()?.checked_sub(1);
-                Step::Welcome { former, membership: Membership::read(reader)? }
+                Step::Welcome {
+                    former,
+                    membership: Membership::read(reader)?,
+                }
             }
             5 => Step::Refused(reader.text()?),
             6 => Step::Dismissed(reader.text()?),
             7 => Step::User(Record::read(reader)?),
             _ => return Err(DecodeError::Unknown("handshake step")),
         };
-        if reader.remaining() == 0 { Ok(step) } else { Err(DecodeError::Trailing) }
+        if reader.remaining() == 0 {
+            Ok(step)
+        } else {
+            Err(DecodeError::Trailing)
+        }
     }
 }
 
@@ -193,20 +216,30 @@ impl Hello {
     /// Why an acceptor of this version, name and cluster turns the dialler away, if it does.
     pub fn objection(&self, cluster_name: &str, cluster: ClusterId) -> Option<String> {
         if self.version.abs_diff(VERSION) > 1 {
-            return Some(format!("protocol version {} is neither {VERSION} nor next to it", self.version));
+            return Some(format!(
+                "protocol version {} is neither {VERSION} nor next to it",
+                self.version
+            ));
         }
         if self.cluster_name != cluster_name {
-            return Some(format!("this is cluster '{cluster_name}', not '{}'", self.cluster_name));
+            return Some(format!(
+                "this is cluster '{cluster_name}', not '{}'",
+                self.cluster_name
+            ));
         }
         match self.cluster {
-            Some(theirs) if theirs != cluster => Some(format!("cluster id {theirs} is not {cluster}{ELSEWHERE}")),
+            Some(theirs) if theirs != cluster => {
+                Some(format!("cluster id {theirs} is not {cluster}{ELSEWHERE}"))
+            }
             _ => None,
         }
     }
 
     /// Whether a member of another cluster, of the same name, expects the node called `name` here.
     pub fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
-        self.cluster.is_some_and(|theirs| theirs != cluster) && self.cluster_name == cluster_name && self.seeks == name
+        self.cluster.is_some_and(|theirs| theirs != cluster)
+            && self.cluster_name == cluster_name
+            && self.seeks == name
     }
 }
 
@@ -240,7 +273,14 @@ mod tests {
         };
         let cluster = Some(ClusterId(9));
         let (cluster_name, seeks) = ("c".into(), "b".into());
-        Hello { version: VERSION, cluster_name, cluster, member, seeks, nonce: [3; NONCE_BYTES] }
+        Hello {
+            version: VERSION,
+            cluster_name,
+            cluster,
+            member,
+            seeks,
+            nonce: [3; NONCE_BYTES],
+        }
     }
 
     fn membership() -> Membership {
@@ -260,13 +300,25 @@ mod tests {
     fn steps_survive_their_encoding() {
         for step in [
             Step::Hello(hello()),
-            Step::Hello(Hello { seeks: String::new(), ..hello() }),
-            Step::Challenge { nonce: [1; 16], proof: [2; 32] },
+            Step::Hello(Hello {
+                seeks: String::new(),
+                ..hello()
+            }),
+            Step::Challenge {
+                nonce: [1; 16],
+                proof: [2; 32],
+            },
             Step::Proof([5; 32]),
             Step::Refused("no".into()),
             Step::Dismissed("gone".into()),
-            Step::Welcome { membership: membership(), former: None },
-            Step::Welcome { membership: membership(), former: Some(0) },
+            Step::Welcome {
+                membership: membership(),
+                former: None,
+            },
+            Step::Welcome {
+                membership: membership(),
+                former: Some(0),
+            },
         ] {
             let mut out = BytesMut::new();
             step.put(&mut out);
@@ -295,13 +347,23 @@ mod tests {
     #[test]
     fn a_member_of_another_cluster_claims_whom_it_expects() {
         assert!(hello().claims("c", ClusterId(8), "b"));
-        assert!(!hello().claims("c", ClusterId(9), "b"), "it is this very cluster");
+        assert!(
+            !hello().claims("c", ClusterId(9), "b"),
+            "it is this very cluster"
+        );
         assert!(!hello().claims("d", ClusterId(8), "b") && !hello().claims("c", ClusterId(8), "a"));
     }
 
     #[test]
     fn neighbouring_versions_understand_each_other_and_others_do_not() {
-        let objects = |version| Hello { version, ..hello() }.objection("c", ClusterId(9)).is_some();
-        assert_eq!([VERSION - 2, VERSION - 1, VERSION + 1, VERSION + 2].map(objects), [true, false, false, true]);
+        let objects = |version| {
+            Hello { version, ..hello() }
+                .objection("c", ClusterId(9))
+                .is_some()
+        };
+        assert_eq!(
+            [VERSION - 2, VERSION - 1, VERSION + 1, VERSION + 2].map(objects),
+            [true, false, false, true]
+        );
     }
 }

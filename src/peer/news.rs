@@ -13,7 +13,11 @@ pub(super) fn put_news(news: &News, out: &mut BytesMut) {
 }
 
 pub(super) fn read_news(reader: &mut Reader) -> Decoded<News> {
-    Ok(News { shard: reader.u8()? != 0, channel: reader.bytes()?, message: reader.bytes()? })
+    Ok(News {
+        shard: reader.u8()? != 0,
+        channel: reader.bytes()?,
+        message: reader.bytes()?,
+    })
 }
 
 pub(super) fn put_listening(asked: &Listening, out: &mut BytesMut) {
@@ -21,7 +25,9 @@ pub(super) fn put_listening(asked: &Listening, out: &mut BytesMut) {
         Listening::Channels { shard, pattern } => {
             out.put_u8(1);
             out.put_u8((*shard).into());
-            put_option(out, pattern.as_ref(), |out, pattern| put_bytes(out, pattern));
+            put_option(out, pattern.as_ref(), |out, pattern| {
+                put_bytes(out, pattern)
+            });
         }
         Listening::Numbers { shard, channels } => {
             out.put_u8(2);
@@ -34,8 +40,14 @@ pub(super) fn put_listening(asked: &Listening, out: &mut BytesMut) {
 
 pub(super) fn read_listening(reader: &mut Reader) -> Decoded<Listening> {
     match reader.u8()? {
-        1 => Ok(Listening::Channels { shard: reader.u8()? != 0, pattern: read_option(reader, Reader::bytes)? }),
-        2 => Ok(Listening::Numbers { shard: reader.u8()? != 0, channels: read_all(reader, Reader::bytes)? }),
+        1 => Ok(Listening::Channels {
+            shard: reader.u8()? != 0,
+            pattern: read_option(reader, Reader::bytes)?,
+        }),
+        2 => Ok(Listening::Numbers {
+            shard: reader.u8()? != 0,
+            channels: read_all(reader, Reader::bytes)?,
+        }),
         3 => Ok(Listening::Patterns),
         _ => Err(DecodeError::Unknown("question about subscribers")),
     }
@@ -47,14 +59,27 @@ mod tests {
 
     #[test]
     fn news_and_questions_arrive_as_they_were_sent() {
-        let news = News { shard: true, channel: "c".into(), message: "m\r\n".into() };
+        let news = News {
+            shard: true,
+            channel: "c".into(),
+            message: "m\r\n".into(),
+        };
         let mut wire = BytesMut::new();
         put_news(&news, &mut wire);
         assert_eq!(read_news(&mut Reader::new(wire.freeze())), Ok(news));
         for asked in [
-            Listening::Channels { shard: true, pattern: Some("a*".into()) },
-            Listening::Channels { shard: false, pattern: None },
-            Listening::Numbers { shard: false, channels: vec!["a".into(), "".into()] },
+            Listening::Channels {
+                shard: true,
+                pattern: Some("a*".into()),
+            },
+            Listening::Channels {
+                shard: false,
+                pattern: None,
+            },
+            Listening::Numbers {
+                shard: false,
+                channels: vec!["a".into(), "".into()],
+            },
             Listening::Patterns,
         ] {
             let mut wire = BytesMut::new();

@@ -18,7 +18,10 @@ pub(super) fn put_all<T>(out: &mut BytesMut, items: &[T], mut put: impl FnMut(&m
     items.iter().for_each(|item| put(out, item));
 }
 
-pub(super) fn read_all<T>(reader: &mut Reader, mut read: impl FnMut(&mut Reader) -> Decoded<T>) -> Decoded<Vec<T>> {
+pub(super) fn read_all<T>(
+    reader: &mut Reader,
+    mut read: impl FnMut(&mut Reader) -> Decoded<T>,
+) -> Decoded<Vec<T>> {
     (0..reader.count()?).map(|_| read(reader)).collect()
 }
 
@@ -28,7 +31,11 @@ pub(super) fn put_delta(delta: &Delta, features: u64, out: &mut BytesMut) {
         return delta.put_as_before(out);
     }
     delta.put(out);
-    if let Some(Answered { errand, reply }) = delta.answered.as_deref().filter(|_| features & ERRANDS != 0) {
+    if let Some(Answered { errand, reply }) = delta
+        .answered
+        .as_deref()
+        .filter(|_| features & ERRANDS != 0)
+    {
         out.put_u64(*errand);
         put_bytes(out, reply);
     }
@@ -37,7 +44,10 @@ pub(super) fn put_delta(delta: &Delta, features: u64, out: &mut BytesMut) {
 pub(super) fn read_delta(reader: &mut Reader) -> Decoded<Delta> {
     let mut delta = Delta::read(reader)?;
     if reader.remaining() > 0 {
-        delta.answered = Some(Box::new(Answered { errand: reader.u64()?, reply: reader.bytes()? }));
+        delta.answered = Some(Box::new(Answered {
+            errand: reader.u64()?,
+            reply: reader.bytes()?,
+        }));
     }
     Ok(delta)
 }
@@ -48,18 +58,34 @@ pub(super) fn read_kind(number: u8) -> Decoded<Kind> {
 
 pub(super) fn read_shape(reader: &mut Reader) -> Decoded<Shape> {
     let number = reader.u8()?;
-    let shapes = [Shape::Array, Shape::Set, Shape::Map, Shape::Pairs, Shape::Named];
-    shapes.into_iter().find(|shape| *shape as u8 == number).ok_or(DecodeError::Unknown("shape"))
+    let shapes = [
+        Shape::Array,
+        Shape::Set,
+        Shape::Map,
+        Shape::Pairs,
+        Shape::Named,
+    ];
+    shapes
+        .into_iter()
+        .find(|shape| *shape as u8 == number)
+        .ok_or(DecodeError::Unknown("shape"))
 }
 
-pub(super) fn put_option<T>(out: &mut BytesMut, item: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {
+pub(super) fn put_option<T>(
+    out: &mut BytesMut,
+    item: Option<&T>,
+    put: impl FnOnce(&mut BytesMut, &T),
+) {
     out.put_u8(item.is_some().into());
     if let Some(item) = item {
         put(out, item);
     }
 }
 
-pub(super) fn read_option<T>(reader: &mut Reader, read: impl FnOnce(&mut Reader) -> Decoded<T>) -> Decoded<Option<T>> {
+pub(super) fn read_option<T>(
+    reader: &mut Reader,
+    read: impl FnOnce(&mut Reader) -> Decoded<T>,
+) -> Decoded<Option<T>> {
     match reader.u8()? {
         0 => Ok(None),
         1 => read(reader).map(Some),
@@ -73,7 +99,10 @@ pub(super) fn put_term(out: &mut BytesMut, term: &Term) {
 }
 
 pub(super) fn read_term(reader: &mut Reader) -> Decoded<Term> {
-    Ok(Term { number: reader.varint()?, node: NodeId(reader.u64()?) })
+    Ok(Term {
+        number: reader.varint()?,
+        node: NodeId(reader.u64()?),
+    })
 }
 
 pub(super) fn put_terms(out: &mut BytesMut, terms: &[(Partition, Term)]) {
@@ -111,7 +140,15 @@ pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
     let (read, write, flags) = (asked(reader.u8()?), asked(reader.u8()?), reader.u8()?);
     let strict = (flags & STRICT_KNOWN != 0).then_some(flags & STRICT != 0);
     let zones = asked(flags >> ZONES);
-    Ok(Quorum { read, write, zones, strict, report: flags & REPORT != 0, trace: flags & TRACE != 0, insists: false })
+    Ok(Quorum {
+        read,
+        write,
+        zones,
+        strict,
+        report: flags & REPORT != 0,
+        trace: flags & TRACE != 0,
+        insists: false,
+    })
 }
 
 pub(super) fn put_snapshot(snapshot: &Snapshot, out: &mut BytesMut) {

@@ -62,7 +62,16 @@ pub(super) fn read_notice(reader: &mut Reader) -> Decoded<Notice> {
 
 pub(super) fn put_will(about: &AboutWill, out: &mut BytesMut) {
     match about {
-        AboutWill::Made(Will { number, db, quorum, args, caller }, replies) => {
+        AboutWill::Made(
+            Will {
+                number,
+                db,
+                quorum,
+                args,
+                caller,
+            },
+            replies,
+        ) => {
             out.put_u8(if caller.is_some() { 4 } else { 0 });
             out.put_u64(*number);
             out.put_u8(db.0);
@@ -120,7 +129,10 @@ mod tests {
         let will = Will {
             number: 7,
             db: Db(3),
-            quorum: Quorum { write: Some(2), ..Quorum::PLAIN },
+            quorum: Quorum {
+                write: Some(2),
+                ..Quorum::PLAIN
+            },
             args,
             caller: Some("0 5 c:1 eval app".into()),
         };
@@ -134,7 +146,9 @@ mod tests {
         for about in said {
             let mut wire = BytesMut::new();
             Request::Will(about.clone()).put(FEATURES, &mut wire);
-            assert!(matches!(Request::read(wire.freeze()).unwrap(), Request::Will(read) if read == about));
+            assert!(
+                matches!(Request::read(wire.freeze()).unwrap(), Request::Will(read) if read == about)
+            );
         }
     }
 }

@@ -42,19 +42,28 @@ pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
             1 => Said::Digest(reader.varint()?, reader.u128()?),
             _ => return Err(DecodeError::Unknown("stretch")),
         };
-        Ok(Described { stretch: Stretch { from, to }, said })
+        Ok(Described {
+            stretch: Stretch { from, to },
+            said,
+        })
     })
 }
 
 /// Writes how much of a name is as in `last`, and the rest.
 fn put_name(out: &mut BytesMut, last: &[u8], name: &[u8]) {
-    let same = last.iter().zip(name).take_while(|(last, name)| last == name).count();
+    let same = last
+        .iter()
+        .zip(name)
+        .take_while(|(last, name)| last == name)
+        .count();
     put_varint(out, same as u64);
     put_bytes(out, name.get(same..).unwrap_or_default());
 }
 
 fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
-    let same = usize::try_from(reader.varint()?).ok().and_then(|same| last.get(..same));
+    let same = usize::try_from(reader.varint()?)
+        .ok()
+        .and_then(|same| last.get(..same));
     let (same, rest) = (same.ok_or(DecodeError::Invalid("name"))?, reader.bytes()?);
     match same.len() + rest.len() {
         _ if rest.is_empty() && same.len() == last.len() => Ok(last.clone()),
@@ -72,18 +81,27 @@ pub(super) fn put_found(out: &mut BytesMut, found: &Found) {
     for places in [&found.lacking, &found.apart, &found.empty] {
         put_all(out, places, |out, place| put_varint(out, (*place).into()));
     }
-    put_option(out, found.reached.as_ref(), |out, reached| put_bytes(out, &reached.row));
+    put_option(out, found.reached.as_ref(), |out, reached| {
+        put_bytes(out, &reached.row)
+    });
     out.put_u64(found.incarnation);
 }
 
 pub(super) fn read_found(reader: &mut Reader) -> Decoded<Found> {
-    let place = |reader: &mut Reader| u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"));
+    let place = |reader: &mut Reader| {
+        u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
+    };
     Ok(Found {
         rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
         lacking: read_all(reader, place)?,
         apart: read_all(reader, place)?,
         empty: read_all(reader, place)?,
-        reached: read_option(reader, |reader| Ok(Reached { stretch: None, row: reader.bytes()? }))?,
+        reached: read_option(reader, |reader| {
+            Ok(Reached {
+                stretch: None,
+                row: reader.bytes()?,
+            })
+        })?,
         incarnation: reader.u64()?,
     })
 }
@@ -105,7 +123,11 @@ pub(super) fn read_held(reader: &mut Reader) -> Decoded<Held> {
         last = read_name(reader, &last)?;
         Ok((last.clone(), read_dots(reader)?))
     })?;
-    Ok(Held { rows, next: read_option(reader, Reader::bytes)?, incarnation: reader.u64()? })
+    Ok(Held {
+        rows,
+        next: read_option(reader, Reader::bytes)?,
+        incarnation: reader.u64()?,
+    })
 }
 
 #[cfg(test)]
@@ -120,7 +142,10 @@ mod tests {
             any::<(u64, u128)>().prop_map(|(rows, digest)| Said::Digest(rows, digest)),
         ];
         let name = || prop::collection::vec(0u8..3, 0..6).prop_map(Bytes::from);
-        (name(), name(), said).prop_map(|(from, to, said)| Described { stretch: Stretch { from, to }, said })
+        (name(), name(), said).prop_map(|(from, to, said)| Described {
+            stretch: Stretch { from, to },
+            said,
+        })
     }
 
     proptest! {
@@ -142,9 +167,17 @@ mod tests {
 
     #[test]
     fn a_name_that_follows_another_takes_a_few_bytes() {
-        let names: Vec<Bytes> = (0..3u8).map(|last| [&[7; 200][..], &[last]].concat().into()).collect();
-        let stretch = |at: usize| Stretch { from: names[at].clone(), to: names[at + 1].clone() };
-        let said = |at| Described { stretch: stretch(at), said: Said::Digest(1, 2) };
+        let names: Vec<Bytes> = (0..3u8)
+            .map(|last| [&[7; 200][..], &[last]].concat().into())
+            .collect();
+        let stretch = |at: usize| Stretch {
+            from: names[at].clone(),
+            to: names[at + 1].clone(),
+        };
+        let said = |at| Described {
+            stretch: stretch(at),
+            said: Said::Digest(1, 2),
+        };
         let mut wire = BytesMut::new();
         put_described(&mut wire, &[said(0), said(1)]);
         assert!(wire.len() < 200 + 2 * (16 + 12), "{} bytes", wire.len());

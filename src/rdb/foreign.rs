@@ -11,7 +11,9 @@ pub(super) fn skip_module(input: &mut Input<impl Read>) -> Result<String, Error>
     // Nine letters of six bits, then ten bits of version.
     let id = input.length()?;
     skip_tagged(input)?;
-    Ok((0..9).map(|at| char::from(LETTERS[(id >> (58 - 6 * at) & 63) as usize])).collect())
+    Ok((0..9)
+        .map(|at| char::from(LETTERS[(id >> (58 - 6 * at) & 63) as usize]))
+        .collect())
 }
 
 /// Skips what modules have attached to the next key.

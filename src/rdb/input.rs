@@ -47,7 +47,12 @@ impl<R: Read> Read for Input<R> {
 
 impl<R: Read> Input<R> {
     pub(super) fn new(inner: R, longest: u64) -> Input<R> {
-        Input { inner, position: 0, checksum: 0, longest }
+        Input {
+            inner,
+            position: 0,
+            checksum: 0,
+            longest,
+        }
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
@@ -66,7 +71,11 @@ impl<R: Read> Input<R> {
         if count > TRUSTED {
             self.take(count - TRUSTED).read_to_end(&mut bytes)?;
         }
-        if bytes.len() as u64 == count { Ok(bytes) } else { Err(Error::Truncated) }
+        if bytes.len() as u64 == count {
+            Ok(bytes)
+        } else {
+            Err(Error::Truncated)
+        }
     }
 
     /// Unix milliseconds; a negative time stands for none.
@@ -100,11 +109,22 @@ impl<R: Read> Input<R> {
             0xC2 => decimal(i32::from_le_bytes(self.array()?).into()),
             0xC3 => {
                 let form = Form::Compressed(lzf::Decoder::new(self.length()?));
-                return Ok(Text { left: self.length()?, form });
+                return Ok(Text {
+                    left: self.length()?,
+                    form,
+                });
             }
-            first => return Ok(Text { left: self.length_from(first)?, form: Form::Plain }),
+            first => {
+                return Ok(Text {
+                    left: self.length_from(first)?,
+                    form: Form::Plain,
+                });
+            }
         };
-        Ok(Text { left: number.len() as u64, form: Form::Number(number) })
+        Ok(Text {
+            left: number.len() as u64,
+            form: Form::Number(number),
+        })
     }
 
     /// The next part of `text`, of about `most` bytes or what is left.

@@ -19,11 +19,19 @@ pub(super) struct Decoder {
 
 impl Decoder {
     pub(super) fn new(packed: u64) -> Decoder {
-        Decoder { packed, window: Vec::new() }
+        Decoder {
+            packed,
+            window: Vec::new(),
+        }
     }
 
     /// The next `wanted` bytes, and up to 263 more, of the `left` that the string still has.
-    pub(super) fn part(&mut self, input: &mut impl Read, wanted: u64, left: u64) -> Result<Vec<u8>, Error> {
+    pub(super) fn part(
+        &mut self,
+        input: &mut impl Read,
+        wanted: u64,
+        left: u64,
+    ) -> Result<Vec<u8>, Error> {
         let mut out = std::mem::take(&mut self.window);
         let start = out.len();
         while ((out.len() - start) as u64) < wanted {
@@ -47,7 +55,11 @@ impl Decoder {
             out.resize(end + control + 1, 0);
             return self.fill(input, &mut out[end..]);
         }
-        let more = if control >> 5 == 7 { self.byte(input)? } else { 0 };
+        let more = if control >> 5 == 7 {
+            self.byte(input)?
+        } else {
+            0
+        };
         let back = (control & 31) << 8 | self.byte(input)?;
         let from = end.checked_sub(back + 1).ok_or(DAMAGED)?;
         let goal = end + (control >> 5) + more + 2;

@@ -41,7 +41,13 @@ pub(super) struct Packed {
 
 impl Packed {
     pub(super) fn open(encoding: Encoding, bytes: Bytes) -> Result<Packed, Error> {
-        let mut packed = Packed { encoding, rest: bytes, announced: None, taken: 0, width: 0 };
+        let mut packed = Packed {
+            encoding,
+            rest: bytes,
+            announced: None,
+            taken: 0,
+            width: 0,
+        };
         packed.header().ok_or(encoding.damaged())?;
         Ok(packed)
     }
@@ -82,7 +88,9 @@ impl Packed {
                 return Some(());
             }
             Encoding::Zipmap => {
-                self.announced = Some(self.unsigned(1)?).filter(|pairs| *pairs < 254).map(|pairs| pairs * 2);
+                self.announced = Some(self.unsigned(1)?)
+                    .filter(|pairs| *pairs < 254)
+                    .map(|pairs| pairs * 2);
             }
             Encoding::Listpack | Encoding::Ziplist => {
                 self.unsigned(4).filter(|stated| *stated == size)?;
@@ -104,9 +112,15 @@ impl Packed {
             first @ 0x80..0xC0 => self.take(first & 0x3F),
             first @ 0xC0..0xE0 => {
                 let bits = ((first & 0x1F) << 8 | self.unsigned(1)?) as i64;
-                Some(decimal(if bits < 1 << 12 { bits } else { bits - (1 << 13) }))
+                Some(decimal(if bits < 1 << 12 {
+                    bits
+                } else {
+                    bits - (1 << 13)
+                }))
             }
-            first @ 0xE0..0xF0 => self.unsigned(1).and_then(|low| self.take((first & 0x0F) << 8 | low)),
+            first @ 0xE0..0xF0 => self
+                .unsigned(1)
+                .and_then(|low| self.take((first & 0x0F) << 8 | low)),
             0xF0 => self.unsigned(4).and_then(|length| self.take(length)),
             0xF1 => self.signed(2),
             0xF2 => self.signed(3),
@@ -127,8 +141,14 @@ impl Packed {
         let _size_of_previous = self.short_or_long()?;
         match self.unsigned(1)? {
             length @ 0..0x40 => self.take(length),
-            first @ 0x40..0x80 => self.unsigned(1).and_then(|low| self.take((first & 0x3F) << 8 | low)),
-            0x80 => self.rest.try_get_u32().ok().and_then(|length| self.take(length as usize)),
+            first @ 0x40..0x80 => self
+                .unsigned(1)
+                .and_then(|low| self.take((first & 0x3F) << 8 | low)),
+            0x80 => self
+                .rest
+                .try_get_u32()
+                .ok()
+                .and_then(|length| self.take(length as usize)),
             0xC0 => self.signed(2),
             0xD0 => self.signed(4),
             0xE0 => self.signed(8),
@@ -167,6 +187,8 @@ impl Packed {
 
     fn signed(&mut self, width: usize) -> Option<Bytes> {
         let unused = 64 - 8 * width;
-        Some(decimal((self.rest.try_get_uint_le(width).ok()? << unused) as i64 >> unused))
+        Some(decimal(
+            (self.rest.try_get_uint_le(width).ok()? << unused) as i64 >> unused,
+        ))
     }
 }

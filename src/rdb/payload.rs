@@ -23,7 +23,11 @@ impl<'a> Payload<'a> {
         let (body, version) = summed.split_last_chunk().ok_or(Error::Checksum)?;
         let version = u16::from_le_bytes(*version);
         Dialect::of(version)?;
-        if crc64(summed) == u64::from_le_bytes(*sum) { Ok((body, version)) } else { Err(Error::Checksum) }
+        if crc64(summed) == u64::from_le_bytes(*sum) {
+            Ok((body, version))
+        } else {
+            Err(Error::Checksum)
+        }
     }
 
     /// Verifies a payload and reads its type. Bytes after the value are ignored, as Redis ignores them.

@@ -73,10 +73,19 @@ impl<R: Read> Reader<R> {
     pub fn open(input: R) -> Result<Reader<R>, Error> {
         let mut input = Input::new(input, u32::MAX.into());
         let header = input.array::<9>()?;
-        let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
+        let digits = header
+            .strip_prefix(b"REDIS")
+            .or(header.strip_prefix(b"VALKEY"));
         let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
         let version = version.ok_or(Error::Damaged("header"))?;
-        Ok(Reader { input, version, dialect: Dialect::of(version)?, db: 0, expires: None, value: Value::Done })
+        Ok(Reader {
+            input,
+            version,
+            dialect: Dialect::of(version)?,
+            db: 0,
+            expires: None,
+            value: Value::Done,
+        })
     }
 
     /// How many bytes have been read.
@@ -108,20 +117,32 @@ impl<R: Read> Reader<R> {
                 }
                 SLOT_INFO => input.skip_lengths(3)?,
                 FUNCTION => break Record::Library(input.string()?),
-                MODULE_AUX => break Record::Omitted(format!("data of the module {}", foreign::skip_module(input)?)),
+                MODULE_AUX => {
+                    break Record::Omitted(format!(
+                        "data of the module {}",
+                        foreign::skip_module(input)?
+                    ));
+                }
                 IDLE => input.skip_lengths(1)?,
                 FREQUENCY => drop(input.byte()?),
                 AUX => break Record::Aux(input.string()?, input.string()?),
                 RESIZE => input.skip_lengths(2)?,
                 EXPIRY_MS => self.expires = Some(input.time()?.unwrap_or(0)),
-                EXPIRY_SECONDS => self.expires = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000),
+                EXPIRY_SECONDS => {
+                    self.expires = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000)
+                }
                 SELECT => self.db = input.length()?,
                 END => return self.check_sum().map(|()| None),
                 code => {
                     let name = input.string()?;
                     let (kind, value) = Value::begin(input, code, self.dialect)?;
                     self.value = value;
-                    break Record::Key(Key { db: self.db, name, kind, expires: self.expires.take() });
+                    break Record::Key(Key {
+                        db: self.db,
+                        name,
+                        kind,
+                        expires: self.expires.take(),
+                    });
                 }
             }
         };
@@ -131,7 +152,15 @@ impl<R: Read> Reader<R> {
     /// There is no checksum before version 5, and `rdbchecksum no` writes 0.
     fn check_sum(&mut self) -> Result<(), Error> {
         let computed = self.input.checksum;
-        let stated = if self.version >= 5 { u64::from_le_bytes(self.input.array()?) } else { 0 };
-        if stated == 0 || stated == computed { Ok(()) } else { Err(Error::Checksum) }
+        let stated = if self.version >= 5 {
+            u64::from_le_bytes(self.input.array()?)
+        } else {
+            0
+        };
+        if stated == 0 || stated == computed {
+            Ok(())
+        } else {
+            Err(Error::Checksum)
+        }
     }
 }

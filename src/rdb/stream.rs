@@ -112,28 +112,50 @@ impl Stream {
         };
         self.groups = input.length()?;
         self.stage = Stage::Group;
-        Ok(Item::StreamState { last_id, max_deleted, entries_added })
+        Ok(Item::StreamState {
+            last_id,
+            max_deleted,
+            entries_added,
+        })
     }
 
     fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
         self.groups -= 1;
         let (name, last_id) = (input.string()?, read_id(input)?);
-        let entries_read = if self.revision >= 2 { Some(input.length()?) } else { None };
+        let entries_read = if self.revision >= 2 {
+            Some(input.length()?)
+        } else {
+            None
+        };
         for _ in 0..input.length()? {
             let id = raw_id(input.array()?);
-            if self.unclaimed.insert(id, (input.time()?.unwrap_or(0), input.length()?)).is_some() {
+            if self
+                .unclaimed
+                .insert(id, (input.time()?.unwrap_or(0), input.length()?))
+                .is_some()
+            {
                 return Err(DAMAGED);
             }
         }
-        self.stage = Stage::Consumers { left: input.length()? };
+        self.stage = Stage::Consumers {
+            left: input.length()?,
+        };
         // An unknown count is written as -1.
-        Ok(Item::Group { name, last_id, entries_read: entries_read.filter(|count| i64::try_from(*count).is_ok()) })
+        Ok(Item::Group {
+            name,
+            last_id,
+            entries_read: entries_read.filter(|count| i64::try_from(*count).is_ok()),
+        })
     }
 
     fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item, Error> {
         self.stage = Stage::Consumers { left: left - 1 };
         let (name, seen) = (input.string()?, input.time()?.unwrap_or(0));
-        let active = if self.revision >= 3 { input.time()? } else { Some(seen) };
+        let active = if self.revision >= 3 {
+            input.time()?
+        } else {
+            Some(seen)
+        };
         self.owned = input.length()?;
         Ok(Item::Consumer { name, seen, active })
     }
@@ -143,14 +165,22 @@ impl Stream {
         if self.revision >= 5 {
             self.owned = input.length()?;
         }
-        Ok((self.owned > 0).then_some(Item::Consumer { name: Bytes::new(), seen: 0, active: None }))
+        Ok((self.owned > 0).then_some(Item::Consumer {
+            name: Bytes::new(),
+            seen: 0,
+            active: None,
+        }))
     }
 
     fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
         self.owned -= 1;
         let id = raw_id(input.array()?);
         let (delivered, deliveries) = self.unclaimed.remove(&id).ok_or(DAMAGED)?;
-        Ok(Item::Pending { id, delivered, deliveries })
+        Ok(Item::Pending {
+            id,
+            delivered,
+            deliveries,
+        })
     }
 
     /// Skips two settings, the ids that each idempotent producer has used, and two statistics.
@@ -178,11 +208,17 @@ impl Node {
         let base = raw_id(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
         let mut packed = Packed::open(Encoding::Listpack, input.string()?)?;
         let (_live, _deleted) = (packed.natural()?, packed.natural()?);
-        let names = (0..packed.natural()?).map(|_| packed.element()).collect::<Result<_, _>>()?;
+        let names = (0..packed.natural()?)
+            .map(|_| packed.element())
+            .collect::<Result<_, _>>()?;
         if packed.integer()? != 0 {
             return Err(DAMAGED);
         }
-        Ok(Node { packed, base, names })
+        Ok(Node {
+            packed,
+            base,
+            names,
+        })
     }
 
     fn next(&mut self) -> Result<Option<(StreamId, Vec<Bytes>)>, Error> {
@@ -214,10 +250,16 @@ impl Node {
 }
 
 fn read_id(input: &mut Input<impl Read>) -> Result<StreamId, Error> {
-    Ok(StreamId { ms: input.length()?, seq: input.length()? })
+    Ok(StreamId {
+        ms: input.length()?,
+        seq: input.length()?,
+    })
 }
 
 fn raw_id(bytes: [u8; 16]) -> StreamId {
     let both = u128::from_be_bytes(bytes);
-    StreamId { ms: (both >> 64) as u64, seq: both as u64 }
+    StreamId {
+        ms: (both >> 64) as u64,
+        seq: both as u64,
+    }
 }

@@ -50,13 +50,29 @@ pub(super) struct Nodes {
 
 impl Value {
     /// Reads the header of a value whose type byte is `code`.
-    pub(super) fn begin<R: Read>(input: &mut Input<R>, code: u8, dialect: Dialect) -> Result<(Type, Value), Error> {
+    pub(super) fn begin<R: Read>(
+        input: &mut Input<R>,
+        code: u8,
+        dialect: Dialect,
+    ) -> Result<(Type, Value), Error> {
         use Encoding::{Intset, Listpack, Ziplist, Zipmap};
         let plain = |shape, left| Value::Plain { shape, left };
-        let nodes =
-            |shape, encoding, left, tagged| Value::Nodes(Nodes { shape, encoding, tagged, left, current: None });
+        let nodes = |shape, encoding, left, tagged| {
+            Value::Nodes(Nodes {
+                shape,
+                encoding,
+                tagged,
+                left,
+                current: None,
+            })
+        };
         let packed = |shape, encoding| nodes(shape, encoding, 1, false);
-        let stream = |revision, nodes| (Kind::Stream, Value::Stream(Box::new(Stream::new(revision, nodes))));
+        let stream = |revision, nodes| {
+            (
+                Kind::Stream,
+                Value::Stream(Box::new(Stream::new(revision, nodes))),
+            )
+        };
         let (kind, value) = match (code, dialect) {
             (0, _) => (Kind::Text, Value::Text(input.begin_string()?)),
             (1, _) => (Kind::List, plain(Shape::Element, input.length()?)),
@@ -70,20 +86,32 @@ impl Value {
             (11, _) => (Kind::Set, packed(Shape::Element, Intset)),
             (12, _) => (Kind::Zset, packed(Shape::TextScore, Ziplist)),
             (13, _) => (Kind::Hash, packed(Shape::Field, Ziplist)),
-            (14, _) => (Kind::List, nodes(Shape::Element, Ziplist, input.length()?, false)),
+            (14, _) => (
+                Kind::List,
+                nodes(Shape::Element, Ziplist, input.length()?, false),
+            ),
             (15, _) => stream(1, input.length()?),
             (16, _) => (Kind::Hash, packed(Shape::Field, Listpack)),
             (17, _) => (Kind::Zset, packed(Shape::TextScore, Listpack)),
-            (18, _) => (Kind::List, nodes(Shape::Element, Listpack, input.length()?, true)),
+            (18, _) => (
+                Kind::List,
+                nodes(Shape::Element, Listpack, input.length()?, true),
+            ),
             (19, _) => stream(2, input.length()?),
             (20, _) => (Kind::Set, packed(Shape::Element, Listpack)),
             (21, _) => stream(3, input.length()?),
             (22, Dialect::Valkey) => (Kind::Hash, plain(Shape::FieldThenExpiry, input.length()?)),
-            (22, Dialect::Redis) => (Kind::Hash, plain(Shape::ExpiryThenField { base: 1 }, input.length()?)),
+            (22, Dialect::Redis) => (
+                Kind::Hash,
+                plain(Shape::ExpiryThenField { base: 1 }, input.length()?),
+            ),
             (23, Dialect::Redis) => (Kind::Hash, packed(Shape::FieldThenExpiry, Listpack)),
             (24, Dialect::Redis) => {
                 let base = input.time()?.ok_or(Error::Damaged("field expiry"))?;
-                (Kind::Hash, plain(Shape::ExpiryThenField { base }, input.length()?))
+                (
+                    Kind::Hash,
+                    plain(Shape::ExpiryThenField { base }, input.length()?),
+                )
             }
             (25, Dialect::Redis) => {
                 let _earliest_expiry = input.time()?;
@@ -101,7 +129,11 @@ impl Value {
     }
 
     /// The next item. A string comes in parts of about `part` bytes.
-    pub(super) fn next(&mut self, input: &mut Input<impl Read>, part: u64) -> Result<Option<Item>, Error> {
+    pub(super) fn next(
+        &mut self,
+        input: &mut Input<impl Read>,
+        part: u64,
+    ) -> Result<Option<Item>, Error> {
         match self {
             Value::Done | Value::Plain { left: 0, .. } => Ok(None),
             Value::Text(text) => {
@@ -156,17 +188,36 @@ fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, Error>
                 255 => Some(f64::NEG_INFINITY),
                 length => parse_loose_f64(&input.bytes(length.into())?),
             };
-            Item::Scored { member, score: valid_score(score)? }
+            Item::Scored {
+                member,
+                score: valid_score(score)?,
+            }
         }
-        Shape::BinaryScore => {
-            Item::Scored { member: input.string()?, score: valid_score(Some(f64::from_le_bytes(input.array()?)))? }
-        }
-        Shape::Field => Item::Field { name: input.string()?, value: input.string()?, expires: None },
+        Shape::BinaryScore => Item::Scored {
+            member: input.string()?,
+            score: valid_score(Some(f64::from_le_bytes(input.array()?)))?,
+        },
+        Shape::Field => Item::Field {
+            name: input.string()?,
+            value: input.string()?,
+            expires: None,
+        },
         Shape::ExpiryThenField { base } => {
-            let expires = input.length()?.checked_sub(1).map(|after| base.saturating_add(after));
-            Item::Field { name: input.string()?, value: input.string()?, expires }
+            let expires = input
+                .length()?
+                .checked_sub(1)
+                .map(|after| base.saturating_add(after));
+            Item::Field {
+                name: input.string()?,
+                value: input.string()?,
+                expires,
+            }
         }
-        Shape::FieldThenExpiry => Item::Field { name: input.string()?, value: input.string()?, expires: input.time()? },
+        Shape::FieldThenExpiry => Item::Field {
+            name: input.string()?,
+            value: input.string()?,
+            expires: input.time()?,
+        },
     })
 }
 
@@ -174,16 +225,25 @@ fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, Error> {
     let first = packed.element()?;
     Ok(match shape {
         Shape::Element => Item::Element(first),
-        Shape::TextScore | Shape::BinaryScore => {
-            Item::Scored { member: first, score: valid_score(parse_loose_f64(&packed.element()?))? }
-        }
-        Shape::Field => Item::Field { name: first, value: packed.element()?, expires: None },
-        Shape::ExpiryThenField { .. } | Shape::FieldThenExpiry => {
-            Item::Field { name: first, value: packed.element()?, expires: Some(packed.natural()?).filter(|at| *at > 0) }
-        }
+        Shape::TextScore | Shape::BinaryScore => Item::Scored {
+            member: first,
+            score: valid_score(parse_loose_f64(&packed.element()?))?,
+        },
+        Shape::Field => Item::Field {
+            name: first,
+            value: packed.element()?,
+            expires: None,
+        },
+        Shape::ExpiryThenField { .. } | Shape::FieldThenExpiry => Item::Field {
+            name: first,
+            value: packed.element()?,
+            expires: Some(packed.natural()?).filter(|at| *at > 0),
+        },
     })
 }
 
 fn valid_score(score: Option<f64>) -> Result<f64, Error> {
-    score.filter(|score| !score.is_nan()).ok_or(Error::Damaged("score"))
+    score
+        .filter(|score| !score.is_nan())
+        .ok_or(Error::Damaged("score"))
 }

@@ -8,7 +8,9 @@ mod stream;
 
 use bytes::{BufMut, Bytes};
 
-pub use self::stream::{ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter};
+pub use self::stream::{
+    ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter,
+};
 use crate::base::crc64::crc64;
 use crate::base::kind::Kind;
 
@@ -62,17 +64,25 @@ impl Version {
 
     /// The version with this discriminant.
     pub fn from_number(number: u64) -> Option<Version> {
-        Version::ALL.into_iter().find(|version| *version as u64 == number)
+        Version::ALL
+            .into_iter()
+            .find(|version| *version as u64 == number)
     }
 
     /// The version with this name.
     pub fn named(name: &[u8]) -> Option<Version> {
-        Version::ALL.into_iter().find(|version| version.name().as_bytes() == name)
+        Version::ALL
+            .into_iter()
+            .find(|version| version.name().as_bytes() == name)
     }
 
     /// What users call it.
     pub fn name(self) -> String {
-        if self == Version::Valkey91 { "80.1".to_owned() } else { (self as u8).to_string() }
+        if self == Version::Valkey91 {
+            "80.1".to_owned()
+        } else {
+            (self as u8).to_string()
+        }
     }
 
     /// The oldest servers that load it.
@@ -106,7 +116,13 @@ impl Value {
     fn new(encoding: u8, version: Version, length: u64, body: Bytes) -> Value {
         let mut prefix = Vec::new();
         put_length(&mut prefix, length);
-        Value { version, has_legacy_listpack: false, encoding, prefix, body }
+        Value {
+            version,
+            has_legacy_listpack: false,
+            encoding,
+            prefix,
+            body,
+        }
     }
 
     /// A string.
@@ -121,7 +137,10 @@ impl Value {
 
     /// The value as `DUMP` returns it.
     pub fn payload(&self) -> Bytes {
-        seal([&[self.encoding], &self.prefix[..], &self.body].concat(), self.version)
+        seal(
+            [&[self.encoding], &self.prefix[..], &self.body].concat(),
+            self.version,
+        )
     }
 
     /// Appends the start of a key's record, and returns the rest of it, which may be large.
@@ -164,12 +183,18 @@ impl CollectionWriter {
         let start = self.body.len();
         self.element(name);
         put_string(&mut self.body, value);
-        self.fields.push((self.body.len() - start, expires_ms.map(|ms| ms.min(LATEST_FIELD_EXPIRY))));
+        self.fields.push((
+            self.body.len() - start,
+            expires_ms.map(|ms| ms.min(LATEST_FIELD_EXPIRY)),
+        ));
     }
 
     /// How many fields expire.
     pub fn expiring_fields(&self) -> u64 {
-        self.fields.iter().filter(|(_, expiry)| expiry.is_some()).count() as u64
+        self.fields
+            .iter()
+            .filter(|(_, expiry)| expiry.is_some())
+            .count() as u64
     }
 
     /// The value. Fields lose their expiry if `newest` has no encoding for it.
@@ -180,7 +205,9 @@ impl CollectionWriter {
             (Kind::Set, _) => SET,
             (Kind::Zset, _) => SORTED_SET,
             (_, Some(_)) if newest >= Version::Valkey9 => return self.expiring_for_valkey(),
-            (_, Some(earliest)) if newest >= Version::Redis74 => return self.expiring_for_redis(earliest),
+            (_, Some(earliest)) if newest >= Version::Redis74 => {
+                return self.expiring_for_redis(earliest);
+            }
             _ => HASH,
         };
         Value::new(encoding, Version::Redis5, self.count, self.body.into())
@@ -188,7 +215,9 @@ impl CollectionWriter {
 
     fn encoded_fields(&self) -> impl Iterator<Item = (&[u8], Option<u64>)> {
         let mut rest = &self.body[..];
-        self.fields.iter().map_while(move |(length, expiry)| Some((rest.split_off(..*length)?, *expiry)))
+        self.fields
+            .iter()
+            .map_while(move |(length, expiry)| Some((rest.split_off(..*length)?, *expiry)))
     }
 
     fn expiring_for_redis(&self, earliest: u64) -> Value {
@@ -214,20 +243,31 @@ impl CollectionWriter {
             body.put_slice(field);
             body.put_i64_le(expiry.map_or(-1, u64::cast_signed));
         }
-        Value::new(VALKEY_EXPIRING_HASH, Version::Valkey9, self.count, body.into())
+        Value::new(
+            VALKEY_EXPIRING_HASH,
+            Version::Valkey9,
+            self.count,
+            body.into(),
+        )
     }
 }
 
 /// Libraries as `FUNCTION DUMP` returns them.
 pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
     let mut out = Vec::new();
-    libraries.into_iter().for_each(|code| put_library(&mut out, code));
+    libraries
+        .into_iter()
+        .for_each(|code| put_library(&mut out, code));
     seal(out, Version::Redis7)
 }
 
 /// Appends the first bytes of a file.
 pub fn put_header(out: &mut Vec<u8>, version: Version) {
-    let magic = if version >= Version::Valkey9 { "VALKEY080".to_owned() } else { format!("REDIS{:04}", version as u8) };
+    let magic = if version >= Version::Valkey9 {
+        "VALKEY080".to_owned()
+    } else {
+        format!("REDIS{:04}", version as u8)
+    };
     out.put_slice(magic.as_bytes());
 }
 

@@ -36,10 +36,18 @@ impl Replica {
     /// Takes in the next rows of a region's copy, ascending; `from` is where those before them ended, and the answer where these do.
     /// Rows that lie between them here and are not in the copy are merged with nothing: it may have seen them gone, and another copy
     /// brought them. Where there are no more rows, that is all to the region's end.
-    pub fn restore_rows(&self, region: Region, from: &Bytes, rows: LeafRows, known: Known) -> Result<Bytes, Fault> {
+    pub fn restore_rows(
+        &self,
+        region: Region,
+        from: &Bytes,
+        rows: LeafRows,
+        known: Known,
+    ) -> Result<Bytes, Fault> {
         let (first, width) = span(self.partitions, region.partition);
         let end = || RowKey::bound(region.db, first + width);
-        let to = rows.last().map_or_else(end, |(last, _)| [&last[..], &[0]].concat().into());
+        let to = rows
+            .last()
+            .map_or_else(end, |(last, _)| [&last[..], &[0]].concat().into());
         let mut next = Some(from.clone().max(RowKey::bound(region.db, first)));
         let named: BTreeMap<Bytes, Cell> = rows.into_iter().collect();
         while let Some(from) = next {
@@ -61,27 +69,48 @@ impl Replica {
 
     /// Whether a row was here and is gone: all that it says was seen, and nothing of it is left.
     pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
-        let seen = self.existing(region).is_some_and(|state| said.dots().all(|dot| state.clock.contains(dot)));
+        let seen = self
+            .existing(region)
+            .is_some_and(|state| said.dots().all(|dot| state.clock.contains(dot)));
         Ok(seen && self.cell(region, row)?.versions().is_empty())
     }
 
     /// Copies a region; none if nothing is known of it. Commits what of it is on its way: blocks. Until the copy is
     /// dropped the store keeps what it shows.
     pub fn copy_region(&self, region: Region) -> Result<Option<Copied>, Fault> {
-        let Some(state) = self.lock_stored(region)? else { return Ok(None) };
+        let Some(state) = self.lock_stored(region)? else {
+            return Ok(None);
+        };
         let (clock, clear) = (state.clock.clone(), state.clear.clone());
-        let known = Snapshot { incarnation: state.incarnation, clock, clear, branches: Vec::new() };
-        Ok(Some(Copied { known, rows: self.copy_rows(region, &state) }))
+        let known = Snapshot {
+            incarnation: state.incarnation,
+            clock,
+            clear,
+            branches: Vec::new(),
+        };
+        Ok(Some(Copied {
+            known,
+            rows: self.copy_rows(region, &state),
+        }))
     }
 
     /// Two equal copies of a region's rows. From then on `tap` has the changes that they lack, and no others.
-    pub fn copy_region_twice(&self, region: Region, tap: Option<&Tap>) -> Result<Option<[CopiedRows; 2]>, Fault> {
-        let Some(state) = self.lock_stored(region)? else { return Ok(None) };
+    pub fn copy_region_twice(
+        &self,
+        region: Region,
+        tap: Option<&Tap>,
+    ) -> Result<Option<[CopiedRows; 2]>, Fault> {
+        let Some(state) = self.lock_stored(region)? else {
+            return Ok(None);
+        };
         if let Some(tap) = tap {
             // A tap that has failed says so again when it is read.
             let _ = tap.take(region);
         }
-        Ok(Some([self.copy_rows(region, &state), self.copy_rows(region, &state)]))
+        Ok(Some([
+            self.copy_rows(region, &state),
+            self.copy_rows(region, &state),
+        ]))
     }
 
     /// Locks a region, with all of it in the store; none if nothing is known of it.
@@ -89,7 +118,9 @@ impl Replica {
         // Nearly all that is on its way is stored before the region's lock is taken, the rest under it.
         self.committer.commit_pending();
         self.check_sound()?;
-        let Some(state) = self.existing(region) else { return Ok(None) };
+        let Some(state) = self.existing(region) else {
+            return Ok(None);
+        };
         if state.clock.is_empty() && state.clear.is_none() {
             return Ok(None);
         }
@@ -102,15 +133,20 @@ impl Replica {
 
     fn copy_rows(&self, region: Region, state: &RegionState) -> CopiedRows {
         let (first, width) = span(self.partitions, region.partition);
-        let (from, to) = (RowKey::bound(region.db, first), RowKey::bound(region.db, first + width));
+        let (from, to) = (
+            RowKey::bound(region.db, first),
+            RowKey::bound(region.db, first + width),
+        );
         let stored = self.store.scroll(Space::Data, &from, &to);
         let clear = state.clear.clone();
         let mut hiding = Hiding::default();
         let rows = stored.filter_map(move |read| {
-            let shown = read.map_err(|error| Fault::Store(error.to_string())).and_then(|(row, raw)| {
-                let cell = hiding.shown(&row, &raw, clear.as_ref())?;
-                Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
-            });
+            let shown = read
+                .map_err(|error| Fault::Store(error.to_string()))
+                .and_then(|(row, raw)| {
+                    let cell = hiding.shown(&row, &raw, clear.as_ref())?;
+                    Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
+                });
             shown.transpose()
         });
         Box::new(rows)

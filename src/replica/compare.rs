@@ -36,7 +36,10 @@ pub type LeafRows = Vec<(Bytes, Cell)>;
 impl Snapshot {
     /// What the replica knew.
     pub fn known(&self) -> Known<'_> {
-        Known { clock: &self.clock, clear: self.clear.as_ref() }
+        Known {
+            clock: &self.clock,
+            clear: self.clear.as_ref(),
+        }
     }
 }
 
@@ -59,7 +62,9 @@ impl Replica {
         let dbs = (0..databases).map(|db| Db(db as u8)).chain([Db::OWN]);
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
-            let state = self.existing(region).filter(|state| !state.clock.is_empty() || state.clear.is_some())?;
+            let state = self
+                .existing(region)
+                .filter(|state| !state.clock.is_empty() || state.clear.is_some())?;
             let mut clock = Vec::new();
             state.clock.put(&mut clock);
             Some((region, state.tree.root(), xxh3_64(&clock)))
@@ -69,12 +74,15 @@ impl Replica {
 
     /// Branch hashes of a region's tree as they are now.
     pub fn branches(&self, region: Region) -> Vec<u128> {
-        self.existing(region).map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())
+        self.existing(region)
+            .map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())
     }
 
     /// Leaf hashes under one branch as they are now.
     pub fn leaves(&self, region: Region, branch: usize) -> Vec<u128> {
-        self.existing(region).map(|state| state.tree.leaves(branch).to_vec()).unwrap_or_default()
+        self.existing(region)
+            .map(|state| state.tree.leaves(branch).to_vec())
+            .unwrap_or_default()
     }
 
     /// Which leaf of its region's tree a row belongs to.
@@ -84,18 +92,27 @@ impl Replica {
 
     /// The incarnation of a region.
     pub fn incarnation(&self, region: Region) -> u64 {
-        self.existing(region).map_or_else(|| self.identity.life().nonce, |state| state.incarnation)
+        self.existing(region)
+            .map_or_else(|| self.identity.life().nonce, |state| state.incarnation)
     }
 
     /// Merges rows of a peer, given what the peer knew when the sync began. The rows were read in the incarnation of that
     /// time: those of a later one say nothing about what its clock had.
-    pub fn merge_rows(&self, region: Region, rows: &[(Bytes, Cell)], peer: Known<'_>) -> Result<u64, Fault> {
+    pub fn merge_rows(
+        &self,
+        region: Region,
+        rows: &[(Bytes, Cell)],
+        peer: Known<'_>,
+    ) -> Result<u64, Fault> {
         self.check_takes(Intake::Removals)?;
         let mut changed = 0;
         for (row, theirs) in rows {
             let mut state = self.region(region);
             self.refuse_unborn(&state, || peer_names_unborn(&state, theirs, peer))?;
-            changed += u64::from(self.merge_locked(&mut state, region, row, theirs, peer)?.is_some());
+            changed += u64::from(
+                self.merge_locked(&mut state, region, row, theirs, peer)?
+                    .is_some(),
+            );
         }
         Ok(changed)
     }
@@ -103,7 +120,13 @@ impl Replica {
     /// Joins what a peer knew when the sync began: every differing row has been merged since. `mine` is this side's
     /// incarnation when the sync began and `theirs` the peer's now: if either side has forgotten, lost or reopened the
     /// region since, nothing is joined and the answer is none; nor while a row is in doubt (see `pulls`).
-    pub fn join(&self, region: Region, peer: &Snapshot, mine: u64, theirs: u64) -> Result<Option<Ticket>, Fault> {
+    pub fn join(
+        &self,
+        region: Region,
+        peer: &Snapshot,
+        mine: u64,
+        theirs: u64,
+    ) -> Result<Option<Ticket>, Fault> {
         self.check_takes(Intake::Removals)?;
         let mut state = self.region(region);
         self.refuse_unborn(&state, || clock_names_unborn(&state, peer.known()))?;

@@ -74,7 +74,8 @@ impl Hashed {
     pub fn lacking(&self, found: &Difference, from: &[u8]) -> impl Iterator<Item = Bytes> {
         let end = found.next.as_ref().map(|(_, row)| row);
         let rows = found.lacking.iter().filter_map(|hash| self.rows.get(hash));
-        rows.filter(move |row| row[..] >= *from && end.is_none_or(|end| *row < end)).cloned()
+        rows.filter(move |row| row[..] >= *from && end.is_none_or(|end| *row < end))
+            .cloned()
     }
 
     /// Rows of which nothing was said: whatever the other side sends, they are to be merged.
@@ -94,11 +95,21 @@ impl Replica {
             }
             let mut rows = Vec::new();
             self.each_of_leaf(region, *leaf, |row, cell| {
-                rows.push((row_hash(self.hash_seed, row, &cell), Bytes::copy_from_slice(row)));
+                rows.push((
+                    row_hash(self.hash_seed, row, &cell),
+                    Bytes::copy_from_slice(row),
+                ));
             })?;
             let whole = rows.len() > MOST_HASHES;
-            let hashes = if whole { Vec::new() } else { rows.iter().map(|(hash, _)| *hash).collect() };
-            all.leaves.push(LeafHashes { leaf: *leaf, hashes });
+            let hashes = if whole {
+                Vec::new()
+            } else {
+                rows.iter().map(|(hash, _)| *hash).collect()
+            };
+            all.leaves.push(LeafHashes {
+                leaf: *leaf,
+                hashes,
+            });
             match whole {
                 true => all.whole.extend(rows.into_iter().map(|(_, row)| row)),
                 false => all.rows.extend(rows),
@@ -121,7 +132,10 @@ impl Replica {
             let from = if place == 0 { from } else { &[] };
             let mut lacking: BTreeSet<u128> = asked.hashes.iter().copied().collect();
             self.each_of_leaf(region, asked.leaf, |row, cell| {
-                if lacking.remove(&row_hash(self.hash_seed, row, &cell)) || row < from || found.next.is_some() {
+                if lacking.remove(&row_hash(self.hash_seed, row, &cell))
+                    || row < from
+                    || found.next.is_some()
+                {
                     return;
                 }
                 if size >= limit {
@@ -142,13 +156,19 @@ impl Replica {
     }
 
     /// Calls `each` with every visible row of a leaf, ascending.
-    fn each_of_leaf(&self, region: Region, leaf: u16, mut each: impl FnMut(&[u8], Cell)) -> Result<(), Fault> {
+    fn each_of_leaf(
+        &self,
+        region: Region,
+        leaf: u16,
+        mut each: impl FnMut(&[u8], Cell),
+    ) -> Result<(), Fault> {
         let Stretch { from, to } = self.stretch_of_leaf(region, leaf);
         let each = |row: &[u8], cell: Cell| {
             each(row, cell);
             ControlFlow::Continue(())
         };
-        self.each_row(region, (&from, &to), usize::MAX, each).map(drop)
+        self.each_row(region, (&from, &to), usize::MAX, each)
+            .map(drop)
     }
 }
 
@@ -162,10 +182,18 @@ pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
 
 /// How many rows, and about how many bytes they take.
 pub fn weigh(rows: &LeafRows) -> (usize, usize) {
-    (rows.len(), rows.iter().map(|(row, cell)| row.len() + weight(cell)).sum())
+    (
+        rows.len(),
+        rows.iter()
+            .map(|(row, cell)| row.len() + weight(cell))
+            .sum(),
+    )
 }
 
 /// About how many bytes a cell takes.
 pub(super) fn weight(cell: &Cell) -> usize {
-    cell.versions().iter().map(|version| 32 + version.payload.data_len()).sum()
+    cell.versions()
+        .iter()
+        .map(|version| 32 + version.payload.data_len())
+        .sum()
 }

@@ -65,10 +65,17 @@ impl Replica {
         let mut passing = SmallVec::<[Passing; 1]>::new();
         let first = state.dot(state.counter + 1);
         let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
-        delta.first = changed.iter().any(|changed| changed.superseded.iter().any(passed)).then_some(first);
+        delta.first = changed
+            .iter()
+            .any(|changed| changed.superseded.iter().any(passed))
+            .then_some(first);
         for changed in changed {
             // A client's context may name dots that have not arrived here.
-            for dot in changed.superseded.iter().filter(|dot| !passed(dot) && !state.clock.contains(**dot)) {
+            for dot in changed
+                .superseded
+                .iter()
+                .filter(|dot| !passed(dot) && !state.clock.contains(**dot))
+            {
                 if !gained.contains(dot) {
                     gained.push(*dot);
                 }
@@ -124,7 +131,11 @@ impl Replica {
             self.pass(state, delta.region, passing, gained, hint)?;
         }
         // Also of what was known already: it may still be on its way to the store.
-        Ok(Applied { ticket: state.last, gaps, conflict })
+        Ok(Applied {
+            ticket: state.last,
+            gaps,
+            conflict,
+        })
     }
 
     /// Merges a peer's cell of a row, given what the peer knew when it read its clock.
@@ -139,9 +150,17 @@ impl Replica {
         let before = self.heads.of_region(&*self.store, state).head(row)?;
         state.pulls.settle(row, peer.clock);
         let mut change = RowChange::default();
-        let mine_gone = before.dots().filter(|dot| !theirs.holds(*dot) && peer.contains(*dot));
+        let mine_gone = before
+            .dots()
+            .filter(|dot| !theirs.holds(*dot) && peer.contains(*dot));
         change.superseded.extend(mine_gone);
-        change.new.extend(theirs.versions().iter().filter(|version| !before.holds(version.dot)).cloned());
+        change.new.extend(
+            theirs
+                .versions()
+                .iter()
+                .filter(|version| !before.holds(version.dot))
+                .cloned(),
+        );
         let (mut gained, hides) = (Gained::default(), self.hides(state, row)?);
         let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
@@ -172,26 +191,54 @@ impl Replica {
         }
         gained.retain(|dot| !state.clock.contains(*dot));
         let passing = self.passing(region, row.clone(), before, Arc::new(after))?;
-        self.pass(&mut state, region, [passing].into_iter().collect(), gained, None).map(drop)
+        self.pass(
+            &mut state,
+            region,
+            [passing].into_iter().collect(),
+            gained,
+            None,
+        )
+        .map(drop)
     }
 
     /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB).
-    pub fn clear<S>(&self, region: Region, tell: impl FnOnce(Delta) -> S) -> Result<Option<(Ticket, S)>, Fault> {
+    pub fn clear<S>(
+        &self,
+        region: Region,
+        tell: impl FnOnce(Delta) -> S,
+    ) -> Result<Option<(Ticket, S)>, Fault> {
         self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else { return Ok(None) };
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
         if state.clock.is_empty() {
             return Ok(None);
         }
         let clear = state.clock.clone();
         let ticket = self.hide(&mut state, region, &clear)?;
         state.reset_derived();
-        Ok(Some((ticket, tell(Delta { clear: Some(clear), ..Delta::new(region) }))))
+        Ok(Some((
+            ticket,
+            tell(Delta {
+                clear: Some(clear),
+                ..Delta::new(region)
+            }),
+        )))
     }
 
     /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (see
     /// rule 9 (digests)).
-    pub(super) fn receive_clear(&self, state: &mut RegionState, region: Region, clear: &Clock) -> Result<(), Fault> {
-        if state.clear.as_ref().is_some_and(|known| known.covers(clear)) {
+    pub(super) fn receive_clear(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<(), Fault> {
+        if state
+            .clear
+            .as_ref()
+            .is_some_and(|known| known.covers(clear))
+        {
             return Ok(());
         }
         state.learn();
@@ -206,14 +253,23 @@ impl Replica {
     }
 
     /// Stores the region's whole record, in order with its rows.
-    pub(super) fn write_record(&self, state: &mut RegionState, region: Region) -> Result<Ticket, Fault> {
+    pub(super) fn write_record(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+    ) -> Result<Ticket, Fault> {
         let record = Change::put(Space::Clocks, record_key(region), state.record());
         let ticket = self.submit([record], &[])?;
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
 
-    fn hide(&self, state: &mut RegionState, region: Region, clear: &Clock) -> Result<Ticket, Fault> {
+    fn hide(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<Ticket, Fault> {
         self.tap_clear(region);
         let mut all = state.clear.take().unwrap_or_default();
         all.join(clear);
@@ -232,27 +288,48 @@ impl Replica {
         after: Arc<Cell>,
     ) -> Result<Passing, Fault> {
         // A peer's word is not taken for it: a row of another region would be counted and compared in the wrong place.
-        let token = RowKey::token_of(&row)
-            .filter(|token| self.partitions.of_token(*token) == region.partition && row.first() == Some(&region.db.0));
-        let tag = RowKey::split(&row).map(|(tag, _)| tag).filter(|tag| tag.role() != Role::Index);
+        let token = RowKey::token_of(&row).filter(|token| {
+            self.partitions.of_token(*token) == region.partition
+                && row.first() == Some(&region.db.0)
+        });
+        let tag = RowKey::split(&row)
+            .map(|(tag, _)| tag)
+            .filter(|tag| tag.role() != Role::Index);
         let (Some(token), Some(tag)) = (token, tag) else {
-            return Err(Fault::Store("a row key of another region, or of no row that travels".into()));
+            return Err(Fault::Store(
+                "a row key of another region, or of no row that travels".into(),
+            ));
         };
-        Ok(Passing { row, token, tag, before, after })
+        Ok(Passing {
+            row,
+            token,
+            tag,
+            before,
+            after,
+        })
     }
 
     /// What clears hide of a row, those included that rows on their way bring.
-    fn hides_within(&self, state: &RegionState, row: &Bytes, passing: &[Passing]) -> Result<Option<Clock>, Fault> {
+    fn hides_within(
+        &self,
+        state: &RegionState,
+        row: &Bytes,
+        passing: &[Passing],
+    ) -> Result<Option<Clock>, Fault> {
         let mut hides = self.hides(state, row)?;
         if passing.is_empty() || RowKey::is_head(row) {
             return Ok(hides);
         }
         let head = RowKey::head_of(row);
         // They come first: see [`in_order`].
-        let heads = passing.iter().take_while(|passing| passing.tag == Tag::HEAD);
+        let heads = passing
+            .iter()
+            .take_while(|passing| passing.tag == Tag::HEAD);
         for passing in heads.filter(|passing| Some(&passing.row) == head.as_ref()) {
             let clear = cleared_by(&passing.before, &passing.after);
-            clear.iter().for_each(|clear| hides.get_or_insert_default().join(clear));
+            clear
+                .iter()
+                .for_each(|clear| hides.get_or_insert_default().join(clear));
         }
         Ok(hides)
     }
@@ -276,12 +353,25 @@ impl Replica {
             true => (passing, Others::new(), Moved::new()),
             false => self.with_heads(state, passing)?,
         };
-        let marks = heads.iter().map(|Passing { row, before, after, .. }| {
-            (self.heads.hash(row), difference(self.hash_seed, row, before, after))
-        });
+        let marks = heads.iter().map(
+            |Passing {
+                 row, before, after, ..
+             }| {
+                (
+                    self.heads.hash(row),
+                    difference(self.hash_seed, row, before, after),
+                )
+            },
+        );
         let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
-        for Passing { row, before, after, .. } in &heads {
-            if after.versions().len() > 1 && after.values().count() > 1 && before.values().count() < 2 {
+        for Passing {
+            row, before, after, ..
+        } in &heads
+        {
+            if after.versions().len() > 1
+                && after.values().count() > 1
+                && before.values().count() < 2
+            {
                 self.note_apart(region, row);
             }
             // Nearly never: only clearings of collections hide anything.
@@ -295,12 +385,26 @@ impl Replica {
             value: (!cell.is_blank()).then(|| encode(cell)),
         };
         let mut heads = heads;
-        let of_heads = heads.iter_mut().map(|passing| put(std::mem::take(&mut passing.row), &passing.after));
+        let of_heads = heads
+            .iter_mut()
+            .map(|passing| put(std::mem::take(&mut passing.row), &passing.after));
         let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
-        let ticket = self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
+        let ticket =
+            self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
         state.last = ticket;
-        for (Passing { token, before, after, .. }, (hash, difference)) in heads.into_iter().zip(marks) {
-            state.tree.toggle(leaf_of(self.partitions, token), difference);
+        for (
+            Passing {
+                token,
+                before,
+                after,
+                ..
+            },
+            (hash, difference),
+        ) in heads.into_iter().zip(marks)
+        {
+            state
+                .tree
+                .toggle(leaf_of(self.partitions, token), difference);
             if state.count(token, &before, &after) {
                 metrics::siblings_made(Kind::Text);
             }
@@ -326,27 +430,57 @@ impl Replica {
 
     /// Where rows of collections change: each key's head row with its local facts as they will be, and all other rows,
     /// index rows among them.
-    fn with_heads(&self, state: &RegionState, passing: SmallVec<[Passing; 1]>) -> Result<WithHeads, Fault> {
+    fn with_heads(
+        &self,
+        state: &RegionState,
+        passing: SmallVec<[Passing; 1]>,
+    ) -> Result<WithHeads, Fault> {
         let mut keys = Keys::default();
         for passing in passing {
             let key = match keys.of(&passing.row) {
                 Some(key) => key,
                 None => {
-                    let Some(row) = RowKey::head_of(&passing.row) else { continue };
+                    let Some(row) = RowKey::head_of(&passing.row) else {
+                        continue;
+                    };
                     let head = self.heads.of_region(&*self.store, state).head(&row)?;
                     let (before, after, touched) = (head.clone(), head, SmallVec::new());
-                    keys.add(OneKey { row, token: passing.token, before, after, touched })
+                    keys.add(OneKey {
+                        row,
+                        token: passing.token,
+                        before,
+                        after,
+                        touched,
+                    })
                 }
             };
-            let Passing { row, tag, before, after, .. } = passing;
+            let Passing {
+                row,
+                tag,
+                before,
+                after,
+                ..
+            } = passing;
             match tag {
                 Tag::HEAD => (key.before, key.after) = (before, after),
-                tag => key.touched.push(Touched { tag, row, before, after }),
+                tag => key.touched.push(Touched {
+                    tag,
+                    row,
+                    before,
+                    after,
+                }),
             }
         }
         let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
         let ranked = !state.ranks.borrow().is_empty();
-        for OneKey { row, token, before, after, touched } in keys.list {
+        for OneKey {
+            row,
+            token,
+            before,
+            after,
+            touched,
+        } in keys.list
+        {
             let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
             let clear = cleared_by(&before, &after);
             let mut local = match settle(&before, &after, &touched, &state.clock, hash) {
@@ -363,16 +497,26 @@ impl Replica {
             others.extend(self.keep_seen(state, &row, (&before, &after), &touched, &mut local)?);
             local.under = state.under;
             let after = Arc::new(after.with_local(local));
-            for Touched { tag, row: other, before, after } in touched {
+            for Touched {
+                tag,
+                row: other,
+                before,
+                after,
+            } in touched
+            {
                 if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
                     metrics::siblings_made(kind);
                 }
                 let shown = without_hidden(after.clone(), clear.as_ref());
-                let index = (index_of(&row, tag, &other, &before), index_of(&row, tag, &other, &shown));
+                let index = (
+                    index_of(&row, tag, &other, &before),
+                    index_of(&row, tag, &other, &shown),
+                );
                 if ranked {
                     let place = |cell: &Cell| has_place(cell).then(|| other.clone());
                     moved.extend(moved_between(place(&before), place(&after)));
-                    let place = |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
+                    let place =
+                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
                     moved.extend(moved_between(place(&index.0), place(&index.1)));
                 }
                 if index.0 != index.1 {
@@ -381,7 +525,13 @@ impl Replica {
                 }
                 others.push((other, after));
             }
-            heads.push(Passing { row, token, tag: Tag::HEAD, before, after });
+            heads.push(Passing {
+                row,
+                token,
+                tag: Tag::HEAD,
+                before,
+                after,
+            });
         }
         Ok((heads, others, moved))
     }
@@ -394,7 +544,14 @@ impl Replica {
     ) -> Result<(), Fault> {
         for (row, cell) in rows {
             let value = (!cell.is_blank()).then(|| encode(&cell));
-            let ticket = self.submit([Change { space: Space::Data, key: row.clone(), value }], &[])?;
+            let ticket = self.submit(
+                [Change {
+                    space: Space::Data,
+                    key: row.clone(),
+                    value,
+                }],
+                &[],
+            )?;
             state.note_row(row.clone(), &cell, ticket, self.committer.committed());
             self.heads.put(&row, cell, ticket);
         }
@@ -402,13 +559,24 @@ impl Replica {
     }
 
     /// Stores a head row of which only local facts have changed that are neither counted nor digested.
-    pub(super) fn store_head(&self, state: &mut RegionState, row: &Bytes, after: Cell) -> Result<(), Fault> {
+    pub(super) fn store_head(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        after: Cell,
+    ) -> Result<(), Fault> {
         state.note_ended(row, &after);
         self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
-    pub(super) fn submit(&self, changes: impl IntoIterator<Item = Change>, note: &[u8]) -> Result<Ticket, Fault> {
-        self.committer.submit(changes, note).map_err(|error: StoreError| Fault::Store(error.to_string()))
+    pub(super) fn submit(
+        &self,
+        changes: impl IntoIterator<Item = Change>,
+        note: &[u8],
+    ) -> Result<Ticket, Fault> {
+        self.committer
+            .submit(changes, note)
+            .map_err(|error: StoreError| Fault::Store(error.to_string()))
     }
 
     /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.
@@ -421,16 +589,25 @@ impl Replica {
                 Err(error) => fault = Some(error),
             }
             let anew = reindex::of_row(&mut self.heads.of_region(&*self.store, state), &row, None);
-            anew.and_then(|rows| self.store_rows(state, rows)).unwrap_or_else(|error| fault = Some(error));
+            anew.and_then(|rows| self.store_rows(state, rows))
+                .unwrap_or_else(|error| fault = Some(error));
         }
         fault.map_or(Ok(()), Err)
     }
 
     /// Adds a visible head row to counts and digest, and with it what its local facts say of the key's other rows.
     pub(super) fn take_in(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
-        let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else { return };
+        let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
+            return;
+        };
         state.note_ended(row, cell);
-        state.digest(leaf_of(self.partitions, token), self.hash_seed, row, &Cell::default(), cell);
+        state.digest(
+            leaf_of(self.partitions, token),
+            self.hash_seed,
+            row,
+            &Cell::default(),
+            cell,
+        );
         state.count(token, &Cell::default(), cell);
     }
 }
@@ -465,7 +642,8 @@ impl Keys {
 
     fn add(&mut self, key: OneKey) -> &mut OneKey {
         if self.list.len() == 1 {
-            self.places.extend(self.list.first().map(|first| (first.row.clone(), 0)));
+            self.places
+                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
         }
         let at = self.list.len();
         if at > 0 {
@@ -490,7 +668,9 @@ fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowCha
         heads = rows;
     }
     let split = !others.is_empty();
-    let heads = heads.iter().filter(move |(row, _)| !split || RowKey::is_head(row));
+    let heads = heads
+        .iter()
+        .filter(move |(row, _)| !split || RowKey::is_head(row));
     heads.chain(others.iter().filter(|(row, _)| !RowKey::is_head(row)))
 }
 
@@ -504,14 +684,25 @@ fn gone_with(passing: &[Passing], gained: &[Dot]) -> Clock {
     // A pull brings rows one by one, and there are many.
     let many: BTreeSet<Dot> = match passing.len() {
         0..=FEW => BTreeSet::new(),
-        _ => passing.iter().flat_map(|passing| passing.after.dots()).collect(),
+        _ => passing
+            .iter()
+            .flat_map(|passing| passing.after.dots())
+            .collect(),
     };
     let stays = |dot: &Dot| match passing.len() {
         0..=FEW => passing.iter().any(|passing| passing.after.holds(*dot)),
         _ => many.contains(dot),
     };
-    passing.iter().flat_map(|passing| passing.before.dots()).filter(|dot| !stays(dot)).for_each(&mut add);
-    gained.iter().copied().filter(|dot| !stays(dot)).for_each(&mut add);
+    passing
+        .iter()
+        .flat_map(|passing| passing.before.dots())
+        .filter(|dot| !stays(dot))
+        .for_each(&mut add);
+    gained
+        .iter()
+        .copied()
+        .filter(|dot| !stays(dot))
+        .for_each(&mut add);
     gone
 }
 
@@ -527,7 +718,10 @@ fn changed_by(
     gained: &mut Gained,
     change: &RowChange,
 ) -> Option<Cell> {
-    let known = Known { clock: &state.clock, clear: hides };
+    let known = Known {
+        clock: &state.clock,
+        clear: hides,
+    };
     // A dot is of one row: what others gained need not be looked through, which for a million rows would take for ever.
     let (mut after, from) = (None, gained.len());
     for dot in &change.superseded {
@@ -543,7 +737,9 @@ fn changed_by(
             continue;
         }
         if !known.clears(version.dot) {
-            after.get_or_insert_with(|| before.clone()).insert(version.clone());
+            after
+                .get_or_insert_with(|| before.clone())
+                .insert(version.clone());
         }
         gained.push(version.dot);
     }
@@ -551,7 +747,11 @@ fn changed_by(
 }
 
 fn encode(cell: &Cell) -> Bytes {
-    let expect = cell.versions().iter().map(|version| version.payload.data_len() + 64).sum();
+    let expect = cell
+        .versions()
+        .iter()
+        .map(|version| version.payload.data_len() + 64)
+        .sum();
     carve(expect, |out| cell.put_stored(out))
 }
 

@@ -64,7 +64,8 @@ impl Replica {
     /// [`Replica::tend`], when the mark says so.
     pub fn set_sync_policy(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted_policy.lock();
-        *wanted = (policy != SyncPolicy::Always && self.identity.promises_synced()).then_some(policy);
+        *wanted =
+            (policy != SyncPolicy::Always && self.identity.promises_synced()).then_some(policy);
         if wanted.is_none() {
             self.committer.set_policy(policy);
         }
@@ -74,14 +75,26 @@ impl Replica {
     pub fn tend(&self) -> Result<(), StoreError> {
         if self.wanted_policy.lock().is_some() {
             self.identity.expect_unsynced(&*self.store)?;
-            self.wanted_policy.lock().take().into_iter().for_each(|policy| self.committer.set_policy(policy));
+            self.wanted_policy
+                .lock()
+                .take()
+                .into_iter()
+                .for_each(|policy| self.committer.set_policy(policy));
         }
-        let farthest = self.regions().filter_map(|region| self.existing(region).map(|state| state.counter)).max();
-        self.identity.renew(&*self.store, farthest.unwrap_or_default())
+        let farthest = self
+            .regions()
+            .filter_map(|region| self.existing(region).map(|state| state.counter))
+            .max();
+        self.identity
+            .renew(&*self.store, farthest.unwrap_or_default())
     }
 
     /// Refuses what names an own dot that was not given, and doubts the actor. `names` looks under the region's lock.
-    pub(super) fn refuse_unborn(&self, state: &RegionState, names: impl FnOnce() -> bool) -> Result<(), Fault> {
+    pub(super) fn refuse_unborn(
+        &self,
+        state: &RegionState,
+        names: impl FnOnce() -> bool,
+    ) -> Result<(), Fault> {
         if !names() {
             return Ok(());
         }
@@ -95,11 +108,17 @@ impl Replica {
 /// Whether a delta names an own dot that was not given.
 pub(super) fn delta_names_unborn(state: &RegionState, delta: &Delta) -> bool {
     let unborn = |dot: &Dot| state.is_unborn(*dot);
-    delta.clear.as_ref().is_some_and(|clear| state.has_unborn(clear))
+    delta
+        .clear
+        .as_ref()
+        .is_some_and(|clear| state.has_unborn(clear))
         || delta.kept.iter().any(unborn)
         || delta.rows.iter().any(|(_, change)| {
             change.superseded.iter().any(unborn)
-                || change.new.iter().any(|version| version_names_unborn(state, version))
+                || change
+                    .new
+                    .iter()
+                    .any(|version| version_names_unborn(state, version))
         })
 }
 
@@ -111,18 +130,25 @@ pub(super) fn clock_names_unborn(state: &RegionState, peer: Known<'_>) -> bool {
 
 /// Whether a peer's row does, or what the peer knew when it was asked first.
 pub(super) fn peer_names_unborn(state: &RegionState, cell: &Cell, peer: Known<'_>) -> bool {
-    cell.versions().iter().any(|version| version_names_unborn(state, version)) || clock_names_unborn(state, peer)
+    cell.versions()
+        .iter()
+        .any(|version| version_names_unborn(state, version))
+        || clock_names_unborn(state, peer)
 }
 
 fn version_names_unborn(state: &RegionState, version: &Version) -> bool {
     let unborn = |dot: Dot| state.is_unborn(dot);
     let seen_unborn = |seen: &Seen| {
-        let mut stood = seen.iter().map(|(run, counter, _)| Dot::new(run.actor, *counter));
+        let mut stood = seen
+            .iter()
+            .map(|(run, counter, _)| Dot::new(run.actor, *counter));
         stood.any(unborn) || seen.iter().any(|(run, ..)| unborn(*run))
     };
     unborn(version.dot)
         || match &version.payload {
-            Payload::Value(value) => value.generation.is_some_and(unborn) || seen_unborn(&value.seen),
+            Payload::Value(value) => {
+                value.generation.is_some_and(unborn) || seen_unborn(&value.seen)
+            }
             Payload::Run(run) => run.first.is_some_and(unborn),
             Payload::Void(seen) => seen_unborn(seen),
             Payload::Expiry(expiry) => expiry.generations.iter().any(|dot| unborn(*dot)),

@@ -79,7 +79,11 @@ impl Edges {
         self.clock += 1;
         let ends = self.known.get_mut(RowKey::kin(from)?)?;
         ends.used = self.clock;
-        let edge = if side == Side::First { &mut ends.first } else { &mut ends.last };
+        let edge = if side == Side::First {
+            &mut ends.first
+        } else {
+            &mut ends.last
+        };
         edge.is_within(from, to).then_some(edge)
     }
 
@@ -88,7 +92,11 @@ impl Edges {
         let ends = self.known.get_mut(kin)?;
         self.clock += 1;
         ends.used = self.clock;
-        let edge = if side == Side::First { &ends.first } else { &ends.last };
+        let edge = if side == Side::First {
+            &ends.first
+        } else {
+            &ends.last
+        };
         edge.rows.front().cloned()
     }
 
@@ -97,7 +105,9 @@ impl Edges {
         if there && self.known.is_empty() {
             return;
         }
-        let Some(kin) = RowKey::kin(row).filter(|kin| is_eaten(kin)) else { return };
+        let Some(kin) = RowKey::kin(row).filter(|kin| is_eaten(kin)) else {
+            return;
+        };
         match self.known.get_mut(kin) {
             Some(ends) => {
                 ends.first.change(row, there);
@@ -110,15 +120,28 @@ impl Edges {
 
     fn remember(&mut self, kin: &[u8]) {
         if self.known.len() >= KEPT
-            && let Some(oldest) = self.known.iter().min_by_key(|(_, ends)| ends.used).map(|(kin, _)| kin.clone())
+            && let Some(oldest) = self
+                .known
+                .iter()
+                .min_by_key(|(_, ends)| ends.used)
+                .map(|(kin, _)| kin.clone())
         {
             self.known.remove(&oldest);
         }
         self.clock += 1;
-        let Some((kin, end)) = RowKey::kin_of(&Bytes::copy_from_slice(kin)) else { return };
+        let Some((kin, end)) = RowKey::kin_of(&Bytes::copy_from_slice(kin)) else {
+            return;
+        };
         let first = Edge::new(Side::First, kin.clone(), end.clone());
         let last = Edge::new(Side::Last, end, kin.clone());
-        self.known.insert(kin, Ends { first, last, used: self.clock });
+        self.known.insert(
+            kin,
+            Ends {
+                first,
+                last,
+                used: self.clock,
+            },
+        );
     }
 }
 
@@ -130,7 +153,13 @@ fn is_eaten(kin: &[u8]) -> bool {
 
 impl Edge {
     fn new(side: Side, near: Bytes, far: Bytes) -> Edge {
-        Edge { side, rows: VecDeque::new(), rest: Some(near), far, reads: READ.0 }
+        Edge {
+            side,
+            rows: VecDeque::new(),
+            rest: Some(near),
+            far,
+            reads: READ.0,
+        }
     }
 
     /// Whether a row lies nearer to this end than a place does, or at it.
@@ -146,25 +175,42 @@ impl Edge {
         let (first, rest) = (self.rows.front(), self.rest.as_ref());
         match self.side {
             Side::First => first.or(rest).is_none_or(|row| from <= &row[..]),
-            Side::Last => first.map_or_else(|| rest.is_none_or(|rest| to >= &rest[..]), |row| to > &row[..]),
+            Side::Last => first.map_or_else(
+                || rest.is_none_or(|rest| to >= &rest[..]),
+                |row| to > &row[..],
+            ),
         }
     }
 
     /// Up to `limit` rows from this end that lie before `end`, the far end of a range.
     pub fn take(&self, end: &[u8], limit: usize) -> Result<Taken, Lacks> {
-        let within = self.rows.iter().take(limit).take_while(|row| self.is_before(row, end));
+        let within = self
+            .rows
+            .iter()
+            .take(limit)
+            .take_while(|row| self.is_before(row, end));
         let taken: Vec<Bytes> = within.cloned().collect();
         if taken.len() == limit {
             let more = self.rest.is_some() || self.rows.len() > limit;
             let next = taken.last().filter(|_| more).map(|last| self.inwards(last));
             return Ok((taken, next));
         }
-        let is_over = |rest: &Bytes| if self.side == Side::First { rest[..] >= *end } else { rest[..] <= *end };
+        let is_over = |rest: &Bytes| {
+            if self.side == Side::First {
+                rest[..] >= *end
+            } else {
+                rest[..] <= *end
+            }
+        };
         match &self.rest {
             Some(rest) if taken.len() == self.rows.len() && !is_over(rest) => {
                 let count = self.reads.max(limit - taken.len());
                 let (rest, far) = (rest.clone(), self.far.clone());
-                Err(if self.side == Side::First { (rest, far, count) } else { (far, rest, count) })
+                Err(if self.side == Side::First {
+                    (rest, far, count)
+                } else {
+                    (far, rest, count)
+                })
             }
             _ => Ok((taken, None)),
         }
@@ -172,7 +218,13 @@ impl Edge {
 
     /// From where on a range has to be read that begins at this end; none if nothing is there.
     pub fn outermost(&self) -> Option<Bytes> {
-        let first = self.rows.front().map(|row| if self.side == Side::First { row.clone() } else { after(row) });
+        let first = self.rows.front().map(|row| {
+            if self.side == Side::First {
+                row.clone()
+            } else {
+                after(row)
+            }
+        });
         first.or_else(|| self.rest.clone())
     }
 
@@ -184,7 +236,11 @@ impl Edge {
     }
 
     fn change(&mut self, row: &[u8], there: bool) {
-        if self.rest.as_ref().is_some_and(|rest| !self.is_before(row, rest)) {
+        if self
+            .rest
+            .as_ref()
+            .is_some_and(|rest| !self.is_before(row, rest))
+        {
             return;
         }
         let side = self.side;
@@ -200,13 +256,21 @@ impl Edge {
         while self.rows.len() > LONGEST
             && let Some(inmost) = self.rows.pop_back()
         {
-            self.rest = Some(if side == Side::First { inmost } else { after(&inmost) });
+            self.rest = Some(if side == Side::First {
+                inmost
+            } else {
+                after(&inmost)
+            });
         }
     }
 
     /// Where to go on behind a row.
     fn inwards(&self, row: &Bytes) -> Bytes {
-        if self.side == Side::First { after(row) } else { row.clone() }
+        if self.side == Side::First {
+            after(row)
+        } else {
+            row.clone()
+        }
     }
 }
 
@@ -237,16 +301,20 @@ mod tests {
     ) -> Option<Taken> {
         loop {
             let edge = edges.of(side, from, to)?;
-            let (from, to, count) = match edge.take(if side == Side::First { to } else { from }, limit) {
-                Ok(taken) => return Some(taken),
-                Err(lacks) => lacks,
-            };
+            let (from, to, count) =
+                match edge.take(if side == Side::First { to } else { from }, limit) {
+                    Ok(taken) => return Some(taken),
+                    Err(lacks) => lacks,
+                };
             let within = there.range(from..to);
             let read: Vec<Bytes> = match side {
                 Side::First => within.take(count).cloned().collect(),
                 Side::Last => within.rev().take(count).cloned().collect(),
             };
-            let rest = read.last().filter(|_| read.len() == count).map(|last| edge.inwards(last));
+            let rest = read
+                .last()
+                .filter(|_| read.len() == count)
+                .map(|last| edge.inwards(last));
             edge.extend(read, rest);
         }
     }
@@ -284,15 +352,31 @@ mod tests {
 
     #[test]
     fn only_what_reaches_to_an_end_is_answered_from_it() {
-        let (mut edges, there) = (Edges::default(), (0..9).map(|name| row(b"k", &[name])).collect::<BTreeSet<_>>());
+        let (mut edges, there) = (
+            Edges::default(),
+            (0..9)
+                .map(|name| row(b"k", &[name]))
+                .collect::<BTreeSet<_>>(),
+        );
         let (kin, end) = (row(b"k", b""), end_of(&row(b"k", b"")));
-        assert!(edges.of(Side::First, &kin, &end).is_none(), "nothing was removed yet");
+        assert!(
+            edges.of(Side::First, &kin, &end).is_none(),
+            "nothing was removed yet"
+        );
         edges.changed(&row(b"k", &[9]), false);
         let first = take(&mut edges, Side::First, &there, (&kin, &end), 1).unwrap();
-        assert_eq!(first, (vec![row(b"k", &[0])], Some(after(&row(b"k", &[0])))));
+        assert_eq!(
+            first,
+            (vec![row(b"k", &[0])], Some(after(&row(b"k", &[0]))))
+        );
         assert!(edges.of(Side::First, &row(b"k", &[1]), &end).is_none());
         assert!(edges.of(Side::Last, &kin, &row(b"k", &[8])).is_none());
-        assert_eq!(take(&mut edges, Side::Last, &there, (&kin, &end), 1).unwrap().0, [row(b"k", &[8])]);
+        assert_eq!(
+            take(&mut edges, Side::Last, &there, (&kin, &end), 1)
+                .unwrap()
+                .0,
+            [row(b"k", &[8])]
+        );
     }
 
     #[test]
@@ -301,7 +385,11 @@ mod tests {
         for n in 0..100u8 {
             edges.changed(&row(&[n], b"a"), false);
             edges.changed(&row(b"hot", b"a"), false);
-            assert!(edges.of(Side::First, &row(b"hot", b""), &row(b"hot", b"z")).is_some());
+            assert!(
+                edges
+                    .of(Side::First, &row(b"hot", b""), &row(b"hot", b"z"))
+                    .is_some()
+            );
         }
         assert_eq!(edges.known.len(), KEPT);
     }

@@ -64,28 +64,40 @@ impl Ends {
 
     /// Tokens of keys that have ended at `now`: of the `limit` that ended first.
     pub fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
-        self.keys.keys().take_while(|(end, _)| *end < now).take(limit).map(|(_, token)| *token).collect()
+        self.keys
+            .keys()
+            .take_while(|(end, _)| *end < now)
+            .take(limit)
+            .map(|(_, token)| *token)
+            .collect()
     }
 }
 
 /// With which millisecond the key of a head row ends, or the first of its elements that end by themselves; none if it is
 /// not there, or stays for ever.
 pub fn end_of(row: &Cell) -> Option<u64> {
-    end_of_text(row).into_iter().chain(row.local().and_then(|local| end_of_collections(row, local))).min()
+    end_of_text(row)
+        .into_iter()
+        .chain(row.local().and_then(|local| end_of_collections(row, local)))
+        .min()
 }
 
 /// What was written after the end of its key is never hidden: such a collection stays, and what is hidden of it.
 fn end_of_collections(row: &Cell, local: &Local) -> Option<u64> {
     let there = || local.parts.iter().filter(|part| part.is_there());
-    let whole =
-        of_whole(row.versions()).ms().filter(|end| there().next().is_some() && there().all(|part| part.latest <= *end));
-    let own = there().filter(|part| part.ending > 0).map(|part| part.next_end);
+    let whole = of_whole(row.versions())
+        .ms()
+        .filter(|end| there().next().is_some() && there().all(|part| part.latest <= *end));
+    let own = there()
+        .filter(|part| part.ending > 0)
+        .map(|part| part.next_end);
     whole.into_iter().chain(own).min()
 }
 
 fn end_of_text(row: &Cell) -> Option<u64> {
     let end = of_key(row.versions()).ms()?;
     // A version that is stamped after its end is never hidden.
-    let ends = Visible::of(row.versions(), 0).is_some() && Visible::of(row.versions(), u64::MAX).is_none();
+    let ends =
+        Visible::of(row.versions(), 0).is_some() && Visible::of(row.versions(), u64::MAX).is_none();
     ends.then_some(end)
 }

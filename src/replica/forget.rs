@@ -44,19 +44,27 @@ impl Replica {
     /// Keeps a region from being forgotten; to be asked before others are heard of it.
     pub fn pin(self: &Arc<Self>, region: Region) -> Pinned {
         *self.pins.0.lock().entry(region).or_default() += 1;
-        Pinned { replica: self.clone(), region }
+        Pinned {
+            replica: self.clone(),
+            region,
+        }
     }
 
     /// Regions of which something is known here though this node does not own them: it has stood in for an owner.
     pub fn regions_outside(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
         let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
         let outside = self.regions().filter(|region| !owns(*region));
-        outside.filter(|region| self.existing(*region).is_some_and(|state| holds(&state))).collect()
+        outside
+            .filter(|region| self.existing(*region).is_some_and(|state| holds(&state)))
+            .collect()
     }
 
     /// Root and hash of all that is known of a region: what [`Replica::forget_region`] compares.
     pub fn digest(&self, region: Region) -> (u128, u64) {
-        self.existing(region).map_or_else(|| RegionState::default().digest_of_all(), |state| state.digest_of_all())
+        self.existing(region).map_or_else(
+            || RegionState::default().digest_of_all(),
+            |state| state.digest_of_all(),
+        )
     }
 
     /// Forgets a region if its [`Replica::digest`] still is `expected`: what came since has been given back to nobody. None
@@ -69,15 +77,22 @@ impl Replica {
         wanted: impl FnOnce() -> bool,
     ) -> Result<Option<Ticket>, Fault> {
         self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else { return Ok(None) };
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
         let wanted = wanted() || self.pins.0.lock().contains_key(&region);
-        if wanted || state.digest_of_all() != expected || (state.clock.is_empty() && state.clear.is_none()) {
+        if wanted
+            || state.digest_of_all() != expected
+            || (state.clock.is_empty() && state.clear.is_none())
+        {
             return Ok(None);
         }
         let rows = self.stored_rows(region)?;
         let after = state.forgotten();
         let record = Change::put(Space::Clocks, record_key(region), after.record());
-        let removed = rows.iter().map(|row| Change::remove(Space::Data, row.clone()));
+        let removed = rows
+            .iter()
+            .map(|row| Change::remove(Space::Data, row.clone()));
         let ticket = self.submit(removed.chain([record]), &void_notes(region))?;
         *state = after;
         // Not taken out: until the store has let go of them it would be asked.

@@ -85,7 +85,10 @@ struct CellWeight;
 impl Weighter<u128, Entry> for CellWeight {
     fn weight(&self, _: &u128, entry: &Entry) -> u64 {
         let versions = entry.cell.versions().iter();
-        ENTRY_BYTES + versions.map(|version| VERSION_BYTES + version.payload.data_len() as u64).sum::<u64>()
+        ENTRY_BYTES
+            + versions
+                .map(|version| VERSION_BYTES + version.payload.data_len() as u64)
+                .sum::<u64>()
     }
 }
 
@@ -113,7 +116,9 @@ impl Hasher for Half {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.first_chunk().map_or(0, |low| u64::from_ne_bytes(*low));
+        self.0 = bytes
+            .first_chunk()
+            .map_or(0, |low| u64::from_ne_bytes(*low));
     }
 
     fn write_u128(&mut self, hash: u128) {
@@ -150,14 +155,35 @@ impl HeadCache {
     pub fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
         let items = (bytes / (ENTRY_BYTES + VERSION_BYTES + 64)).clamp(1_000, 50_000_000) as usize;
         let complete = Arc::new(AtomicBool::new(true));
-        let keeper = Keeper { committer: committer.clone(), complete: complete.clone() };
+        let keeper = Keeper {
+            committer: committer.clone(),
+            complete: complete.clone(),
+        };
         let count = (items / SHARD_ROWS).clamp(1, SHARDS).next_power_of_two();
         let (items, bytes) = (items / count, bytes / count as u64);
-        let shard = |_| Shard(RwLock::new(Cache::with(items, bytes, CellWeight, Folded, keeper.clone())));
+        let shard = |_| {
+            Shard(RwLock::new(Cache::with(
+                items,
+                bytes,
+                CellWeight,
+                Folded,
+                keeper.clone(),
+            )))
+        };
         let shards = (0..count).map(shard).collect();
         let (misses, draws) = (AtomicU64::new(0), AtomicU64::new(0));
         let (hits, uses, stream_block) = (Lanes::default(), Uses::default(), AtomicU64::new(100));
-        HeadCache { shards, committer, seed, complete, hits, misses, draws, uses, stream_block }
+        HeadCache {
+            shards,
+            committer,
+            seed,
+            complete,
+            hits,
+            misses,
+            draws,
+            uses,
+            stream_block,
+        }
     }
 
     /// Takes in a stored row, as long as all of them fit.
@@ -185,18 +211,27 @@ impl HeadCache {
     pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
         let locked = |hash: u128| Some((hash, self.shard(hash)?.0.try_read()?));
         let shards: SmallVec<[_; AT_ONCE]> = hashes.filter_map(locked).collect();
-        let entries: SmallVec<[&Entry; AT_ONCE]> = shards.iter().filter_map(|(hash, shard)| shard.peek(hash)).collect();
-        let seen = entries.iter().filter_map(|entry| entry.cell.versions().first());
+        let entries: SmallVec<[&Entry; AT_ONCE]> = shards
+            .iter()
+            .filter_map(|(hash, shard)| shard.peek(hash))
+            .collect();
+        let seen = entries
+            .iter()
+            .filter_map(|entry| entry.cell.versions().first());
         black_box(seen.fold(0, |seen, version| seen ^ version.dot.counter));
-        let values = entries.iter().filter_map(|entry| match &entry.cell.versions().first()?.payload {
-            Payload::Value(value) => value.data.first().zip(value.data.last()),
-            _ => None,
-        });
+        let values =
+            entries
+                .iter()
+                .filter_map(|entry| match &entry.cell.versions().first()?.payload {
+                    Payload::Value(value) => value.data.first().zip(value.data.last()),
+                    _ => None,
+                });
         black_box(values.fold(0, |seen, (first, last)| seen ^ first ^ last));
     }
 
     fn shard(&self, hash: u128) -> Option<&Shard> {
-        self.shards.get((hash >> 64) as usize & (self.shards.len() - 1))
+        self.shards
+            .get((hash >> 64) as usize & (self.shards.len() - 1))
     }
 
     /// By what a row is found.
@@ -211,18 +246,26 @@ impl HeadCache {
 
     /// Bytes in use, as weighed.
     pub fn weight(&self) -> u64 {
-        self.shards.iter().map(|shard| shard.0.read().weight()).sum()
+        self.shards
+            .iter()
+            .map(|shard| shard.0.read().weight())
+            .sum()
     }
 
     /// Changes how many bytes it may hold.
     pub fn resize(&self, bytes: u64) {
         let bytes = bytes / self.shards.len() as u64;
-        self.shards.iter().for_each(|shard| shard.0.write().set_capacity(bytes));
+        self.shards
+            .iter()
+            .for_each(|shard| shard.0.write().set_capacity(bytes));
     }
 
     /// Point reads that were answered from memory since the start.
     pub fn hits(&self) -> u64 {
-        self.hits.all().map(|hits| hits.load(Ordering::Relaxed)).sum()
+        self.hits
+            .all()
+            .map(|hits| hits.load(Ordering::Relaxed))
+            .sum()
     }
 
     /// Point reads that the store had to answer since the start.
@@ -231,14 +274,24 @@ impl HeadCache {
     }
 
     /// The rows of a region: from the cache, else from the store, without what clears hide.
-    pub fn of_region<'a>(&'a self, store: &'a dyn Store, state: &'a RegionState) -> RegionHeads<'a> {
-        RegionHeads { cache: self, store, state }
+    pub fn of_region<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        state: &'a RegionState,
+    ) -> RegionHeads<'a> {
+        RegionHeads {
+            cache: self,
+            store,
+            state,
+        }
     }
 
     /// A row with what is hidden of it, as it is stored or will be.
     pub(super) fn load(&self, store: &dyn Store, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let hash = self.hash(row);
-        let Some(shard) = self.shard(hash) else { return read_stored(store, row) };
+        let Some(shard) = self.shard(hash) else {
+            return read_stored(store, row);
+        };
         let known = shard.0.read().get(&hash).cloned();
         if let Some(entry) = known {
             // After a failure nobody may see what the store never got.
@@ -266,7 +319,9 @@ impl HeadCache {
 }
 
 fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Arc<Cell>, Fault> {
-    let stored = store.get(Space::Data, row).map_err(|error| Fault::Store(error.to_string()))?;
+    let stored = store
+        .get(Space::Data, row)
+        .map_err(|error| Fault::Store(error.to_string()))?;
     Ok(Arc::new(match stored {
         Some(raw) => decode(&raw)?,
         None => Cell::default(),
@@ -293,9 +348,15 @@ impl Heads for RegionHeads<'_> {
             return Ok(cell);
         }
         if RowKey::is_head(row) {
-            return if self.is_doubtful(&cell) { self.with_sound_facts(row, cell) } else { Ok(cell) };
+            return if self.is_doubtful(&cell) {
+                self.with_sound_facts(row, cell)
+            } else {
+                Ok(cell)
+            };
         }
-        let Some(head) = RowKey::head_of(row) else { return Ok(cell) };
+        let Some(head) = RowKey::head_of(row) else {
+            return Ok(cell);
+        };
         let head = self.cache.load(self.store, &head)?;
         Ok(without_hidden(cell, head.hides().as_deref()))
     }
@@ -312,7 +373,10 @@ impl Heads for RegionHeads<'_> {
         let side = if last { Side::Last } else { Side::First };
         // After a failure more is remembered than may be told.
         let known = !self.cache.committer.has_failed();
-        let Some(row) = known.then(|| self.state.edges.borrow_mut().outermost(side, kin)).flatten() else {
+        let Some(row) = known
+            .then(|| self.state.edges.borrow_mut().outermost(side, kin))
+            .flatten()
+        else {
             return Ok(None);
         };
         let cell = self.head(&row)?;
@@ -368,7 +432,9 @@ impl Heads for RegionHeads<'_> {
 impl RegionHeads<'_> {
     /// Whether counts are kept of the rows that are kin to this one. After a failure they know more than may be told.
     fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
-        let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else { return Ok(false) };
+        let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
+            return Ok(false);
+        };
         let head = self.head(&head)?;
         let part = tag.kind().and_then(|kind| head.local()?.part(kind));
         Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.committer.has_failed())
@@ -376,14 +442,26 @@ impl RegionHeads<'_> {
 
     /// Whether a clear of the region has come since a key's local facts were made.
     fn is_doubtful(&self, head: &Cell) -> bool {
-        self.state.clear.is_some() && head.local().is_some_and(|local| local.under != self.state.under)
+        self.state.clear.is_some()
+            && head
+                .local()
+                .is_some_and(|local| local.under != self.state.under)
     }
 
     /// The head with facts that go by the region's clear.
     fn with_sound_facts(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
-        let (Some(clear), Some(local)) = (&self.state.clear, head.local()) else { return Ok(head) };
-        let mut sound = if local.parts.iter().all(|part| part.lies_within(clear, &self.state.clock)) {
-            Local { parts: SmallVec::new(), ..local.clone() }
+        let (Some(clear), Some(local)) = (&self.state.clear, head.local()) else {
+            return Ok(head);
+        };
+        let mut sound = if local
+            .parts
+            .iter()
+            .all(|part| part.lies_within(clear, &self.state.clock))
+        {
+            Local {
+                parts: SmallVec::new(),
+                ..local.clone()
+            }
         } else {
             self.recount(row, &head, &head, &[])?
         };
@@ -393,7 +471,13 @@ impl RegionHeads<'_> {
     }
 
     /// Counts a key's rows anew: its head row was `before` and will be `after`, and of its other rows these are `touched`.
-    pub fn recount(&self, row: &Bytes, before: &Cell, after: &Cell, touched: &[Touched]) -> Result<Local, Fault> {
+    pub fn recount(
+        &self,
+        row: &Bytes,
+        before: &Cell,
+        after: &Cell,
+        touched: &[Touched],
+    ) -> Result<Local, Fault> {
         let fresh = settle::fresh_clears(before, after).fold(Clock::new(), |mut all, clear| {
             all.join(clear);
             all
@@ -401,20 +485,32 @@ impl RegionHeads<'_> {
         let mut local = settle::recount(before, after);
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
             let left = without_hidden(cell.clone(), Some(&fresh));
-            settle::count_row(&mut local, row, &left, |row, cell| row_hash(self.cache.seed, row, cell));
+            settle::count_row(&mut local, row, &left, |row, cell| {
+                row_hash(self.cache.seed, row, cell)
+            });
         };
-        let (mut from, end) = (RowKey::element(row, Kind::Hash.tag(), b""), RowKey::after_key(row));
+        let (mut from, end) = (
+            RowKey::element(row, Kind::Hash.tag(), b""),
+            RowKey::after_key(row),
+        );
         // There may be as many of them as rows.
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
-            let (page, next) = self.shown(before, self.stored(Side::First, &from, &end, RECOUNTED_AT_ONCE)?);
-            page.iter().filter(|(row, _)| !changes.contains(row)).for_each(|(row, cell)| count(row, cell));
+            let (page, next) = self.shown(
+                before,
+                self.stored(Side::First, &from, &end, RECOUNTED_AT_ONCE)?,
+            );
+            page.iter()
+                .filter(|(row, _)| !changes.contains(row))
+                .for_each(|(row, cell)| count(row, cell));
             match next {
                 Some(next) => from = next,
                 None => break,
             }
         }
-        touched.iter().for_each(|touched| count(&touched.row, &touched.after));
+        touched
+            .iter()
+            .for_each(|touched| count(&touched.row, &touched.after));
         Ok(local)
     }
 }
@@ -455,7 +551,11 @@ mod tests {
 
     fn cell(counter: u64) -> Arc<Cell> {
         let payload = Payload::Value(Value::plain("v".into()));
-        Arc::new(Cell::of([Version { dot: Dot::new(ActorId(1), counter), stamp: Stamp::default(), payload }]))
+        Arc::new(Cell::of([Version {
+            dot: Dot::new(ActorId(1), counter),
+            stamp: Stamp::default(),
+            payload,
+        }]))
     }
 
     #[test]
@@ -476,7 +576,10 @@ mod tests {
         cache.look_at((0..20_010u64).map(|n| cache.hash(&n.to_be_bytes())));
         for n in 0..20_000u64 {
             let row = Bytes::copy_from_slice(&n.to_be_bytes());
-            assert_eq!(cache.of_region(&store, &RegionState::default()).head(&row), Ok(cell(n)));
+            assert_eq!(
+                cache.of_region(&store, &RegionState::default()).head(&row),
+                Ok(cell(n))
+            );
         }
     }
 }

@@ -82,15 +82,23 @@ impl NewHint {
         let mut value = BytesMut::new();
         value.put_u64(now);
         delta.put(&mut value);
-        NewHint { owner, partition: delta.region.partition, ms: now, value: value.freeze() }
+        NewHint {
+            owner,
+            partition: delta.region.partition,
+            ms: now,
+            value: value.freeze(),
+        }
     }
 }
 
 impl Hints {
     /// Those that the store has.
     pub fn open(store: &dyn Store, partitions: Partitions) -> Result<Hints, StoreError> {
-        let mut inner =
-            Inner { owners: BTreeMap::new(), bytes: 0, partitions: vec![0; usize::from(partitions.count())] };
+        let mut inner = Inner {
+            owners: BTreeMap::new(),
+            bytes: 0,
+            partitions: vec![0; usize::from(partitions.count())],
+        };
         let mut odd = false;
         store.visit(Space::Hints, &[], &[], &mut |key, raw| {
             match (owner_and_number(key), read_head(raw)) {
@@ -104,15 +112,29 @@ impl Hints {
         if odd {
             return Err(StoreError::Damaged("a hint makes no sense".into()));
         }
-        Ok(Hints { inner: Mutex::new(inner), limit_bytes: AtomicU64::new(u64::MAX) })
+        Ok(Hints {
+            inner: Mutex::new(inner),
+            limit_bytes: AtomicU64::new(u64::MAX),
+        })
     }
 }
 
 impl Replica {
     /// Applies a delta for an `owner` that is away, and keeps it as a hint for that owner: in one submission. See
     /// [`Replica::apply`].
-    pub fn keep(&self, owner: NodeId, delta: &Delta, now: u64, conditional: bool) -> Result<Applied, Fault> {
-        self.apply_and(delta, now, conditional, Some(NewHint::new(owner, delta, now)))
+    pub fn keep(
+        &self,
+        owner: NodeId,
+        delta: &Delta,
+        now: u64,
+        conditional: bool,
+    ) -> Result<Applied, Fault> {
+        self.apply_and(
+            delta,
+            now,
+            conditional,
+            Some(NewHint::new(owner, delta, now)),
+        )
     }
 
     /// Keeps a hint for `owner` of a delta that this node made itself. May be called while the delta is told.
@@ -123,18 +145,39 @@ impl Replica {
 
     /// Hints for `owner` in their order, after that of number `after`, until about `limit_bytes` of them are gathered: one
     /// at least, if there is any. Reads the store.
-    pub fn hints_after(&self, owner: NodeId, after: Option<u64>, limit_bytes: usize) -> Result<Vec<Hint>, Fault> {
+    pub fn hints_after(
+        &self,
+        owner: NodeId,
+        after: Option<u64>,
+        limit_bytes: usize,
+    ) -> Result<Vec<Hint>, Fault> {
         let from = after.map_or(Some(0), |after| after.checked_add(1));
-        let Some(from) = from else { return Ok(Vec::new()) };
+        let Some(from) = from else {
+            return Ok(Vec::new());
+        };
         let (mut hints, mut bytes, mut odd) = (Vec::new(), 0usize, None);
-        let visited = self.store.visit(Space::Hints, &key_of(owner, from), &end_of(owner), &mut |key, raw| {
-            bytes = bytes.saturating_add(raw.len());
-            match (owner_and_number(key), read(raw)) {
-                (Some((_, number)), Ok((ms, delta))) => hints.push((number, ms, delta)),
-                (_, read) => odd = Some(Fault::Store(format!("a hint cannot be read: {:?}", read.err()))),
-            }
-            if bytes < limit_bytes && odd.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
+        let visited = self.store.visit(
+            Space::Hints,
+            &key_of(owner, from),
+            &end_of(owner),
+            &mut |key, raw| {
+                bytes = bytes.saturating_add(raw.len());
+                match (owner_and_number(key), read(raw)) {
+                    (Some((_, number)), Ok((ms, delta))) => hints.push((number, ms, delta)),
+                    (_, read) => {
+                        odd = Some(Fault::Store(format!(
+                            "a hint cannot be read: {:?}",
+                            read.err()
+                        )))
+                    }
+                }
+                if bytes < limit_bytes && odd.is_none() {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            },
+        );
         visited.map_err(|error| Fault::Store(error.to_string()))?;
         odd.map_or(Ok(hints), Err)
     }
@@ -142,20 +185,35 @@ impl Replica {
     /// Lets go of hints that `owner` has, or that nobody will ever ask for.
     pub fn forget_hints(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
         let mut inner = self.hints.inner.lock();
-        let removed = numbers.iter().map(|number| Change::remove(Space::Hints, key_of(owner, *number)));
+        let removed = numbers
+            .iter()
+            .map(|number| Change::remove(Space::Hints, key_of(owner, *number)));
         let ticket = self.submit(removed, &[])?;
-        numbers.iter().for_each(|number| inner.remove(owner, *number));
+        numbers
+            .iter()
+            .for_each(|number| inner.remove(owner, *number));
         Ok(ticket)
     }
 
     /// What is kept for each owner; one whose hints are all gone stays, with zeros.
     pub fn hint_stats(&self) -> BTreeMap<NodeId, HintStats> {
-        self.hints.inner.lock().owners.iter().map(|(owner, queue)| (*owner, queue.stats)).collect()
+        self.hints
+            .inner
+            .lock()
+            .owners
+            .iter()
+            .map(|(owner, queue)| (*owner, queue.stats))
+            .collect()
     }
 
     /// Whether a hint is kept that changes something in this partition.
     pub fn has_hints(&self, partition: Partition) -> bool {
-        self.hints.inner.lock().partitions.get(usize::from(partition.0)).is_some_and(|count| *count > 0)
+        self.hints
+            .inner
+            .lock()
+            .partitions
+            .get(usize::from(partition.0))
+            .is_some_and(|count| *count > 0)
     }
 
     /// From now on no hint is written while there are so many bytes of them.
@@ -170,7 +228,9 @@ impl Replica {
         note: &[u8],
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
-        let Some(hint) = hint else { return self.submit(changes, note) };
+        let Some(hint) = hint else {
+            return self.submit(changes, note);
+        };
         // Held over the submission: numbers follow the order of submissions.
         let mut inner = self.hints.inner.lock();
         if inner.bytes >= self.hints.limit_bytes.load(Ordering::Relaxed) {
@@ -178,7 +238,12 @@ impl Replica {
             metrics::HINTS_SKIPPED.increment();
             return self.submit(changes, note);
         }
-        let number = inner.owners.entry(hint.owner).or_default().last.saturating_add(1);
+        let number = inner
+            .owners
+            .entry(hint.owner)
+            .or_default()
+            .last
+            .saturating_add(1);
         let row = Change::put(Space::Hints, key_of(hint.owner, number), hint.value);
         let weight = row.weight();
         let ticket = self.submit(changes.into_iter().chain([row]), note)?;
@@ -191,23 +256,46 @@ impl Inner {
     fn add(&mut self, owner: NodeId, number: u64, ms: u64, bytes: usize, partition: Partition) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes = self.bytes.saturating_add(bytes.into());
-        self.partitions.iter_mut().skip(usize::from(partition.0)).take(1).for_each(|count| *count += 1);
+        self.partitions
+            .iter_mut()
+            .skip(usize::from(partition.0))
+            .take(1)
+            .for_each(|count| *count += 1);
         let queue = self.owners.entry(owner).or_default();
         queue.last = number;
-        queue.entries.push_back(Entry { number, ms, bytes, partition, gone: false });
+        queue.entries.push_back(Entry {
+            number,
+            ms,
+            bytes,
+            partition,
+            gone: false,
+        });
         queue.stats.count += 1;
         queue.stats.bytes = queue.stats.bytes.saturating_add(bytes.into());
         queue.stats.oldest_ms = queue.entries.front().map_or(0, |entry| entry.ms);
     }
 
     fn remove(&mut self, owner: NodeId, number: u64) {
-        let Some(queue) = self.owners.get_mut(&owner) else { return };
-        let Ok(at) = queue.entries.binary_search_by_key(&number, |entry| entry.number) else { return };
-        let Some(entry) = queue.entries.get_mut(at).filter(|entry| !entry.gone) else { return };
+        let Some(queue) = self.owners.get_mut(&owner) else {
+            return;
+        };
+        let Ok(at) = queue
+            .entries
+            .binary_search_by_key(&number, |entry| entry.number)
+        else {
+            return;
+        };
+        let Some(entry) = queue.entries.get_mut(at).filter(|entry| !entry.gone) else {
+            return;
+        };
         entry.gone = true;
         let (bytes, partition) = (u64::from(entry.bytes), usize::from(entry.partition.0));
         self.bytes = self.bytes.saturating_sub(bytes);
-        self.partitions.iter_mut().skip(partition).take(1).for_each(|count| *count = count.saturating_sub(1));
+        self.partitions
+            .iter_mut()
+            .skip(partition)
+            .take(1)
+            .for_each(|count| *count = count.saturating_sub(1));
         queue.stats.count = queue.stats.count.saturating_sub(1);
         queue.stats.bytes = queue.stats.bytes.saturating_sub(bytes);
         while queue.entries.front().is_some_and(|entry| entry.gone) {
@@ -226,12 +314,18 @@ fn key_of(owner: NodeId, number: u64) -> Bytes {
 
 /// The key after all of an owner's hints; empty, which means no end, for the last owner that can be.
 fn end_of(owner: NodeId) -> Bytes {
-    owner.0.checked_add(1).map_or_else(Bytes::new, |next| next.to_be_bytes().to_vec().into())
+    owner
+        .0
+        .checked_add(1)
+        .map_or_else(Bytes::new, |next| next.to_be_bytes().to_vec().into())
 }
 
 fn owner_and_number(key: &[u8]) -> Option<(NodeId, u64)> {
     let (owner, number) = key.split_first_chunk()?;
-    Some((NodeId(u64::from_be_bytes(*owner)), u64::from_be_bytes(number.try_into().ok()?)))
+    Some((
+        NodeId(u64::from_be_bytes(*owner)),
+        u64::from_be_bytes(number.try_into().ok()?),
+    ))
 }
 
 fn read(raw: &[u8]) -> Decoded<(u64, Delta)> {

@@ -109,8 +109,12 @@ impl Identity {
     /// Takes up the identity of the store's mark, or a new one.
     pub fn take_up(store: &dyn Store, given: Circumstances) -> Result<Identity, StoreError> {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
-        let mark = store.mark()?.map(|raw| Mark::read(raw).map_err(|error| damaged(&error))).transpose()?;
-        mark.filter(|mark| mark.clean).map_or(Ok(()), |mark| check_end(store, &mark))?;
+        let mark = store
+            .mark()?
+            .map(|raw| Mark::read(raw).map_err(|error| damaged(&error)))
+            .transpose()?;
+        mark.filter(|mark| mark.clean)
+            .map_or(Ok(()), |mark| check_end(store, &mark))?;
         let known = mark.filter(|mark| mark.fingerprint == fingerprint);
         let amnesiac = match (known, mark) {
             (Some(mark), _) => mark.amnesiac || mark.may_have_lost_its_end(boot),
@@ -128,7 +132,9 @@ impl Identity {
         };
         // Above all former ones, also of other actors: so that the last row of no two lives is the same.
         let spent = mark.map_or(0, |mark| mark.ceiling).max(floor);
-        let skipped = known.filter(|mark| !mark.clean).map_or((1, 0), |mark| (mark.ceiling.saturating_add(1), floor));
+        let skipped = known
+            .filter(|mark| !mark.clean)
+            .map_or((1, 0), |mark| (mark.ceiling.saturating_add(1), floor));
         let life = Life {
             actor,
             floor,
@@ -199,10 +205,14 @@ impl Identity {
             return Err(Fault::NoDots("this node is taking a new actor"));
         }
         if life.doubted.load(Ordering::Acquire) {
-            return Err(Fault::NoDots("somebody knows a change of this node that its disk does not have"));
+            return Err(Fault::NoDots(
+                "somebody knows a change of this node that its disk does not have",
+            ));
         }
         if !life.proven.load(Ordering::Acquire) {
-            return Err(Fault::NoDots("the others have not been asked yet what they know of this node"));
+            return Err(Fault::NoDots(
+                "the others have not been asked yet what they know of this node",
+            ));
         }
         if counter <= life.ceiling.load(Ordering::Acquire) {
             Ok(())
@@ -216,12 +226,21 @@ impl Identity {
     pub fn renew(&self, store: &dyn Store, highest: u64) -> Result<(), StoreError> {
         let ceiling = self.life().ceiling.load(Ordering::Acquire);
         let near = highest.saturating_add(LEASE / 2) > ceiling;
-        if near { self.raise(store, highest.max(ceiling).saturating_add(LEASE)) } else { Ok(()) }
+        if near {
+            self.raise(store, highest.max(ceiling).saturating_add(LEASE))
+        } else {
+            Ok(())
+        }
     }
 
     /// Gives dots as `fresh` from now on; whoever gave them before never does again. A node that was amnesiac or doubted is
     /// amnesiac whatever is said here. Blocks on the disk.
-    pub fn take_actor(&self, store: &dyn Store, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
+    pub fn take_actor(
+        &self,
+        store: &dyn Store,
+        fresh: ActorId,
+        amnesiac: bool,
+    ) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.life.load_full();
         let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
@@ -236,7 +255,10 @@ impl Identity {
         };
         // A new name brings nothing back, and what was doubted has lost something.
         let amnesiac = amnesiac || self.is_amnesiac();
-        let mark = Mark { amnesiac, ..self.mark(&life, ceiling) };
+        let mark = Mark {
+            amnesiac,
+            ..self.mark(&life, ceiling)
+        };
         store.set_mark(&mark.write())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
         self.life.store(Arc::new(life));
@@ -247,7 +269,13 @@ impl Identity {
     pub fn recovered(&self, store: &dyn Store) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
-        store.set_mark(&Mark { amnesiac: false, ..now }.write())?;
+        store.set_mark(
+            &Mark {
+                amnesiac: false,
+                ..now
+            }
+            .write(),
+        )?;
         self.amnesiac.store(false, Ordering::Release);
         Ok(())
     }
@@ -263,7 +291,13 @@ impl Identity {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
         if now.synced {
-            store.set_mark(&Mark { synced: false, ..now }.write())?;
+            store.set_mark(
+                &Mark {
+                    synced: false,
+                    ..now
+                }
+                .write(),
+            )?;
             self.synced.store(false, Ordering::Release);
         }
         Ok(())
@@ -356,7 +390,12 @@ impl Mark {
 }
 
 /// What an amnesiac tells its operator.
-fn why_amnesiac(mark: Option<Mark>, known: Option<Mark>, given: Circumstances, boot: u128) -> &'static str {
+fn why_amnesiac(
+    mark: Option<Mark>,
+    known: Option<Mark>,
+    given: Circumstances,
+    boot: u128,
+) -> &'static str {
     match known {
         Some(mark) if mark.may_have_lost_its_end(boot) => {
             "the machine may have gone down before all was synced: this node catches up with the others first"
@@ -367,8 +406,12 @@ fn why_amnesiac(mark: Option<Mark>, known: Option<Mark>, given: Circumstances, b
         None if mark.is_some() => {
             "the data directory was copied or moved from elsewhere: this node takes a new actor id"
         }
-        None if given.has_rows => "the data directory has rows but no mark: this node takes a new actor id",
-        None => "the cluster knows this node, and its data directory is empty: it fetches what it had",
+        None if given.has_rows => {
+            "the data directory has rows but no mark: this node takes a new actor id"
+        }
+        None => {
+            "the cluster knows this node, and its data directory is empty: it fetches what it had"
+        }
     }
 }
 
@@ -376,7 +419,9 @@ fn why_amnesiac(mark: Option<Mark>, known: Option<Mark>, given: Circumstances, b
 fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
     match store.get(Space::Node, LAST_KEY)?.as_deref() {
         Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
-        _ => Err(StoreError::Damaged("rows are missing that were there when the node stopped".into())),
+        _ => Err(StoreError::Damaged(
+            "rows are missing that were there when the node stopped".into(),
+        )),
     }
 }
 
@@ -390,7 +435,12 @@ mod tests {
     use crate::storage::MemoryStore;
 
     fn given(fresh: u64) -> Circumstances {
-        Circumstances { fresh: ActorId(fresh), has_rows: false, returning: false, synced: false }
+        Circumstances {
+            fresh: ActorId(fresh),
+            has_rows: false,
+            returning: false,
+            synced: false,
+        }
     }
 
     #[test]
@@ -402,9 +452,22 @@ mod tests {
         assert_eq!(second.actor(), ActorId(1));
         let before = store.get(Space::Node, LAST_KEY).unwrap().unwrap();
         second.retire(&store).unwrap();
-        store.write(vec![Change::put(Space::Node, LAST_KEY, before)], Durability::Synced).unwrap();
-        assert!(matches!(life(3), Err(StoreError::Damaged(_))), "what the second life wrote is gone");
-        store.write(vec![Change::remove(Space::Node, LAST_KEY)], Durability::Synced).unwrap();
+        store
+            .write(
+                vec![Change::put(Space::Node, LAST_KEY, before)],
+                Durability::Synced,
+            )
+            .unwrap();
+        assert!(
+            matches!(life(3), Err(StoreError::Damaged(_))),
+            "what the second life wrote is gone"
+        );
+        store
+            .write(
+                vec![Change::remove(Space::Node, LAST_KEY)],
+                Durability::Synced,
+            )
+            .unwrap();
         assert!(matches!(life(3), Err(StoreError::Damaged(_))));
     }
 
@@ -413,7 +476,10 @@ mod tests {
         let store = MemoryStore::default();
         let first = Identity::take_up(&store, given(1)).unwrap();
         first.take_actor(&store, ActorId(2), true).unwrap();
-        let mark = Mark { boot: 7, ..Mark::read(store.mark().unwrap().unwrap()).unwrap() };
+        let mark = Mark {
+            boot: 7,
+            ..Mark::read(store.mark().unwrap().unwrap()).unwrap()
+        };
         let why = |boot| why_amnesiac(Some(mark), Some(mark), given(3), boot);
         assert!(why(7).contains("had lost something"), "killed");
         assert!(why(8).contains("machine"), "started anew");
@@ -438,9 +504,15 @@ mod tests {
         let before = store.snapshot();
         let mut floors = [2, 3, 4, 5].map(|fresh| {
             store.restore(&before, true);
-            Identity::take_up(&store, given(fresh)).unwrap().life().floor
+            Identity::take_up(&store, given(fresh))
+                .unwrap()
+                .life()
+                .floor
         });
         floors.sort_unstable();
-        assert!(floors.windows(2).all(|pair| pair[1] - pair[0] > LEASE), "{floors:?}");
+        assert!(
+            floors.windows(2).all(|pair| pair[1] - pair[0] > LEASE),
+            "{floors:?}"
+        );
     }
 }

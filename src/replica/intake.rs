@@ -33,7 +33,8 @@ impl Replica {
     /// Takes in only this from now on, `why` being what whoever is refused is told.
     pub fn set_intake(&self, intake: Intake, why: impl Into<String>) {
         let why = why.into();
-        self.intake.store((intake != Intake::All).then(|| Arc::new((intake, why))));
+        self.intake
+            .store((intake != Intake::All).then(|| Arc::new((intake, why))));
     }
 
     /// Whether changes that need `least` are taken in now.
@@ -52,7 +53,11 @@ impl Replica {
             return Err(Fault::NoWrites("this node is stopping".into()));
         }
         match self.committer.has_failed() {
-            true => Err(Fault::NoWrites(self.committer.failed().map_or(String::new(), |error| error.to_string()))),
+            true => Err(Fault::NoWrites(
+                self.committer
+                    .failed()
+                    .map_or(String::new(), |error| error.to_string()),
+            )),
             false => Ok(()),
         }
     }
@@ -70,14 +75,18 @@ impl Replica {
     pub(super) fn check_changed(&self, changed: &SmallVec<[Changed; 1]>) -> Result<(), Fault> {
         let gone = |changed: &Changed| Visible::of(changed.after.versions(), 0).is_none();
         match self.intake.load().as_ref() {
-            Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => Err(Fault::NoWrites(held.1.clone())),
+            Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => {
+                Err(Fault::NoWrites(held.1.clone()))
+            }
             _ => Ok(()),
         }
     }
 
     /// Refuses a region of which the store lacks a clear that memory has.
     pub(super) fn check_stored(&self, state: &RegionState) -> Result<(), Fault> {
-        let unsaved = state.hidden_until.is_some_and(|ticket| ticket > self.committer.committed());
+        let unsaved = state
+            .hidden_until
+            .is_some_and(|ticket| ticket > self.committer.committed());
         if unsaved { self.check_sound() } else { Ok(()) }
     }
 }

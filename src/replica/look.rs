@@ -33,7 +33,9 @@ impl Replica {
     /// Looks at what is known of keys that are about to be asked for.
     pub fn look_at<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
         let mut scratch = Vec::with_capacity(128);
-        let mut rows = keys.into_iter().map(|key| self.sought(db, key, &mut scratch));
+        let mut rows = keys
+            .into_iter()
+            .map(|key| self.sought(db, key, &mut scratch));
         loop {
             let some: SmallVec<[Sought; AT_ONCE]> = rows.by_ref().take(AT_ONCE).collect();
             if some.is_empty() {
@@ -48,17 +50,27 @@ impl Replica {
         let token = Token::of(key);
         row.clear();
         RowKey::put_head_at(db, token, key, row);
-        Sought { hash: self.heads.hash(row), token }
+        Sought {
+            hash: self.heads.hash(row),
+            token,
+        }
     }
 
     /// Reads of the lines that a change of these rows toggles.
     fn look_at_trees(&self, db: Db, rows: &[Sought]) {
         let locked = |sought: &Sought| {
-            let region = Region { db, partition: self.partitions.of_token(sought.token) };
+            let region = Region {
+                db,
+                partition: self.partitions.of_token(sought.token),
+            };
             let state = self.regions.get(self.place(region))?.get()?.try_lock()?;
             Some((state, leaf_of(self.partitions, sought.token)))
         };
         let states: SmallVec<[_; AT_ONCE]> = rows.iter().filter_map(locked).collect();
-        black_box(states.iter().fold(0, |seen, (state, leaf)| seen ^ state.tree.touch(*leaf)));
+        black_box(
+            states
+                .iter()
+                .fold(0, |seen, (state, leaf)| seen ^ state.tree.touch(*leaf)),
+        );
     }
 }

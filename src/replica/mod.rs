@@ -214,7 +214,12 @@ impl Replica {
 
     /// The same for what may ask for places in a large collection. The first time its rows are counted, and others are let in
     /// meanwhile; then `read` begins anew.
-    pub fn view_in_turns<T>(&self, region: Region, now: u64, mut read: impl FnMut(&mut View) -> T) -> T {
+    pub fn view_in_turns<T>(
+        &self,
+        region: Region,
+        now: u64,
+        mut read: impl FnMut(&mut View) -> T,
+    ) -> T {
         loop {
             if let (answer, false) = self.turn(region, now, &mut read) {
                 return answer;
@@ -225,25 +230,49 @@ impl Replica {
     /// One of those turns; says whether it was too short.
     fn turn<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> (T, bool) {
         self.look(region, now, |view, state| {
-            let count_in_turns = |yes| state.is_some_and(|state| state.ranks.borrow_mut().count_in_turns(yes));
+            let count_in_turns =
+                |yes| state.is_some_and(|state| state.ranks.borrow_mut().count_in_turns(yes));
             count_in_turns(true);
             let answer = read(view);
             (answer, count_in_turns(false))
         })
     }
 
-    fn look<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View, Option<&RegionState>) -> T) -> T {
-        let moment = Moment { now, stamp: Stamp::at(now) };
+    fn look<T>(
+        &self,
+        region: Region,
+        now: u64,
+        read: impl FnOnce(&mut View, Option<&RegionState>) -> T,
+    ) -> T {
+        let moment = Moment {
+            now,
+            stamp: Stamp::at(now),
+        };
         match self.existing_soon(region) {
-            Err(busy) => read(&mut View::new(&mut Unread(Err(busy)), &self.sealer, region.db, moment), None),
-            Ok(Some(state)) if self.check_stored(&state).is_err() => {
-                read(&mut View::new(&mut Unread(self.check_sound()), &self.sealer, region.db, moment), None)
-            }
+            Err(busy) => read(
+                &mut View::new(&mut Unread(Err(busy)), &self.sealer, region.db, moment),
+                None,
+            ),
+            Ok(Some(state)) if self.check_stored(&state).is_err() => read(
+                &mut View::new(
+                    &mut Unread(self.check_sound()),
+                    &self.sealer,
+                    region.db,
+                    moment,
+                ),
+                None,
+            ),
             Ok(Some(state)) => {
                 let mut heads = self.heads.of_region(&*self.store, &state);
-                read(&mut View::new(&mut heads, &self.sealer, region.db, moment), Some(&state))
+                read(
+                    &mut View::new(&mut heads, &self.sealer, region.db, moment),
+                    Some(&state),
+                )
             }
-            Ok(None) => read(&mut View::new(&mut NoRows, &self.sealer, region.db, moment), None),
+            Ok(None) => read(
+                &mut View::new(&mut NoRows, &self.sealer, region.db, moment),
+                None,
+            ),
         }
     }
 
@@ -286,7 +315,16 @@ impl Replica {
         let (delta, ticket) = self.commit_draft(&mut state, region, changed, counter, telling)?;
         let told = tell.map(|tell| tell(delta, conditional));
         let last = Dot::new(context.actor, counter);
-        Ok((answer, Some(Commit { last, ticket, told, conditional, took_sums })))
+        Ok((
+            answer,
+            Some(Commit {
+                last,
+                ticket,
+                told,
+                conditional,
+                took_sums,
+            }),
+        ))
     }
 
     /// Applies a peer's delta: idempotent, in any order. If its command is `conditional`, looks for what that had not seen.
@@ -294,7 +332,13 @@ impl Replica {
         self.apply_and(delta, now, conditional, None)
     }
 
-    fn apply_and(&self, delta: &Delta, now: u64, conditional: bool, hint: Option<NewHint>) -> Result<Applied, Fault> {
+    fn apply_and(
+        &self,
+        delta: &Delta,
+        now: u64,
+        conditional: bool,
+        hint: Option<NewHint>,
+    ) -> Result<Applied, Fault> {
         self.check_takes(Intake::Removals)?;
         self.observe_stamps(delta, now);
         let mut state = self.region_soon(delta.region)?;
@@ -303,26 +347,52 @@ impl Replica {
     }
 
     /// Answers a peer that names the dots of its cell of a row.
-    pub fn answer(&self, region: Region, row: &bytes::Bytes, theirs: &[Dot]) -> Result<RowAnswer, Fault> {
+    pub fn answer(
+        &self,
+        region: Region,
+        row: &bytes::Bytes,
+        theirs: &[Dot],
+    ) -> Result<RowAnswer, Fault> {
         self.check_sound()?;
         let state = self.region_soon(region)?;
         self.refuse_unborn(&state, || theirs.iter().any(|dot| state.is_unborn(*dot)))?;
         let cell = self.heads.of_region(&*self.store, &state).head(row)?;
         let hides = self.hides(&state, row)?;
-        Ok(cell.answer(Known { clock: &state.clock, clear: hides.as_ref() }, theirs))
+        Ok(cell.answer(
+            Known {
+                clock: &state.clock,
+                clear: hides.as_ref(),
+            },
+            theirs,
+        ))
     }
 
     /// What to send back to a peer that answered about a row, once its answer has been applied.
-    pub fn reply(&self, region: Region, row: &bytes::Bytes, answer: &RowAnswer) -> Result<RowChange, Fault> {
+    pub fn reply(
+        &self,
+        region: Region,
+        row: &bytes::Bytes,
+        answer: &RowAnswer,
+    ) -> Result<RowChange, Fault> {
         let state = self.region_soon(region)?;
         let cell = self.heads.of_region(&*self.store, &state).head(row)?;
         let hides = self.hides(&state, row)?;
-        Ok(cell.reply(Known { clock: &state.clock, clear: hides.as_ref() }, answer))
+        Ok(cell.reply(
+            Known {
+                clock: &state.clock,
+                clear: hides.as_ref(),
+            },
+            answer,
+        ))
     }
 
     /// What clears hide of a row: that of its region, and for a row of a collection that of its key.
     fn hides(&self, state: &RegionState, row: &bytes::Bytes) -> Result<Option<Clock>, Fault> {
-        let head = if RowKey::is_head(row) { None } else { RowKey::head_of(row) };
+        let head = if RowKey::is_head(row) {
+            None
+        } else {
+            RowKey::head_of(row)
+        };
         let of_key = match head {
             Some(head) => {
                 let head = self.heads.of_region(&*self.store, state).head(&head)?;
@@ -365,7 +435,9 @@ impl Replica {
 
     /// What has been seen of a region.
     pub fn clock(&self, region: Region) -> Clock {
-        self.existing(region).map(|state| state.clock.clone()).unwrap_or_default()
+        self.existing(region)
+            .map(|state| state.clock.clone())
+            .unwrap_or_default()
     }
 
     /// Whether the effect of `dot` is here.
@@ -379,33 +451,48 @@ impl Replica {
 
     /// What to wait for until the store has all that is known of a region here.
     pub fn submitted(&self, region: Region) -> Ticket {
-        self.existing(region).map(|state| state.last).unwrap_or_default()
+        self.existing(region)
+            .map(|state| state.last)
+            .unwrap_or_default()
     }
 
     /// Local facts of one region.
     pub fn tally(&self, region: Region) -> Tally {
-        self.existing(region).map(|state| state.tally()).unwrap_or_default()
+        self.existing(region)
+            .map(|state| state.tally())
+            .unwrap_or_default()
     }
 
     /// When the keys of one region end, together.
     pub fn ends(&self, region: Region) -> EndsSum {
-        self.existing(region).map(|state| state.ends.sum()).unwrap_or_default()
+        self.existing(region)
+            .map(|state| state.ends.sum())
+            .unwrap_or_default()
     }
 
     /// Regions that have ever held something.
     pub fn regions(&self) -> impl Iterator<Item = Region> + '_ {
         let count = usize::from(self.partitions.count());
         let last = self.regions.len() / count - 1;
-        self.regions.iter().enumerate().filter(|(_, slot)| slot.get().is_some()).map(move |(at, _)| Region {
-            db: if at / count == last { Db::OWN } else { Db((at / count) as u8) },
-            partition: crate::base::id::Partition((at % count) as u16),
-        })
+        self.regions
+            .iter()
+            .enumerate()
+            .filter(|(_, slot)| slot.get().is_some())
+            .map(move |(at, _)| Region {
+                db: if at / count == last {
+                    Db::OWN
+                } else {
+                    Db((at / count) as u8)
+                },
+                partition: crate::base::id::Partition((at % count) as u16),
+            })
     }
 
     /// Whether the region lies within this node's databases and partitions: a peer's word is checked by this.
     pub fn knows(&self, region: Region) -> bool {
         let own = self.regions.len() - usize::from(self.partitions.count());
-        region.partition.0 < self.partitions.count() && (region.db == Db::OWN || self.place(region) < own)
+        region.partition.0 < self.partitions.count()
+            && (region.db == Db::OWN || self.place(region) < own)
     }
 
     /// Waits while more is on its way to the store than may be: for whoever takes in work, before taking more.
@@ -452,14 +539,19 @@ impl Replica {
     }
 
     fn existing(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
-        self.regions.get(self.place(region))?.get().map(|_| self.region(region))
+        self.regions
+            .get(self.place(region))?
+            .get()
+            .map(|_| self.region(region))
     }
 
     /// The same for what a client or a peer waits for: a script that holds the region is not waited for longer than that.
     fn region_soon(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
         let state = self.state(region);
         let busy = || self.busy.get().and_then(|busy| busy(region));
-        let locked = state.try_lock().map_or_else(|| patiently_unless(state, busy).map_err(Fault::Busy), Ok)?;
+        let locked = state
+            .try_lock()
+            .map_or_else(|| patiently_unless(state, busy).map_err(Fault::Busy), Ok)?;
         Ok(self.following(locked))
     }
 
@@ -469,7 +561,8 @@ impl Replica {
     }
 
     fn state(&self, region: Region) -> &Mutex<RegionState> {
-        self.regions[self.place(region)].get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.life()))))
+        self.regions[self.place(region)]
+            .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.life()))))
     }
 
     /// A new actor counts in a region from when it is next used.
@@ -484,7 +577,9 @@ impl Replica {
 const USUAL: Duration = Duration::from_millis(20);
 
 fn patiently(state: &Mutex<RegionState>) -> MutexGuard<'_, RegionState> {
-    state.try_lock_for(USUAL).unwrap_or_else(|| tokio::task::block_in_place(|| state.lock()))
+    state
+        .try_lock_for(USUAL)
+        .unwrap_or_else(|| tokio::task::block_in_place(|| state.lock()))
 }
 
 /// The same, unless there is something to say to whoever waits.
@@ -499,7 +594,9 @@ fn patiently_unless(
             (None, None) => {}
         }
     };
-    state.try_lock_for(USUAL).map_or_else(|| tokio::task::block_in_place(wait), Ok)
+    state
+        .try_lock_for(USUAL)
+        .map_or_else(|| tokio::task::block_in_place(wait), Ok)
 }
 
 /// The rows of a region of which the store lacks what memory has.

@@ -138,10 +138,15 @@ impl Replica {
         replay_notes(&*self.store, |batch, notes| {
             let read = door::read_notes(notes, |region, dots| match dots {
                 [] => drop(noted.remove(&region)),
-                dots => noted.entry(region).or_default().join(&dots.iter().copied().collect()),
+                dots => noted
+                    .entry(region)
+                    .or_default()
+                    .join(&dots.iter().copied().collect()),
             });
             if let Err(error) = read {
-                damage = Some(StartError::Damaged(format!("the notes of batch {batch}: {error}")));
+                damage = Some(StartError::Damaged(format!(
+                    "the notes of batch {batch}: {error}"
+                )));
             }
         })?;
         damage.map_or(Ok(noted), Err)
@@ -153,7 +158,9 @@ impl Replica {
         } else if self.partitions.count() > region.partition.0 {
             Err(StartError::Database(region.db.0))
         } else {
-            Err(StartError::Damaged(format!("a clock of {region}, which cannot be")))
+            Err(StartError::Damaged(format!(
+                "a clock of {region}, which cannot be"
+            )))
         }
     }
 
@@ -161,21 +168,27 @@ impl Replica {
         self.must_know(region)?;
         state.wake(&self.identity.life(), self.identity.is_continued());
         let slot = &self.regions[self.place(region)];
-        slot.set(Box::new(Mutex::new(state))).map_err(|_| StartError::Damaged(format!("{region} was opened twice")))
+        slot.set(Box::new(Mutex::new(state)))
+            .map_err(|_| StartError::Damaged(format!("{region} was opened twice")))
     }
 
     fn scan_rows(&self) -> Result<(), StartError> {
         let (mut fault, mut latest) = (None, Stamp::default());
-        self.store.visit(Space::Data, &[], &[], &mut |row, raw| match self.scan_row(row, raw) {
-            Ok(stamp) => {
-                latest = latest.max(stamp);
-                ControlFlow::Continue(())
-            }
-            Err(error) => {
-                fault = Some(error);
-                ControlFlow::Break(())
-            }
-        })?;
+        self.store.visit(
+            Space::Data,
+            &[],
+            &[],
+            &mut |row, raw| match self.scan_row(row, raw) {
+                Ok(stamp) => {
+                    latest = latest.max(stamp);
+                    ControlFlow::Continue(())
+                }
+                Err(error) => {
+                    fault = Some(error);
+                    ControlFlow::Break(())
+                }
+            },
+        )?;
         if let Some(fault) = fault {
             return Err(fault.into());
         }
@@ -188,8 +201,10 @@ impl Replica {
     fn scan_row(&self, row: &[u8], raw: &[u8]) -> Result<Stamp, Fault> {
         let odd = || Fault::Store("a stored row lies outside of this configuration".into());
         let token = RowKey::token_of(row).ok_or_else(odd)?;
-        let region =
-            Region { db: Db(row.first().copied().unwrap_or_default()), partition: self.partitions.of_token(token) };
+        let region = Region {
+            db: Db(row.first().copied().unwrap_or_default()),
+            partition: self.partitions.of_token(token),
+        };
         if !self.knows(region) {
             return Err(odd());
         }
@@ -198,10 +213,20 @@ impl Replica {
         self.heads.warm(&row, &cell);
         let mut state = self.region(region);
         if !RowKey::is_head(&row) {
-            return Ok(cell.versions().iter().map(|version| version.stamp).max().unwrap_or_default());
+            return Ok(cell
+                .versions()
+                .iter()
+                .map(|version| version.stamp)
+                .max()
+                .unwrap_or_default());
         }
         let visible = self.heads.of_region(&*self.store, &state).head(&row)?;
-        let latest = visible.versions().iter().map(|version| version.stamp).max().unwrap_or_default();
+        let latest = visible
+            .versions()
+            .iter()
+            .map(|version| version.stamp)
+            .max()
+            .unwrap_or_default();
         self.take_in(&mut state, &row, &visible);
         Ok(latest)
     }
@@ -224,7 +249,11 @@ impl Replica {
                 written = 0;
             }
         }
-        let dropped = || self.committer.checkpoint([], before).map_err(|error| Fault::Store(error.to_string()));
+        let dropped = || {
+            self.committer
+                .checkpoint([], before)
+                .map_err(|error| Fault::Store(error.to_string()))
+        };
         let (mut ticket, mut more) = dropped()?;
         while more {
             self.committer.commit_pending();
@@ -244,6 +273,11 @@ impl Replica {
 }
 
 fn region_of_record(key: &[u8]) -> Option<Region> {
-    let [b'R', db, high, low] = *key else { return None };
-    Some(Region { db: Db(db), partition: Partition(u16::from_be_bytes([high, low])) })
+    let [b'R', db, high, low] = *key else {
+        return None;
+    };
+    Some(Region {
+        db: Db(db),
+        partition: Partition(u16::from_be_bytes([high, low])),
+    })
 }

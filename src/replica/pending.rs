@@ -23,12 +23,19 @@ pub struct Pending {
 impl Pending {
     /// A row was submitted with `ticket`; none if it was removed. What was `committed` by now is let go.
     pub fn put(&mut self, row: Bytes, cell: Option<Arc<Cell>>, ticket: Ticket, committed: Ticket) {
-        while self.submitted.front().is_some_and(|(oldest, ..)| *oldest <= committed)
+        while self
+            .submitted
+            .front()
+            .is_some_and(|(oldest, ..)| *oldest <= committed)
             && let Some((oldest, row, _)) = self.submitted.pop_front()
         {
             if self.sorted > 0 {
                 self.sorted -= 1;
-                if self.rows.get(&row).is_some_and(|(_, latest)| *latest <= oldest) {
+                if self
+                    .rows
+                    .get(&row)
+                    .is_some_and(|(_, latest)| *latest <= oldest)
+                {
                     self.rows.remove(&row);
                 }
             }
@@ -37,16 +44,29 @@ impl Pending {
     }
 
     /// Rows of `[from, to)` that were submitted until `latest`, in order.
-    pub fn range(&mut self, from: &[u8], to: &[u8], latest: Ticket) -> Vec<(Bytes, Option<Arc<Cell>>)> {
+    pub fn range(
+        &mut self,
+        from: &[u8],
+        to: &[u8],
+        latest: Ticket,
+    ) -> Vec<(Bytes, Option<Arc<Cell>>)> {
         for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
             self.rows.insert(row.clone(), (cell.clone(), *ticket));
         }
         self.sorted = self.submitted.len();
-        let bounds = (std::ops::Bound::Included(from), std::ops::Bound::Excluded(to));
+        let bounds = (
+            std::ops::Bound::Included(from),
+            std::ops::Bound::Excluded(to),
+        );
         let empty = from >= to || self.rows.is_empty();
         let rows = (!empty).then(|| self.rows.range::<[u8], _>(bounds));
-        let submitted = rows.into_iter().flatten().filter(|(_, (_, ticket))| *ticket <= latest);
-        submitted.map(|(row, (cell, _))| (row.clone(), cell.clone())).collect()
+        let submitted = rows
+            .into_iter()
+            .flatten()
+            .filter(|(_, (_, ticket))| *ticket <= latest);
+        submitted
+            .map(|(row, (cell, _))| (row.clone(), cell.clone()))
+            .collect()
     }
 }
 
@@ -65,10 +85,20 @@ mod tests {
         pending.put("b".into(), Some(cell.clone()), Ticket(1), Ticket(0));
         pending.put("a".into(), Some(cell.clone()), Ticket(2), Ticket(0));
         pending.put("b".into(), None, Ticket(3), Ticket(0));
-        assert_eq!(names(&mut pending, 9), [("a".into(), true), ("b".into(), false)]);
-        assert_eq!(names(&mut pending, 2), [("a".into(), true)], "of a failed commit nothing is told");
+        assert_eq!(
+            names(&mut pending, 9),
+            [("a".into(), true), ("b".into(), false)]
+        );
+        assert_eq!(
+            names(&mut pending, 2),
+            [("a".into(), true)],
+            "of a failed commit nothing is told"
+        );
         pending.put("c".into(), Some(cell), Ticket(4), Ticket(2));
-        assert_eq!(names(&mut pending, 9), [("b".into(), false), ("c".into(), true)]);
+        assert_eq!(
+            names(&mut pending, 9),
+            [("b".into(), false), ("c".into(), true)]
+        );
         assert!(pending.range(b"z", b"a", Ticket(9)).is_empty());
     }
 }

@@ -38,7 +38,13 @@ pub struct Held {
 
 impl Replica {
     /// What lives here of the versions that `due` names, in some leaves of a region; in rows from `from` on.
-    pub fn held(&self, region: Region, leaves: &BTreeSet<u16>, from: &Bytes, due: &Clock) -> Result<Held, Fault> {
+    pub fn held(
+        &self,
+        region: Region,
+        leaves: &BTreeSet<u16>,
+        from: &Bytes,
+        due: &Clock,
+    ) -> Result<Held, Fault> {
         let (mut rows, mut next, mut left) = (DueRows::new(), None, READ);
         for leaf in leaves {
             let stretch = self.stretch_of_leaf(region, *leaf);
@@ -62,7 +68,11 @@ impl Replica {
             }
         }
         // Read last: see [`Replica::compare`].
-        Ok(Held { rows, next, incarnation: self.incarnation(region) })
+        Ok(Held {
+            rows,
+            next,
+            incarnation: self.incarnation(region),
+        })
     }
 
     /// Counts rows that a pull should have brought and had not.
@@ -79,10 +89,17 @@ impl Replica {
     /// The leaves among these, each with its hash at a peer, that are not the same here now.
     pub fn unlike(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
         let is_same = |(leaf, hash): &(u16, u128)| {
-            let (branch, at) = (usize::from(*leaf) / LEAVES_PER_BRANCH, usize::from(*leaf) % LEAVES_PER_BRANCH);
+            let (branch, at) = (
+                usize::from(*leaf) / LEAVES_PER_BRANCH,
+                usize::from(*leaf) % LEAVES_PER_BRANCH,
+            );
             self.leaves(region, branch).get(at).unwrap_or(&0) == hash
         };
-        leaves.iter().filter(|leaf| !is_same(leaf)).map(|(leaf, _)| *leaf).collect()
+        leaves
+            .iter()
+            .filter(|leaf| !is_same(leaf))
+            .map(|(leaf, _)| *leaf)
+            .collect()
     }
 }
 
@@ -114,17 +131,28 @@ impl Pulling {
     /// Puts back what this pull has lost of a row, as the peer has it now: also where the clock here says that it was seen.
     pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
         let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
-        let versions = versions.iter().filter(|version| lacking.contains(&version.dot));
+        let versions = versions
+            .iter()
+            .filter(|version| lacking.contains(&version.dot));
         self.replica.put_back(self.region, row, versions)
     }
 
     fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
         let state = self.replica.region(self.region);
-        let cell = self.replica.heads.of_region(&*self.replica.store, &state).head(row)?;
+        let cell = self
+            .replica
+            .heads
+            .of_region(&*self.replica.store, &state)
+            .head(row)?;
         let hides = self.replica.hides(&state, row)?;
-        let Some(pull) = state.pulls.of(&self.peer) else { return Ok(Vec::new()) };
-        let is_here = |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
+        let Some(pull) = state.pulls.of(&self.peer) else {
+            return Ok(Vec::new());
+        };
+        let is_here =
+            |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
         let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
-        Ok(dots.filter(|dot| !is_here(*dot) && !is_gone(*dot)).collect())
+        Ok(dots
+            .filter(|dot| !is_here(*dot) && !is_gone(*dot))
+            .collect())
     }
 }

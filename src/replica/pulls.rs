@@ -36,7 +36,13 @@ pub(super) struct Pull {
 
 impl Pull {
     fn new(peer: Arc<Snapshot>, had: Clock) -> Pull {
-        Pull { peer, had, gone: Clock::new(), dropped: Clock::new(), doubtful: Some(BTreeSet::new()) }
+        Pull {
+            peer,
+            had,
+            gone: Clock::new(),
+            dropped: Clock::new(),
+            doubtful: Some(BTreeSet::new()),
+        }
     }
 }
 
@@ -53,7 +59,11 @@ impl Pulls {
 
     /// Versions are removed since a peer does not have them, which was read when its clock was `by`.
     pub fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
-        for pull in self.0.iter_mut().filter(|pull| std::ptr::eq(by, &pull.peer.clock)) {
+        for pull in self
+            .0
+            .iter_mut()
+            .filter(|pull| std::ptr::eq(by, &pull.peer.clock))
+        {
             dots.iter().for_each(|dot| _ = pull.dropped.add(*dot));
         }
     }
@@ -80,7 +90,11 @@ impl Pulls {
 
     /// A row is compared with that of a peer, by its clock, now: whatever came before makes no doubt.
     pub fn settle(&mut self, row: &Bytes, by: &Clock) {
-        for pull in self.0.iter_mut().filter(|pull| std::ptr::eq(by, &pull.peer.clock)) {
+        for pull in self
+            .0
+            .iter_mut()
+            .filter(|pull| std::ptr::eq(by, &pull.peer.clock))
+        {
             pull.doubtful.as_mut().map(|rows| rows.remove(row));
         }
     }
@@ -88,7 +102,9 @@ impl Pulls {
     /// Whether something is noted for the pull from `peer`.
     pub fn has_doubts(&self, peer: &Snapshot) -> bool {
         let is_sure = |pull: &Pull| pull.doubtful.as_ref().is_some_and(BTreeSet::is_empty);
-        self.0.iter().any(|pull| std::ptr::eq(&*pull.peer, peer) && !is_sure(pull))
+        self.0
+            .iter()
+            .any(|pull| std::ptr::eq(&*pull.peer, peer) && !is_sure(pull))
     }
 }
 
@@ -106,25 +122,41 @@ impl Replica {
         let had = state.clock.clone();
         state.pulls.0.push(Pull::new(peer.clone(), had));
         drop(state);
-        Pulling { replica: self.clone(), region, peer: peer.clone() }
+        Pulling {
+            replica: self.clone(),
+            region,
+            peer: peer.clone(),
+        }
     }
 }
 
 impl Pulling {
     /// None if the region was forgotten meanwhile.
     pub(super) fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
-        self.replica.region(self.region).pulls.of(&self.peer).map(look)
+        self.replica
+            .region(self.region)
+            .pulls
+            .of(&self.peer)
+            .map(look)
     }
 
     /// Whether anything is noted.
     pub fn is_doubtful(&self) -> bool {
-        self.replica.region(self.region).pulls.has_doubts(&self.peer)
+        self.replica
+            .region(self.region)
+            .pulls
+            .has_doubts(&self.peer)
     }
 
     /// Rows that have to be compared with the peer's once more. None if they were too many.
     pub fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
         let mut state = self.replica.region(self.region);
-        match state.pulls.0.iter_mut().find(|pull| Arc::ptr_eq(&pull.peer, &self.peer)) {
+        match state
+            .pulls
+            .0
+            .iter_mut()
+            .find(|pull| Arc::ptr_eq(&pull.peer, &self.peer))
+        {
             Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
             // The region was forgotten meanwhile: joining fails.
             None => Some(BTreeSet::new()),
@@ -134,7 +166,11 @@ impl Pulling {
 
 impl Drop for Pulling {
     fn drop(&mut self) {
-        self.replica.region(self.region).pulls.0.retain(|pull| !Arc::ptr_eq(&pull.peer, &self.peer));
+        self.replica
+            .region(self.region)
+            .pulls
+            .0
+            .retain(|pull| !Arc::ptr_eq(&pull.peer, &self.peer));
     }
 }
 
@@ -148,7 +184,12 @@ mod tests {
         let dot = Dot::new(ActorId(1), 1);
         let mut clock = Clock::default();
         clock.add(dot);
-        let peer = Arc::new(Snapshot { incarnation: 1, clock, clear: None, branches: Vec::new() });
+        let peer = Arc::new(Snapshot {
+            incarnation: 1,
+            clock,
+            clear: None,
+            branches: Vec::new(),
+        });
         let mut pulls = Pulls(vec![Pull::new(peer.clone(), Clock::new())]);
         let row = |at: usize| Bytes::from(at.to_string());
         let note = |pulls: &mut Pulls, rows: std::ops::Range<usize>| {

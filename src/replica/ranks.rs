@@ -58,7 +58,9 @@ impl Ranks {
 
     /// How many rows stand before `row` among its kin.
     pub fn rank(&mut self, heads: &mut impl Heads, row: &Bytes) -> Result<u64, Fault> {
-        let Some((first, end)) = RowKey::kin_of(row) else { return Ok(0) };
+        let Some((first, end)) = RowKey::kin_of(row) else {
+            return Ok(0);
+        };
         let (mut rank, chunk) = self.chunks(heads, first, &end)?.before(row);
         walk(heads, &chunk, row, |_| {
             rank += 1;
@@ -68,30 +70,58 @@ impl Ranks {
     }
 
     /// The row that has so many before it, of the kin of `kin`.
-    pub fn at_rank(&mut self, heads: &mut impl Heads, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        let Some((first, end)) = RowKey::kin_of(kin) else { return Ok(None) };
-        let Some((chunk, left)) = self.chunks(heads, first, &end)?.holding(rank) else { return Ok(None) };
+    pub fn at_rank(
+        &mut self,
+        heads: &mut impl Heads,
+        kin: &Bytes,
+        rank: u64,
+    ) -> Result<Option<Bytes>, Fault> {
+        let Some((first, end)) = RowKey::kin_of(kin) else {
+            return Ok(None);
+        };
+        let Some((chunk, left)) = self.chunks(heads, first, &end)?.holding(rank) else {
+            return Ok(None);
+        };
         find(heads, &chunk, &end, left)
     }
 
     /// The chunks of the rows from `first` to before `end`; made if they were not asked for before.
-    fn chunks(&mut self, heads: &mut impl Heads, first: Bytes, end: &Bytes) -> Result<&Chunks, Fault> {
+    fn chunks(
+        &mut self,
+        heads: &mut impl Heads,
+        first: Bytes,
+        end: &Bytes,
+    ) -> Result<&Chunks, Fault> {
         self.asked += 1;
         if !self.known.contains_key(&first) {
             self.make_room();
             // A copy: what it is a part of may be large.
             let first = Bytes::copy_from_slice(&first);
-            self.known.insert(first.clone(), Chunks { rest: Some(first), ..Chunks::default() });
+            self.known.insert(
+                first.clone(),
+                Chunks {
+                    rest: Some(first),
+                    ..Chunks::default()
+                },
+            );
         }
         let chunks = self.known.entry(first).or_default();
         chunks.asked = self.asked;
         chunks.go_on(heads, end, if self.in_turns { TURN } else { u64::MAX })?;
         self.stopped = chunks.rest.is_some();
-        if self.stopped { Err(Fault::Uncounted) } else { Ok(chunks) }
+        if self.stopped {
+            Err(Fault::Uncounted)
+        } else {
+            Ok(chunks)
+        }
     }
 
     fn make_room(&mut self) {
-        let oldest = self.known.iter().min_by_key(|(_, chunks)| chunks.asked).map(|(first, _)| first.clone());
+        let oldest = self
+            .known
+            .iter()
+            .min_by_key(|(_, chunks)| chunks.asked)
+            .map(|(first, _)| first.clone());
         if let Some(oldest) = oldest.filter(|_| self.known.len() >= KEPT) {
             self.known.remove(&oldest);
         }
@@ -100,7 +130,8 @@ impl Ranks {
     /// Forgets all of the key of a head row.
     pub fn forget(&mut self, head: &[u8]) {
         let key = head.split_last().map(|(_, key)| key);
-        self.known.retain(|first, _| first.split_last().map(|(_, other)| other) != key);
+        self.known
+            .retain(|first, _| first.split_last().map(|(_, other)| other) != key);
     }
 
     /// A row came, or went; says whether its chunk has too many now.
@@ -111,8 +142,12 @@ impl Ranks {
 
     /// Cuts the chunk of a row if it has too many.
     fn cut(&mut self, heads: &mut impl Heads, row: &Bytes) -> Result<(), Fault> {
-        let Some((first, end)) = RowKey::kin_of(row) else { return Ok(()) };
-        self.known.get_mut(&first).map_or(Ok(()), |chunks| chunks.cut(heads, row, end))
+        let Some((first, end)) = RowKey::kin_of(row) else {
+            return Ok(());
+        };
+        self.known
+            .get_mut(&first)
+            .map_or(Ok(()), |chunks| chunks.cut(heads, row, end))
     }
 }
 
@@ -120,9 +155,15 @@ impl Ranks {
 pub type Moved = Vec<(Bytes, bool)>;
 
 /// What comes and goes where a row had one place and has another.
-pub fn moved_between(before: Option<Bytes>, after: Option<Bytes>) -> impl Iterator<Item = (Bytes, bool)> {
+pub fn moved_between(
+    before: Option<Bytes>,
+    after: Option<Bytes>,
+) -> impl Iterator<Item = (Bytes, bool)> {
     let stays = before == after;
-    let moved = before.map(|row| (row, false)).into_iter().chain(after.map(|row| (row, true)));
+    let moved = before
+        .map(|row| (row, false))
+        .into_iter()
+        .chain(after.map(|row| (row, true)));
     moved.filter(move |_| !stays)
 }
 
@@ -130,10 +171,16 @@ impl Replica {
     /// Takes the way of rows through the door into the counts that are kept.
     pub(super) fn move_ranks(&self, state: &RegionState, moved: Moved) {
         let mut ranks = state.ranks.borrow_mut();
-        let grown: BTreeSet<Bytes> =
-            moved.into_iter().filter(|(row, came)| ranks.moved(row, *came)).map(|it| it.0).collect();
+        let grown: BTreeSet<Bytes> = moved
+            .into_iter()
+            .filter(|(row, came)| ranks.moved(row, *came))
+            .map(|it| it.0)
+            .collect();
         for row in grown {
-            if ranks.cut(&mut self.heads.of_region(&*self.store, state), &row).is_err() {
+            if ranks
+                .cut(&mut self.heads.of_region(&*self.store, state), &row)
+                .is_err()
+            {
                 // The rows are in all the same: whoever asks next will hear why they cannot be read.
                 if let Some((first, _)) = RowKey::kin_of(&row) {
                     ranks.known.remove(&first);
@@ -171,14 +218,17 @@ struct Chunk {
 impl Group {
     /// Groups that have room for more.
     fn all_of(chunks: &[Chunk]) -> impl Iterator<Item = Group> {
-        chunks
-            .chunks(GROUP / 2)
-            .map(|some| Group { rows: some.iter().map(|chunk| u64::from(chunk.rows)).sum(), chunks: some.to_vec() })
+        chunks.chunks(GROUP / 2).map(|some| Group {
+            rows: some.iter().map(|chunk| u64::from(chunk.rows)).sum(),
+            chunks: some.to_vec(),
+        })
     }
 
     /// Joins a chunk with the one before it if both have few rows.
     fn join(&mut self, at: usize) {
-        if let Some([one, other]) = at.checked_sub(1).and_then(|before| self.chunks.get_mut(before..=at))
+        if let Some([one, other]) = at
+            .checked_sub(1)
+            .and_then(|before| self.chunks.get_mut(before..=at))
             && one.rows + other.rows <= MOST / 2
         {
             one.rows += other.rows;
@@ -190,7 +240,9 @@ impl Group {
 impl Chunks {
     /// Counts `most` of the rows that are not counted yet. `end` is where the rows end.
     fn go_on(&mut self, heads: &mut impl Heads, end: &Bytes, most: u64) -> Result<(), Fault> {
-        let Some(rest) = &self.rest else { return Ok(()) };
+        let Some(rest) = &self.rest else {
+            return Ok(());
+        };
         let (chunks, rest) = counted(heads, rest, end, most)?;
         self.groups.extend(Group::all_of(&chunks));
         self.rest = rest;
@@ -200,8 +252,14 @@ impl Chunks {
     /// The group and the chunk in which `row` lies or would lie.
     fn at(&self, row: &[u8]) -> (usize, usize) {
         let begins = |chunk: &Chunk| chunk.first[..] <= *row;
-        let group = self.groups.partition_point(|group| group.chunks.first().is_some_and(begins)).saturating_sub(1);
-        let chunks = self.groups.get(group).map_or(&[][..], |group| &group.chunks[..]);
+        let group = self
+            .groups
+            .partition_point(|group| group.chunks.first().is_some_and(begins))
+            .saturating_sub(1);
+        let chunks = self
+            .groups
+            .get(group)
+            .map_or(&[][..], |group| &group.chunks[..]);
         (group, chunks.partition_point(begins).saturating_sub(1))
     }
 
@@ -209,17 +267,36 @@ impl Chunks {
     fn before(&self, row: &[u8]) -> (u64, Bytes) {
         let (group, at) = self.at(row);
         let before: u64 = self.groups.iter().take(group).map(|group| group.rows).sum();
-        let chunks = self.groups.get(group).map_or(&[][..], |group| &group.chunks[..]);
-        let within: u64 = chunks.iter().take(at).map(|chunk| u64::from(chunk.rows)).sum();
-        (before + within, chunks.get(at).map(|chunk| chunk.first.clone()).unwrap_or_default())
+        let chunks = self
+            .groups
+            .get(group)
+            .map_or(&[][..], |group| &group.chunks[..]);
+        let within: u64 = chunks
+            .iter()
+            .take(at)
+            .map(|chunk| u64::from(chunk.rows))
+            .sum();
+        (
+            before + within,
+            chunks
+                .get(at)
+                .map(|chunk| chunk.first.clone())
+                .unwrap_or_default(),
+        )
     }
 
     /// From where the chunk goes of the row that has `rank` others before it, and how many of those that has itself; none if
     /// there are not so many rows.
     fn holding(&self, rank: u64) -> Option<(Bytes, u64)> {
         let mut left = rank;
-        let group = self.groups.iter().find(|group| passes(&mut left, group.rows))?;
-        let chunk = group.chunks.iter().find(|chunk| passes(&mut left, chunk.rows.into()))?;
+        let group = self
+            .groups
+            .iter()
+            .find(|group| passes(&mut left, group.rows))?;
+        let chunk = group
+            .chunks
+            .iter()
+            .find(|chunk| passes(&mut left, chunk.rows.into()))?;
         Some((chunk.first.clone(), left))
     }
 
@@ -229,8 +306,12 @@ impl Chunks {
             return false;
         }
         let (at, chunk) = self.at(row);
-        let Some(group) = self.groups.get_mut(at) else { return false };
-        let Some(Chunk { rows, .. }) = group.chunks.get_mut(chunk) else { return false };
+        let Some(group) = self.groups.get_mut(at) else {
+            return false;
+        };
+        let Some(Chunk { rows, .. }) = group.chunks.get_mut(chunk) else {
+            return false;
+        };
         if came {
             (*rows, group.rows) = (rows.saturating_add(1), group.rows + 1);
             return *rows > MOST;
@@ -243,7 +324,12 @@ impl Chunks {
 
     /// Joins a group with the one before it if both have few chunks.
     fn join(&mut self, at: usize) {
-        let Some([one, other]) = at.checked_sub(1).and_then(|before| self.groups.get_mut(before..=at)) else { return };
+        let Some([one, other]) = at
+            .checked_sub(1)
+            .and_then(|before| self.groups.get_mut(before..=at))
+        else {
+            return;
+        };
         let seam = one.chunks.len();
         if seam + other.chunks.len() <= GROUP / 2 {
             one.rows += other.rows;
@@ -256,13 +342,22 @@ impl Chunks {
     /// Cuts the chunk of `row` if it has too many, and its group. `end` is where the rows end.
     fn cut(&mut self, heads: &mut impl Heads, row: &[u8], end: Bytes) -> Result<(), Fault> {
         let ((at, chunk), end) = (self.at(row), self.rest.clone().unwrap_or(end));
-        let next =
-            self.groups.get(at + 1).and_then(|group| group.chunks.first()).map_or(end, |next| next.first.clone());
-        let Some(group) = self.groups.get_mut(at) else { return Ok(()) };
-        let Some(Chunk { first, .. }) = group.chunks.get(chunk).filter(|chunk| chunk.rows > MOST) else {
+        let next = self
+            .groups
+            .get(at + 1)
+            .and_then(|group| group.chunks.first())
+            .map_or(end, |next| next.first.clone());
+        let Some(group) = self.groups.get_mut(at) else {
             return Ok(());
         };
-        let next = group.chunks.get(chunk + 1).map_or(next, |next| next.first.clone());
+        let Some(Chunk { first, .. }) = group.chunks.get(chunk).filter(|chunk| chunk.rows > MOST)
+        else {
+            return Ok(());
+        };
+        let next = group
+            .chunks
+            .get(chunk + 1)
+            .map_or(next, |next| next.first.clone());
         let (pieces, _) = counted(heads, first, &next, u64::MAX)?;
         group.chunks.splice(chunk..=chunk, pieces);
         if group.chunks.len() > GROUP {
@@ -283,9 +378,17 @@ fn passes(left: &mut u64, rows: u64) -> bool {
 
 /// Counts the first `most` rows from `from` to before `to`, in chunks that have room for more; with them the row that comes
 /// next, if there is one.
-fn counted(heads: &mut impl Heads, from: &Bytes, to: &Bytes, most: u64) -> Result<(Vec<Chunk>, Option<Bytes>), Fault> {
+fn counted(
+    heads: &mut impl Heads,
+    from: &Bytes,
+    to: &Bytes,
+    most: u64,
+) -> Result<(Vec<Chunk>, Option<Bytes>), Fault> {
     // Copies: what these are parts of may be large.
-    let chunk = |first: &Bytes, rows| Chunk { first: Bytes::copy_from_slice(first), rows };
+    let chunk = |first: &Bytes, rows| Chunk {
+        first: Bytes::copy_from_slice(first),
+        rows,
+    };
     let (mut chunks, mut left, mut rest) = (vec![chunk(from, 0)], most, None);
     walk(heads, from, to, |row| {
         if left == 0 {

@@ -10,7 +10,9 @@ impl Replica {
     /// What became of the versions that an attempt at a command wrote, as far as the rows know at `now` (milliseconds since
     /// the epoch): the worst of all its rows. To be asked when the others' rows have been merged.
     pub fn fate(&self, region: Region, attempt: &Delta, now: u64) -> Result<Fate, Fault> {
-        let Some(state) = self.existing(region) else { return Ok(Fate::Replaced) };
+        let Some(state) = self.existing(region) else {
+            return Ok(Fate::Replaced);
+        };
         let mut worst = Fate::Stands;
         for (row, change) in &attempt.rows {
             let cell = self.heads.of_region(&*self.store, &state).head(row)?;
@@ -21,7 +23,8 @@ impl Replica {
 
     /// Whether something that others did may have become known of a region since this node gave `dot` there.
     pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
-        self.existing(region).is_none_or(|state| state.has_learned_since(dot))
+        self.existing(region)
+            .is_none_or(|state| state.has_learned_since(dot))
     }
 
     /// Runs a command again whose former attempt is to be as if it had been withdrawn by a causal removal, in one draft: the

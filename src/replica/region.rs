@@ -118,8 +118,17 @@ struct RowFacts {
 impl RegionState {
     /// A region never used before.
     pub fn new(life: &Life) -> Self {
-        let state = RegionState { incarnation: life.nonce, skipped: life.skipped, ..Self::default() };
-        RegionState { actor: Some(life.actor), counter: life.floor, forgot: life.floor, ..state }
+        let state = RegionState {
+            incarnation: life.nonce,
+            skipped: life.skipped,
+            ..Self::default()
+        };
+        RegionState {
+            actor: Some(life.actor),
+            counter: life.floor,
+            forgot: life.floor,
+            ..state
+        }
     }
 
     /// Goes on in a new life of the node with what is stored. `same` says whether its actor is that of the life before.
@@ -141,7 +150,10 @@ impl RegionState {
 
     fn count_as(&mut self, life: &Life) {
         (self.actor, self.skipped) = (Some(life.actor), life.skipped);
-        self.counter = self.counter.max(self.clock.highest(life.actor)).max(life.floor);
+        self.counter = self
+            .counter
+            .max(self.clock.highest(life.actor))
+            .max(life.floor);
         self.forgot = self.forgot.max(life.floor);
         self.learned = self.counter;
     }
@@ -154,8 +166,13 @@ impl RegionState {
     /// Versions of a row come from elsewhere; `by` is the clock of the peer that it is pulled from, if it is.
     pub fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
         if !self.pulls.is_empty() {
-            let new = change.new.iter().map(|version| version.dot).filter(|dot| !self.clock.contains(*dot));
-            self.pulls.note(row, &new.collect::<SmallVec<[Dot; 2]>>(), by);
+            let new = change
+                .new
+                .iter()
+                .map(|version| version.dot)
+                .filter(|dot| !self.clock.contains(*dot));
+            self.pulls
+                .note(row, &new.collect::<SmallVec<[Dot; 2]>>(), by);
         }
     }
 
@@ -173,12 +190,15 @@ impl RegionState {
     /// rule 6 (amnesia)).
     pub fn is_unborn(&self, dot: Dot) -> bool {
         let (first, last) = self.skipped;
-        Some(dot.actor) == self.actor && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
+        Some(dot.actor) == self.actor
+            && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
     }
 
     /// The same of any dot in `clock`.
     pub fn has_unborn(&self, clock: &Clock) -> bool {
-        self.actor.is_some_and(|actor| clock.highest(actor) > self.counter || clock.touches(actor, self.skipped))
+        self.actor.is_some_and(|actor| {
+            clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
+        })
     }
 
     /// Root, and a hash of all that is known: equal ones mean that nothing has changed.
@@ -219,13 +239,26 @@ impl RegionState {
     pub fn forgotten(&self) -> RegionState {
         let incarnation = self.incarnation.wrapping_add(1);
         let (skipped, forgot) = (self.skipped, self.counter);
-        let state = RegionState { actor: self.actor, counter: self.counter, incarnation, ..Self::default() };
-        RegionState { forgot, skipped, learned: self.counter, ..state }
+        let state = RegionState {
+            actor: self.actor,
+            counter: self.counter,
+            incarnation,
+            ..Self::default()
+        };
+        RegionState {
+            forgot,
+            skipped,
+            learned: self.counter,
+            ..state
+        }
     }
 
     /// Local facts.
     pub fn tally(&self) -> Tally {
-        Tally { next_deadline: self.ends.first().unwrap_or(0), ..self.counts }
+        Tally {
+            next_deadline: self.ends.first().unwrap_or(0),
+            ..self.counts
+        }
     }
 
     /// Counts a change of a row of `token`; answers whether it made siblings of what was one value or none.
@@ -321,14 +354,18 @@ pub fn leaf_of(partitions: Partitions, token: Token) -> usize {
 /// The tokens of a leaf: first, and the one after the last.
 pub fn tokens_of_leaf(partitions: Partitions, partition: Partition, leaf: usize) -> (u64, u64) {
     let (first, width) = span(partitions, partition);
-    let at = |leaf: usize| first + ((u128::from(width) * leaf as u128).div_ceil(LEAVES as u128)) as u64;
+    let at =
+        |leaf: usize| first + ((u128::from(width) * leaf as u128).div_ceil(LEAVES as u128)) as u64;
     (at(leaf), at(leaf + 1))
 }
 
 /// First token and number of tokens of a partition; nothing of one that does not exist.
 pub fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
     match partitions.tokens(partition) {
-        Some(tokens) => (tokens.start().raw(), tokens.end().raw() - tokens.start().raw() + 1),
+        Some(tokens) => (
+            tokens.start().raw(),
+            tokens.end().raw() - tokens.start().raw() + 1,
+        ),
         None => (0, 1),
     }
 }
@@ -360,18 +397,29 @@ fn facts(cell: &Cell) -> RowFacts {
         // Of nearly every collection: there is nothing but its elements.
         let there = || local.parts.iter().filter(|part| part.is_there());
         let expiring = there().any(|part| part.ending > 0);
-        return RowFacts { present: there().next().is_some(), expiring, void: false, siblings: false };
+        return RowFacts {
+            present: there().next().is_some(),
+            expiring,
+            void: false,
+            siblings: false,
+        };
     }
     // At time 0 nothing has expired: what is counted is what is there.
     let visible = Visible::of(cell.versions(), 0);
     let more = cell.local().is_some();
     let present = visible.is_some() || (more && kind_of_head(cell, 0).is_some());
-    let void = !present && cell.versions().iter().any(|version| matches!(version.payload, Payload::Void(_)));
+    let void = !present
+        && cell
+            .versions()
+            .iter()
+            .any(|version| matches!(version.payload, Payload::Void(_)));
     RowFacts {
         present,
         expiring: match more {
             true => next_end_of_head(cell, 0).is_some(),
-            false => visible.as_ref().is_some_and(|visible| visible.deadline().ms().is_some()),
+            false => visible
+                .as_ref()
+                .is_some_and(|visible| visible.deadline().ms().is_some()),
         },
         void,
         siblings: visible.is_some_and(|visible| visible.values().nth(1).is_some()),
@@ -398,7 +446,11 @@ mod tests {
         let mut cell = Cell::default();
         (1..=values).for_each(|at| {
             let payload = Payload::Value(Value::plain("v".into()));
-            cell.insert(Version { dot: Dot::new(ActorId(1), at), stamp: Stamp::at(at), payload });
+            cell.insert(Version {
+                dot: Dot::new(ActorId(1), at),
+                stamp: Stamp::at(at),
+                payload,
+            });
         });
         cell
     }
@@ -406,10 +458,20 @@ mod tests {
     #[test]
     fn a_row_becomes_siblings_once_however_many_values_come_after_the_second() {
         let mut state = RegionState::default();
-        let steps =
-            [(0, 1, false, 0), (1, 2, true, 1), (2, 3, false, 1), (3, 1, false, 0), (1, 3, true, 1), (3, 0, false, 0)];
+        let steps = [
+            (0, 1, false, 0),
+            (1, 2, true, 1),
+            (2, 3, false, 1),
+            (3, 1, false, 0),
+            (1, 3, true, 1),
+            (3, 0, false, 0),
+        ];
         for (before, after, made, siblings) in steps {
-            assert_eq!(state.count(Token::MAX, &row(before), &row(after)), made, "{before} to {after}");
+            assert_eq!(
+                state.count(Token::MAX, &row(before), &row(after)),
+                made,
+                "{before} to {after}"
+            );
             assert_eq!(state.tally().siblings, siblings, "{before} to {after}");
         }
         state.count(Token::MAX, &row(0), &row(2));
@@ -424,8 +486,14 @@ mod tests {
             let partitions = Partitions::new(q).unwrap();
             for partition in [0, q / 2, q - 1].map(Partition) {
                 let tokens = partitions.tokens(partition).unwrap();
-                assert_eq!(tokens_of_leaf(partitions, partition, 0).0, tokens.start().raw());
-                assert_eq!(tokens_of_leaf(partitions, partition, LEAVES - 1).1, tokens.end().raw() + 1);
+                assert_eq!(
+                    tokens_of_leaf(partitions, partition, 0).0,
+                    tokens.start().raw()
+                );
+                assert_eq!(
+                    tokens_of_leaf(partitions, partition, LEAVES - 1).1,
+                    tokens.end().raw() + 1
+                );
                 for leaf in [0, 1, 511, LEAVES - 1] {
                     let (first, end) = tokens_of_leaf(partitions, partition, leaf);
                     assert_eq!(leaf_of(partitions, Token::from_raw(first).unwrap()), leaf);

@@ -36,22 +36,42 @@ impl Replica {
         local: &mut Local,
     ) -> Result<Rows, Fault> {
         let is_own = |dot: Dot| state.actor == Some(dot.actor);
-        let ended = after.cleared().any(|(dot, _)| is_own(dot) && !before.holds(dot));
-        let parts = before.local().map(|local| &local.parts[..]).filter(|_| ended).unwrap_or_default();
+        let ended = after
+            .cleared()
+            .any(|(dot, _)| is_own(dot) && !before.holds(dot));
+        let parts = before
+            .local()
+            .map(|local| &local.parts[..])
+            .filter(|_| ended)
+            .unwrap_or_default();
         // Of smaller ones the others have been told.
         let is_large = parts.iter().map(|part| part.rows).sum::<u64>() > WALKED;
-        local.remembers |= is_large && parts.iter().any(|part| part.has_foreign_runs(state.actor, state.forgot));
-        let Some(hidden) = local.hidden.as_ref().filter(|_| local.remembers) else { return Ok(Rows::new()) };
+        local.remembers |= is_large
+            && parts
+                .iter()
+                .any(|part| part.has_foreign_runs(state.actor, state.forgot));
+        let Some(hidden) = local.hidden.as_ref().filter(|_| local.remembers) else {
+            return Ok(Rows::new());
+        };
         let mut rows = Rows::new();
         for Touched { tag, row, .. } in touched {
             let stored = self.heads.load(&*self.store, row)?;
-            let hides = stored.versions().iter().filter(|version| hidden.contains(version.dot));
+            let hides = stored
+                .versions()
+                .iter()
+                .filter(|version| hidden.contains(version.dot));
             let mut seen = seen_by_replacing(hides.clone());
             seen.retain(|run| !is_own(run) || run.counter <= state.forgot);
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = seen_row(head, *tag, row);
-                seen.merge(&seen_over(self.heads.load(&*self.store, &place)?.versions().iter()));
-                let version = Version { dot: *dot, stamp: *stamp, payload: Payload::Void(seen) };
+                seen.merge(&seen_over(
+                    self.heads.load(&*self.store, &place)?.versions().iter(),
+                ));
+                let version = Version {
+                    dot: *dot,
+                    stamp: *stamp,
+                    payload: Payload::Void(seen),
+                };
                 rows.push((place, Arc::new([version].into_iter().collect())));
             }
         }
@@ -62,7 +82,9 @@ impl Replica {
     /// is time for [`Replica::take_off`].
     pub fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.cell(region, head)?;
-        Ok(cell.local().is_some_and(|local| local.remembers && local.hidden.is_none()))
+        Ok(cell
+            .local()
+            .is_some_and(|local| local.remembers && local.hidden.is_none()))
     }
 
     /// Takes from counters that went on elsewhere what had been removed, about `limit` of them, and keeps it no longer. Says
@@ -81,18 +103,28 @@ impl Replica {
         }
         // What was kept a moment ago must be found in the store.
         self.committer.commit_pending();
-        let (from, to) = (RowKey::element(head, Tag::SEEN, b""), RowKey::after_tag(head, Tag::SEEN));
+        let (from, to) = (
+            RowKey::element(head, Tag::SEEN, b""),
+            RowKey::after_tag(head, Tag::SEEN),
+        );
         let rows = self.store.range(Space::Data, &from, &to, limit);
         let rows = rows.map_err(|error| Fault::Store(error.to_string()))?;
-        let (mut seen, mut taken) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
+        let (mut seen, mut taken) = (
+            Vec::with_capacity(rows.len()),
+            Vec::with_capacity(rows.len()),
+        );
         for (row, raw) in &rows {
             let cell = decode(raw)?;
-            let element = element_seen(head, row).ok_or_else(|| Fault::Store("a row of sums of no element".into()))?;
+            let element = element_seen(head, row)
+                .ok_or_else(|| Fault::Store("a row of sums of no element".into()))?;
             seen.push((element, seen_over(cell.versions().iter())));
             taken.push((row, cell));
         }
-        let (_, commit) = self.update(region, now, |draft| draft.take_off(head, &seen), Some(tell))?;
-        let Some(mut state) = self.existing(region) else { return Ok((false, commit)) };
+        let (_, commit) =
+            self.update(region, now, |draft| draft.take_off(head, &seen), Some(tell))?;
+        let Some(mut state) = self.existing(region) else {
+            return Ok((false, commit));
+        };
         for (row, cell) in taken {
             // The key may have been ended again meanwhile: what was seen then is for the next time.
             if *self.heads.load(&*self.store, row)? == cell {
@@ -103,7 +135,12 @@ impl Replica {
         let ended_again = cell.local().is_some_and(|local| local.hidden.is_some());
         let more = rows.len() >= limit && !ended_again;
         if !more && !ended_again {
-            let local = cell.local().map(|local| Box::new(Local { remembers: false, ..local.clone() }));
+            let local = cell.local().map(|local| {
+                Box::new(Local {
+                    remembers: false,
+                    ..local.clone()
+                })
+            });
             cell.set_local(local);
             self.store_head(&mut state, head, cell)?;
         }
@@ -113,7 +150,11 @@ impl Replica {
 
 /// Where it is kept what was seen in the row of an element: under its tag and name.
 fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
-    RowKey::element(head, Tag::SEEN, &[&[tag.byte()], &RowKey::element_of(row)[..]].concat())
+    RowKey::element(
+        head,
+        Tag::SEEN,
+        &[&[tag.byte()], &RowKey::element_of(row)[..]].concat(),
+    )
 }
 
 /// The element's row; none for what is no such place.

@@ -32,8 +32,14 @@ impl Replica {
                 if is_index(row) {
                     passed += 1;
                     // They are the last rows of their key.
-                    from = RowKey::head_of(row).filter(|_| passed >= MANY_ROWS).map(|head| RowKey::after_key(&head));
-                    return if from.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+                    from = RowKey::head_of(row)
+                        .filter(|_| passed >= MANY_ROWS)
+                        .map(|head| RowKey::after_key(&head));
+                    return if from.is_some() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    };
                 }
                 passed = 0;
                 let step = match hiding.shown(row, raw, clear.as_ref()) {
@@ -64,7 +70,10 @@ impl Replica {
     fn hiding_at(&self, from: &[u8], clear: Option<&Clock>) -> Result<Hiding, Fault> {
         let mut hiding = Hiding::default();
         if let Some(head) = RowKey::head_of(from)
-            && let Some(raw) = self.store.get(Space::Data, &head).map_err(|error| Fault::Store(error.to_string()))?
+            && let Some(raw) = self
+                .store
+                .get(Space::Data, &head)
+                .map_err(|error| Fault::Store(error.to_string()))?
         {
             hiding.shown(&head, &raw, clear)?;
         }
@@ -82,7 +91,12 @@ pub struct Hiding(Option<(Vec<u8>, Clock)>);
 
 impl Hiding {
     /// What others may see of a stored row; none if that is nothing. `clear` hides rows of the whole region.
-    pub fn shown(&mut self, row: &[u8], raw: &[u8], clear: Option<&Clock>) -> Result<Option<Cell>, Fault> {
+    pub fn shown(
+        &mut self,
+        row: &[u8],
+        raw: &[u8],
+        clear: Option<&Clock>,
+    ) -> Result<Option<Cell>, Fault> {
         let mut cell = decode(raw)?;
         cell.retain(|version| !clear.is_some_and(|clear| clear.contains(version.dot)));
         Ok((!cell.is_blank() && self.lets_pass(row, &mut cell)).then_some(cell))
@@ -90,15 +104,22 @@ impl Hiding {
 
     /// Takes what is hidden out of a row's cell; says whether there is something left that travels.
     pub fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
-        let Some((tag, _)) = RowKey::split(row) else { return false };
+        let Some((tag, _)) = RowKey::split(row) else {
+            return false;
+        };
         match (tag.role(), &self.0) {
             (Role::Head, _) => {
-                let key = row.split_last().map(|(_, key)| key.to_vec()).unwrap_or_default();
+                let key = row
+                    .split_last()
+                    .map(|(_, key)| key.to_vec())
+                    .unwrap_or_default();
                 self.0 = cell.hides().map(|hides| (key, hides.into_owned()));
                 cell.set_local(None);
             }
             (Role::Index, _) => return false,
-            (_, Some((key, hides))) if row.starts_with(key) => cell.retain(|version| !hides.contains(version.dot)),
+            (_, Some((key, hides))) if row.starts_with(key) => {
+                cell.retain(|version| !hides.contains(version.dot))
+            }
             _ => {}
         }
         !cell.is_empty()

@@ -104,7 +104,11 @@ impl Found {
         let in_order = asked.is_sorted_by(|one, next| one.stretch.to <= next.stretch.from);
         if let Some(reached) = &mut self.reached {
             reached.stretch = None;
-            self.incarnation = if in_order { self.incarnation } else { !self.incarnation };
+            self.incarnation = if in_order {
+                self.incarnation
+            } else {
+                !self.incarnation
+            };
         }
         self
     }
@@ -176,19 +180,27 @@ impl Piece {
     fn go_on_at(&mut self, row: &Bytes) -> bool {
         if self.stretch.from < *row {
             self.stretch.from = row.clone();
-            self.named.iter_mut().for_each(|named| named.retain(|(name, _)| name >= row));
+            self.named
+                .iter_mut()
+                .for_each(|named| named.retain(|(name, _)| name >= row));
         }
         self.stretch.from < self.stretch.to
     }
 
     /// How many rows were read for it; a look counts as one.
     fn read(&self) -> usize {
-        self.named.as_ref().map_or(self.rows as usize, |named| named.len().max(1))
+        self.named
+            .as_ref()
+            .map_or(self.rows as usize, |named| named.len().max(1))
     }
 
     /// About how many bytes it takes.
     fn weight(&self) -> usize {
-        let names = self.named.iter().flatten().map(|(row, _)| row.len() + size_of::<u128>());
+        let names = self
+            .named
+            .iter()
+            .flatten()
+            .map(|(row, _)| row.len() + size_of::<u128>());
         self.stretch.to.len() + size_of::<u128>() + names.sum::<usize>()
     }
 
@@ -197,7 +209,10 @@ impl Piece {
             Some(named) => Said::Rows(named.iter().map(|(_, hash)| *hash).collect()),
             None => Said::Digest(self.rows, self.digest),
         };
-        Described { stretch: self.stretch.clone(), said }
+        Described {
+            stretch: self.stretch.clone(),
+            said,
+        }
     }
 }
 
@@ -206,11 +221,19 @@ impl Comparison {
     pub fn of(stretches: impl IntoIterator<Item = Stretch>) -> Comparison {
         let mut left: Vec<Left> = stretches.into_iter().map(Left::Unread).collect();
         left.reverse();
-        Comparison { left, asked: Vec::new() }
+        Comparison {
+            left,
+            asked: Vec::new(),
+        }
     }
 
     /// Reads here what is to be compared next. What is in memory only must be stored before the first time.
-    pub fn next(&mut self, replica: &Replica, region: Region, theirs: &Snapshot) -> Result<Next, Fault> {
+    pub fn next(
+        &mut self,
+        replica: &Replica,
+        region: Region,
+        theirs: &Snapshot,
+    ) -> Result<Next, Fault> {
         let (mut said, mut read) = (0, 0);
         while self.asked.is_empty() || (read < READ / 2 && said < SAID) {
             let pieces = match self.left.pop() {
@@ -235,7 +258,11 @@ impl Comparison {
             for mut piece in pieces {
                 read += piece.read();
                 said += piece.weight();
-                if !self.asked.last_mut().is_some_and(|last| last.join(&mut piece)) {
+                if !self
+                    .asked
+                    .last_mut()
+                    .is_some_and(|last| last.join(&mut piece))
+                {
                     self.asked.push(piece);
                 }
             }
@@ -244,7 +271,13 @@ impl Comparison {
     }
 
     /// Where the peer has nothing: those rows of which it has seen something.
-    fn gone(&mut self, replica: &Replica, region: Region, at: Stretch, theirs: &Snapshot) -> Result<Next, Fault> {
+    fn gone(
+        &mut self,
+        replica: &Replica,
+        region: Region,
+        at: Stretch,
+        theirs: &Snapshot,
+    ) -> Result<Next, Fault> {
         let (mut rows, known) = (LeafRows::new(), theirs.known());
         let rest = replica.each_row(region, (&at.from, &at.to), READ, |row, cell| {
             if rows.len() >= GONE {
@@ -255,7 +288,8 @@ impl Comparison {
             }
             ControlFlow::Continue(())
         })?;
-        self.left.extend(rest.map(|from| Left::Gone(Stretch { from, to: at.to })));
+        self.left
+            .extend(rest.map(|from| Left::Gone(Stretch { from, to: at.to })));
         Ok(Next::Merge(rows))
     }
 
@@ -267,29 +301,42 @@ impl Comparison {
             Some(reached) => Some(End::of(reached, &asked)?),
             None => None,
         };
-        let is_said = |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
+        let is_said =
+            |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
         let is_answer = |(row, _): &(Bytes, Cell)| {
             let at = asked.partition_point(|piece| piece.stretch.to <= *row);
-            asked.get(at).is_some_and(|piece| piece.stretch.from <= *row) && is_said(at, row)
+            asked
+                .get(at)
+                .is_some_and(|piece| piece.stretch.from <= *row)
+                && is_said(at, row)
         };
         if !found.rows.iter().all(is_answer) {
             return None;
         }
-        let named =
-            (0..).zip(&asked).flat_map(|(at, piece)| piece.named.iter().flatten().map(move |(row, _)| (at, row)));
+        let named = (0..)
+            .zip(&asked)
+            .flat_map(|(at, piece)| piece.named.iter().flatten().map(move |(row, _)| (at, row)));
         let named: Vec<(usize, &Bytes)> = named.collect();
-        let lacking = found.lacking.iter().filter_map(|place| named.get(*place as usize));
-        let lacking =
-            lacking.filter(|(at, row)| is_said(*at, row)).map(|(_, row)| (Bytes::clone(row), Cell::default()));
+        let lacking = found
+            .lacking
+            .iter()
+            .filter_map(|place| named.get(*place as usize));
+        let lacking = lacking
+            .filter(|(at, row)| is_said(*at, row))
+            .map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
         // A row that it has otherwise is lacking and sent.
         rows.extend(found.rows);
-        let (apart, empty): (BTreeSet<u32>, BTreeSet<u32>) =
-            (found.apart.into_iter().collect(), found.empty.into_iter().collect());
+        let (apart, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
+            found.apart.into_iter().collect(),
+            found.empty.into_iter().collect(),
+        );
         for (at, mut piece) in asked.into_iter().enumerate().rev() {
             let left = match &end {
                 Some(end) if at > end.at => Some(Left::Unsaid(piece)),
-                Some(end) if at == end.at => piece.go_on_at(&end.row).then_some(Left::Unsaid(piece)),
+                Some(end) if at == end.at => {
+                    piece.go_on_at(&end.row).then_some(Left::Unsaid(piece))
+                }
                 _ if piece.named.is_some() => None,
                 _ if empty.contains(&(at as u32)) => Some(Left::Gone(piece.stretch)),
                 _ if apart.contains(&(at as u32)) => Some(Left::Unread(piece.stretch)),
@@ -313,7 +360,10 @@ impl End {
     /// None if that is no place in what was asked, or nothing was compared.
     fn of(Reached { stretch, row }: Reached, asked: &[Piece]) -> Option<End> {
         // Questions ascend, so the row tells the stretch where nobody names it.
-        let at = stretch.map_or_else(|| asked.partition_point(|piece| piece.stretch.to <= row), |at| at as usize);
+        let at = stretch.map_or_else(
+            || asked.partition_point(|piece| piece.stretch.to <= row),
+            |at| at as usize,
+        );
         let Stretch { from, to } = &asked.get(at)?.stretch;
         let gets_on = at > 0 || *from < row;
         (gets_on && *from <= row && row < *to).then_some(End { at, row })
@@ -329,11 +379,18 @@ impl Replica {
     /// The rows of a leaf.
     pub fn stretch_of_leaf(&self, region: Region, leaf: u16) -> Stretch {
         let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
-        Stretch { from: RowKey::bound(region.db, first), to: RowKey::bound(region.db, end) }
+        Stretch {
+            from: RowKey::bound(region.db, first),
+            to: RowKey::bound(region.db, end),
+        }
     }
 
     /// Reads a stretch and cuts it; what was too long for that is left over.
-    fn cut(&self, region: Region, stretch: Stretch) -> Result<(Vec<Piece>, Option<Stretch>), Fault> {
+    fn cut(
+        &self,
+        region: Region,
+        stretch: Stretch,
+    ) -> Result<(Vec<Piece>, Option<Stretch>), Fault> {
         let mut cutter = Cutter::default();
         let rest = self.each_row(region, (&stretch.from, &stretch.to), READ, |row, cell| {
             cutter.add(row, row_hash(self.hash_seed, row, &cell));
@@ -341,11 +398,19 @@ impl Replica {
         })?;
         let Stretch { from, to } = stretch;
         let end = rest.clone().unwrap_or_else(|| to.clone());
-        Ok((cutter.finish(from, end), rest.map(|from| Stretch { from, to })))
+        Ok((
+            cutter.finish(from, end),
+            rest.map(|from| Stretch { from, to }),
+        ))
     }
 
     /// Compares stretches with what is here, until rows are gathered that cost about `limit`.
-    pub fn compare(&self, region: Region, asked: &[Described], limit: usize) -> Result<Found, Fault> {
+    pub fn compare(
+        &self,
+        region: Region,
+        asked: &[Described],
+        limit: usize,
+    ) -> Result<Found, Fault> {
         let (mut found, mut size, mut named) = (Found::default(), 0usize, 0u32);
         for (at, Described { stretch, said }) in (0..).zip(asked) {
             let range = (&stretch.from[..], &stretch.to[..]);
@@ -356,10 +421,14 @@ impl Replica {
                     _ => found.apart.push(at),
                 },
                 Said::Rows(hashes) => {
-                    let mut lacking: BTreeMap<u128, u32> = hashes.iter().copied().zip(named..).collect();
+                    let mut lacking: BTreeMap<u128, u32> =
+                        hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
                     let stopped = self.each_row(region, range, READ, |row, cell| {
-                        if lacking.remove(&row_hash(self.hash_seed, row, &cell)).is_some() {
+                        if lacking
+                            .remove(&row_hash(self.hash_seed, row, &cell))
+                            .is_some()
+                        {
                             return ControlFlow::Continue(());
                         }
                         if size >= limit {
@@ -370,7 +439,10 @@ impl Replica {
                         ControlFlow::Continue(())
                     })?;
                     found.lacking.extend(lacking.into_values());
-                    found.reached = stopped.map(|row| Reached { stretch: Some(at), row });
+                    found.reached = stopped.map(|row| Reached {
+                        stretch: Some(at),
+                        row,
+                    });
                 }
             }
             if found.reached.is_some() {
@@ -383,7 +455,12 @@ impl Replica {
     }
 
     /// How many rows there are, and their digest; none if they are more than `most`, or too much is hidden among them.
-    fn digest_of(&self, region: Region, range: (&[u8], &[u8]), most: u64) -> Result<Option<(u64, u128)>, Fault> {
+    fn digest_of(
+        &self,
+        region: Region,
+        range: (&[u8], &[u8]),
+        most: u64,
+    ) -> Result<Option<(u64, u128)>, Fault> {
         let (mut rows, mut digest) = (0, 0);
         let stopped = self.each_row(region, range, 2 * READ, |row, cell| {
             if rows >= most {
@@ -412,7 +489,11 @@ struct Cutter {
 impl Cutter {
     fn add(&mut self, row: &[u8], hash: u128) {
         let length = ((FEW / CUTS) as u64) << self.doubled;
-        if self.pieces.last().is_none_or(|(_, rows, _)| *rows >= length) {
+        if self
+            .pieces
+            .last()
+            .is_none_or(|(_, rows, _)| *rows >= length)
+        {
             if self.pieces.len() == CUTS {
                 self.pieces = self.pieces.chunks(2).map(joined).collect();
                 self.doubled += 1;
@@ -432,26 +513,52 @@ impl Cutter {
     /// What was read from `from` to before `to`.
     fn finish(self, from: Bytes, to: Bytes) -> Vec<Piece> {
         if self.named.len() <= FEW {
-            return vec![Piece { stretch: Stretch { from, to }, rows: 0, digest: 0, named: Some(self.named) }];
+            return vec![Piece {
+                stretch: Stretch { from, to },
+                rows: 0,
+                digest: 0,
+                named: Some(self.named),
+            }];
         }
-        let ends: Vec<Bytes> = self.pieces.iter().skip(1).map(|(from, ..)| from.clone()).chain([to]).collect();
+        let ends: Vec<Bytes> = self
+            .pieces
+            .iter()
+            .skip(1)
+            .map(|(from, ..)| from.clone())
+            .chain([to])
+            .collect();
         let mut begin = from;
         let pieces = self.pieces.into_iter().zip(ends);
         let piece = |((_, rows, digest), to): (_, Bytes)| {
             let from = std::mem::replace(&mut begin, to.clone());
-            Piece { stretch: Stretch { from, to }, rows, digest, named: None }
+            Piece {
+                stretch: Stretch { from, to },
+                rows,
+                digest,
+                named: None,
+            }
         };
         pieces.map(piece).collect()
     }
 }
 
 fn joined(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
-    let begin = pair.first().map(|(from, ..)| from.clone()).unwrap_or_default();
-    pair.iter().fold((begin, 0, 0), |(from, rows, digest), (_, more, other)| (from, rows + more, digest ^ other))
+    let begin = pair
+        .first()
+        .map(|(from, ..)| from.clone())
+        .unwrap_or_default();
+    pair.iter()
+        .fold((begin, 0, 0), |(from, rows, digest), (_, more, other)| {
+            (from, rows + more, digest ^ other)
+        })
 }
 
 /// The shortest name behind `last` that is not behind `row`.
 fn between(last: &[u8], row: &[u8]) -> Bytes {
-    let same = last.iter().zip(row).take_while(|(last, row)| last == row).count();
+    let same = last
+        .iter()
+        .zip(row)
+        .take_while(|(last, row)| last == row)
+        .count();
     Bytes::copy_from_slice(row.get(..=same).unwrap_or(row))
 }

@@ -66,7 +66,10 @@ impl Replica {
     /// Keys of a region that have expired, or of which fields have, about `limit` at most, first those that ended first.
     /// Costs what is due, however many rows there are.
     pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
-        let due = self.existing(region).map(|state| state.ends.due(now, limit)).unwrap_or_default();
+        let due = self
+            .existing(region)
+            .map(|state| state.ends.due(now, limit))
+            .unwrap_or_default();
         if due.is_empty() {
             return Ok(Vec::new());
         }
@@ -77,8 +80,14 @@ impl Replica {
             self.walk(region, token.raw(), token.raw() + 1, |_, key, cell| {
                 let is_due = |part: &Part| part.ending > 0 && part.next_end < now;
                 if kind_of_head(cell, now).is_none() && kind_of_head(cell, 0).is_some() {
-                    keys.push(Expired { key, fields: BTreeSet::new() });
-                } else if cell.local().is_some_and(|local| local.parts.iter().any(is_due)) {
+                    keys.push(Expired {
+                        key,
+                        fields: BTreeSet::new(),
+                    });
+                } else if cell
+                    .local()
+                    .is_some_and(|local| local.parts.iter().any(is_due))
+                {
                     doubtful.push(key);
                 }
                 ControlFlow::Continue(())
@@ -86,8 +95,13 @@ impl Replica {
         }
         for key in doubtful {
             if self.has_ended_fields(region, &key, now)? {
-                let fields = self.view(region, now, |view| view.ended(&key, Kind::Hash, PAGE as u64))?;
-                keys.push(Expired { key, fields: fields.into_iter().collect() });
+                let fields = self.view(region, now, |view| {
+                    view.ended(&key, Kind::Hash, PAGE as u64)
+                })?;
+                keys.push(Expired {
+                    key,
+                    fields: fields.into_iter().collect(),
+                });
             }
         }
         Ok(keys)
@@ -95,14 +109,21 @@ impl Replica {
 
     /// Whether fields of a hash have ended. If not, its local facts learn when the next one does.
     fn has_ended_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
-        let Some(mut state) = self.existing(region) else { return Ok(false) };
+        let Some(mut state) = self.existing(region) else {
+            return Ok(false);
+        };
         let head = RowKey::head(region.db, key);
         let mut rows = self.heads.of_region(&*self.store, &state);
         let before = rows.head(&head)?;
-        let (from, to) = (RowKey::element(&head, Tag::HASH_ENDS, b""), RowKey::after_tag(&head, Tag::HASH_ENDS));
+        let (from, to) = (
+            RowKey::element(&head, Tag::HASH_ENDS, b""),
+            RowKey::after_tag(&head, Tag::HASH_ENDS),
+        );
         let (first, more) = rows.range(&from, &to, 1)?;
         let first = match (first.into_iter().next(), more) {
-            (Some((row, _)), _) => RowKey::element_of(&row).first_chunk().map(|raw| u64::from_be_bytes(*raw)),
+            (Some((row, _)), _) => RowKey::element_of(&row)
+                .first_chunk()
+                .map(|raw| u64::from_be_bytes(*raw)),
             // What is hidden comes first: whoever reaps looks further.
             (None, Some(_)) => return Ok(true),
             (None, None) => None,
@@ -110,7 +131,8 @@ impl Replica {
         if first.is_some_and(|first| first < now) {
             return Ok(true);
         }
-        let (Some(token), Some(mut local)) = (RowKey::token_of(&head), before.local().cloned()) else {
+        let (Some(token), Some(mut local)) = (RowKey::token_of(&head), before.local().cloned())
+        else {
             return Ok(false);
         };
         local.part_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
@@ -130,12 +152,29 @@ impl Replica {
     /// on, or none when there is nothing left to do. Neither counts nor digest change: they left those when they were
     /// hidden (see rule 9 (digests)). `found` is what [`Replica::hidden_until`] said before the first of these looks: a
     /// clear that came since hides rows that they may have missed.
-    pub fn purge(&self, region: Region, found: Ticket, from: &Bytes, limit: usize) -> Result<Option<Bytes>, Fault> {
+    pub fn purge(
+        &self,
+        region: Region,
+        found: Ticket,
+        from: &Bytes,
+        limit: usize,
+    ) -> Result<Option<Bytes>, Fault> {
         self.check_takes(Intake::Removals)?;
-        let first = if from.is_empty() { RowKey::bound(region.db, self.first_token(region)) } else { from.clone() };
-        let rows = self.store.range(Space::Data, &first, &self.end_of(region), limit).map_err(fault)?;
-        let Some(mut state) = self.existing(region) else { return Ok(None) };
-        let Some(clear) = state.clear.clone() else { return Ok(None) };
+        let first = if from.is_empty() {
+            RowKey::bound(region.db, self.first_token(region))
+        } else {
+            from.clone()
+        };
+        let rows = self
+            .store
+            .range(Space::Data, &first, &self.end_of(region), limit)
+            .map_err(fault)?;
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
+        let Some(clear) = state.clear.clone() else {
+            return Ok(None);
+        };
         for (row, raw) in &rows {
             let cell = decode(raw)?;
             let doubtful = cell.local().is_some_and(|local| local.under != state.under);
@@ -154,8 +193,13 @@ impl Replica {
     /// store; a clear that came since stays.
     pub fn drop_clear(&self, region: Region) -> Result<(), Fault> {
         self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else { return Ok(()) };
-        let covered = state.clear.as_ref().is_some_and(|clear| state.clock.covers(clear));
+        let Some(mut state) = self.existing(region) else {
+            return Ok(());
+        };
+        let covered = state
+            .clear
+            .as_ref()
+            .is_some_and(|clear| state.clock.covers(clear));
         if covered && state.hidden_until.is_none() {
             state.set_clear(None);
             self.write_record(&mut state, region)?;
@@ -165,47 +209,87 @@ impl Replica {
 
     /// Keys that were ended by a clock and of which something is left to be done.
     pub fn ended(&self, region: Region) -> Vec<Bytes> {
-        let Some(mut state) = self.existing(region) else { return Vec::new() };
+        let Some(mut state) = self.existing(region) else {
+            return Vec::new();
+        };
         // What a clear of the region took is nobody's business any more.
         let left = |head: &Bytes| {
             let cell = self.heads.of_region(&*self.store, &state).head(head);
             cell.map_or(true, |cell| cell.is_ended())
         };
-        let ended: BTreeSet<Bytes> = state.ended.iter().filter(|head| left(head)).cloned().collect();
+        let ended: BTreeSet<Bytes> = state
+            .ended
+            .iter()
+            .filter(|head| left(head))
+            .cloned()
+            .collect();
         state.ended = ended.clone();
         ended.into_iter().collect()
     }
 
     /// Takes rows of a key that a clearing of it hides out of the store, `from` on, at most `limit` of them; answers where
     /// to go on, or none when none is left. Neither counts nor digest change.
-    pub fn purge_key(&self, region: Region, head: &Bytes, from: &Bytes, limit: usize) -> Result<Option<Bytes>, Fault> {
+    pub fn purge_key(
+        &self,
+        region: Region,
+        head: &Bytes,
+        from: &Bytes,
+        limit: usize,
+    ) -> Result<Option<Bytes>, Fault> {
         self.check_takes(Intake::Removals)?;
-        let first = if from.is_empty() { after(head) } else { from.clone() };
-        let rows = self.store.range(Space::Data, &first, &RowKey::after_key(head), limit).map_err(fault)?;
-        let Some(mut state) = self.existing(region) else { return Ok(None) };
+        let first = if from.is_empty() {
+            after(head)
+        } else {
+            from.clone()
+        };
+        let rows = self
+            .store
+            .range(Space::Data, &first, &RowKey::after_key(head), limit)
+            .map_err(fault)?;
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
         let cell = self.heads.of_region(&*self.store, &state).head(head)?;
-        let Some(hidden) = cell.local().and_then(|local| local.hidden.clone()) else { return Ok(None) };
+        let Some(hidden) = cell.local().and_then(|local| local.hidden.clone()) else {
+            return Ok(None);
+        };
         for (row, raw) in &rows {
             let is_kept = RowKey::split(row).is_some_and(|(tag, _)| tag == Tag::SEEN);
             if !is_kept && decode(raw)?.dots().any(|dot| hidden.contains(dot)) {
                 self.rewrite(&mut state, region, row, &hidden)?;
             }
         }
-        Ok(rows.last().filter(|_| rows.len() >= limit).map(|(row, _)| after(row)))
+        Ok(rows
+            .last()
+            .filter(|_| rows.len() >= limit)
+            .map(|(row, _)| after(row)))
     }
 
     /// What a key's clearings hide: what [`Replica::purge_key`] takes out, to be given to [`Replica::purged_key`].
     pub fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
-        Ok(self.cell(region, head)?.local().and_then(|local| local.hidden.clone()))
+        Ok(self
+            .cell(region, head)?
+            .local()
+            .and_then(|local| local.hidden.clone()))
     }
 
     /// All that `hidden` names has been taken out of the store; if more is hidden meanwhile, that stays to be done.
     pub fn purged_key(&self, region: Region, head: &Bytes, hidden: &Clock) -> Result<(), Fault> {
         self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else { return Ok(()) };
+        let Some(mut state) = self.existing(region) else {
+            return Ok(());
+        };
         let before = self.heads.of_region(&*self.store, &state).head(head)?;
-        let Some(local) = before.local().filter(|local| local.hidden.as_ref() == Some(hidden)) else { return Ok(()) };
-        let local = Local { hidden: None, ..local.clone() };
+        let Some(local) = before
+            .local()
+            .filter(|local| local.hidden.as_ref() == Some(hidden))
+        else {
+            return Ok(());
+        };
+        let local = Local {
+            hidden: None,
+            ..local.clone()
+        };
         let mut after = Cell::clone(&before);
         after.set_local(Some(Box::new(local)));
         self.store_head(&mut state, head, after)
@@ -215,27 +299,44 @@ impl Replica {
     pub fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.cell(region, head)?;
         let hidden = cell.local().is_some_and(|local| local.hidden.is_some());
-        Ok(cell.cleared().filter(|_| !hidden).map(|(dot, clock)| (dot, clock.clone())).collect())
+        Ok(cell
+            .cleared()
+            .filter(|_| !hidden)
+            .map(|(dot, clock)| (dot, clock.clone()))
+            .collect())
     }
 
     /// Whether a region's clock has all of `clear`.
     pub fn covers(&self, region: Region, clear: &Clock) -> bool {
-        self.existing(region).is_some_and(|state| state.clock.covers(clear))
+        self.existing(region)
+            .is_some_and(|state| state.clock.covers(clear))
     }
 
     /// Stores a row without what `hidden` names.
-    fn rewrite(&self, state: &mut RegionState, region: Region, row: &Bytes, hidden: &Clock) -> Result<(), Fault> {
+    fn rewrite(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        row: &Bytes,
+        hidden: &Clock,
+    ) -> Result<(), Fault> {
         if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index) {
             return self.rewrite_index(state, row, hidden);
         }
         let cell = self.heads.of_region(&*self.store, state).head(row)?;
         let mut passing: SmallVec<[Passing; 1]> = SmallVec::new();
         passing.push(self.passing(region, row.clone(), cell.clone(), cell)?);
-        self.pass(state, region, passing, SmallVec::new(), None).map(drop)
+        self.pass(state, region, passing, SmallVec::new(), None)
+            .map(drop)
     }
 
     /// The same of an index row, which nobody else knows of.
-    fn rewrite_index(&self, state: &mut RegionState, row: &Bytes, hidden: &Clock) -> Result<(), Fault> {
+    fn rewrite_index(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        hidden: &Clock,
+    ) -> Result<(), Fault> {
         let mut cell = Cell::clone(&*self.heads.of_region(&*self.store, state).head(row)?);
         cell.retain(|version| !hidden.contains(version.dot));
         self.store_rows(state, [(row.clone(), Arc::new(cell))])
@@ -247,10 +348,12 @@ impl Replica {
         self.committer.commit_pending();
         let first = RowKey::bound(region.db, self.first_token(region));
         let mut rows = Vec::new();
-        let visited = self.store.visit(Space::Data, &first, &self.end_of(region), &mut |row, _| {
-            rows.push(Bytes::copy_from_slice(row));
-            ControlFlow::Continue(())
-        });
+        let visited = self
+            .store
+            .visit(Space::Data, &first, &self.end_of(region), &mut |row, _| {
+                rows.push(Bytes::copy_from_slice(row));
+                ControlFlow::Continue(())
+            });
         visited.map_err(fault)?;
         Ok(rows)
     }
@@ -281,7 +384,9 @@ impl Replica {
         end: &Bytes,
         each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let Some(state) = self.existing(region) else { return Ok(None) };
+        let Some(state) = self.existing(region) else {
+            return Ok(None);
+        };
         self.check_stored(&state)?;
         let clear = state.clear.clone();
         drop(state);
@@ -289,8 +394,14 @@ impl Replica {
         let visited = self.store.visit(Space::Data, first, end, &mut |row, raw| {
             if !RowKey::is_head(row) {
                 passed += 1;
-                next = RowKey::head_of(row).filter(|_| passed >= MANY_ROWS).map(|head| RowKey::after_key(&head));
-                return if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+                next = RowKey::head_of(row)
+                    .filter(|_| passed >= MANY_ROWS)
+                    .map(|head| RowKey::after_key(&head));
+                return if next.is_some() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                };
             }
             passed = 0;
             match self.scanned(region, row, raw, clear.as_ref()) {
@@ -314,7 +425,8 @@ impl Replica {
         clear: Option<&Clock>,
     ) -> Result<(RowKey, Arc<Cell>), Fault> {
         let row = Bytes::copy_from_slice(row);
-        let parts = RowKey::decode(row.clone()).map_err(|error| Fault::Store(format!("a row key: {error}")))?;
+        let parts = RowKey::decode(row.clone())
+            .map_err(|error| Fault::Store(format!("a row key: {error}")))?;
         let cell = Arc::new(decode(raw)?);
         match (clear, cell.local()) {
             // Its local facts may be those of before the clear.

@@ -72,12 +72,19 @@ impl Taps {
         if all.is_empty() {
             self.any.store(false, Ordering::SeqCst);
         }
-        let covers = |tap: &Arc<Tap>| region.db != Db::OWN && tap.partitions.contains(&region.partition);
-        let taps: Vec<Arc<Tap>> = all.iter().filter_map(Weak::upgrade).filter(covers).collect();
+        let covers =
+            |tap: &Arc<Tap>| region.db != Db::OWN && tap.partitions.contains(&region.partition);
+        let taps: Vec<Arc<Tap>> = all
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(covers)
+            .collect();
         drop(all);
         for tap in taps {
             // Taken out, so that other regions do not wait while this one reads the store.
-            let Ok(mut dirty) = tap.lend(region) else { continue };
+            let Ok(mut dirty) = tap.lend(region) else {
+                continue;
+            };
             let noted = note(&mut dirty).map(|()| dirty);
             tap.put_back(region, noted);
         }
@@ -122,14 +129,26 @@ impl Tap {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Noted) -> T) -> Result<T, TapError> {
-        self.noted.lock().as_mut().map(work).map_err(|error| error.clone())
+        self.noted
+            .lock()
+            .as_mut()
+            .map(work)
+            .map_err(|error| error.clone())
     }
 }
 
 impl DirtyRegion {
     fn note_row(&mut self, heads: &mut impl Heads, passing: &Passing) -> Result<(), Fault> {
-        let Passing { row, tag, before, after, .. } = passing;
-        let Some(head) = RowKey::head_of(row) else { return Ok(()) };
+        let Passing {
+            row,
+            tag,
+            before,
+            after,
+            ..
+        } = passing;
+        let Some(head) = RowKey::head_of(row) else {
+            return Ok(());
+        };
         let dirty = match self.keys.entry(head) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
@@ -138,11 +157,17 @@ impl DirtyRegion {
                 new.insert(Dirty::new(&head))
             }
         };
-        let Dirty::Rows { kind, former, .. } = dirty else { return Ok(()) };
+        let Dirty::Rows { kind, former, .. } = dirty else {
+            return Ok(());
+        };
         if *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
             *dirty = Dirty::Whole;
         } else if tag.kind() == Some(*kind) && !former.contains_key(row) {
-            let data: usize = before.versions().iter().map(|version| version.payload.data_len()).sum();
+            let data: usize = before
+                .versions()
+                .iter()
+                .map(|version| version.payload.data_len())
+                .sum();
             self.bytes += ENTRY_BYTES + row.len() + data;
             former.insert(Bytes::copy_from_slice(row), before.clone());
         }
@@ -154,7 +179,11 @@ impl Replica {
     /// Begins to note the changes of some partitions, in up to `limit` bytes.
     pub fn tap(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
         let partitions = partitions.iter().copied().collect();
-        let tap = Arc::new(Tap { partitions, limit, noted: Mutex::new(Ok(Noted::default())) });
+        let tap = Arc::new(Tap {
+            partitions,
+            limit,
+            noted: Mutex::new(Ok(Noted::default())),
+        });
         let mut all = self.taps.all.lock();
         all.push(Arc::downgrade(&tap));
         self.taps.any.store(true, Ordering::SeqCst);
@@ -165,13 +194,20 @@ impl Replica {
     #[cold]
     pub(super) fn tap_rows(&self, state: &RegionState, region: Region, rows: &[Passing]) {
         let mut heads = self.heads.of_region(&*self.store, state);
-        self.taps.note(region, |dirty| rows.iter().try_for_each(|row| dirty.note_row(&mut heads, row)));
+        self.taps.note(region, |dirty| {
+            rows.iter()
+                .try_for_each(|row| dirty.note_row(&mut heads, row))
+        });
     }
 
     /// Notes all keys of a region that is about to be cleared: Redis has no command that empties part of a database.
     pub(super) fn tap_clear(&self, region: Region) {
         self.taps.note(region, |dirty| {
-            for head in self.stored_rows(region)?.into_iter().filter(|row| RowKey::is_head(row)) {
+            for head in self
+                .stored_rows(region)?
+                .into_iter()
+                .filter(|row| RowKey::is_head(row))
+            {
                 dirty.bytes += ENTRY_BYTES + head.len();
                 dirty.keys.insert(head, Dirty::Whole);
             }

@@ -28,36 +28,62 @@ impl Terms {
         let mut odd = false;
         store.visit(Space::Node, PREFIX, END, &mut |key, raw| {
             match (partition_of(key), read(raw)) {
-                (Some(at), Ok(term)) => terms.iter_mut().skip(at).take(1).for_each(|slot| *slot = term),
+                (Some(at), Ok(term)) => terms
+                    .iter_mut()
+                    .skip(at)
+                    .take(1)
+                    .for_each(|slot| *slot = term),
                 _ => odd = true,
             }
             ControlFlow::Continue(())
         })?;
-        if odd { Err(StoreError::Damaged("a term makes no sense".into())) } else { Ok(Terms(RwLock::new(terms))) }
+        if odd {
+            Err(StoreError::Damaged("a term makes no sense".into()))
+        } else {
+            Ok(Terms(RwLock::new(terms)))
+        }
     }
 }
 
 impl Replica {
     /// The latest term of a partition that is known here; [`Term::NONE`] before the first.
     pub fn term(&self, partition: Partition) -> Term {
-        self.terms.0.read().get(usize::from(partition.0)).copied().unwrap_or(Term::NONE)
+        self.terms
+            .0
+            .read()
+            .get(usize::from(partition.0))
+            .copied()
+            .unwrap_or(Term::NONE)
     }
 
     /// Grants what is claimed, where no later term is known; answers what is known of those partitions then: a claim was
     /// granted if it is among that. To be answered when the ticket is committed. Partitions that do not exist are left
     /// out.
-    pub fn grant(&self, claims: &[(Partition, Term)]) -> Result<(Vec<(Partition, Term)>, Ticket), Fault> {
+    pub fn grant(
+        &self,
+        claims: &[(Partition, Term)],
+    ) -> Result<(Vec<(Partition, Term)>, Ticket), Fault> {
         let submitted = self.advance(claims)?;
         let terms = self.terms.0.read();
-        let known =
-            |(partition, _): &(Partition, Term)| terms.get(usize::from(partition.0)).map(|term| (*partition, *term));
+        let known = |(partition, _): &(Partition, Term)| {
+            terms
+                .get(usize::from(partition.0))
+                .map(|term| (*partition, *term))
+        };
         // What was known before may still be on its way to the store.
-        Ok((claims.iter().filter_map(known).collect(), submitted.unwrap_or_else(|| self.committer.last())))
+        Ok((
+            claims.iter().filter_map(known).collect(),
+            submitted.unwrap_or_else(|| self.committer.last()),
+        ))
     }
 
     /// Takes note of a term that somebody uses; none if it is no later than what is known.
     pub fn adopt(&self, partition: Partition, term: Term) -> Result<Option<Ticket>, Fault> {
-        if term <= self.term(partition) { Ok(None) } else { self.advance(&[(partition, term)]) }
+        if term <= self.term(partition) {
+            Ok(None)
+        } else {
+            self.advance(&[(partition, term)])
+        }
     }
 
     fn advance(&self, claims: &[(Partition, Term)]) -> Result<Option<Ticket>, Fault> {
@@ -65,7 +91,9 @@ impl Replica {
         // Held over the submission: what is stored last is the latest.
         let mut terms = self.terms.0.write();
         let later = |(partition, term): &&(Partition, Term)| {
-            terms.get(usize::from(partition.0)).is_some_and(|known| known < term)
+            terms
+                .get(usize::from(partition.0))
+                .is_some_and(|known| known < term)
         };
         let mut news: Vec<(Partition, Term)> = claims.iter().filter(later).copied().collect();
         // Of several of one partition the latest is stored last.
@@ -75,7 +103,11 @@ impl Replica {
         }
         let ticket = self.submit(news.iter().map(change), &[])?;
         for (partition, term) in news {
-            terms.iter_mut().skip(usize::from(partition.0)).take(1).for_each(|known| *known = term);
+            terms
+                .iter_mut()
+                .skip(usize::from(partition.0))
+                .take(1)
+                .for_each(|known| *known = term);
         }
         Ok(Some(ticket))
     }
@@ -97,7 +129,10 @@ fn partition_of(key: &[u8]) -> Option<usize> {
 
 fn read(raw: &[u8]) -> Decoded<Term> {
     let mut reader = Reader::new(Bytes::copy_from_slice(raw));
-    let term = Term { number: reader.u64()?, node: NodeId(reader.u64()?) };
+    let term = Term {
+        number: reader.u64()?,
+        node: NodeId(reader.u64()?),
+    };
     reader.finish()?;
     Ok(term)
 }

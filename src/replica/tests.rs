@@ -17,14 +17,20 @@ use crate::model::{Fate, RowKey, Ttl, Visible};
 use crate::storage::tree::LEAVES;
 use crate::storage::{Change, Durability, MemoryStore, Space};
 
-const REGION: Region = Region { db: Db(0), partition: Partition(0) };
+const REGION: Region = Region {
+    db: Db(0),
+    partition: Partition(0),
+};
 const OWNER: NodeId = NodeId(7);
 
 /// Told deltas, each with whether its command was conditional.
 type Told = Option<(Delta, bool)>;
 
 fn sealer() -> Sealer {
-    Sealer { cluster: ClusterId(7), key: ContextKey::derive(b"secret") }
+    Sealer {
+        cluster: ClusterId(7),
+        key: ContextKey::derive(b"secret"),
+    }
 }
 
 fn options(fresh: u64) -> Options {
@@ -60,22 +66,44 @@ fn stop_and_start(store: &Arc<MemoryStore>, replica: &Replica, fresh: u64) -> Re
     next
 }
 
-fn run<T>(replica: &Replica, command: impl FnOnce(&mut Draft) -> Result<T, Fault>) -> Result<(T, Told), Fault> {
-    let (answer, commit) = replica.update(REGION, 0, command, Some(|delta, conditional| (delta, conditional)))?;
+fn run<T>(
+    replica: &Replica,
+    command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
+) -> Result<(T, Told), Fault> {
+    let (answer, commit) = replica.update(
+        REGION,
+        0,
+        command,
+        Some(|delta, conditional| (delta, conditional)),
+    )?;
     replica.committer.commit_pending();
     Ok((answer, commit.and_then(|commit| commit.told)))
 }
 
 fn set(replica: &Replica, key: &str, value: &str) -> Delta {
-    run(replica, |draft| write(draft, key, value)).unwrap().1.unwrap().0
+    run(replica, |draft| write(draft, key, value))
+        .unwrap()
+        .1
+        .unwrap()
+        .0
 }
 
 fn write(draft: &mut Draft, key: &str, value: &str) -> Result<(), Fault> {
-    draft.set(key.as_bytes(), Bytes::copy_from_slice(value.as_bytes()), Ttl::Set(Deadline::Never))
+    draft.set(
+        key.as_bytes(),
+        Bytes::copy_from_slice(value.as_bytes()),
+        Ttl::Set(Deadline::Never),
+    )
 }
 
 fn incr(replica: &Replica, key: &str, by: i64) -> Delta {
-    run(replica, |draft| Ok(draft.increment(key.as_bytes(), by).unwrap())).unwrap().1.unwrap().0
+    run(replica, |draft| {
+        Ok(draft.increment(key.as_bytes(), by).unwrap())
+    })
+    .unwrap()
+    .1
+    .unwrap()
+    .0
 }
 
 fn row(key: &str) -> Bytes {
@@ -83,7 +111,9 @@ fn row(key: &str) -> Bytes {
 }
 
 fn text(replica: &Replica, key: &str) -> Option<String> {
-    let text = replica.view(REGION, 0, |view| view.text(key.as_bytes())).unwrap();
+    let text = replica
+        .view(REGION, 0, |view| view.text(key.as_bytes()))
+        .unwrap();
     text.map(|text| String::from_utf8(text.to_vec()).unwrap())
 }
 
@@ -108,7 +138,9 @@ fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     let found = replica.hidden_until(REGION).unwrap();
     // On its way to the store, where the purge looks; hidden before it has arrived.
     let later = |draft: &mut Draft| write(draft, "l", "2");
-    replica.update(REGION, 0, later, Some(|_: Delta, _: bool| ())).unwrap();
+    replica
+        .update(REGION, 0, later, Some(|_: Delta, _: bool| ()))
+        .unwrap();
     replica.clear(REGION, |_| ()).unwrap();
     assert_eq!(replica.purge(REGION, found, &Bytes::new(), 10), Ok(None));
     replica.committer.commit_pending();
@@ -119,7 +151,10 @@ fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     assert_eq!(replica.purge(REGION, found, &Bytes::new(), 10), Ok(None));
     replica.committer.commit_pending();
     replica.drop_clear(REGION).unwrap();
-    assert_eq!((replica.hidden_until(REGION), text(&replica, "l")), (None, None));
+    assert_eq!(
+        (replica.hidden_until(REGION), text(&replica, "l")),
+        (None, None)
+    );
 }
 
 // --- looking ahead
@@ -136,7 +171,10 @@ fn looking_ahead_waits_for_no_lock_and_changes_nothing() {
     drop(state);
     replica.look_at(REGION.db, &keys);
     assert_eq!(replica.region(REGION).digest_of_all(), before);
-    assert_eq!((text(&replica, "k0"), text(&replica, "k59")), (Some("v".into()), None));
+    assert_eq!(
+        (text(&replica, "k0"), text(&replica, "k59")),
+        (Some("v".into()), None)
+    );
 }
 
 // --- hints
@@ -152,7 +190,10 @@ fn what_is_told_twice_is_acknowledged_no_earlier_than_it_is_stored() {
         for _ in 0..2 {
             assert!(other.apply(&delta, 0, false).unwrap().ticket > other.committer.committed());
         }
-        assert!(other.submitted(REGION) > other.committer.committed(), "nor is it said that it is there");
+        assert!(
+            other.submitted(REGION) > other.committer.committed(),
+            "nor is it said that it is there"
+        );
         other.committer.commit_pending();
         assert_eq!(other.submitted(REGION), other.committer.committed());
     }
@@ -166,7 +207,11 @@ fn a_hint_and_the_rows_that_it_changes_are_there_together_or_not_at_all() {
     stand_in.keep(OWNER, &delta, 5, false).unwrap();
     drop(stand_in);
     let stand_in = open(&store, 3);
-    assert_eq!((text(&stand_in, "k"), stand_in.hint_stats().len()), (None, 0), "nothing was committed");
+    assert_eq!(
+        (text(&stand_in, "k"), stand_in.hint_stats().len()),
+        (None, 0),
+        "nothing was committed"
+    );
     stand_in.keep(OWNER, &delta, 5, false).unwrap();
     stand_in.keep(OWNER, &delta, 6, false).unwrap();
     stand_in.committer.commit_pending();
@@ -248,27 +293,55 @@ proptest! {
 fn over_the_limit_rows_are_kept_and_hints_are_not() {
     let (_, writer) = new(1);
     let (_, stand_in) = new(2);
-    stand_in.keep(OWNER, &set(&writer, "a", "1"), 1, false).unwrap();
+    stand_in
+        .keep(OWNER, &set(&writer, "a", "1"), 1, false)
+        .unwrap();
     stand_in.set_hint_limit(1);
-    stand_in.keep(OWNER, &set(&writer, "b", "2"), 2, false).unwrap();
+    stand_in
+        .keep(OWNER, &set(&writer, "b", "2"), 2, false)
+        .unwrap();
     stand_in.committer.commit_pending();
     let stats = stand_in.hint_stats()[&OWNER];
-    assert_eq!((stats.count, stats.skipped, text(&stand_in, "b").as_deref()), (1, 1, Some("2")));
+    assert_eq!(
+        (stats.count, stats.skipped, text(&stand_in, "b").as_deref()),
+        (1, 1, Some("2"))
+    );
     stand_in.forget_hints(OWNER, &[1, 1, 99]).unwrap();
-    assert_eq!(stand_in.hint_stats()[&OWNER], HintStats { skipped: 1, ..HintStats::default() });
-    stand_in.keep(OWNER, &set(&writer, "c", "3"), 3, false).unwrap();
-    assert_eq!(stand_in.hint_stats()[&OWNER].count, 1, "there is room again");
+    assert_eq!(
+        stand_in.hint_stats()[&OWNER],
+        HintStats {
+            skipped: 1,
+            ..HintStats::default()
+        }
+    );
+    stand_in
+        .keep(OWNER, &set(&writer, "c", "3"), 3, false)
+        .unwrap();
+    assert_eq!(
+        stand_in.hint_stats()[&OWNER].count,
+        1,
+        "there is room again"
+    );
 }
 
 #[test]
 fn a_coordinator_that_stands_in_keeps_a_hint_while_it_tells() {
     let (_, replica) = new(1);
-    let tell = |delta: Delta, _| replica.keep_own(OWNER, &delta, 3).map(|ticket| (delta, ticket));
-    let (_, commit) = replica.update(REGION, 0, |draft| write(draft, "k", "v"), Some(tell)).unwrap();
+    let tell = |delta: Delta, _| {
+        replica
+            .keep_own(OWNER, &delta, 3)
+            .map(|ticket| (delta, ticket))
+    };
+    let (_, commit) = replica
+        .update(REGION, 0, |draft| write(draft, "k", "v"), Some(tell))
+        .unwrap();
     let (delta, ticket) = commit.unwrap().told.unwrap().unwrap();
     replica.committer.commit_pending();
     assert!(ticket <= replica.committer.committed());
-    assert_eq!(replica.hints_after(OWNER, None, 1).unwrap(), [(1, 3, delta)]);
+    assert_eq!(
+        replica.hints_after(OWNER, None, 1).unwrap(),
+        [(1, 3, delta)]
+    );
 }
 
 // --- terms
@@ -326,16 +399,31 @@ fn what_was_forgotten_is_not_brought_back_by_older_notes() {
     let notes = |store: &MemoryStore| store.range(Space::Clocks, b"L", b"M", 99).unwrap().len();
     let before = notes(&store);
     let incarnation = replica.incarnation(REGION);
-    replica.forget_region(REGION, replica.digest(REGION), || false).unwrap().unwrap();
-    assert_eq!((text(&replica, "a"), replica.tally(REGION)), (None, Tally::default()), "at once");
+    replica
+        .forget_region(REGION, replica.digest(REGION), || false)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (text(&replica, "a"), replica.tally(REGION)),
+        (None, Tally::default()),
+        "at once"
+    );
     replica.committer.commit_pending();
     assert_ne!(replica.incarnation(REGION), incarnation);
     assert!(notes(&store) > before, "the older notes are still there");
     let later = set(&replica, "c", "3");
     drop(replica);
     let replica = open(&store, 2);
-    assert_eq!((text(&replica, "a"), text(&replica, "c").as_deref()), (None, Some("3")));
-    let dots: Clock = later.rows[0].1.new.iter().map(|version| version.dot).collect();
+    assert_eq!(
+        (text(&replica, "a"), text(&replica, "c").as_deref()),
+        (None, Some("3"))
+    );
+    let dots: Clock = later.rows[0]
+        .1
+        .new
+        .iter()
+        .map(|version| version.dot)
+        .collect();
     assert_eq!(clock(&replica), dots);
     assert_eq!(replica.tally(REGION).keys, 1);
 }
@@ -347,11 +435,18 @@ fn a_dot_is_not_given_again_after_its_region_was_forgotten() {
     let mut highest = last(&set(&replica, "k", "v"));
     let mut replica = replica;
     for life in 2..5 {
-        replica.forget_region(REGION, replica.digest(REGION), || false).unwrap().unwrap();
+        replica
+            .forget_region(REGION, replica.digest(REGION), || false)
+            .unwrap()
+            .unwrap();
         replica = stop_and_start(&store, &replica, life);
         assert!(clock(&replica).is_empty());
         let next = last(&set(&replica, "k", "v"));
-        assert_eq!(next, Dot::new(highest.actor, highest.counter + 1), "the next one, in life {life}");
+        assert_eq!(
+            next,
+            Dot::new(highest.actor, highest.counter + 1),
+            "the next one, in life {life}"
+        );
         highest = next;
     }
 }
@@ -361,13 +456,19 @@ fn a_run_that_was_forgotten_is_not_extended_when_it_comes_back() {
     let (store, stand_in) = new(1);
     let (_, owner) = new(2);
     apply(&owner, &incr(&stand_in, "n", 5));
-    stand_in.forget_region(REGION, stand_in.digest(REGION), || false).unwrap().unwrap();
+    stand_in
+        .forget_region(REGION, stand_in.digest(REGION), || false)
+        .unwrap()
+        .unwrap();
     let stand_in = stop_and_start(&store, &stand_in, 3);
     let told = owner.answer(REGION, &row("n"), &[]).unwrap().change;
     apply(&stand_in, &Delta::of_row(REGION, row("n"), told));
     apply(&owner, &incr(&stand_in, "n", 1));
     assert_eq!(owner.cell(REGION, &row("n")).unwrap().versions().len(), 2);
-    assert_eq!((text(&owner, "n"), text(&stand_in, "n")), (Some("6".into()), Some("6".into())));
+    assert_eq!(
+        (text(&owner, "n"), text(&stand_in, "n")),
+        (Some("6".into()), Some("6".into()))
+    );
 }
 
 /// A hash that is large enough to be ended at once. What is lost here was told, and comes back later.
@@ -375,18 +476,32 @@ fn a_run_that_was_forgotten_is_not_extended_when_it_comes_back() {
 fn what_a_life_that_was_lost_had_counted_comes_back_without_what_the_end_of_its_hash_had_seen() {
     let count = |draft: &mut Draft, field: u8, by: i64| {
         draft.begin(b"h", Kind::Hash)?;
-        draft.increment_element(b"h", Kind::Hash, &[field], by).map_err(|_| Fault::WrongKind)
+        draft
+            .increment_element(b"h", Kind::Hash, &[field], by)
+            .map_err(|_| Fault::WrongKind)
     };
     let (store, mine) = new(1);
     (0..9).for_each(|field| drop(run(&mine, |draft| count(draft, field, 5)).unwrap()));
     mine.checkpoint().unwrap();
     mine.committer.commit_pending();
-    let lost = mine.update(REGION, 0, |draft| count(draft, 3, 1), Some(|delta, _: bool| delta)).unwrap().1;
+    let lost = mine
+        .update(
+            REGION,
+            0,
+            |draft| count(draft, 3, 1),
+            Some(|delta, _: bool| delta),
+        )
+        .unwrap()
+        .1;
     let lost: Delta = lost.and_then(|commit| commit.told).unwrap();
     drop(mine);
     let mine = open(&store, 2);
     mine.prove();
-    assert_eq!(run(&mine, |draft| count(draft, 0, 1)).unwrap().0, 6, "somebody has counted since");
+    assert_eq!(
+        run(&mine, |draft| count(draft, 0, 1)).unwrap().0,
+        6,
+        "somebody has counted since"
+    );
     assert!(run(&mine, |draft| draft.remove(b"h")).unwrap().0);
     apply(&mine, &lost);
     assert_eq!(run(&mine, |draft| count(draft, 3, 0)).unwrap().0, 1);
@@ -398,10 +513,20 @@ fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided(
     let replica = Arc::new(new(1).1);
     set(&replica, "k", "v");
     for pinned in [replica.pin(REGION), replica.pin(REGION)] {
-        assert_eq!(replica.forget_region(REGION, replica.digest(REGION), || false).unwrap(), None);
+        assert_eq!(
+            replica
+                .forget_region(REGION, replica.digest(REGION), || false)
+                .unwrap(),
+            None
+        );
         drop(pinned);
     }
-    assert!(replica.forget_region(REGION, replica.digest(REGION), || false).unwrap().is_some());
+    assert!(
+        replica
+            .forget_region(REGION, replica.digest(REGION), || false)
+            .unwrap()
+            .is_some()
+    );
 }
 
 /// The next layout may already count on the region, so the decision to drop it is checked under the region's lock.
@@ -409,9 +534,21 @@ fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided(
 fn what_came_since_is_not_forgotten() {
     let (_, replica) = new(1);
     let (_, other) = new(2);
-    assert_eq!(replica.forget_region(REGION, replica.digest(REGION), || false).unwrap(), None, "there is nothing");
+    assert_eq!(
+        replica
+            .forget_region(REGION, replica.digest(REGION), || false)
+            .unwrap(),
+        None,
+        "there is nothing"
+    );
     set(&replica, "k", "v");
-    assert_eq!(replica.forget_region(REGION, replica.digest(REGION), || true).unwrap(), None, "it is to own it again");
+    assert_eq!(
+        replica
+            .forget_region(REGION, replica.digest(REGION), || true)
+            .unwrap(),
+        None,
+        "it is to own it again"
+    );
     assert_eq!(text(&replica, "k").as_deref(), Some("v"));
     set(&replica, "k", "v");
     for change in 0..3 {
@@ -422,10 +559,20 @@ fn what_came_since_is_not_forgotten() {
             // Changes neither rows nor clock: it names what is yet to come.
             _ => {
                 let clear = [Dot::new(ActorId(9), 1)].into_iter().collect();
-                apply(&replica, &Delta { clear: Some(clear), ..Delta::new(REGION) });
+                apply(
+                    &replica,
+                    &Delta {
+                        clear: Some(clear),
+                        ..Delta::new(REGION)
+                    },
+                );
             }
         }
-        assert_eq!(replica.forget_region(REGION, before, || false).unwrap(), None, "change {change}");
+        assert_eq!(
+            replica.forget_region(REGION, before, || false).unwrap(),
+            None,
+            "change {change}"
+        );
     }
     assert!(text(&replica, "k").is_some());
 }
@@ -438,7 +585,9 @@ fn what_a_stand_in_holds_is_what_it_knows_of_and_does_not_own() {
     replica.keep_own(OWNER, &Delta::new(REGION), 1).unwrap();
     assert_eq!(replica.regions_outside(|_| false), [REGION]);
     assert_eq!(replica.regions_outside(|_| true), []);
-    replica.forget_region(REGION, replica.digest(REGION), || false).unwrap();
+    replica
+        .forget_region(REGION, replica.digest(REGION), || false)
+        .unwrap();
     assert_eq!(replica.regions_outside(|_| false), []);
     assert!(replica.has_hints(REGION.partition), "hints stay");
 }
@@ -450,16 +599,34 @@ fn nothing_is_joined_across_a_change_of_either_incarnation() {
     set(&peer, "k", "v");
     let (snapshot, _) = peer.snapshot(REGION).unwrap();
     let began = mine.incarnation(REGION);
-    assert_eq!(mine.join(REGION, &snapshot, began, snapshot.incarnation + 1).unwrap(), None);
-    assert_eq!(mine.join(REGION, &snapshot, began + 1, snapshot.incarnation).unwrap(), None);
+    assert_eq!(
+        mine.join(REGION, &snapshot, began, snapshot.incarnation + 1)
+            .unwrap(),
+        None
+    );
+    assert_eq!(
+        mine.join(REGION, &snapshot, began + 1, snapshot.incarnation)
+            .unwrap(),
+        None
+    );
     assert!(clock(&mine).is_empty());
     let mine = open(&store, 3);
-    assert_eq!(mine.join(REGION, &snapshot, began, snapshot.incarnation).unwrap(), None, "opened again");
+    assert_eq!(
+        mine.join(REGION, &snapshot, began, snapshot.incarnation)
+            .unwrap(),
+        None,
+        "opened again"
+    );
     // Of a region that is not there yet as of any other.
     let (_, mine) = new(4);
     let began = mine.incarnation(REGION);
-    mine.merge_rows(REGION, &[(row("k"), Cell::default())], snapshot.known()).unwrap();
-    assert!(mine.join(REGION, &snapshot, began, snapshot.incarnation).unwrap().is_some());
+    mine.merge_rows(REGION, &[(row("k"), Cell::default())], snapshot.known())
+        .unwrap();
+    assert!(
+        mine.join(REGION, &snapshot, began, snapshot.incarnation)
+            .unwrap()
+            .is_some()
+    );
     assert_eq!(clock(&mine), snapshot.clock);
 }
 
@@ -472,8 +639,9 @@ fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
     apply(&owner, &set(&former, "other", "v"));
     run(&owner, |draft| draft.remove(b"k")).unwrap();
     let [old, current] = [&former, &owner].map(|peer| Arc::new(peer.snapshot(REGION).unwrap().0));
-    let (began, cell) =
-        (mine.incarnation(REGION), |peer: &Replica, key| (*peer.cell(REGION, &row(key)).unwrap()).clone());
+    let (began, cell) = (mine.incarnation(REGION), |peer: &Replica, key| {
+        (*peer.cell(REGION, &row(key)).unwrap()).clone()
+    });
     let pulling = mine.begin_pull(REGION, &current);
     let bring = |peer: &Replica, snapshot: &Snapshot| {
         let rows = ["k", "other"].map(|key| (row(key), cell(peer, key)));
@@ -481,14 +649,33 @@ fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
     };
     bring(&owner, &current);
     bring(&former, &old);
-    assert_eq!(mine.join(REGION, &current, began, current.incarnation).unwrap(), None);
-    assert_eq!(pulling.take_doubtful().unwrap().into_iter().collect::<Vec<_>>(), [row("k")], "and nothing else");
+    assert_eq!(
+        mine.join(REGION, &current, began, current.incarnation)
+            .unwrap(),
+        None
+    );
+    assert_eq!(
+        pulling
+            .take_doubtful()
+            .unwrap()
+            .into_iter()
+            .collect::<Vec<_>>(),
+        [row("k")],
+        "and nothing else"
+    );
     let dots: Vec<Dot> = cell(&mine, "k").dots().collect();
     let answer = owner.answer(REGION, &row("k"), &dots).unwrap();
     apply(&mine, &Delta::of_row(REGION, row("k"), answer.change));
     assert!(!pulling.is_doubtful());
-    assert!(mine.join(REGION, &current, began, current.incarnation).unwrap().is_some());
-    assert_eq!((text(&mine, "k"), text(&mine, "other").as_deref()), (None, Some("v")));
+    assert!(
+        mine.join(REGION, &current, began, current.incarnation)
+            .unwrap()
+            .is_some()
+    );
+    assert_eq!(
+        (text(&mine, "k"), text(&mine, "other").as_deref()),
+        (None, Some("v"))
+    );
 }
 
 #[test]
@@ -501,7 +688,12 @@ fn a_record_of_an_earlier_program_is_read() {
     before.put(&mut old);
     old.extend([0, 0, 0]);
     replica.retire().unwrap();
-    store.write(vec![Change::put(Space::Clocks, region::record_key(REGION), old)], Durability::Synced).unwrap();
+    store
+        .write(
+            vec![Change::put(Space::Clocks, region::record_key(REGION), old)],
+            Durability::Synced,
+        )
+        .unwrap();
     let next = open(&store, 2);
     next.prove();
     assert_eq!(clock(&next), before);
@@ -516,8 +708,18 @@ fn a_hint_of_an_earlier_program_is_read() {
     let (delta, mut kept) = (set(&writer, "k", "v"), 5u64.to_be_bytes().to_vec());
     delta.put_as_before(&mut kept);
     let key = [OWNER.0.to_be_bytes(), 1u64.to_be_bytes()].concat();
-    store.write(vec![Change::put(Space::Hints, key, kept)], Durability::Synced).unwrap();
-    assert_eq!(open(&store, 3).hints_after(OWNER, None, usize::MAX).unwrap(), [(1, 5, delta)]);
+    store
+        .write(
+            vec![Change::put(Space::Hints, key, kept)],
+            Durability::Synced,
+        )
+        .unwrap();
+    assert_eq!(
+        open(&store, 3)
+            .hints_after(OWNER, None, usize::MAX)
+            .unwrap(),
+        [(1, 5, delta)]
+    );
 }
 
 /// A delta names the dots that it both made and superseded, or SET and EXPIRE in one transaction would have every
@@ -527,15 +729,27 @@ fn a_gap_is_what_came_between_a_change_and_what_is_still_there() {
     let (_, here) = new(1);
     let [there, late, empty] = [new(3).1, new(4).1, new(5).1];
     let first = set(&here, "k", "first");
-    [&there, &late].iter().for_each(|replica| apply(replica, &first));
+    [&there, &late]
+        .iter()
+        .for_each(|replica| apply(replica, &first));
     let earlier = set(&here, "k", "0");
     let twice = |draft: &mut Draft| write(draft, "k", "1").and_then(|()| write(draft, "k", "2"));
     let delta = run(&here, twice).unwrap().1.unwrap().0;
     apply(&there, &earlier);
-    assert_eq!(there.apply(&delta, 0, false).unwrap().gaps, Vec::<Bytes>::new());
+    assert_eq!(
+        there.apply(&delta, 0, false).unwrap().gaps,
+        Vec::<Bytes>::new()
+    );
     assert_eq!(late.apply(&delta, 0, false).unwrap().gaps, [row("k")]);
-    assert_eq!(empty.apply(&delta, 0, false).unwrap().gaps, Vec::<Bytes>::new(), "nothing there can hide it");
-    assert_eq!((clock(&there), text(&there, "k").as_deref()), (clock(&here), Some("2")));
+    assert_eq!(
+        empty.apply(&delta, 0, false).unwrap().gaps,
+        Vec::<Bytes>::new(),
+        "nothing there can hide it"
+    );
+    assert_eq!(
+        (clock(&there), text(&there, "k").as_deref()),
+        (clock(&here), Some("2"))
+    );
 }
 
 /// It may have come when the script had only just begun: then nobody saw that it would have to wait.
@@ -578,16 +792,32 @@ mod reconsider;
 #[test]
 fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well() {
     let ((_, here), (_, there)) = (new(1), new(2));
-    let until = |ms| move |draft: &mut Draft| draft.set(b"k", "v".into(), Ttl::Set(Deadline::At(ms)));
-    let (((), told), ((), _)) = (run(&there, until(20_000)).unwrap(), run(&here, until(10_000)).unwrap());
-    let earlier = here.cell(REGION, &RowKey::head(Db(0), b"k")).unwrap().versions()[0].clone();
+    let until =
+        |ms| move |draft: &mut Draft| draft.set(b"k", "v".into(), Ttl::Set(Deadline::At(ms)));
+    let (((), told), ((), _)) = (
+        run(&there, until(20_000)).unwrap(),
+        run(&here, until(10_000)).unwrap(),
+    );
+    let earlier = here
+        .cell(REGION, &RowKey::head(Db(0), b"k"))
+        .unwrap()
+        .versions()[0]
+        .clone();
     let (mut sibling, _) = told.unwrap();
     // Whichever comes first in the order of stamps: the one that ends first is to be the winner.
-    sibling.rows[0].1.new[0].stamp = crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
+    sibling.rows[0].1.new[0].stamp =
+        crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();
-    assert_eq!(here.expired(REGION, 15_000, 9).unwrap(), [], "its sibling is there");
+    assert_eq!(
+        here.expired(REGION, 15_000, 9).unwrap(),
+        [],
+        "its sibling is there"
+    );
     assert_eq!(here.tally(REGION).next_deadline, 20_000);
-    let expired = Expired { key: Bytes::from_static(b"k"), fields: BTreeSet::new() };
+    let expired = Expired {
+        key: Bytes::from_static(b"k"),
+        fields: BTreeSet::new(),
+    };
     assert_eq!(here.expired(REGION, 25_000, 9).unwrap(), [expired]);
 }
 #[path = "tests_proof.rs"]

@@ -20,19 +20,29 @@ const SET: Kind = Kind::Set;
 fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
     run(replica, |draft| {
         draft.begin(key.as_bytes(), SET)?;
-        draft.put_element(key.as_bytes(), SET, member.as_bytes(), Bytes::new(), Ttl::Set(Deadline::Never))
+        draft.put_element(
+            key.as_bytes(),
+            SET,
+            member.as_bytes(),
+            Bytes::new(),
+            Ttl::Set(Deadline::Never),
+        )
     })
 }
 
 fn remove(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
-    run(replica, |draft| draft.remove_element(key.as_bytes(), SET, member.as_bytes()))
+    run(replica, |draft| {
+        draft.remove_element(key.as_bytes(), SET, member.as_bytes())
+    })
 }
 
 fn members(replica: &Replica, key: &str) -> Vec<String> {
     let mut found = Vec::new();
     replica
         .view(REGION, 0, |view| {
-            let Some(held) = view.open(key.as_bytes(), SET)? else { return Ok(()) };
+            let Some(held) = view.open(key.as_bytes(), SET)? else {
+                return Ok(());
+            };
             view.each(key.as_bytes(), held, |element| {
                 found.push(String::from_utf8(element.name.to_vec()).unwrap());
                 Ok::<(), Fault>(())
@@ -44,19 +54,30 @@ fn members(replica: &Replica, key: &str) -> Vec<String> {
 }
 
 /// All members, to be read later.
-fn scroll(replica: &Replica, key: &str) -> Option<impl Iterator<Item = Result<Element, Fault>> + use<>> {
+fn scroll(
+    replica: &Replica,
+    key: &str,
+) -> Option<impl Iterator<Item = Result<Element, Fault>> + use<>> {
     replica.view(REGION, 0, |view| {
         let held = view.open(key.as_bytes(), SET).unwrap()?;
-        Some(view.scroll(key.as_bytes(), held, SET.tag(), Span::default()).unwrap())
+        Some(
+            view.scroll(key.as_bytes(), held, SET.tag(), Span::default())
+                .unwrap(),
+        )
     })
 }
 
 fn names(elements: impl Iterator<Item = Result<Element, Fault>>) -> Vec<String> {
-    elements.map(|element| String::from_utf8(element.unwrap().name.to_vec()).unwrap()).collect()
+    elements
+        .map(|element| String::from_utf8(element.unwrap().name.to_vec()).unwrap())
+        .collect()
 }
 
 fn count(replica: &Replica, key: &str) -> Option<u64> {
-    replica.view(REGION, 0, |view| view.open(key.as_bytes(), SET)).unwrap().map(|held| held.count)
+    replica
+        .view(REGION, 0, |view| view.open(key.as_bytes(), SET))
+        .unwrap()
+        .map(|held| held.count)
 }
 
 fn local(replica: &Replica, head: &Bytes) -> Option<Local> {
@@ -71,7 +92,9 @@ fn stored(replica: &Replica) -> usize {
 /// Sweeps up what was cleared.
 pub(super) fn sweep(replica: &Replica) {
     for head in replica.ended(REGION) {
-        let Some(hidden) = replica.hidden_in(REGION, &head).unwrap() else { continue };
+        let Some(hidden) = replica.hidden_in(REGION, &head).unwrap() else {
+            continue;
+        };
         replica.committer.commit_pending();
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
@@ -89,13 +112,31 @@ fn elements_are_counted_read_in_order_and_gone_when_the_last_is_removed() {
     for (member, new) in [("c", true), ("a", true), ("b", true), ("a", false)] {
         assert_eq!(add(&replica, "k", member).unwrap().0, new);
     }
-    assert_eq!((members(&replica, "k"), count(&replica, "k")), (["a", "b", "c"].map(String::from).to_vec(), Some(3)));
+    assert_eq!(
+        (members(&replica, "k"), count(&replica, "k")),
+        (["a", "b", "c"].map(String::from).to_vec(), Some(3))
+    );
     assert_eq!(replica.tally(REGION).keys, 1);
     let again = stop_and_start(&store, &replica, 2);
-    assert_eq!((members(&again, "k").len(), count(&again, "k"), again.tally(REGION).keys), (3, Some(3), 1));
-    ["a", "b", "c"].iter().for_each(|member| assert!(remove(&again, "k", member).unwrap().0));
-    assert_eq!((count(&again, "k"), again.tally(REGION).keys, stored(&again)), (None, 0, 0));
-    assert_eq!(again.snapshot(REGION).unwrap().0.branches, HashTree::new().branches());
+    assert_eq!(
+        (
+            members(&again, "k").len(),
+            count(&again, "k"),
+            again.tally(REGION).keys
+        ),
+        (3, Some(3), 1)
+    );
+    ["a", "b", "c"]
+        .iter()
+        .for_each(|member| assert!(remove(&again, "k", member).unwrap().0));
+    assert_eq!(
+        (count(&again, "k"), again.tally(REGION).keys, stored(&again)),
+        (None, 0, 0)
+    );
+    assert_eq!(
+        again.snapshot(REGION).unwrap().0.branches,
+        HashTree::new().branches()
+    );
 }
 
 #[test]
@@ -107,7 +148,13 @@ fn rows_that_are_not_committed_yet_are_in_a_range() {
             0,
             |draft| {
                 draft.begin(b"k", SET)?;
-                draft.put_element(b"k", SET, format!("{n:03}").as_bytes(), Bytes::new(), Ttl::Set(Deadline::Never))
+                draft.put_element(
+                    b"k",
+                    SET,
+                    format!("{n:03}").as_bytes(),
+                    Bytes::new(),
+                    Ttl::Set(Deadline::Never),
+                )
             },
             None::<fn(Delta, bool)>,
         );
@@ -132,16 +179,31 @@ fn rows_that_are_not_committed_yet_are_in_a_range() {
         let (elements, next) = replica
             .view(REGION, 0, |view| {
                 let held = view.open(b"k", SET)?.unwrap();
-                view.page_back(b"k", held, Span { from: b"010", to: to.as_deref() }, 50)
+                view.page_back(
+                    b"k",
+                    held,
+                    Span {
+                        from: b"010",
+                        to: to.as_deref(),
+                    },
+                    50,
+                )
             })
             .unwrap();
-        back.extend(elements.into_iter().map(|element| String::from_utf8(element.name.to_vec()).unwrap()));
+        back.extend(
+            elements
+                .into_iter()
+                .map(|element| String::from_utf8(element.name.to_vec()).unwrap()),
+        );
         to = next;
         if to.is_none() {
             break;
         }
     }
-    assert_eq!(back, expected[10..].iter().rev().cloned().collect::<Vec<_>>());
+    assert_eq!(
+        back,
+        expected[10..].iter().rev().cloned().collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -155,7 +217,9 @@ fn what_is_read_later_is_as_it_was_when_it_was_asked_for() {
         }
     }
     let scroll = scroll(&replica, "k").unwrap();
-    all.iter().step_by(2).for_each(|member| assert!(remove(&replica, "k", member).unwrap().0));
+    all.iter()
+        .step_by(2)
+        .for_each(|member| assert!(remove(&replica, "k", member).unwrap().0));
     add(&replica, "k", "0005").unwrap();
     replica.committer.commit_pending();
     assert_eq!(names(scroll), all);
@@ -165,18 +229,33 @@ fn what_is_read_later_is_as_it_was_when_it_was_asked_for() {
 #[test]
 fn a_large_set_goes_at_once_by_one_small_delta_and_its_rows_later() {
     let ((_, mine), (_, theirs)) = (new(1), new(2));
-    (0..100).for_each(|n| apply(&theirs, &add(&mine, "k", &format!("{n}")).unwrap().1.unwrap().0));
+    (0..100).for_each(|n| {
+        apply(
+            &theirs,
+            &add(&mine, "k", &format!("{n}")).unwrap().1.unwrap().0,
+        )
+    });
     let late = add(&mine, "k", "late").unwrap().1.unwrap().0;
     let delta = run(&mine, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
-    assert_eq!((delta.rows.len(), count(&mine, "k"), stored(&mine)), (1, None, 102));
+    assert_eq!(
+        (delta.rows.len(), count(&mine, "k"), stored(&mine)),
+        (1, None, 102)
+    );
     apply(&theirs, &delta);
     assert_eq!((count(&theirs, "k"), theirs.tally(REGION).keys), (None, 0));
     apply(&theirs, &late);
-    assert_eq!((count(&theirs, "k"), members(&theirs, "k")), (None, Vec::new()), "it comes after its end");
+    assert_eq!(
+        (count(&theirs, "k"), members(&theirs, "k")),
+        (None, Vec::new()),
+        "it comes after its end"
+    );
     assert_eq!(mine.digest(REGION), theirs.digest(REGION));
     add(&mine, "k", "new").unwrap();
     [&mine, &theirs].iter().for_each(|replica| sweep(replica));
-    assert_eq!((members(&mine, "k"), stored(&mine), stored(&theirs)), (vec!["new".to_owned()], 2, 1));
+    assert_eq!(
+        (members(&mine, "k"), stored(&mine), stored(&theirs)),
+        (vec!["new".to_owned()], 2, 1)
+    );
     assert_eq!(local(&mine, &row("k")).unwrap().hidden, None);
 }
 
@@ -188,10 +267,19 @@ fn what_is_withdrawn_is_in_no_range_of_the_same_draft() {
     let again = |draft: &mut Draft| {
         draft.withdraw(&attempt)?;
         let head = draft.head_row(b"s");
-        draft.rows(&RowKey::element(&head, SET.tag(), b""), &RowKey::after_key(&head), PAGE)
+        draft.rows(
+            &RowKey::element(&head, SET.tag(), b""),
+            &RowKey::after_key(&head),
+            PAGE,
+        )
     };
     let ((rows, _), _) = run(&replica, again).unwrap();
-    assert_eq!(rows.iter().map(|(row, _)| RowKey::element_of(row)).collect::<Vec<_>>(), ["a"]);
+    assert_eq!(
+        rows.iter()
+            .map(|(row, _)| RowKey::element_of(row))
+            .collect::<Vec<_>>(),
+        ["a"]
+    );
     assert_eq!(members(&replica, "s"), ["a"]);
 }
 
@@ -204,18 +292,35 @@ fn the_end_of_a_hash_tells_of_each_counter_that_others_have_in_it_and_of_no_othe
             draft.begin(b"h", Kind::Hash)?;
             let name = field.to_be_bytes();
             match field % 10 {
-                0 => draft.increment_element(b"h", Kind::Hash, &name, 1).map(drop).map_err(|_| Fault::WrongKind),
-                _ => draft.put_element(b"h", Kind::Hash, &name, Bytes::new(), Ttl::Keep).map(drop),
+                0 => draft
+                    .increment_element(b"h", Kind::Hash, &name, 1)
+                    .map(drop)
+                    .map_err(|_| Fault::WrongKind),
+                _ => draft
+                    .put_element(b"h", Kind::Hash, &name, Bytes::new(), Ttl::Keep)
+                    .map(drop),
             }
         };
         run(replica, write).unwrap().1.unwrap().0
     };
-    let end = |replica: &Replica| run(replica, |draft| draft.remove(b"h")).unwrap().1.unwrap().0.rows.len();
+    let end = |replica: &Replica| {
+        run(replica, |draft| draft.remove(b"h"))
+            .unwrap()
+            .1
+            .unwrap()
+            .0
+            .rows
+            .len()
+    };
     (0..30).for_each(|field| drop(write(&mine, field)));
     assert_eq!(end(&mine), 1, "nobody else has counted");
     (0..30).for_each(|field| apply(&mine, &write(&theirs, field)));
     assert_eq!(end(&mine), 1 + 3);
-    assert_eq!(write(&mine, 1).rows.len(), 1, "what is remembered is left alone");
+    assert_eq!(
+        write(&mine, 1).rows.len(),
+        1,
+        "what is remembered is left alone"
+    );
     (2..9).for_each(|field| drop(write(&mine, field)));
     assert_eq!(end(&mine), 1 + 3, "and stays");
     (0..100).for_each(|field| apply(&mine, &write(&theirs, field)));
@@ -225,18 +330,29 @@ fn the_end_of_a_hash_tells_of_each_counter_that_others_have_in_it_and_of_no_othe
 #[test]
 fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
     let ((store, mine), (_, theirs)) = (new(1), new(2));
-    (0..40).for_each(|n| apply(&theirs, &add(&mine, "k", &format!("{n}")).unwrap().1.unwrap().0));
+    (0..40).for_each(|n| {
+        apply(
+            &theirs,
+            &add(&mine, "k", &format!("{n}")).unwrap().1.unwrap().0,
+        )
+    });
     let beside = add(&theirs, "k", "beside").unwrap().1.unwrap().0;
     let (_, clear) = mine.clear(REGION, |delta| delta).unwrap().unwrap();
     assert_eq!((count(&mine, "k"), mine.tally(REGION).keys), (None, 0));
     apply(&theirs, &clear);
     apply(&mine, &beside);
     for replica in [&mine, &theirs] {
-        assert_eq!((members(replica, "k"), count(replica, "k")), (vec!["beside".to_owned()], Some(1)));
+        assert_eq!(
+            (members(replica, "k"), count(replica, "k")),
+            (vec!["beside".to_owned()], Some(1))
+        );
         assert_eq!(replica.tally(REGION).keys, 1);
     }
     let again = stop_and_start(&store, &mine, 3);
-    assert_eq!((members(&again, "k"), again.tally(REGION).keys), (vec!["beside".to_owned()], 1));
+    assert_eq!(
+        (members(&again, "k"), again.tally(REGION).keys),
+        (vec!["beside".to_owned()], 1)
+    );
     let (found, mut from) = (again.hidden_until(REGION).unwrap(), Some(Bytes::new()));
     while let Some(row) = from {
         again.committer.commit_pending();
@@ -244,7 +360,10 @@ fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
     }
     again.committer.commit_pending();
     again.drop_clear(REGION).unwrap();
-    assert_eq!((members(&again, "k"), count(&again, "k"), stored(&again)), (vec!["beside".to_owned()], Some(1), 2));
+    assert_eq!(
+        (members(&again, "k"), count(&again, "k"), stored(&again)),
+        (vec!["beside".to_owned()], Some(1), 2)
+    );
 }
 
 /// Three replicas, what is on its way between them, and what should be there.
@@ -264,7 +383,15 @@ impl World {
     pub fn new(seed: u64) -> World {
         let (stores, replicas) = (1..=3).map(new).unzip();
         let (on_the_way, made, gone) = Default::default();
-        World { rng: Rng::new(seed), stores, replicas, on_the_way, made, gone, actors: 3 }
+        World {
+            rng: Rng::new(seed),
+            stores,
+            replicas,
+            on_the_way,
+            made,
+            gone,
+            actors: 3,
+        }
     }
 
     fn step(&mut self) {
@@ -306,7 +433,9 @@ impl World {
             14..=15 => run(replica, |draft| draft.remove(key.as_bytes())).map(|(_, told)| told),
             16..=20 => run(replica, |draft| {
                 draft.begin(key.as_bytes(), Kind::Hash)?;
-                Ok(draft.increment_element(key.as_bytes(), Kind::Hash, member.as_bytes(), by).is_ok())
+                Ok(draft
+                    .increment_element(key.as_bytes(), Kind::Hash, member.as_bytes(), by)
+                    .is_ok())
             })
             .map(|(_, told)| told),
             21 => run(replica, |draft| write(draft, key, "v")).map(|(_, told)| told),
@@ -321,7 +450,10 @@ impl World {
                 Ok(())
             })
             .map(|(_, told)| told),
-            22 => run(replica, |draft| draft.expire(key.as_bytes(), Deadline::At(1 << 40))).map(|(_, told)| told),
+            22 => run(replica, |draft| {
+                draft.expire(key.as_bytes(), Deadline::At(1 << 40))
+            })
+            .map(|(_, told)| told),
             _ => run(replica, |draft| {
                 if key == KEYS[0] && draft.exists(b"a")? {
                     draft.rename(b"a", b"b")?;
@@ -342,18 +474,28 @@ impl World {
             self.gone.extend(change.superseded.iter().copied());
             for version in &change.new {
                 if let Payload::Cleared(clear) = &version.payload {
-                    let of_key = self
-                        .made
-                        .iter()
-                        .filter(|(_, other)| *other != row && RowKey::head_of(other).as_ref() == Some(row));
-                    self.gone.extend(of_key.map(|(dot, _)| *dot).filter(|dot| clear.contains(*dot)));
+                    let of_key = self.made.iter().filter(|(_, other)| {
+                        *other != row && RowKey::head_of(other).as_ref() == Some(row)
+                    });
+                    self.gone.extend(
+                        of_key
+                            .map(|(dot, _)| *dot)
+                            .filter(|dot| clear.contains(*dot)),
+                    );
                 }
             }
         }
         for (row, change) in &delta.rows {
-            self.made.extend(change.new.iter().filter(|version| is_content(version)).map(|v| (v.dot, row.clone())));
+            self.made.extend(
+                change
+                    .new
+                    .iter()
+                    .filter(|version| is_content(version))
+                    .map(|v| (v.dot, row.clone())),
+            );
         }
-        self.on_the_way.extend((0..3).filter(|to| *to != me).map(|to| (to, delta.clone())));
+        self.on_the_way
+            .extend((0..3).filter(|to| *to != me).map(|to| (to, delta.clone())));
     }
 
     /// Pulls all that differs, as a sync does.
@@ -368,17 +510,21 @@ impl World {
         if self.rng.chance(0.2) {
             leaves.for_each(|leaf| merge_leaf(mine, theirs, leaf, &snapshot));
         } else {
-            let mut comparison = Comparison::of(leaves.map(|leaf| mine.stretch_of_leaf(REGION, leaf)));
+            let mut comparison =
+                Comparison::of(leaves.map(|leaf| mine.stretch_of_leaf(REGION, leaf)));
             loop {
                 let rows = match comparison.next(mine, REGION, &snapshot).unwrap() {
-                    Next::Ask(stretches) => comparison.hear(theirs.compare(REGION, &stretches, 100).unwrap()).unwrap(),
+                    Next::Ask(stretches) => comparison
+                        .hear(theirs.compare(REGION, &stretches, 100).unwrap())
+                        .unwrap(),
                     Next::Merge(rows) => rows,
                     Next::Done => break,
                 };
                 mine.merge_rows(REGION, &rows, snapshot.known()).unwrap();
             }
         }
-        mine.join(REGION, &snapshot, incarnation, theirs.incarnation(REGION)).unwrap();
+        mine.join(REGION, &snapshot, incarnation, theirs.incarnation(REGION))
+            .unwrap();
         mine.committer.commit_pending();
     }
 
@@ -387,17 +533,35 @@ impl World {
         let clocks: Vec<Clock> = self.replicas.iter().map(clock).collect();
         for head in self.replicas[me].ended(REGION) {
             let clears = self.replicas[me].cleared(REGION, &head).unwrap();
-            let seen =
-                |dot: &Dot, clear: &Clock| clocks.iter().all(|clock| clock.contains(*dot) && clock.covers(clear));
-            let knows_all = clocks.iter().all(|clock| self.replicas[me].covers(REGION, clock));
+            let seen = |dot: &Dot, clear: &Clock| {
+                clocks
+                    .iter()
+                    .all(|clock| clock.contains(*dot) && clock.covers(clear))
+            };
+            let knows_all = clocks
+                .iter()
+                .all(|clock| self.replicas[me].covers(REGION, clock));
             let mut keeps = self.replicas[me].keeps_seen(REGION, &head).unwrap();
             while keeps && knows_all && clears.iter().all(|(dot, clear)| seen(dot, clear)) {
-                let (more, commit) = self.replicas[me].take_off(REGION, &head, 0, 3, |delta, _| delta).unwrap();
-                commit.and_then(|commit| commit.told).into_iter().for_each(|delta| self.tell(me, delta));
+                let (more, commit) = self.replicas[me]
+                    .take_off(REGION, &head, 0, 3, |delta, _| delta)
+                    .unwrap();
+                commit
+                    .and_then(|commit| commit.told)
+                    .into_iter()
+                    .for_each(|delta| self.tell(me, delta));
                 keeps = more;
             }
-            let dots: Vec<Dot> = clears.iter().filter(|(dot, clear)| seen(dot, clear)).map(|(dot, _)| *dot).collect();
-            let told = run(&self.replicas[me], |draft| draft.forget_clears(&head, &dots)).unwrap().1;
+            let dots: Vec<Dot> = clears
+                .iter()
+                .filter(|(dot, clear)| seen(dot, clear))
+                .map(|(dot, _)| *dot)
+                .collect();
+            let told = run(&self.replicas[me], |draft| {
+                draft.forget_clears(&head, &dots)
+            })
+            .unwrap()
+            .1;
             told.into_iter().for_each(|(delta, _)| self.tell(me, delta));
         }
     }
@@ -409,10 +573,17 @@ impl World {
 
     fn live(&self, of: usize) -> BTreeSet<Dot> {
         let rows = self.replicas[of].stored_rows(REGION).unwrap().into_iter();
-        let rows = rows.filter(|row| RowKey::split(row).is_some_and(|(tag, _)| tag.role() != Role::Index));
+        let rows =
+            rows.filter(|row| RowKey::split(row).is_some_and(|(tag, _)| tag.role() != Role::Index));
         let cells = rows.map(|row| self.replicas[of].cell(REGION, &row).unwrap());
         cells
-            .flat_map(|cell| cell.versions().iter().filter(|v| is_content(v)).map(|v| v.dot).collect::<Vec<_>>())
+            .flat_map(|cell| {
+                cell.versions()
+                    .iter()
+                    .filter(|v| is_content(v))
+                    .map(|v| v.dot)
+                    .collect::<Vec<_>>()
+            })
             .collect()
     }
 
@@ -422,22 +593,44 @@ impl World {
         let state = replica.region(REGION);
         let mut tree = HashTree::new();
         for key in KEYS {
-            let head = replica.heads.of_region(&*replica.store, &state).head(&row(key)).unwrap();
-            let counted =
-                replica.heads.of_region(&*replica.store, &state).recount(&row(key), &head, &head, &[]).unwrap();
+            let head = replica
+                .heads
+                .of_region(&*replica.store, &state)
+                .head(&row(key))
+                .unwrap();
+            let counted = replica
+                .heads
+                .of_region(&*replica.store, &state)
+                .recount(&row(key), &head, &head, &[])
+                .unwrap();
             let facts = |local: &Local| {
                 let of = |part: &crate::causality::Part| {
-                    (part.kind, part.rows, part.count, part.side, part.runs, part.digest)
+                    (
+                        part.kind,
+                        part.rows,
+                        part.count,
+                        part.side,
+                        part.runs,
+                        part.digest,
+                    )
                 };
                 local.parts.iter().map(of).collect::<Vec<_>>()
             };
-            assert_eq!(head.local().map(facts).unwrap_or_default(), facts(&counted), "{key} at {of}");
+            assert_eq!(
+                head.local().map(facts).unwrap_or_default(),
+                facts(&counted),
+                "{key} at {of}"
+            );
             for tag in [SET.tag(), Tag::ZSET_INDEX] {
                 check_ranks(replica, &state, &RowKey::element(&row(key), tag, b""));
             }
             check_index(replica, &state, &row(key));
-            let leaf = super::region::leaf_of(replica.partitions, RowKey::token_of(&row(key)).unwrap());
-            tree.toggle(leaf, super::region::difference(1, &row(key), &Cell::default(), &head));
+            let leaf =
+                super::region::leaf_of(replica.partitions, RowKey::token_of(&row(key)).unwrap());
+            tree.toggle(
+                leaf,
+                super::region::difference(1, &row(key), &Cell::default(), &head),
+            );
         }
         assert_eq!(tree.root(), state.tree.root(), "the tree of {of}");
     }
@@ -446,16 +639,33 @@ impl World {
 /// Members of sorted sets are found by their scores, and by no others.
 fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
     let mut heads = replica.heads.of_region(&*replica.store, state);
-    let mut rows = |tag| heads.range(&RowKey::element(head, tag, b""), &RowKey::after_tag(head, tag), 1_000).unwrap().0;
-    let indexed: BTreeSet<Bytes> = rows(Tag::ZSET_INDEX).into_iter().map(|(row, _)| row).collect();
+    let mut rows = |tag| {
+        heads
+            .range(
+                &RowKey::element(head, tag, b""),
+                &RowKey::after_tag(head, tag),
+                1_000,
+            )
+            .unwrap()
+            .0
+    };
+    let indexed: BTreeSet<Bytes> = rows(Tag::ZSET_INDEX)
+        .into_iter()
+        .map(|(row, _)| row)
+        .collect();
     let members = rows(Kind::Zset.tag()).into_iter();
-    let wanted = members.filter_map(|(row, cell)| index_of(head, Kind::Zset.tag(), &row, &cell)).map(|(row, _)| row);
+    let wanted = members
+        .filter_map(|(row, cell)| index_of(head, Kind::Zset.tag(), &row, &cell))
+        .map(|(row, _)| row);
     assert_eq!(indexed, wanted.collect());
 }
 
 /// What is kept of places in the order of the rows that are kin to this one is what a walk finds.
 fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
-    let (mut heads, mut ranks) = (replica.heads.of_region(&*replica.store, state), state.ranks.borrow_mut());
+    let (mut heads, mut ranks) = (
+        replica.heads.of_region(&*replica.store, state),
+        state.ranks.borrow_mut(),
+    );
     let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
     let each = |row: &Bytes| {
         there.push(row.clone());
@@ -463,7 +673,11 @@ fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
     };
     rank::walk(&mut heads, &first, &end, each).unwrap();
     for (row, place) in there.iter().zip(0..) {
-        assert_eq!(ranks.at_rank(&mut heads, kin, place), Ok(Some(row.clone())), "place {place}");
+        assert_eq!(
+            ranks.at_rank(&mut heads, kin, place),
+            Ok(Some(row.clone())),
+            "place {place}"
+        );
         assert_eq!(ranks.rank(&mut heads, row), Ok(place));
     }
     assert_eq!(ranks.at_rank(&mut heads, kin, there.len() as u64), Ok(None));
@@ -474,13 +688,21 @@ fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_commi
     let (_, replica) = new(1);
     let (mut rng, mut there) = (Rng::new(3), BTreeSet::new());
     for round in 0..300 {
-        let names: Vec<String> = (0..rng.below(12)).map(|_| format!("{:03}", rng.below(400))).collect();
+        let names: Vec<String> = (0..rng.below(12))
+            .map(|_| format!("{:03}", rng.below(400)))
+            .collect();
         let adds = rng.below(300) > round / 2;
         let checked = run(&replica, |draft| {
             draft.begin(b"k", SET)?;
             for name in &names {
                 if adds {
-                    draft.put_element(b"k", SET, name.as_bytes(), Bytes::new(), Ttl::Set(Deadline::Never))?;
+                    draft.put_element(
+                        b"k",
+                        SET,
+                        name.as_bytes(),
+                        Bytes::new(),
+                        Ttl::Set(Deadline::Never),
+                    )?;
                     there.insert(name.clone());
                 } else {
                     draft.remove_element(b"k", SET, name.as_bytes())?;
@@ -490,8 +712,14 @@ fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_commi
             check_places(draft, &there, &mut rng)
         });
         checked.unwrap();
-        replica.view(REGION, 0, |view| check_places(view, &there, &mut rng)).unwrap();
-        check_ranks(&replica, &replica.region(REGION), &RowKey::element(&row("k"), SET.tag(), b""));
+        replica
+            .view(REGION, 0, |view| check_places(view, &there, &mut rng))
+            .unwrap();
+        check_ranks(
+            &replica,
+            &replica.region(REGION),
+            &RowKey::element(&row("k"), SET.tag(), b""),
+        );
     }
 }
 
@@ -507,45 +735,80 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
             };
         }
     };
-    change(&mut there, (0..200).map(|at| format!("{:03}", 2 * at)).collect());
+    change(
+        &mut there,
+        (0..200).map(|at| format!("{:03}", 2 * at)).collect(),
+    );
     let kin = RowKey::element(&row("k"), SET.tag(), b"");
     while let (found, true) = replica.turn(REGION, 0, |view| view.row_at_rank(&kin, 70)) {
         assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
         turns += 1;
-        change(&mut there, (0..9).map(|_| format!("{:03}", rng.below(400))).collect());
+        change(
+            &mut there,
+            (0..9).map(|_| format!("{:03}", rng.below(400))).collect(),
+        );
     }
     assert!(turns > 5, "{turns}");
     for _ in 0..50 {
-        replica.view_in_turns(REGION, 0, |view| check_places(view, &there, &mut rng)).unwrap();
+        replica
+            .view_in_turns(REGION, 0, |view| check_places(view, &there, &mut rng))
+            .unwrap();
     }
     check_ranks(&replica, &replica.region(REGION), &kin);
 }
 
-fn check_places(look: &mut impl Look, there: &BTreeSet<String>, rng: &mut Rng) -> Result<(), Fault> {
+fn check_places(
+    look: &mut impl Look,
+    there: &BTreeSet<String>,
+    rng: &mut Rng,
+) -> Result<(), Fault> {
     let Some(held) = look.open(b"k", SET)? else {
         assert!(there.is_empty());
         return Ok(());
     };
-    let (place, name) = (rng.below(there.len() as u64 + 1), format!("{:03}", rng.below(400)));
+    let (place, name) = (
+        rng.below(there.len() as u64 + 1),
+        format!("{:03}", rng.below(400)),
+    );
     let found = look.at_rank(b"k", held, SET.tag(), place)?;
-    assert_eq!(found.as_deref(), there.iter().nth(place as usize).map(String::as_bytes), "place {place}");
+    assert_eq!(
+        found.as_deref(),
+        there.iter().nth(place as usize).map(String::as_bytes),
+        "place {place}"
+    );
     let row = look.row_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
     assert_eq!(row.map(|row| RowKey::element_of(&row)), found);
-    let span = Span { from: name.as_bytes(), to: None };
-    assert_eq!(look.rank(b"k", held, SET.tag(), name.as_bytes())?, there.range(..name.clone()).count() as u64);
-    assert_eq!(look.count_in(b"k", held, SET.tag(), span)?, there.range(name.clone()..).count() as u64);
+    let span = Span {
+        from: name.as_bytes(),
+        to: None,
+    };
+    assert_eq!(
+        look.rank(b"k", held, SET.tag(), name.as_bytes())?,
+        there.range(..name.clone()).count() as u64
+    );
+    assert_eq!(
+        look.count_in(b"k", held, SET.tag(), span)?,
+        there.range(name.clone()..).count() as u64
+    );
     Ok(())
 }
 
 fn is_content(version: &Version) -> bool {
-    matches!(version.payload, Payload::Value(_) | Payload::Run(_) | Payload::Expiry(_))
+    matches!(
+        version.payload,
+        Payload::Value(_) | Payload::Run(_) | Payload::Expiry(_)
+    )
 }
 
 /// As programs do it that compare whole leaves.
 fn merge_leaf(mine: &Replica, theirs: &Replica, leaf: u16, snapshot: &Snapshot) {
     let hashed = mine.hashed(REGION, &[leaf]).unwrap();
-    let found = theirs.difference(REGION, &hashed.leaves, &[], usize::MAX).unwrap();
-    let lacking = hashed.lacking(&found, &[]).map(|row| (row, Cell::default()));
+    let found = theirs
+        .difference(REGION, &hashed.leaves, &[], usize::MAX)
+        .unwrap();
+    let lacking = hashed
+        .lacking(&found, &[])
+        .map(|row| (row, Cell::default()));
     let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
     rows.extend(found.rows);
     let rows: Vec<_> = rows.into_iter().collect();
@@ -553,7 +816,12 @@ fn merge_leaf(mine: &Replica, theirs: &Replica, leaf: u16, snapshot: &Snapshot) 
 }
 
 fn differs(mine: &Replica, theirs: &Replica, leaf: u16) -> bool {
-    let at = |replica: &Replica| replica.leaves(REGION, usize::from(leaf) / 32).get(usize::from(leaf) % 32).copied();
+    let at = |replica: &Replica| {
+        replica
+            .leaves(REGION, usize::from(leaf) / 32)
+            .get(usize::from(leaf) % 32)
+            .copied()
+    };
     at(mine) != at(theirs)
 }
 
@@ -572,22 +840,36 @@ fn whatever_is_lost_replicas_end_with_what_was_added_and_not_removed_by_who_had_
                 world.sync(to, from);
             }
         }
-        let wanted: BTreeSet<Dot> = world.made.keys().copied().filter(|dot| !world.gone.contains(dot)).collect();
+        let wanted: BTreeSet<Dot> = world
+            .made
+            .keys()
+            .copied()
+            .filter(|dot| !world.gone.contains(dot))
+            .collect();
         for of in 0..3 {
             world.check_facts(of);
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");
-            assert_eq!(world.replicas[of].digest(REGION).0, world.replicas[0].digest(REGION).0, "seed {seed}");
+            assert_eq!(
+                world.replicas[of].digest(REGION).0,
+                world.replicas[0].digest(REGION).0,
+                "seed {seed}"
+            );
         }
         // All have seen everything: nothing is left of what was cleared.
         (0..3).for_each(|of| sweep(&world.replicas[of]));
         (0..3).for_each(|of| world.forget(of));
-        std::mem::take(&mut world.on_the_way).iter().for_each(|(to, delta)| apply(&world.replicas[*to], delta));
+        std::mem::take(&mut world.on_the_way)
+            .iter()
+            .for_each(|(to, delta)| apply(&world.replicas[*to], delta));
         for (to, from) in [(1, 0), (2, 0)] {
             world.sync(to, from);
         }
         for of in 0..3 {
             world.check_facts(of);
-            assert!(world.replicas[of].ended(REGION).is_empty(), "seed {seed}, replica {of}");
+            assert!(
+                world.replicas[of].ended(REGION).is_empty(),
+                "seed {seed}, replica {of}"
+            );
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");
         }
     }
@@ -602,7 +884,16 @@ fn known_is_what_a_peer_may_say_of_a_row() {
     let dots: Vec<Dot> = replica.cell(REGION, &element).unwrap().dots().collect();
     run(&replica, |draft| draft.remove(b"k")).unwrap();
     let answer = replica.answer(REGION, &element, &dots).unwrap();
-    assert_eq!((answer.change.superseded.to_vec(), answer.unseen.len()), (dots.clone(), 0));
+    assert_eq!(
+        (answer.change.superseded.to_vec(), answer.unseen.len()),
+        (dots.clone(), 0)
+    );
     let known = clock(&replica);
-    assert!(Known { clock: &known, clear: None }.contains(dots[0]));
+    assert!(
+        Known {
+            clock: &known,
+            clear: None
+        }
+        .contains(dots[0])
+    );
 }

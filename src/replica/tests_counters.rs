@@ -28,7 +28,10 @@ struct Counters {
 
 impl Counters {
     fn new(seed: u64) -> Counters {
-        Counters { world: World::new(seed), counted: Vec::new() }
+        Counters {
+            world: World::new(seed),
+            counted: Vec::new(),
+        }
     }
 
     fn step(&mut self) {
@@ -47,17 +50,31 @@ impl Counters {
     /// Counts in several fields.
     fn count(&mut self, me: usize) {
         for _ in 0..self.world.rng.below(24) {
-            let (field, by) = (self.world.rng.below(FIELDS).to_string(), self.world.rng.below(9) as i64 - 3);
+            let (field, by) = (
+                self.world.rng.below(FIELDS).to_string(),
+                self.world.rng.below(9) as i64 - 3,
+            );
             let (_, told) = run(&self.world.replicas[me], |draft| {
                 draft.begin(KEY, Kind::Hash)?;
-                Ok(draft.increment_element(KEY, Kind::Hash, field.as_bytes(), by).unwrap())
+                Ok(draft
+                    .increment_element(KEY, Kind::Hash, field.as_bytes(), by)
+                    .unwrap())
             })
             .unwrap();
             let delta = told.unwrap().0;
-            let version =
-                delta.rows.iter().flat_map(|(_, change)| &change.new).find(|version| run_of(version).is_some());
+            let version = delta
+                .rows
+                .iter()
+                .flat_map(|(_, change)| &change.new)
+                .find(|version| run_of(version).is_some());
             let (dot, run) = (version.unwrap().dot, version.and_then(run_of).unwrap().0);
-            self.counted.push(Increment { field, dot, run, by, removed: false });
+            self.counted.push(Increment {
+                field,
+                dot,
+                run,
+                by,
+                removed: false,
+            });
             self.world.tell(me, delta);
         }
     }
@@ -66,22 +83,37 @@ impl Counters {
     fn remove(&mut self, me: usize, field: Option<String>) {
         let (replica, known) = (&self.world.replicas[me], clock(&self.world.replicas[me]));
         let (there, told) = match &field {
-            Some(field) => run(replica, |draft| draft.remove_element(KEY, Kind::Hash, field.as_bytes())).unwrap(),
+            Some(field) => run(replica, |draft| {
+                draft.remove_element(KEY, Kind::Hash, field.as_bytes())
+            })
+            .unwrap(),
             None => run(replica, |draft| draft.remove(KEY)).unwrap(),
         };
         if there {
             // Whoever has seen a run's sum has seen all that had been added by then.
-            let seen: BTreeMap<Dot, u64> =
-                self.counted.iter().filter(|one| known.contains(one.dot)).fold(BTreeMap::new(), |mut seen, one| {
+            let seen: BTreeMap<Dot, u64> = self
+                .counted
+                .iter()
+                .filter(|one| known.contains(one.dot))
+                .fold(BTreeMap::new(), |mut seen, one| {
                     let latest = seen.entry(one.run).or_default();
                     *latest = one.dot.counter.max(*latest);
                     seen
                 });
-            let goes = |one: &&mut Increment| field.as_ref().is_none_or(|field| *field == one.field);
-            let known = |one: &&mut Increment| seen.get(&one.run).is_some_and(|latest| one.dot.counter <= *latest);
-            self.counted.iter_mut().filter(goes).filter(known).for_each(|one| one.removed = true);
+            let goes =
+                |one: &&mut Increment| field.as_ref().is_none_or(|field| *field == one.field);
+            let known = |one: &&mut Increment| {
+                seen.get(&one.run)
+                    .is_some_and(|latest| one.dot.counter <= *latest)
+            };
+            self.counted
+                .iter_mut()
+                .filter(goes)
+                .filter(known)
+                .for_each(|one| one.removed = true);
         }
-        told.into_iter().for_each(|(delta, _)| self.world.tell(me, delta));
+        told.into_iter()
+            .for_each(|(delta, _)| self.world.tell(me, delta));
     }
 
     /// What the fields are to show.
@@ -95,7 +127,9 @@ impl Counters {
     fn shown(&self, of: usize) -> BTreeMap<String, i64> {
         let mut shown = BTreeMap::new();
         let view = self.world.replicas[of].view(REGION, 0, |view| {
-            let Some(held) = view.open(KEY, Kind::Hash)? else { return Ok(()) };
+            let Some(held) = view.open(KEY, Kind::Hash)? else {
+                return Ok(());
+            };
             view.each(KEY, held, |element| {
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
                 shown.insert(text(&element.name), text(&element.text(0)).parse().unwrap());
@@ -121,7 +155,11 @@ fn an_increment_counts_unless_somebody_who_had_seen_it_removed_it() {
         }
         for of in 0..3 {
             counters.world.check_facts(of);
-            assert_eq!(counters.shown(of), counters.wanted(), "seed {seed}, replica {of}");
+            assert_eq!(
+                counters.shown(of),
+                counters.wanted(),
+                "seed {seed}, replica {of}"
+            );
         }
     }
 }

@@ -12,7 +12,11 @@ fn unborn(replica: &Replica) -> Dot {
 }
 
 fn version(dot: Dot, payload: Payload) -> Version {
-    Version { dot, stamp: Stamp::at(1), payload }
+    Version {
+        dot,
+        stamp: Stamp::at(1),
+        payload,
+    }
 }
 
 fn value(dot: Dot) -> Version {
@@ -20,7 +24,10 @@ fn value(dot: Dot) -> Version {
 }
 
 fn change(new: impl IntoIterator<Item = Version>, superseded: &[Dot]) -> Delta {
-    let change = RowChange { new: new.into_iter().collect(), superseded: superseded.iter().copied().collect() };
+    let change = RowChange {
+        new: new.into_iter().collect(),
+        superseded: superseded.iter().copied().collect(),
+    };
     Delta::of_row(REGION, row("k"), change)
 }
 
@@ -48,24 +55,75 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     match which {
         0 => apply(change([value(dot)], &[])),
         1 => apply(change([], &[dot])),
-        2 => apply(Delta { kept: vec![dot], ..change([value(other)], &[]) }),
-        3 => apply(Delta { clear: Some(named), ..Delta::new(REGION) }),
-        4 => new(Payload::Value(Value { generation: Some(dot), ..plain() })),
+        2 => apply(Delta {
+            kept: vec![dot],
+            ..change([value(other)], &[])
+        }),
+        3 => apply(Delta {
+            clear: Some(named),
+            ..Delta::new(REGION)
+        }),
+        4 => new(Payload::Value(Value {
+            generation: Some(dot),
+            ..plain()
+        })),
         5 => new(Payload::Value(Value { seen, ..plain() })),
         6 => new(Payload::Void(seen)),
         7 => new(Payload::Run(Run::of(Some(dot), 1))),
-        8 => new(Payload::Expiry(Expiry { deadline: None, generations: vec![dot] })),
-        9 => replica.keep(OWNER, &change([value(dot)], &[]), 0, false).map(drop),
+        8 => new(Payload::Expiry(Expiry {
+            deadline: None,
+            generations: vec![dot],
+        })),
+        9 => replica
+            .keep(OWNER, &change([value(dot)], &[]), 0, false)
+            .map(drop),
         10 => replica.answer(REGION, &row("k"), &[dot]).map(drop),
-        11 => replica.merge_rows(REGION, &[(row("k"), Cell::of([value(dot)]))], snapshot.known()).map(drop),
+        11 => replica
+            .merge_rows(
+                REGION,
+                &[(row("k"), Cell::of([value(dot)]))],
+                snapshot.known(),
+            )
+            .map(drop),
         12 => {
-            let peer = Snapshot { clock: named, ..snapshot };
-            replica.merge_rows(REGION, &[(row("k"), Cell::default())], peer.known()).map(drop)
+            let peer = Snapshot {
+                clock: named,
+                ..snapshot
+            };
+            replica
+                .merge_rows(REGION, &[(row("k"), Cell::default())], peer.known())
+                .map(drop)
         }
-        13 => replica.join(REGION, &Snapshot { clock: named, ..snapshot }, incarnation, incarnation).map(drop),
-        14 => replica.join(REGION, &Snapshot { clear: Some(named), ..snapshot }, incarnation, incarnation).map(drop),
-        15 => put(Context { dots: vec![dot], ..Context::default() }),
-        _ => put(Context { seen, ..Context::default() }),
+        13 => replica
+            .join(
+                REGION,
+                &Snapshot {
+                    clock: named,
+                    ..snapshot
+                },
+                incarnation,
+                incarnation,
+            )
+            .map(drop),
+        14 => replica
+            .join(
+                REGION,
+                &Snapshot {
+                    clear: Some(named),
+                    ..snapshot
+                },
+                incarnation,
+                incarnation,
+            )
+            .map(drop),
+        15 => put(Context {
+            dots: vec![dot],
+            ..Context::default()
+        }),
+        _ => put(Context {
+            seen,
+            ..Context::default()
+        }),
     }
 }
 
@@ -76,11 +134,20 @@ fn whoever_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted()
         set(&replica, "k", "v");
         let before = clock(&replica);
         let said = say(&replica, which, unborn(&replica));
-        assert!(matches!(said, Err(Fault::NoDots(_))), "saying {which}: {said:?}");
-        assert!(replica.is_doubted() && replica.is_amnesiac(), "saying {which}");
+        assert!(
+            matches!(said, Err(Fault::NoDots(_))),
+            "saying {which}: {said:?}"
+        );
+        assert!(
+            replica.is_doubted() && replica.is_amnesiac(),
+            "saying {which}"
+        );
         assert_eq!(clock(&replica), before, "refused as a whole");
         assert!(replica.hint_stats().is_empty());
-        assert!(matches!(run(&replica, |draft| write(draft, "k", "w")), Err(Fault::NoDots(_))));
+        assert!(matches!(
+            run(&replica, |draft| write(draft, "k", "w")),
+            Err(Fault::NoDots(_))
+        ));
         assert_eq!(text(&replica, "k").as_deref(), Some("v"));
     }
 }
@@ -98,7 +165,10 @@ fn whoever_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_act
     for fresh in 3..13 {
         store.restore(&before, true);
         let replica = open(&store, fresh);
-        assert!(matches!(replica.apply(&told, 0, false), Err(Fault::NoDots(_))), "life {fresh}");
+        assert!(
+            matches!(replica.apply(&told, 0, false), Err(Fault::NoDots(_))),
+            "life {fresh}"
+        );
         assert!(replica.is_doubted());
     }
 }
@@ -108,9 +178,14 @@ fn a_question_may_cause_doubt_and_an_answer_without_dots_does_not() {
     let (_, replica) = new(1);
     set(&replica, "k", "v");
     assert!(!replica.has(REGION, unborn(&replica)));
-    assert!(replica.is_doubted(), "somebody asks for a dot of ours that is none");
+    assert!(
+        replica.is_doubted(),
+        "somebody asks for a dot of ours that is none"
+    );
     let (_, replica) = new(1);
-    replica.reply(REGION, &row("k"), &RowAnswer::default()).unwrap();
+    replica
+        .reply(REGION, &row("k"), &RowAnswer::default())
+        .unwrap();
     assert!(!replica.is_doubted());
 }
 
@@ -121,7 +196,11 @@ fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_
     let all = |replica: &Replica, dot| (0..SAYINGS).try_for_each(|which| say(replica, which, dot));
     assert_eq!(all(&replica, Dot::new(ActorId(1), 1)), Ok(()));
     replica.take_actor(ActorId(2), false).unwrap();
-    assert_eq!(all(&replica, Dot::new(ActorId(1), 1_000)), Ok(()), "somebody else's now");
+    assert_eq!(
+        all(&replica, Dot::new(ActorId(1), 1_000)),
+        Ok(()),
+        "somebody else's now"
+    );
     assert_eq!(all(&replica, Dot::new(ActorId(3), 1_000)), Ok(()));
     replica.committer.commit_pending();
     drop(replica);
@@ -129,51 +208,88 @@ fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_
     replica.prove();
     assert_eq!(replica.actor(), ActorId(2));
     let given_perhaps = Dot::new(ActorId(2), 1_000);
-    assert_eq!(all(&replica, given_perhaps), Ok(()), "after an unclean end counters go on above all of them");
+    assert_eq!(
+        all(&replica, given_perhaps),
+        Ok(()),
+        "after an unclean end counters go on above all of them"
+    );
     assert!(!replica.is_doubted());
 }
 
 #[test]
 fn a_region_is_asked_for_its_own_counter() {
     let store = Arc::new(MemoryStore::new());
-    let replica = Replica::open(store, Options { databases: 2, ..options(1) }).unwrap();
+    let replica = Replica::open(
+        store,
+        Options {
+            databases: 2,
+            ..options(1)
+        },
+    )
+    .unwrap();
     for _ in 0..5 {
         set(&replica, "k", "v");
     }
-    let elsewhere = Region { db: Db(1), ..REGION };
+    let elsewhere = Region {
+        db: Db(1),
+        ..REGION
+    };
     let delta = Delta::of_row(
         elsewhere,
         RowKey::head(Db(1), b"k"),
-        RowChange { new: [value(Dot::new(ActorId(1), 3))].into_iter().collect(), ..RowChange::default() },
+        RowChange {
+            new: [value(Dot::new(ActorId(1), 3))].into_iter().collect(),
+            ..RowChange::default()
+        },
     );
-    assert!(matches!(replica.apply(&delta, 0, false), Err(Fault::NoDots(_))), "given in another region only");
+    assert!(
+        matches!(replica.apply(&delta, 0, false), Err(Fault::NoDots(_))),
+        "given in another region only"
+    );
 }
 
 #[test]
 fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart() {
     let (store, replica) = new(1);
     incr(&replica, "n", 1);
-    assert!(replica.apply(&change([value(unborn(&replica))], &[]), 0, false).is_err());
+    assert!(
+        replica
+            .apply(&change([value(unborn(&replica))], &[]), 0, false)
+            .is_err()
+    );
     replica.take_actor(ActorId(2), false).unwrap();
     assert!(replica.is_proven() && !replica.is_doubted());
     assert!(replica.is_amnesiac(), "what was doubted has lost something");
     let made = incr(&replica, "n", 2).rows[0].1.new[0].clone();
     assert_eq!(made.dot, Dot::new(ActorId(2), 1));
-    assert_eq!(made.payload, Payload::Run(Run::of(None, 2)), "another's run is not extended");
+    assert_eq!(
+        made.payload,
+        Payload::Run(Run::of(None, 2)),
+        "another's run is not extended"
+    );
     replica.recovered().unwrap();
     assert!(!replica.is_amnesiac());
     let replica = stop_and_start(&store, &replica, 3);
     assert!(!replica.is_amnesiac());
     let made = incr(&replica, "n", 3).rows[0].1.new[0].clone();
-    assert_eq!((made.dot, text(&replica, "n").as_deref()), (Dot::new(ActorId(2), 2), Some("6")));
-    assert_eq!(made.payload, Payload::Run(Run::of(Some(Dot::new(ActorId(2), 1)), 5)));
+    assert_eq!(
+        (made.dot, text(&replica, "n").as_deref()),
+        (Dot::new(ActorId(2), 2), Some("6"))
+    );
+    assert_eq!(
+        made.payload,
+        Payload::Run(Run::of(Some(Dot::new(ActorId(2), 1)), 5))
+    );
 }
 
 #[test]
 fn the_mark_is_on_disk_before_the_first_dot_of_a_new_actor() {
     let (store, replica) = new(1);
     store.fail_writes("full");
-    assert!(matches!(replica.take_actor(ActorId(2), false), Err(StoreError::Failed(_))));
+    assert!(matches!(
+        replica.take_actor(ActorId(2), false),
+        Err(StoreError::Failed(_))
+    ));
     assert_eq!(replica.actor(), ActorId(1));
     store.heal();
     replica.take_actor(ActorId(2), false).unwrap();
@@ -189,7 +305,10 @@ fn an_actor_of_a_former_life_gives_no_dot_before_it_is_proven() {
     replica.retire().unwrap();
     let replica = open(&store, 2);
     assert!(replica.is_continued() && !replica.is_proven());
-    assert!(matches!(run(&replica, |draft| write(draft, "k", "v")), Err(Fault::NoDots(_))));
+    assert!(matches!(
+        run(&replica, |draft| write(draft, "k", "v")),
+        Err(Fault::NoDots(_))
+    ));
     let (_, told) = run(&replica, |draft| draft.remove(b"k")).unwrap();
     assert!(told.is_none(), "what gives no dot is not refused");
     replica.prove();
@@ -199,24 +318,66 @@ fn an_actor_of_a_former_life_gives_no_dot_before_it_is_proven() {
 /// Opens a disk after what befell it, and says: actor, amnesiac.
 fn after(befall: impl FnOnce(&MemoryStore), first: SyncPolicy, returning: bool) -> (u64, bool) {
     let store = Arc::new(MemoryStore::new());
-    let replica = Replica::open(store.clone(), Options { sync: first, ..options(1) }).unwrap();
+    let replica = Replica::open(
+        store.clone(),
+        Options {
+            sync: first,
+            ..options(1)
+        },
+    )
+    .unwrap();
     set(&replica, "k", "v");
     drop(replica);
     befall(&store);
-    let next = Replica::open(store, Options { returning, ..options(2) }).unwrap();
+    let next = Replica::open(
+        store,
+        Options {
+            returning,
+            ..options(2)
+        },
+    )
+    .unwrap();
     (next.actor().0, next.is_amnesiac())
 }
 
 #[test]
 fn whoever_may_have_lost_something_is_amnesiac() {
     let (every, always) = (SyncPolicy::EverySec, SyncPolicy::Always);
-    assert_eq!(after(|_| {}, every, false), (1, false), "killed: the kernel has it all");
-    assert_eq!(after(|store| store.crash(0), every, false), (1, true), "the machine went down");
-    assert_eq!(after(|store| store.reboot(), every, false), (1, true), "who knows");
-    assert_eq!(after(|store| store.crash(0), always, false), (1, false), "all was synced");
-    assert_eq!(after(|store| store.set_fingerprint(Fingerprint(9)), always, false), (2, true), "copied");
-    assert_eq!(after(|store| store.wipe(), always, false), (2, false), "a new node");
-    assert_eq!(after(|store| store.wipe(), always, true), (2, true), "not to the cluster");
+    assert_eq!(
+        after(|_| {}, every, false),
+        (1, false),
+        "killed: the kernel has it all"
+    );
+    assert_eq!(
+        after(|store| store.crash(0), every, false),
+        (1, true),
+        "the machine went down"
+    );
+    assert_eq!(
+        after(|store| store.reboot(), every, false),
+        (1, true),
+        "who knows"
+    );
+    assert_eq!(
+        after(|store| store.crash(0), always, false),
+        (1, false),
+        "all was synced"
+    );
+    assert_eq!(
+        after(|store| store.set_fingerprint(Fingerprint(9)), always, false),
+        (2, true),
+        "copied"
+    );
+    assert_eq!(
+        after(|store| store.wipe(), always, false),
+        (2, false),
+        "a new node"
+    );
+    assert_eq!(
+        after(|store| store.wipe(), always, true),
+        (2, true),
+        "not to the cluster"
+    );
 }
 
 #[test]
@@ -228,7 +389,10 @@ fn amnesia_lasts_until_it_is_over() {
     assert!(replica.is_amnesiac());
     replica.retire().unwrap();
     let replica = open(&store, 3);
-    assert!(replica.is_amnesiac(), "stopping in order brings nothing back");
+    assert!(
+        replica.is_amnesiac(),
+        "stopping in order brings nothing back"
+    );
     replica.take_actor(ActorId(4), false).unwrap();
     assert!(replica.is_amnesiac(), "nor does another name");
     replica.recovered().unwrap();
@@ -240,7 +404,14 @@ fn amnesia_lasts_until_it_is_over() {
 #[test]
 fn a_policy_that_promises_less_comes_into_force_when_the_mark_says_so() {
     let store = Arc::new(MemoryStore::new());
-    let replica = Replica::open(store.clone(), Options { sync: SyncPolicy::Always, ..options(1) }).unwrap();
+    let replica = Replica::open(
+        store.clone(),
+        Options {
+            sync: SyncPolicy::Always,
+            ..options(1)
+        },
+    )
+    .unwrap();
     replica.set_sync_policy(SyncPolicy::No);
     assert_eq!(replica.committer.policy(), SyncPolicy::Always);
     store.fail_writes("full");
@@ -249,7 +420,11 @@ fn a_policy_that_promises_less_comes_into_force_when_the_mark_says_so() {
     store.heal();
     replica.set_sync_policy(SyncPolicy::Always);
     replica.tend().unwrap();
-    assert_eq!(replica.committer.policy(), SyncPolicy::Always, "taken back in time");
+    assert_eq!(
+        replica.committer.policy(),
+        SyncPolicy::Always,
+        "taken back in time"
+    );
     replica.set_sync_policy(SyncPolicy::EverySec);
     replica.tend().unwrap();
     assert_eq!(replica.committer.policy(), SyncPolicy::EverySec);
@@ -275,7 +450,16 @@ fn the_mark_of_an_earlier_program_is_read_and_says_nothing_of_boots() {
     assert_eq!((replica.actor(), replica.is_amnesiac()), (ActorId(5), true));
     replica.prove();
     assert!(set(&replica, "k", "v").rows[0].1.new[0].dot.counter > 100);
-    store.write(vec![Change::put(Space::Node, LAST_KEY, 100u64.to_be_bytes().to_vec())], Durability::Synced).unwrap();
+    store
+        .write(
+            vec![Change::put(
+                Space::Node,
+                LAST_KEY,
+                100u64.to_be_bytes().to_vec(),
+            )],
+            Durability::Synced,
+        )
+        .unwrap();
     store.set_mark(&old(true)).unwrap();
     assert!(!open(&store, 2).is_amnesiac());
 }

@@ -39,7 +39,11 @@ struct Side {
 impl Side {
     fn new(actor: u64) -> Side {
         let (store, replica) = super::new(actor);
-        Side { store, replica, untold: Vec::new() }
+        Side {
+            store,
+            replica,
+            untold: Vec::new(),
+        }
     }
 
     fn step(&mut self, step: Step, key: &str, now: u64, other: &Side) {
@@ -48,7 +52,10 @@ impl Side {
                 let cleared = self.replica.clear(REGION, |delta| delta).unwrap();
                 self.untold.extend(cleared.map(|(_, delta)| delta));
             }
-            Step::Tell => self.untold.drain(..).for_each(|delta| apply(&other.replica, &delta)),
+            Step::Tell => self
+                .untold
+                .drain(..)
+                .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
             _ => self.change(step, key, now),
         }
@@ -67,20 +74,32 @@ impl Side {
             }
             Ok::<(), Fault>(())
         };
-        let (_, commit) = self.replica.update(REGION, now, change, Some(|delta, _| delta)).unwrap();
+        let (_, commit) = self
+            .replica
+            .update(REGION, now, change, Some(|delta, _| delta))
+            .unwrap();
         self.untold.extend(commit.and_then(|commit| commit.told));
     }
 
     /// The obvious way.
     fn scan(&self, now: u64) -> BTreeSet<Bytes> {
-        let clear = self.replica.existing(REGION).and_then(|state| state.clear.clone());
+        let clear = self
+            .replica
+            .existing(REGION)
+            .and_then(|state| state.clear.clone());
         let rows = self.store.range(Space::Data, &[], &[], usize::MAX).unwrap();
         let expired = rows.into_iter().filter(|(_, raw)| {
             let mut cell = decode(raw).unwrap();
-            cell.retain(|version| !clear.as_ref().is_some_and(|clear| clear.contains(version.dot)));
+            cell.retain(|version| {
+                !clear
+                    .as_ref()
+                    .is_some_and(|clear| clear.contains(version.dot))
+            });
             Visible::of(cell.versions(), 0).is_some() && Visible::of(cell.versions(), now).is_none()
         });
-        expired.map(|(row, _)| RowKey::decode(row).unwrap().key).collect()
+        expired
+            .map(|(row, _)| RowKey::decode(row).unwrap().key)
+            .collect()
     }
 }
 
@@ -115,8 +134,18 @@ proptest! {
 fn what_is_due_is_found_without_a_look_at_what_is_not() {
     let (_, replica) = new(1);
     for key in 0..2_000u64 {
-        let end = if key % 200 == 0 { Some(10) } else { Some(1_000_000).filter(|_| key % 2 == 0) };
-        let set = |draft: &mut Draft| draft.set(format!("k{key}").as_bytes(), "v".into(), Ttl::Set(end.into()));
+        let end = if key % 200 == 0 {
+            Some(10)
+        } else {
+            Some(1_000_000).filter(|_| key % 2 == 0)
+        };
+        let set = |draft: &mut Draft| {
+            draft.set(
+                format!("k{key}").as_bytes(),
+                "v".into(),
+                Ttl::Set(end.into()),
+            )
+        };
         run(&replica, set).unwrap();
     }
     let due = replica.existing(REGION).unwrap().ends.due(20, usize::MAX);
@@ -135,5 +164,8 @@ fn two_keys_of_one_place_that_end_together_are_both_remembered() {
     ends.moved(token, Some(5), Some(9));
     assert_eq!((ends.first(), ends.due(6, 9).len()), (Some(5), 1));
     ends.moved(token, Some(5), None);
-    assert_eq!((ends.first(), ends.due(6, 9).len(), ends.due(10, 9).len()), (Some(9), 0, 1));
+    assert_eq!(
+        (ends.first(), ends.due(6, 9).len(), ends.due(10, 9).len()),
+        (Some(9), 0, 1)
+    );
 }

@@ -5,7 +5,9 @@ use super::*;
 /// What a pull that has compared nothing yet lacks of all that its peer holds.
 fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
-    let held = peer.held(REGION, &leaves, &Bytes::new(), &pulling.due()).unwrap();
+    let held = peer
+        .held(REGION, &leaves, &Bytes::new(), &pulling.due())
+        .unwrap();
     pulling.missing(&held.rows).unwrap()
 }
 
@@ -23,7 +25,11 @@ fn what_another_peer_says_to_be_gone_is_not_missing() {
 
     let other = Arc::new(deleted.snapshot(REGION).unwrap().0);
     let its_own = me.begin_pull(REGION, &other);
-    assert!(me.join(REGION, &other, me.incarnation(REGION), other.incarnation).unwrap().is_some());
+    assert!(
+        me.join(REGION, &other, me.incarnation(REGION), other.incarnation)
+            .unwrap()
+            .is_some()
+    );
     drop(its_own);
     assert_eq!(missing(&pulling, &holds), [row("l")]);
 }
@@ -37,6 +43,8 @@ fn what_the_store_has_not_got_since_it_failed_is_not_missing() {
     me.apply(&delta, 0, false).unwrap();
     me.committer.commit_pending();
     let leaves = (0..LEAVES as u16).collect();
-    let held = peer.held(REGION, &leaves, &Bytes::new(), &pulling.due()).unwrap();
+    let held = peer
+        .held(REGION, &leaves, &Bytes::new(), &pulling.due())
+        .unwrap();
     assert!(pulling.missing(&held.rows).is_err(), "it had come");
 }

@@ -13,7 +13,13 @@ enum Deed {
 }
 
 fn any_deed() -> impl Strategy<Value = Deed> {
-    prop_oneof![Just(Deed::Set), Just(Deed::SetIfThere), Just(Deed::Increment), Just(Deed::Expire), Just(Deed::Delete)]
+    prop_oneof![
+        Just(Deed::Set),
+        Just(Deed::SetIfThere),
+        Just(Deed::Increment),
+        Just(Deed::Expire),
+        Just(Deed::Delete)
+    ]
 }
 
 fn perform(replica: &Replica, deed: Deed) -> Told {
@@ -35,7 +41,10 @@ fn perform(replica: &Replica, deed: Deed) -> Told {
 fn surprises(deed: Deed, known: &BTreeSet<Dot>, after: &Cell) -> bool {
     let unknown = |version: &&Version| !known.contains(&version.dot);
     let visible = Visible::of(after.versions(), 0);
-    let values = visible.iter().flat_map(|visible| visible.values()).any(|(version, _)| unknown(&version));
+    let values = visible
+        .iter()
+        .flat_map(|visible| visible.values())
+        .any(|(version, _)| unknown(&version));
     let sum = |cell: &Cell| Visible::of(cell.versions(), 0).and_then(|visible| visible.runs());
     let adds = |version: &Version| {
         let mut without = after.clone();
@@ -88,20 +97,36 @@ fn an_earlier_part_of_a_run_is_nothing_that_a_command_had_not_seen() {
     apply(&other, &incr(&one, "k", 1));
     let (delta, _) = perform(&one, Deed::Expire).unwrap();
     assert!(!other.apply(&delta, 0, true).unwrap().conflict);
-    assert_eq!(other.cell(REGION, &row("k")).unwrap().versions().len(), 3, "it never heard of the second");
+    assert_eq!(
+        other.cell(REGION, &row("k")).unwrap().versions().len(),
+        3,
+        "it never heard of the second"
+    );
 }
 
 #[test]
 fn commands_that_look_say_so() {
     let (_, replica) = new(1);
-    let conditional = |command: &dyn Fn(&mut Draft) -> Result<(), Fault>| run(&replica, command).unwrap().1.unwrap().1;
+    let conditional = |command: &dyn Fn(&mut Draft) -> Result<(), Fault>| {
+        run(&replica, command).unwrap().1.unwrap().1
+    };
     assert!(!conditional(&|draft| write(draft, "k", "1")));
     assert!(conditional(&|draft| draft.set(b"k", "2".into(), Ttl::Keep)));
-    assert!(conditional(&|draft| draft.text(b"k").and_then(|_| write(draft, "k", "3"))));
-    assert!(conditional(&|draft| draft.increment(b"k", 1).map(|_| ()).map_err(|_| unreachable!())));
+    assert!(conditional(&|draft| draft
+        .text(b"k")
+        .and_then(|_| write(draft, "k", "3"))));
+    assert!(conditional(&|draft| draft
+        .increment(b"k", 1)
+        .map(|_| ())
+        .map_err(|_| unreachable!())));
     assert!(conditional(&|draft| draft.remove(b"k").map(|_| ())));
     let context = Context::default();
-    assert!(!conditional(&|draft| draft.put_with_context(b"k", "4".into(), Deadline::Never, &context)));
+    assert!(!conditional(&|draft| draft.put_with_context(
+        b"k",
+        "4".into(),
+        Deadline::Never,
+        &context
+    )));
 }
 
 #[test]
@@ -113,16 +138,25 @@ fn what_lives_alone_stands_and_what_lives_beside_another_is_contested() {
     assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Contested));
     set(&one, "k", "later");
     assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Replaced));
-    assert_eq!(new(3).1.fate(REGION, &attempt, 0), Ok(Fate::Replaced), "nothing is known of it");
+    assert_eq!(
+        new(3).1.fate(REGION, &attempt, 0),
+        Ok(Fate::Replaced),
+        "nothing is known of it"
+    );
     let removal = run(&one, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     set(&one, "k", "again");
-    assert_eq!(one.fate(REGION, &removal, 0), Ok(Fate::Stands), "what is gone is gone");
+    assert_eq!(
+        one.fate(REGION, &removal, 0),
+        Ok(Fate::Stands),
+        "what is gone is gone"
+    );
 }
 
 /// A value names the one that it continues. Otherwise a deposed coordinator would withdraw its APPEND and apply it
 /// twice.
 #[test]
-fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_between_has_not_arrived() {
+fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_between_has_not_arrived()
+{
     let (one, other) = (new(1).1, new(2).1);
     let append = |replica: &Replica, word: &str| {
         let command = |draft: &mut Draft| {
@@ -135,7 +169,11 @@ fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_betwee
     apply(&other, &attempt);
     append(&other, "2;");
     apply(&one, &append(&other, "3;"));
-    assert_eq!(one.cell(REGION, &row("k")).unwrap().versions().len(), 2, "until the gap is filled");
+    assert_eq!(
+        one.cell(REGION, &row("k")).unwrap().versions().len(),
+        2,
+        "until the gap is filled"
+    );
     assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Replaced));
 }
 
@@ -154,19 +192,33 @@ fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
     apply(&other, &set(&one, "k", "told"));
     let snapshot = || other.snapshot(REGION).unwrap().0;
     let joined = |peer: &super::super::compare::Snapshot| {
-        one.join(REGION, peer, one.snapshot(REGION).unwrap().0.incarnation, peer.incarnation)
+        one.join(
+            REGION,
+            peer,
+            one.snapshot(REGION).unwrap().0.incarnation,
+            peer.incarnation,
+        )
     };
     joined(&snapshot()).unwrap().unwrap();
-    assert!(!one.has_learned_since(REGION, attempt), "nothing is new in that clock");
+    assert!(
+        !one.has_learned_since(REGION, attempt),
+        "nothing is new in that clock"
+    );
     set(&other, "k", "in between");
     run(&other, |draft| draft.remove(b"k")).unwrap();
     joined(&snapshot()).unwrap().unwrap();
     assert!(one.has_learned_since(REGION, attempt));
 
     let attempt = last(&set(&one, "k", "once more"));
-    other.clear(REGION, |cleared| apply(&one, &cleared)).unwrap().unwrap();
+    other
+        .clear(REGION, |cleared| apply(&one, &cleared))
+        .unwrap()
+        .unwrap();
     assert!(one.has_learned_since(REGION, attempt));
-    assert!(one.has_learned_since(REGION, last(&set(&other, "k", "theirs"))), "no dot of its own");
+    assert!(
+        one.has_learned_since(REGION, last(&set(&other, "k", "theirs"))),
+        "no dot of its own"
+    );
 }
 
 #[test]
@@ -183,7 +235,9 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
     let (attempt, _) = told.unwrap();
     assert!(won);
     apply(&one, &set(&other, "k", "theirs"));
-    let (won, commit) = one.update_again(REGION, 0, &attempt, nx, Some(|delta, _| delta)).unwrap();
+    let (won, commit) = one
+        .update_again(REGION, 0, &attempt, nx, Some(|delta, _| delta))
+        .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().told.unwrap();
     // In either order, and for those whom the attempt never reached.
@@ -202,11 +256,15 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
 fn a_second_attempt_replaces_what_the_first_had_replaced_for_those_who_never_heard_of_it() {
     let (one, other, third) = (new(1).1, new(2).1, new(3).1);
     let old = set(&other, "k", "old");
-    [&one, &third].into_iter().for_each(|replica| apply(replica, &old));
+    [&one, &third]
+        .into_iter()
+        .for_each(|replica| apply(replica, &old));
     let attempt = set(&one, "k", "first");
     apply(&one, &set(&other, "k", "theirs"));
     let again = |draft: &mut Draft| write(draft, "k", "second");
-    let (_, commit) = one.update_again::<_, _, Fault>(REGION, 0, &attempt, again, Some(|delta, _| delta)).unwrap();
+    let (_, commit) = one
+        .update_again::<_, _, Fault>(REGION, 0, &attempt, again, Some(|delta, _| delta))
+        .unwrap();
     apply(&third, &commit.unwrap().told.unwrap());
     assert_eq!(third.cell(REGION, &row("k")).unwrap().versions().len(), 1);
     assert_eq!(text(&third, "k").as_deref(), Some("second"));
@@ -218,12 +276,15 @@ fn increments_are_not_withdrawn_and_what_a_withdrawn_value_had_seen_of_them_is_n
     let mine = incr(&one, "n", 1);
     assert!(mine.only_runs() && !set(&one, "k", "v").only_runs());
     let nothing = |_: &mut Draft| -> Result<(), Fault> { Ok(()) };
-    one.update_again::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta)).unwrap();
+    one.update_again::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta))
+        .unwrap();
     assert_eq!(text(&one, "n").as_deref(), Some("1"));
     // A SET replaces another's run, which goes on; the SET is withdrawn as a DEL would be.
     apply(&one, &incr(&other, "m", 5));
     let attempt = set(&one, "m", "100");
-    let (_, commit) = one.update_again::<_, _, Fault>(REGION, 0, &attempt, nothing, Some(|delta, _| delta)).unwrap();
+    let (_, commit) = one
+        .update_again::<_, _, Fault>(REGION, 0, &attempt, nothing, Some(|delta, _| delta))
+        .unwrap();
     let withdrawal = commit.unwrap().told.unwrap();
     apply(&one, &incr(&other, "m", 2));
     assert_eq!(text(&one, "m").as_deref(), Some("2"));

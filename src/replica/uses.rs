@@ -38,7 +38,11 @@ struct Place {
 
 impl Place {
     fn of(packed: u64) -> Place {
-        Place { tag: (packed >> 40) as u32, counter: (packed >> 32) as u8, at: packed as u32 }
+        Place {
+            tag: (packed >> 40) as u32,
+            counter: (packed >> 32) as u8,
+            at: packed as u32,
+        }
     }
 
     fn packed(self) -> u64 {
@@ -48,14 +52,19 @@ impl Place {
     /// The counter, less by one for each minute since.
     fn counter_at(self, now: u32) -> u8 {
         let minutes = now.saturating_sub(self.at) / 60;
-        self.counter.saturating_sub(minutes.try_into().unwrap_or(u8::MAX))
+        self.counter
+            .saturating_sub(minutes.try_into().unwrap_or(u8::MAX))
     }
 }
 
 impl Default for Uses {
     fn default() -> Self {
         let places = (0..PLACES).map(|_| AtomicU64::new(0)).collect();
-        Uses { places, counted: AtomicBool::new(false), draws: AtomicU64::new(0) }
+        Uses {
+            places,
+            counted: AtomicBool::new(false),
+            draws: AtomicU64::new(0),
+        }
     }
 }
 
@@ -67,11 +76,17 @@ impl Uses {
 
     /// A command uses a key.
     pub fn note(&self, db: Db, key: &[u8], now_ms: u64) {
-        let (Some(place), tag) = self.place(db, key) else { return };
+        let (Some(place), tag) = self.place(db, key) else {
+            return;
+        };
         let (old, at) = (Place::of(place.load(Relaxed)), seconds(now_ms));
         let new = match self.counted.load(Relaxed) {
             true => self.counted_on(old, tag, at),
-            false => Place { tag, counter: INITIAL, at },
+            false => Place {
+                tag,
+                counter: INITIAL,
+                at,
+            },
         };
         if new != old {
             place.store(new.packed(), Relaxed);
@@ -80,11 +95,21 @@ impl Uses {
 
     /// Takes over the frequency of a key if frequencies are counted, else the time of its last use.
     pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: Usage) {
-        let (Some(place), tag) = self.place(db, key) else { return };
+        let (Some(place), tag) = self.place(db, key) else {
+            return;
+        };
         let restored = if self.counted.load(Relaxed) {
-            usage.frequency.map(|counter| Place { tag, counter, at: seconds(now_ms) })
+            usage.frequency.map(|counter| Place {
+                tag,
+                counter,
+                at: seconds(now_ms),
+            })
         } else {
-            usage.last_ms.map(|ms| Place { tag, counter: BACKDATED, at: seconds(ms).max(1) })
+            usage.last_ms.map(|ms| Place {
+                tag,
+                counter: BACKDATED,
+                at: seconds(ms).max(1),
+            })
         };
         if let Some(restored) = restored {
             place.store(restored.packed(), Relaxed);
@@ -94,7 +119,9 @@ impl Uses {
     /// What is known of a key.
     pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> Usage {
         let (place, tag) = self.place(db, key);
-        let known = place.map(|place| Place::of(place.load(Relaxed))).filter(|known| known.tag == tag && known.at > 0);
+        let known = place
+            .map(|place| Place::of(place.load(Relaxed)))
+            .filter(|known| known.tag == tag && known.at > 0);
         let frequency = || known.map_or(0, |known| known.counter_at(seconds(now_ms)));
         Usage {
             last_ms: known.map(|known| u64::from(known.at).saturating_mul(1000)),
@@ -110,15 +137,26 @@ impl Uses {
         let draw = xxh3_64_with_seed(&tag.to_be_bytes(), self.draws.fetch_add(1, Relaxed));
         let moves = draw.is_multiple_of(steps.saturating_add(1));
         match old.tag == tag {
-            true => Place { tag, counter: counter.saturating_add(moves.into()), at },
-            false if moves => Place { tag, counter: INITIAL, at },
+            true => Place {
+                tag,
+                counter: counter.saturating_add(moves.into()),
+                at,
+            },
+            false if moves => Place {
+                tag,
+                counter: INITIAL,
+                at,
+            },
             false => old,
         }
     }
 
     fn place(&self, db: Db, key: &[u8]) -> (Option<&AtomicU64>, u32) {
         let hash = xxh3_64_with_seed(key, db.0.into());
-        (self.places.get(hash as usize & (PLACES - 1)), (hash >> 40) as u32)
+        (
+            self.places.get(hash as usize & (PLACES - 1)),
+            (hash >> 40) as u32,
+        )
     }
 }
 

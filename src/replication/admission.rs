@@ -100,7 +100,11 @@ pub enum Work {
 impl Work {
     /// As a peer says it.
     pub fn of(settling: bool) -> Work {
-        if settling { Work::Settling } else { Work::Repair }
+        if settling {
+            Work::Settling
+        } else {
+            Work::Repair
+        }
     }
 }
 
@@ -121,7 +125,13 @@ pub struct Rules {
 
 impl Default for Rules {
     fn default() -> Self {
-        Rules { throttle: true, limit: None, floor: 1 << 20, page: PAGE.1, processors: 1 }
+        Rules {
+            throttle: true,
+            limit: None,
+            floor: 1 << 20,
+            page: PAGE.1,
+            processors: 1,
+        }
     }
 }
 
@@ -144,8 +154,14 @@ pub enum Reason {
 
 impl Reason {
     /// Every reason.
-    pub const ALL: [Reason; 6] =
-        [Reason::Idle, Reason::Growing, Reason::Latency, Reason::Floor, Reason::Listening, Reason::Unlimited];
+    pub const ALL: [Reason; 6] = [
+        Reason::Idle,
+        Reason::Growing,
+        Reason::Latency,
+        Reason::Floor,
+        Reason::Listening,
+        Reason::Unlimited,
+    ];
 
     /// In one word.
     pub const fn name(self) -> &'static str {
@@ -212,7 +228,11 @@ impl Pace {
 
     /// Bytes a second; none where work takes no time, as in a simulation.
     fn bytes_per_s(&self) -> f64 {
-        if self.seconds > 0.0 { self.bytes / self.seconds } else { 0.0 }
+        if self.seconds > 0.0 {
+            self.bytes / self.seconds
+        } else {
+            0.0
+        }
     }
 }
 
@@ -236,7 +256,8 @@ impl Calm {
         if !enough || self.times.weight() < TOO_FEW {
             return;
         }
-        self.latest.extend(std::mem::take(&mut self.times).quantile(PERCENTILE));
+        self.latest
+            .extend(std::mem::take(&mut self.times).quantile(PERCENTILE));
         self.intervals = 0;
         if self.latest.len() > MEASUREMENTS {
             self.latest.pop_front();
@@ -276,9 +297,14 @@ impl Controller {
     pub fn step(&mut self, seen: &Counts, used: u64, wanted: bool) {
         let fresh = self.look(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);
-        self.quiet = if calm { self.quiet.saturating_add(1) } else { 0 };
+        self.quiet = if calm {
+            self.quiet.saturating_add(1)
+        } else {
+            0
+        };
         if self.quiet > SETTLE {
-            self.calm.learn(seen, if self.listen > 0 { RISE.1 } else { RISE.0 });
+            self.calm
+                .learn(seen, if self.listen > 0 { RISE.1 } else { RISE.0 });
         }
         self.reason = self.decide(used, wanted, fresh);
     }
@@ -286,7 +312,11 @@ impl Controller {
     /// Takes in the foreground's times; answers which part of what is known is new.
     fn look(&mut self, seen: &Counts) -> f64 {
         let (new, old) = (seen.total() as f32, self.lately.weight());
-        let keep = if old > 0.0 { ((SAMPLE - new) / old).clamp(0.0, KEEP) } else { KEEP };
+        let keep = if old > 0.0 {
+            ((SAMPLE - new) / old).clamp(0.0, KEEP)
+        } else {
+            KEEP
+        };
         self.lately.fade(keep);
         self.lately.add(seen);
         f64::from((new / self.lately.weight().max(1.0)).clamp(1.0 - KEEP, 1.0))
@@ -316,7 +346,10 @@ impl Controller {
         let known = self.lately.weight() >= TOO_FEW;
         if self.listen > 0 {
             self.listen -= 1;
-        } else if known && self.rules.limit.is_none() && (self.worked >= self.patience() || self.is_new()) {
+        } else if known
+            && self.rules.limit.is_none()
+            && (self.worked >= self.patience() || self.is_new())
+        {
             self.listen = LISTEN;
             self.listened += 1;
         }
@@ -328,7 +361,11 @@ impl Controller {
 
     /// Intervals of work between two times of listening.
     fn patience(&self) -> u32 {
-        if self.listened < BEGINNER { WORK.0 } else { WORK.1 }
+        if self.listened < BEGINNER {
+            WORK.0
+        } else {
+            WORK.1
+        }
     }
 
     /// Whether work begins without anything being known of calm.
@@ -346,10 +383,20 @@ impl Controller {
         };
         // What is not used is not known to be bearable.
         let used_up = used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
-        let grown = if used_up { self.slice * CHANGE.1 } else { self.slice };
+        let grown = if used_up {
+            self.slice * CHANGE.1
+        } else {
+            self.slice
+        };
         let (floor, free) = (self.rules.floor as f64, self.free());
-        let next = if change < 1.0 || used_up { self.slice * change } else { self.slice };
-        self.slice = next.max(grown.min(free)).clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
+        let next = if change < 1.0 || used_up {
+            self.slice * change
+        } else {
+            self.slice
+        };
+        self.slice = next
+            .max(grown.min(free))
+            .clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
         match change < 1.0 {
             true if self.slice <= floor.max(free) => Reason::Floor,
             true => Reason::Latency,
@@ -359,7 +406,9 @@ impl Controller {
 
     /// What background work may take although the foreground is near its limit, in bytes a second. Who sets a limit means it.
     fn free(&self) -> f64 {
-        let most = SUFFERING.0.max(self.calm.believed.unwrap_or_default() * SUFFERING.1);
+        let most = SUFFERING
+            .0
+            .max(self.calm.believed.unwrap_or_default() * SUFFERING.1);
         match self.rules.limit.is_some() || self.foreground().is_some_and(|now| now > most) {
             true => 0.0,
             false => self.pace.bytes_per_s() * self.rules.processors as f64 * SHARE,
@@ -367,11 +416,17 @@ impl Controller {
     }
 
     fn foreground(&self) -> Option<Duration> {
-        self.lately.quantile(PERCENTILE).filter(|_| self.lately.weight() >= TOO_FEW)
+        self.lately
+            .quantile(PERCENTILE)
+            .filter(|_| self.lately.weight() >= TOO_FEW)
     }
 
     fn limit(&self) -> Option<Duration> {
-        let derived = || self.calm.believed.map(|calm| (calm * LIMIT).max(LEAST_LIMIT));
+        let derived = || {
+            self.calm
+                .believed
+                .map(|calm| (calm * LIMIT).max(LEAST_LIMIT))
+        };
         self.rules.limit.or_else(derived)
     }
 
@@ -383,7 +438,13 @@ impl Controller {
             _ => self.slice as u64,
         };
         let (foreground, calm, limit) = (self.foreground(), self.calm.believed, self.limit());
-        Slice { bytes_per_s, reason: self.reason, foreground, calm, limit }
+        Slice {
+            bytes_per_s,
+            reason: self.reason,
+            foreground,
+            calm,
+            limit,
+        }
     }
 }
 
@@ -414,8 +475,13 @@ struct State {
 impl Admission {
     /// An open gate.
     pub fn new(rules: Rules) -> Admission {
-        let state =
-            State { controller: Controller::new(rules), balance: 0.0, settling: 0.0, at: Instant::now(), used: 0 };
+        let state = State {
+            controller: Controller::new(rules),
+            balance: 0.0,
+            settling: 0.0,
+            at: Instant::now(),
+            used: 0,
+        };
         Admission {
             foreground: Lanes::default(),
             state: Mutex::new(state),
@@ -446,7 +512,8 @@ impl Admission {
             sleep(pause).await;
             self.wanted.store(true, Ordering::Relaxed);
         }
-        self.throttled_micros.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+        self.throttled_micros
+            .fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
     /// The same for so many rows of so many bytes together.
@@ -456,10 +523,14 @@ impl Admission {
 
     /// The same for whoever is waited for: after `most` the piece goes through, and what comes next waits for longer.
     pub async fn take_rows_within(&self, work: Work, rows: usize, bytes: usize, most: Duration) {
-        if timeout(most, self.take_rows(work, rows, bytes)).await.is_err() {
+        if timeout(most, self.take_rows(work, rows, bytes))
+            .await
+            .is_err()
+        {
             let mut state = self.state.lock();
             state.spend(work, cost(rows, bytes));
-            self.throttled_micros.fetch_add(most.as_micros() as u64, Ordering::Relaxed);
+            self.throttled_micros
+                .fetch_add(most.as_micros() as u64, Ordering::Relaxed);
         }
     }
 
@@ -470,7 +541,11 @@ impl Admission {
             Work::Repair => Some(self.hands.lock().await),
             Work::Settling => None,
         };
-        Hands { _turn: turn, began: Instant::now(), state: &self.state }
+        Hands {
+            _turn: turn,
+            began: Instant::now(),
+            state: &self.state,
+        }
     }
 
     /// Takes the bytes, or says how long to wait before asking again.
@@ -510,7 +585,8 @@ impl Admission {
         let least = if work == Work::Settling { SETTLING } else { 0 };
         let state = self.state.lock();
         let most = state.controller.rules.page;
-        (state.controller.slice().bytes_per_s.max(least) / PAGES_PER_S).clamp(PAGE.0.min(most), most) as usize
+        (state.controller.slice().bytes_per_s.max(least) / PAGES_PER_S)
+            .clamp(PAGE.0.min(most), most) as usize
     }
 
     /// How long background work has waited here, all pieces together.
@@ -529,7 +605,11 @@ pub struct Hands<'a> {
 impl Hands<'_> {
     /// The piece is done, and it was so many rows of so many bytes together.
     pub fn moved(self, rows: usize, bytes: usize) {
-        self.state.lock().controller.pace.note(cost(rows, bytes), self.began.elapsed());
+        self.state
+            .lock()
+            .controller
+            .pace
+            .note(cost(rows, bytes), self.began.elapsed());
     }
 }
 
@@ -550,7 +630,8 @@ impl State {
     fn refill(&mut self, bytes_per_s: u64) {
         let now = Instant::now();
         let past = now.saturating_duration_since(self.at).as_secs_f64();
-        let refilled = |balance: f64, rate: f64| (balance + rate * past).min(rate * BURST.as_secs_f64());
+        let refilled =
+            |balance: f64, rate: f64| (balance + rate * past).min(rate * BURST.as_secs_f64());
         self.balance = refilled(self.balance, bytes_per_s as f64);
         self.settling = refilled(self.settling, SETTLING as f64);
         self.at = now;
@@ -561,7 +642,8 @@ impl State {
 fn due(balance: f64, bytes_per_s: u64) -> Duration {
     match bytes_per_s {
         0 => INTERVAL,
-        _ => Duration::try_from_secs_f64((-balance).max(0.0) / bytes_per_s as f64).unwrap_or(INTERVAL),
+        _ => Duration::try_from_secs_f64((-balance).max(0.0) / bytes_per_s as f64)
+            .unwrap_or(INTERVAL),
     }
 }
 

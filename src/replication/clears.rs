@@ -26,9 +26,14 @@ const AT_ONCE: usize = 200;
 
 impl Coordinator {
     /// Of these head rows, forgets what every owner has seen. Done by the region's coordinator.
-    pub async fn forget_clears(self: &Arc<Self>, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+    pub async fn forget_clears(
+        self: &Arc<Self>,
+        region: Region,
+        heads: &[Bytes],
+    ) -> Result<(), Fault> {
         let me = self.view.load().me;
-        if self.view.load().coordinator(region.partition) != Some(me) || !self.is_settled_in(region) {
+        if self.view.load().coordinator(region.partition) != Some(me) || !self.is_settled_in(region)
+        {
             return Ok(());
         }
         let mut due = Vec::new();
@@ -39,7 +44,9 @@ impl Coordinator {
         if due.is_empty() {
             return Ok(());
         }
-        let Some(clocks) = self.clocks_of_owners(region).await else { return Ok(()) };
+        let Some(clocks) = self.clocks_of_owners(region).await else {
+            return Ok(());
+        };
         for (head, clears) in due {
             let seen = clears.iter().filter(|(dot, clear)| {
                 let by = |clock: &Clock| clock.contains(*dot) && clock.covers(clear);
@@ -49,7 +56,8 @@ impl Coordinator {
             if !dots.is_empty() {
                 let now = self.env.now_ms();
                 let tell = Some(|delta, _| self.tell(delta));
-                self.replica.update(region, now, |draft| draft.forget_clears(head, &dots), tell)?;
+                self.replica
+                    .update(region, now, |draft| draft.forget_clears(head, &dots), tell)?;
             }
         }
         Ok(())
@@ -57,7 +65,11 @@ impl Coordinator {
 
     /// Of these head rows, has counters that others went on with count only what they had not seen removed. Done by who removed
     /// them, when nobody else can have anything of the region that is not known here.
-    pub async fn settle_counters(self: &Arc<Self>, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+    pub async fn settle_counters(
+        self: &Arc<Self>,
+        region: Region,
+        heads: &[Bytes],
+    ) -> Result<(), Fault> {
         let mut due = Vec::new();
         for head in heads {
             due.extend(self.replica.keeps_seen(region, head)?.then_some(head));
@@ -65,23 +77,34 @@ impl Coordinator {
         if due.is_empty() || !self.may_give_dots() {
             return Ok(());
         }
-        let (Some(owners), Some(others)) = (self.clocks_of_owners(region).await, self.clocks_of_others(region).await)
-        else {
+        let (Some(owners), Some(others)) = (
+            self.clocks_of_owners(region).await,
+            self.clocks_of_others(region).await,
+        ) else {
             return Ok(());
         };
-        if !owners.iter().chain(&others).all(|clock| self.replica.covers(region, clock)) {
+        if !owners
+            .iter()
+            .chain(&others)
+            .all(|clock| self.replica.covers(region, clock))
+        {
             return Ok(());
         }
         for head in due {
             let clears = self.replica.cleared(region, head)?;
-            let is_known =
-                |clock: &Clock| clears.iter().all(|(dot, clear)| clock.contains(*dot) && clock.covers(clear));
+            let is_known = |clock: &Clock| {
+                clears
+                    .iter()
+                    .all(|(dot, clear)| clock.contains(*dot) && clock.covers(clear))
+            };
             let mut more = owners.iter().all(is_known);
             while more {
                 let (this, head, now) = (self.clone(), head.clone(), self.env.now_ms());
                 let taken = blocking(&*self.env, move || {
                     let tell = |delta, _| this.tell(delta);
-                    this.replica.take_off(region, &head, now, AT_ONCE, tell).map(|(more, _)| more)
+                    this.replica
+                        .take_off(region, &head, now, AT_ONCE, tell)
+                        .map(|(more, _)| more)
                 });
                 more = taken.await.unwrap_or(Ok(false))?;
                 self.admission.take_rows(Work::Repair, AT_ONCE, 0).await;
@@ -99,13 +122,29 @@ impl Coordinator {
     /// The same of those who own none of it and may have stood in. Who refuses may have something all the same.
     async fn clocks_of_others(&self, region: Region) -> Option<Vec<Clock>> {
         let (view, owners) = (self.view.load_full(), self.view.load().holders(region));
-        self.clocks_of(region, view.nodes.keys().copied().filter(|node| !owners.contains(node))).await
+        self.clocks_of(
+            region,
+            view.nodes
+                .keys()
+                .copied()
+                .filter(|node| !owners.contains(node)),
+        )
+        .await
     }
 
-    async fn clocks_of(&self, region: Region, nodes: impl Iterator<Item = NodeId>) -> Option<Vec<Clock>> {
+    async fn clocks_of(
+        &self,
+        region: Region,
+        nodes: impl Iterator<Item = NodeId>,
+    ) -> Option<Vec<Clock>> {
         let me = self.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
-            match timeout(self.patience, self.env.call(node, &Request::Snapshot(region))).await {
+            match timeout(
+                self.patience,
+                self.env.call(node, &Request::Snapshot(region)),
+            )
+            .await
+            {
                 Ok(Ok(Response::Snapshot(snapshot))) => Some(snapshot.clock),
                 _ => None,
             }

@@ -60,7 +60,10 @@ struct Remembered {
 impl Errands {
     /// None yet.
     pub(super) fn new() -> Errands {
-        Errands { began: Instant::now(), remembered: Mutex::default() }
+        Errands {
+            began: Instant::now(),
+            remembered: Mutex::default(),
+        }
     }
 
     fn note(&self, Answered { errand, reply }: &Answered) {
@@ -72,9 +75,14 @@ impl Errands {
         }
         remembered.bytes += reply.len();
         while remembered.order.len() > MOST.0 || remembered.bytes > MOST.1 {
-            let Some((oldest, heard)) = remembered.order.pop_front() else { return };
+            let Some((oldest, heard)) = remembered.order.pop_front() else {
+                return;
+            };
             remembered.forgotten = Some(heard);
-            let forgotten = remembered.replies.remove(&oldest).map_or(0, |reply| reply.len());
+            let forgotten = remembered
+                .replies
+                .remove(&oldest)
+                .map_or(0, |reply| reply.len());
             remembered.bytes -= forgotten;
         }
     }
@@ -99,13 +107,21 @@ impl Errands {
 impl Coordinator {
     /// Sends a write to its coordinator, and to the next one if that falls silent.
     pub(super) async fn send_errand(self: Arc<Self>, region: Region, task: Task) -> Finished {
-        let mut errand = task.errand.unwrap_or_else(|| Errand { number: self.env.random(), again: false });
+        let mut errand = task.errand.unwrap_or_else(|| Errand {
+            number: self.env.random(),
+            again: false,
+        });
         let latest = Instant::now() + self.patience * PATIENCES;
         loop {
-            let sent = Task { errand: Some(errand), ..task.clone() };
+            let sent = Task {
+                errand: Some(errand),
+                ..task.clone()
+            };
             match self.clone().send(region, sent).await {
                 Ok(finished) if !errand.again || !finished.was_not_done() => return finished,
-                _ if Instant::now() >= latest => return Finished::unknown("no coordinator answered"),
+                _ if Instant::now() >= latest => {
+                    return Finished::unknown("no coordinator answered");
+                }
                 _ => errand.again = true,
             }
             sleep(PAUSE).await;
@@ -130,8 +146,13 @@ impl Coordinator {
     }
 
     /// The reply to a write that may have been done before; none if it was not. Then, and only then, it is to be done.
-    pub(super) async fn done_before(self: &Arc<Self>, writing: &Writing) -> Result<Option<Reply>, String> {
-        let Some(Errand { number, again }) = writing.task.errand else { return Ok(None) };
+    pub(super) async fn done_before(
+        self: &Arc<Self>,
+        writing: &Writing,
+    ) -> Result<Option<Reply>, String> {
+        let Some(Errand { number, again }) = writing.task.errand else {
+            return Ok(None);
+        };
         let mut silent = match self.errand(number) {
             Response::Reply { reply, .. } => return Ok(Some(reply)),
             Response::Uncounted => 1,
@@ -141,20 +162,33 @@ impl Coordinator {
             return Ok(None);
         }
         let (view, region) = (self.view.load_full(), writing.region);
-        let knows = |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
+        let knows =
+            |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
         let live = view.nodes.keys().copied().filter(knows);
         let asked = live.map(|node| async move {
             let call = self.env.call(node, &Request::Errand(number));
             (node, timeout(self.patience / 4, call).await)
         });
-        silent += view.holders(region).iter().filter(|node| **node != view.me && !knows(node)).count();
+        silent += view
+            .holders(region)
+            .iter()
+            .filter(|node| **node != view.me && !knows(node))
+            .count();
         for (node, says) in join_all(asked).await {
             match says {
                 Ok(Ok(Response::Reply { reply, .. })) => {
                     let rows = self.rows_of(region, &writing.task);
                     let candidates = [node].into_iter().collect();
-                    let asking = Asking { others: 1, candidates, patience: self.patience / 4, repairs: false };
-                    let heard = self.hear_rows(region, &rows, &asking).await.map_err(|fault| fault.to_string())?;
+                    let asking = Asking {
+                        others: 1,
+                        candidates,
+                        patience: self.patience / 4,
+                        repairs: false,
+                    };
+                    let heard = self
+                        .hear_rows(region, &rows, &asking)
+                        .await
+                        .map_err(|fault| fault.to_string())?;
                     return match heard.is_empty() {
                         true => Err("who has heard of it does not answer".into()),
                         false => Ok(Some(reply)),
@@ -179,7 +213,10 @@ pub(super) fn answered(errand: Option<Errand>, reply: &Reply) -> Option<Box<Answ
     let mut raw = BytesMut::new();
     errand.map(|errand| {
         reply.put(&mut raw);
-        Box::new(Answered { errand: errand.number, reply: raw.freeze() })
+        Box::new(Answered {
+            errand: errand.number,
+            reply: raw.freeze(),
+        })
     })
 }
 
@@ -190,12 +227,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_has_forgotten_an_errand_does_not_say_that_it_never_heard_of_it() {
         let (errands, past) = (Errands::new(), Duration::from_secs(5));
-        let note = |errand| errands.note(&Answered { errand, reply: Bytes::from_static(b"x") });
-        assert!(!errands.remember_since(past), "it may have heard of some in an earlier life");
+        let note = |errand| {
+            errands.note(&Answered {
+                errand,
+                reply: Bytes::from_static(b"x"),
+            })
+        };
+        assert!(
+            !errands.remember_since(past),
+            "it may have heard of some in an earlier life"
+        );
         tokio::time::advance(past).await;
         assert!(errands.remember_since(past));
         (0..=MOST.0 as u64).for_each(note);
-        assert_eq!([0, 1, MOST.0 as u64].map(|errand| errands.know(errand)), [false, true, true]);
+        assert_eq!(
+            [0, 1, MOST.0 as u64].map(|errand| errands.know(errand)),
+            [false, true, true]
+        );
         assert!(!errands.remember_since(past));
         tokio::time::advance(past).await;
         assert!(errands.remember_since(past));

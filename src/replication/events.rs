@@ -111,7 +111,8 @@ impl Coordinator {
             noted.events = events::of_reaping(draft);
             Ok(())
         };
-        self.replica.update(region, now, reap, Some(|delta, _| self.tell(delta)))?;
+        self.replica
+            .update(region, now, reap, Some(|delta, _| self.tell(delta)))?;
         self.tell_of(region.db, noted);
         Ok(())
     }
@@ -122,7 +123,10 @@ impl Coordinator {
             metrics::EXPIRED_KEYS.add(noted.expired as u64);
         }
         self.notify(db, noted.events);
-        noted.news.into_iter().for_each(|news| _ = self.publish(news));
+        noted
+            .news
+            .into_iter()
+            .for_each(|news| _ = self.publish(news));
     }
 
     /// Publishes events of a database.
@@ -134,11 +138,19 @@ impl Coordinator {
             }
             if classes.has(Classes::KEYSPACE) {
                 let channel = channel("keyspace", db, &key);
-                self.publish(News { shard: false, channel, message: name.clone() });
+                self.publish(News {
+                    shard: false,
+                    channel,
+                    message: name.clone(),
+                });
             }
             if classes.has(Classes::KEYEVENT) {
                 let channel = channel("keyevent", db, &name);
-                self.publish(News { shard: false, channel, message: key });
+                self.publish(News {
+                    shard: false,
+                    channel,
+                    message: key,
+                });
             }
         }
     }
@@ -154,7 +166,14 @@ impl Coordinator {
     pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
         if self.notified.classes().any() {
             let name = Bytes::from_static(name.as_bytes());
-            self.notify(db, [Event { class, name, key: key.clone() }]);
+            self.notify(
+                db,
+                [Event {
+                    class,
+                    name,
+                    key: key.clone(),
+                }],
+            );
         }
     }
 }

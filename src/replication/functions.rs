@@ -103,9 +103,16 @@ impl Libraries {
 
 fn find(known: &Known, name: &Bytes) -> Option<Found> {
     known.values().find_map(|library| {
-        let function = library.functions.iter().find(|function| function.name.eq_ignore_ascii_case(name))?;
+        let function = library
+            .functions
+            .iter()
+            .find(|function| function.name.eq_ignore_ascii_case(name))?;
         let (program, permissions) = (library.program.clone(), function.permissions);
-        Some(Found { program, function: Some(function.name.clone()), permissions })
+        Some(Found {
+            program,
+            function: Some(function.name.clone()),
+            permissions,
+        })
     })
 }
 
@@ -124,15 +131,22 @@ fn command(words: &[&[u8]]) -> Arguments {
 fn load(code: &Bytes) -> Result<Library, String> {
     let (name, program) = read_library(code)?;
     let functions = lua::load(&program, Arc::new(Patience(Instant::now() + LOADING)))?;
-    Ok(Library { name, program: Arc::new(program), functions })
+    Ok(Library {
+        name,
+        program: Arc::new(program),
+        functions,
+    })
 }
 
 /// Whether a library can stand beside others: no two functions have one name.
 fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
     let others = known.values().filter(|other| other.name != library.name);
-    let taken = others
-        .flat_map(|other| &other.functions)
-        .find(|other| library.functions.iter().any(|function| function.name.eq_ignore_ascii_case(&other.name)));
+    let taken = others.flat_map(|other| &other.functions).find(|other| {
+        library
+            .functions
+            .iter()
+            .any(|function| function.name.eq_ignore_ascii_case(&other.name))
+    });
     match taken {
         Some(taken) => {
             let name = String::from_utf8_lossy(&taken.name);
@@ -143,26 +157,37 @@ fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
 }
 
 fn exists(library: &Library) -> Reply {
-    Reply::error(format!("ERR Library '{}' already exists", String::from_utf8_lossy(&library.name)))
+    Reply::error(format!(
+        "ERR Library '{}' already exists",
+        String::from_utf8_lossy(&library.name)
+    ))
 }
 
 impl Coordinator {
     /// The function of this name, if there is one.
     pub async fn find_function(self: &Arc<Self>, name: &Bytes) -> Result<Found, Reply> {
-        find(&*self.read_libraries().await?, name).ok_or_else(|| Reply::error("ERR Function not found"))
+        find(&*self.read_libraries().await?, name)
+            .ok_or_else(|| Reply::error("ERR Function not found"))
     }
 
     /// The code of all libraries, by name; or why they cannot be read.
     pub async fn library_codes(self: &Arc<Self>) -> Result<Vec<Bytes>, String> {
-        let known = self.read_libraries().await.map_err(|_| "too few nodes answer for the functions")?;
-        Ok(known.values().map(|library| library.program.text.clone()).collect())
+        let known = self
+            .read_libraries()
+            .await
+            .map_err(|_| "too few nodes answer for the functions")?;
+        Ok(known
+            .values()
+            .map(|library| library.program.text.clone())
+            .collect())
     }
 
     /// Reads them anew in the background if they are old.
     pub fn refresh_libraries(self: &Arc<Self>) {
         if self.libraries.is_due() {
             let this = self.clone();
-            self.env.spawn(Box::pin(async move { drop(this.read_libraries().await) }));
+            self.env
+                .spawn(Box::pin(async move { drop(this.read_libraries().await) }));
         }
     }
 
@@ -179,7 +204,10 @@ impl Coordinator {
         let mut known = Known::new();
         for (_, code) in fields {
             let Reply::Bulk(code) = code else { continue };
-            let same = before.values().find(|library| library.program.text == code).cloned();
+            let same = before
+                .values()
+                .find(|library| library.program.text == code)
+                .cloned();
             // What cannot be loaded here has been elsewhere: it is passed over, not forgotten.
             if let Some(library) = same.or_else(|| load(&code).ok().map(Arc::new)) {
                 known.insert(library.name.clone(), library);
@@ -197,28 +225,46 @@ impl Coordinator {
             Err(failed) => return failed,
         };
         let done = match asked {
-            AboutFunctions::Load { code, replace } => self.load_library(&known, &code, replace).await,
-            AboutFunctions::Delete(name) if !known.contains_key(&name) => Err(Reply::error("ERR Library not found")),
-            AboutFunctions::Delete(name) => {
-                self.change_libraries(&[command(&[b"HDEL", KEY, &name])]).await.map(|()| Reply::ok())
+            AboutFunctions::Load { code, replace } => {
+                self.load_library(&known, &code, replace).await
             }
-            AboutFunctions::Flush => self.change_libraries(&[command(&[b"DEL", KEY])]).await.map(|()| Reply::ok()),
-            AboutFunctions::List { pattern, with_code } => Ok(list(&known, pattern.as_ref(), with_code)),
+            AboutFunctions::Delete(name) if !known.contains_key(&name) => {
+                Err(Reply::error("ERR Library not found"))
+            }
+            AboutFunctions::Delete(name) => self
+                .change_libraries(&[command(&[b"HDEL", KEY, &name])])
+                .await
+                .map(|()| Reply::ok()),
+            AboutFunctions::Flush => self
+                .change_libraries(&[command(&[b"DEL", KEY])])
+                .await
+                .map(|()| Reply::ok()),
+            AboutFunctions::List { pattern, with_code } => {
+                Ok(list(&known, pattern.as_ref(), with_code))
+            }
             AboutFunctions::Stats => Ok(self.function_stats(&known)),
             AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
-            AboutFunctions::Restore { payload, policy } => self.restore(Known::clone(&known), &payload, policy).await,
+            AboutFunctions::Restore { payload, policy } => {
+                self.restore(Known::clone(&known), &payload, policy).await
+            }
         };
         done.unwrap_or_else(|refused| refused)
     }
 
-    async fn load_library(self: &Arc<Self>, known: &Known, code: &Bytes, replace: bool) -> Result<Reply, Reply> {
+    async fn load_library(
+        self: &Arc<Self>,
+        known: &Known,
+        code: &Bytes,
+        replace: bool,
+    ) -> Result<Reply, Reply> {
         let (name, _) = read_library(code).map_err(Reply::error)?;
         if let Some(there) = known.get(&name).filter(|_| !replace) {
             return Err(exists(there));
         }
         let library = load(code).map_err(Reply::error)?;
         fits(known, &library)?;
-        self.change_libraries(&[command(&[b"HSET", KEY, &name, code])]).await?;
+        self.change_libraries(&[command(&[b"HSET", KEY, &name, code])])
+            .await?;
         Ok(Reply::Bulk(name))
     }
 
@@ -228,31 +274,55 @@ impl Coordinator {
         let done = Box::pin(self.run(change)).await.reply;
         self.forget_scripts(false).await;
         match done {
-            Reply::Array(replies) => replies.into_iter().find(Reply::is_error).map_or(Ok(()), Err),
+            Reply::Array(replies) => replies
+                .into_iter()
+                .find(Reply::is_error)
+                .map_or(Ok(()), Err),
             failed => Err(failed),
         }
     }
 
     fn function_stats(&self, known: &Known) -> Reply {
-        let running = self.scripts.running.function().map_or(Reply::Nil, |running| {
-            let called = [Bytes::from_static(b"fcall"), running.name.clone()].into_iter().chain(running.given.clone());
-            Reply::map([
-                ("name", Reply::Bulk(running.name.clone())),
-                ("command", Reply::array(called.map(Reply::Bulk))),
-                ("duration_ms", Reply::Int(running.duration().as_millis() as i64)),
-            ])
-        });
+        let running = self
+            .scripts
+            .running
+            .function()
+            .map_or(Reply::Nil, |running| {
+                let called = [Bytes::from_static(b"fcall"), running.name.clone()]
+                    .into_iter()
+                    .chain(running.given.clone());
+                Reply::map([
+                    ("name", Reply::Bulk(running.name.clone())),
+                    ("command", Reply::array(called.map(Reply::Bulk))),
+                    (
+                        "duration_ms",
+                        Reply::Int(running.duration().as_millis() as i64),
+                    ),
+                ])
+            });
         let functions: usize = known.values().map(|library| library.functions.len()).sum();
         let lua = Reply::map([
             ("libraries_count", Reply::Int(known.len() as i64)),
             ("functions_count", Reply::Int(functions as i64)),
         ]);
-        Reply::map([("running_script", running), ("engines", Reply::map([("LUA", lua)]))])
+        Reply::map([
+            ("running_script", running),
+            ("engines", Reply::map([("LUA", lua)])),
+        ])
     }
 
-    async fn restore(self: &Arc<Self>, mut known: Known, payload: &Bytes, policy: Policy) -> Result<Reply, Reply> {
+    async fn restore(
+        self: &Arc<Self>,
+        mut known: Known,
+        payload: &Bytes,
+        policy: Policy,
+    ) -> Result<Reply, Reply> {
         let codes = read_dump(payload).map_err(Reply::error)?;
-        let libraries: Vec<Library> = codes.iter().map(load).collect::<Result<_, _>>().map_err(Reply::error)?;
+        let libraries: Vec<Library> = codes
+            .iter()
+            .map(load)
+            .collect::<Result<_, _>>()
+            .map_err(Reply::error)?;
         let mut changes = Vec::new();
         if policy == Policy::Flush {
             known.clear();
@@ -267,7 +337,12 @@ impl Coordinator {
         }
         for library in libraries {
             fits(&known, &library)?;
-            changes.push(command(&[b"HSET", KEY, &library.name, &library.program.text]));
+            changes.push(command(&[
+                b"HSET",
+                KEY,
+                &library.name,
+                &library.program.text,
+            ]));
             known.insert(library.name.clone(), Arc::new(library));
         }
         self.change_libraries(&changes).await.map(|()| Reply::ok())
@@ -275,13 +350,22 @@ impl Coordinator {
 }
 
 fn list(known: &Known, pattern: Option<&Bytes>, with_code: bool) -> Reply {
-    let fitting = known.values().filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));
+    let fitting = known
+        .values()
+        .filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));
     Reply::array(fitting.map(|library| {
         let functions = library.functions.iter().map(|function| {
-            let flags = function.flags.iter().map(|flag| Reply::status(flag)).collect();
+            let flags = function
+                .flags
+                .iter()
+                .map(|flag| Reply::status(flag))
+                .collect();
             Reply::map([
                 ("name", Reply::Bulk(function.name.clone())),
-                ("description", Reply::bulk_or_nil(function.description.clone())),
+                (
+                    "description",
+                    Reply::bulk_or_nil(function.description.clone()),
+                ),
                 ("flags", Reply::Set(flags)),
             ])
         });
@@ -322,13 +406,18 @@ mod tests {
     #[test]
     fn a_dump_is_read_back_and_one_that_was_changed_is_refused() {
         let code = |name: &str, more: usize| {
-            let text =
-                format!("#!lua name={name}\nredis.register_function('{name}', function() end) --{}", "x".repeat(more));
+            let text = format!(
+                "#!lua name={name}\nredis.register_function('{name}', function() end) --{}",
+                "x".repeat(more)
+            );
             Bytes::from(text)
         };
         let codes = [code("a", 0), code("b", 100), code("c", 20_000)];
-        let known: Known =
-            codes.iter().map(|code| load(code).unwrap()).map(|one| (one.name.clone(), one.into())).collect();
+        let known: Known = codes
+            .iter()
+            .map(|code| load(code).unwrap())
+            .map(|one| (one.name.clone(), one.into()))
+            .collect();
         let dumped = dump(&known);
         assert_eq!(read_dump(&dumped).unwrap(), codes);
         for at in [0, 5, dumped.len() - 1] {

@@ -34,7 +34,10 @@ use crate::resp::Reply;
 impl Coordinator {
     pub(super) async fn gather(self: &Arc<Self>, task: Task) -> Finished {
         if let Some(waits) = task.spec.waits
-            && let Err(error) = (waits.patience)(&Call { spec: task.spec, args: &task.args })
+            && let Err(error) = (waits.patience)(&Call {
+                spec: task.spec,
+                args: &task.args,
+            })
         {
             return error.into_reply().into();
         }
@@ -47,10 +50,12 @@ impl Coordinator {
             "SUNIONSTORE" => self.store_combined(&task, Operation::Union).await,
             "SDIFFSTORE" => self.store_combined(&task, Operation::Diff).await,
             "ZUNIONSTORE" | "ZINTERSTORE" | "ZDIFFSTORE" | "ZRANGESTORE" => {
-                self.store_scored(&task, |call, view| zset::to_store(call, view)).await
+                self.store_scored(&task, |call, view| zset::to_store(call, view))
+                    .await
             }
             "GEOSEARCHSTORE" | "GEORADIUS" | "GEORADIUSBYMEMBER" => {
-                self.store_scored(&task, |call, view| geo::to_store(call, view)).await
+                self.store_scored(&task, |call, view| geo::to_store(call, view))
+                    .await
             }
             "BITOP" => self.bit_operation(&task).await,
             "PFMERGE" => self.merge_counts(&task).await,
@@ -59,7 +64,9 @@ impl Coordinator {
             "XREAD" | "XREADGROUP" => self.read_streams(&task).await,
             _ if let Some(waits) = task.spec.waits => self.first_of(&task, waits).await,
             _ if task.spec.flags.has(Flags::READONLY) => self.read_gathered(&task).await,
-            name => Err(Finished::not_done(format!("{name} needs all its keys in one slot"))),
+            name => Err(Finished::not_done(format!(
+                "{name} needs all its keys in one slot"
+            ))),
         };
         done.unwrap_or_else(|failed| failed)
     }
@@ -69,14 +76,19 @@ impl Coordinator {
         let Some(read) = self.read_image(task, task.db, &source).await? else {
             return Ok(Reply::error(NO_SUCH_KEY).into());
         };
-        let put = self.put_all(task, &source, task.db, &target, &read, only_new).await?;
+        let put = self
+            .put_all(task, &source, task.db, &target, &read, only_new)
+            .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
         self.remove_read(task, &source, &read).await?;
         self.notify_one(task.db, Classes::GENERIC, "rename_from", &source);
         self.notify_one(task.db, Classes::GENERIC, "rename_to", &target);
-        Ok(Finished { reply: if only_new { Reply::Int(1) } else { Reply::ok() }, wrote: put.wrote })
+        Ok(Finished {
+            reply: if only_new { Reply::Int(1) } else { Reply::ok() },
+            wrote: put.wrote,
+        })
     }
 
     /// Copies a key, within a database or to another one.
@@ -89,8 +101,12 @@ impl Coordinator {
         replace: bool,
     ) -> Finished {
         let copied = async {
-            let Some(read) = self.read_image(task, task.db, source).await? else { return Ok(Reply::Int(0).into()) };
-            let put = self.put_all(task, source, db, target, &read, !replace).await?;
+            let Some(read) = self.read_image(task, task.db, source).await? else {
+                return Ok(Reply::Int(0).into());
+            };
+            let put = self
+                .put_all(task, source, db, target, &read, !replace)
+                .await?;
             if put.reply == Reply::Int(1) {
                 self.notify_one(db, Classes::GENERIC, "copy_to", target);
             }
@@ -102,7 +118,9 @@ impl Coordinator {
     /// Moves a key to another database, unless it is there already.
     pub async fn move_key(self: &Arc<Self>, task: &Task, key: &Bytes, db: Db) -> Finished {
         let moved = async {
-            let Some(read) = self.read_image(task, task.db, key).await? else { return Ok(Reply::Int(0).into()) };
+            let Some(read) = self.read_image(task, task.db, key).await? else {
+                return Ok(Reply::Int(0).into());
+            };
             let put = self.put_all(task, key, db, key, &read, true).await?;
             if put.reply == Reply::Int(1) {
                 self.remove_read(task, key, &read).await?;
@@ -122,14 +140,28 @@ impl Coordinator {
             }
         }
         let set = known("MSET")?;
-        let done = self.run_boxed(Task { spec: set, ..task.clone() }).await;
-        Ok(if done.reply.is_error() { done } else { Finished { reply: Reply::Int(1), wrote: done.wrote } })
+        let done = self
+            .run_boxed(Task {
+                spec: set,
+                ..task.clone()
+            })
+            .await;
+        Ok(if done.reply.is_error() {
+            done
+        } else {
+            Finished {
+                reply: Reply::Int(1),
+                wrote: done.wrote,
+            }
+        })
     }
 
     /// SMOVE: there first, then gone here. Not at once.
     async fn move_member(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let (source, target, member) = (arg(task, 1), arg(task, 2), arg(task, 3));
-        let there = self.plain(task, "SISMEMBER", [source.clone(), member.clone()]).await?;
+        let there = self
+            .plain(task, "SISMEMBER", [source.clone(), member.clone()])
+            .await?;
         // The other key must be a set as well, or nothing; unless there is nothing to move from.
         if self.read_image(task, task.db, &source).await?.is_none() {
             return Ok(Reply::Int(0).into());
@@ -140,20 +172,37 @@ impl Coordinator {
         }
         self.plain(task, "SADD", [target, member.clone()]).await?;
         let removed = self.plain(task, "SREM", [source, member]).await;
-        let removed =
-            removed.map_err(|_| Finished::unknown("the member is in its new set and may still be in the old"))?;
-        Ok(Finished { reply: Reply::Int(1), wrote: removed.wrote })
+        let removed = removed.map_err(|_| {
+            Finished::unknown("the member is in its new set and may still be in the old")
+        })?;
+        Ok(Finished {
+            reply: Reply::Int(1),
+            wrote: removed.wrote,
+        })
     }
 
     /// SINTERSTORE and kin: what is read at several places is written at one, in place of what is there.
-    async fn store_combined(self: &Arc<Self>, task: &Task, operation: Operation) -> Result<Finished, Finished> {
+    async fn store_combined(
+        self: &Arc<Self>,
+        task: &Task,
+        operation: Operation,
+    ) -> Result<Finished, Finished> {
         let keys = task.args.get(2..).unwrap_or_default();
         let mut rows = self.gather_rows(task, keys.iter()).await?;
-        let elements = self.over(&mut rows, task, |view| combine(view, keys, operation, u64::MAX));
+        let elements = self.over(&mut rows, task, |view| {
+            combine(view, keys, operation, u64::MAX)
+        });
         let elements = elements.map_err(|error| Finished::reply(error.into_reply()))?;
         let parcels = elements.into_iter().map(|element| {
-            let image = Image { winner: (Bytes::new(), Deadline::Never), siblings: Vec::new() };
-            parcels::encode(&Parcel { tag: Kind::Set.tag(), name: element.name, image })
+            let image = Image {
+                winner: (Bytes::new(), Deadline::Never),
+                siblings: Vec::new(),
+            };
+            parcels::encode(&Parcel {
+                tag: Kind::Set.tag(),
+                name: element.name,
+                image,
+            })
         });
         self.store_rows(task, &arg(task, 1), parcels).await
     }
@@ -166,7 +215,14 @@ impl Coordinator {
         parcels: impl Iterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
         let head = [target.clone(), "1".into(), "-".into(), "0".into()];
-        let done = self.step(task, task.db, ".FILL", head.into_iter().chain(parcels).collect()).await?;
+        let done = self
+            .step(
+                task,
+                task.db,
+                ".FILL",
+                head.into_iter().chain(parcels).collect(),
+            )
+            .await?;
         if done.reply != Reply::Int(0) {
             self.notify_own(task, target);
         }
@@ -180,15 +236,34 @@ impl Coordinator {
         task: &Task,
         combine: fn(&Call, &mut View) -> Result<Vec<Scored>, CommandError>,
     ) -> Result<Finished, Finished> {
-        let (call, keys): (_, Vec<&Bytes>) = (Call { spec: task.spec, args: &task.args }, self.keys_of(task).collect());
+        let (call, keys): (_, Vec<&Bytes>) = (
+            Call {
+                spec: task.spec,
+                args: &task.args,
+            },
+            self.keys_of(task).collect(),
+        );
         let is_last = task.spec.name.starts_with("GEORADIUS");
-        let split = if is_last { keys.split_last() } else { keys.split_first() };
+        let split = if is_last {
+            keys.split_last()
+        } else {
+            keys.split_first()
+        };
         let (target, sources) = split.ok_or_else(|| Finished::not_done("keys were expected"))?;
         let mut rows = self.gather_rows(task, sources.iter().copied()).await?;
-        let members = self.over(&mut rows, task, |view| combine(&call, view)).map_err(refused)?;
+        let members = self
+            .over(&mut rows, task, |view| combine(&call, view))
+            .map_err(refused)?;
         let parcels = members.into_iter().map(|Scored { member, score }| {
-            let image = Image { winner: (to_value(score), Deadline::Never), siblings: Vec::new() };
-            parcels::encode(&Parcel { tag: Kind::Zset.tag(), name: name_of(&member), image })
+            let image = Image {
+                winner: (to_value(score), Deadline::Never),
+                siblings: Vec::new(),
+            };
+            parcels::encode(&Parcel {
+                tag: Kind::Zset.tag(),
+                name: name_of(&member),
+                image,
+            })
         });
         self.store_rows(task, target, parcels).await
     }
@@ -196,15 +271,23 @@ impl Coordinator {
     /// Runs a command that changes nothing over what all its keys hold.
     async fn read_gathered(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let mut rows = self.gather_rows(task, self.keys_of(task)).await?;
-        let Run::Read(command) = task.spec.run else { return Ok(Reply::error(SYNTAX).into()) };
-        let call = Call { spec: task.spec, args: &task.args };
+        let Run::Read(command) = task.spec.run else {
+            return Ok(Reply::error(SYNTAX).into());
+        };
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
         let answer = self.over(&mut rows, task, |view| command(&call, view));
         Ok(answer.unwrap_or_else(|error| error.into_reply()).into())
     }
 
     fn over<T>(&self, rows: &mut Gathered, task: &Task, read: impl FnOnce(&mut View) -> T) -> T {
         let now = self.env.now_ms();
-        let moment = Moment { now, stamp: Stamp::at(now) };
+        let moment = Moment {
+            now,
+            stamp: Stamp::at(now),
+        };
         read(&mut View::new(rows, self.replica.sealer(), task.db, moment))
     }
 
@@ -217,16 +300,22 @@ impl Coordinator {
         let mut rows = Gathered::default();
         for key in keys {
             let head = RowKey::head(task.db, key);
-            let Some(read) = self.read_image(task, task.db, key).await? else { continue };
+            let Some(read) = self.read_image(task, task.db, key).await? else {
+                continue;
+            };
             let mut cell = read.image.as_ref().map(cell_of).unwrap_or_default();
-            let (mut local, mut from) = (settle::recount(&cell, &cell), Some(Bytes::new()).filter(|_| read.more));
+            let (mut local, mut from) = (
+                settle::recount(&cell, &cell),
+                Some(Bytes::new()).filter(|_| read.more),
+            );
             while let Some(first) = from {
                 let (page, next) = self.read_parcels(task, key, first).await?;
                 for Parcel { tag, name, image } in page {
                     let (row, cell) = (RowKey::element(&head, tag, &name), cell_of(&image));
                     settle::count_row(&mut local, &row, &cell, |_, _| 0);
                     let index = settle::index_of(&head, tag, &row, &cell);
-                    rows.0.extend(index.map(|(row, cell)| (row, Arc::new(cell))));
+                    rows.0
+                        .extend(index.map(|(row, cell)| (row, Arc::new(cell))));
                     rows.0.insert(row, Arc::new(cell));
                 }
                 from = next;
@@ -237,17 +326,28 @@ impl Coordinator {
         Ok(rows)
     }
 
-    async fn read_parcels(self: &Arc<Self>, task: &Task, key: &Bytes, from: Bytes) -> Result<Parcels, Finished> {
-        let done = self.step(task, task.db, ".PARCELS", vec![key.clone(), from]).await?;
+    async fn read_parcels(
+        self: &Arc<Self>,
+        task: &Task,
+        key: &Bytes,
+        from: Bytes,
+    ) -> Result<Parcels, Finished> {
+        let done = self
+            .step(task, task.db, ".PARCELS", vec![key.clone(), from])
+            .await?;
         let odd = || Finished::not_done("rows of a collection were expected");
-        let Reply::Array(parts) = done.reply else { return Err(odd()) };
+        let Reply::Array(parts) = done.reply else {
+            return Err(odd());
+        };
         let (mut parts, mut page) = (parts.into_iter(), Vec::new());
         let next = match parts.next() {
             Some(Reply::Bulk(next)) => Some(next),
             _ => None,
         };
         for part in parts {
-            let Reply::Bulk(raw) = part else { return Err(odd()) };
+            let Reply::Bulk(raw) = part else {
+                return Err(odd());
+            };
             page.push(parcels::decode(&raw).map_err(|_| odd())?);
         }
         Ok((page, next))
@@ -263,7 +363,9 @@ impl Coordinator {
         read: &Read,
         only_new: bool,
     ) -> Result<Finished, Finished> {
-        let put = self.put_image(task, db, target, read.image.as_ref(), only_new).await?;
+        let put = self
+            .put_image(task, db, target, read.image.as_ref(), only_new)
+            .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
@@ -272,8 +374,16 @@ impl Coordinator {
         while let Some(first) = from {
             let (page, next) = self.read_parcels(task, source, first).await?;
             let text = if read.image.is_some() { "1" } else { "0" };
-            let head = [target.clone(), "0".into(), std::mem::replace(&mut ends, "-".into()), text.into()];
-            let args = head.into_iter().chain(page.iter().map(parcels::encode)).collect();
+            let head = [
+                target.clone(),
+                "0".into(),
+                std::mem::replace(&mut ends, "-".into()),
+                text.into(),
+            ];
+            let args = head
+                .into_iter()
+                .chain(page.iter().map(parcels::encode))
+                .collect();
             let filled = self.step(task, db, ".FILL", args).await;
             filled.map_err(|_| Finished::unknown("a part of it is there under its new name"))?;
             from = next;
@@ -283,7 +393,10 @@ impl Coordinator {
 
     /// BITOP: reads its sources, then sets or removes its target.
     async fn bit_operation(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let call = Call { spec: task.spec, args: &task.args };
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
         let operation = bitmap::operation(&call).map_err(refused)?;
         let mut texts = Vec::new();
         for key in call.cursor(3).rest() {
@@ -291,14 +404,31 @@ impl Coordinator {
             if read.as_ref().is_some_and(|read| read.more) {
                 return Err(Reply::error(WRONG_TYPE).into());
             }
-            texts.push(read.and_then(|read| read.image).map(|image| image.winner.0).unwrap_or_default());
+            texts.push(
+                read.and_then(|read| read.image)
+                    .map(|image| image.winner.0)
+                    .unwrap_or_default(),
+            );
         }
         let (target, out) = (arg(task, 2), operation.of(&texts));
         let (len, name) = (out.len(), if out.is_empty() { "DEL" } else { "SET" });
         let words = [Bytes::from_static(name.as_bytes()), target].into_iter();
         let args = arguments(words.chain((len > 0).then(|| Bytes::from(out))));
-        let done = self.run_boxed(Task { spec: known(name)?, args, ..task.clone() }).await;
-        Ok(if done.reply.is_error() { done } else { Finished { reply: Reply::Int(len as i64), wrote: done.wrote } })
+        let done = self
+            .run_boxed(Task {
+                spec: known(name)?,
+                args,
+                ..task.clone()
+            })
+            .await;
+        Ok(if done.reply.is_error() {
+            done
+        } else {
+            Finished {
+                reply: Reply::Int(len as i64),
+                wrote: done.wrote,
+            }
+        })
     }
 
     /// PFMERGE: reads all of its keys, the target first, so that the first that is something else is what is refused; then
@@ -306,19 +436,32 @@ impl Coordinator {
     async fn merge_counts(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let keys = task.args.get(1..).unwrap_or_default();
         let mut rows = self.gather_rows(task, keys.iter()).await?;
-        let merged = self.over(&mut rows, task, |view| hyperloglog::merged(keys, view)).map_err(refused)?;
-        let done = self.step(task, task.db, ".PFMERGE", vec![arg(task, 1), merged]).await?;
+        let merged = self
+            .over(&mut rows, task, |view| hyperloglog::merged(keys, view))
+            .map_err(refused)?;
+        let done = self
+            .step(task, task.db, ".PFMERGE", vec![arg(task, 1), merged])
+            .await?;
         self.notify_own(task, &arg(task, 1));
         Ok(done)
     }
 
     /// XREAD and XREADGROUP: each stream at its own coordinator, once it is known that none of them will be refused.
     async fn read_streams(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let call = Call { spec: task.spec, args: &task.args };
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
         let asked = Reading::parse(&call).map_err(refused)?;
         for (key, _) in asked.each() {
             let Some((group, _)) = asked.group else { break };
-            let pending = [key.clone(), group.clone(), "-".into(), "+".into(), "0".into()];
+            let pending = [
+                key.clone(),
+                group.clone(),
+                "-".into(),
+                "+".into(),
+                "0".into(),
+            ];
             self.plain(task, "XPENDING", pending)
                 .await
                 .map_err(|done| Finished::from(asked.refused(key, done.reply)))?;
@@ -326,7 +469,11 @@ impl Coordinator {
         let (mut found, mut wrote, mut ids) = (Vec::new(), None, Vec::new());
         for (key, id) in asked.each() {
             let options = task.args.iter().take(asked.at).chain([key, id]);
-            let done = Box::pin(self.run_apart(Task { args: arguments(options.cloned()), ..task.clone() })).await;
+            let done = Box::pin(self.run_apart(Task {
+                args: arguments(options.cloned()),
+                ..task.clone()
+            }))
+            .await;
             match done.reply {
                 Reply::Named(entries) => found.extend(entries),
                 Reply::NotYet(args) => ids.extend(args.last().cloned()),
@@ -337,16 +484,28 @@ impl Coordinator {
         }
         let before = task.args.iter().take(asked.at + asked.streams).cloned();
         let not_yet = || Reply::NotYet(before.chain(ids).collect());
-        Ok(Finished { reply: if found.is_empty() { not_yet() } else { Reply::Named(found) }, wrote })
+        Ok(Finished {
+            reply: if found.is_empty() {
+                not_yet()
+            } else {
+                Reply::Named(found)
+            },
+            wrote,
+        })
     }
 
-    async fn read_image(self: &Arc<Self>, task: &Task, db: Db, key: &Bytes) -> Result<Option<Read>, Finished> {
+    async fn read_image(
+        self: &Arc<Self>,
+        task: &Task,
+        db: Db,
+        key: &Bytes,
+    ) -> Result<Option<Read>, Finished> {
         let done = self.step(task, db, ".IMAGE", vec![key.clone()]).await?;
         match done.reply {
             Reply::Nil => Ok(None),
-            Reply::Array(parts) => {
-                read_of(parts).map(Some).ok_or_else(|| Finished::not_done("an image without a value"))
-            }
+            Reply::Array(parts) => read_of(parts)
+                .map(Some)
+                .ok_or_else(|| Finished::not_done("an image without a value")),
             _ => Err(Finished::not_done("an image was expected")),
         }
     }
@@ -359,17 +518,37 @@ impl Coordinator {
         image: Option<&Image>,
         only_new: bool,
     ) -> Result<Finished, Finished> {
-        let mut args = vec![key.clone(), Bytes::from_static(if only_new { b"1" } else { b"0" })];
-        for (data, deadline) in image.iter().flat_map(|image| [&image.winner].into_iter().chain(&image.siblings)) {
+        let mut args = vec![
+            key.clone(),
+            Bytes::from_static(if only_new { b"1" } else { b"0" }),
+        ];
+        for (data, deadline) in image
+            .iter()
+            .flat_map(|image| [&image.winner].into_iter().chain(&image.siblings))
+        {
             args.push(data.clone());
             args.push(parcels::text_of(*deadline));
         }
         self.step(task, db, ".PUT", args).await
     }
 
-    async fn remove_read(self: &Arc<Self>, task: &Task, key: &Bytes, read: &Read) -> Result<Finished, Finished> {
-        let removed = self.step(task, task.db, ".REMOVE", vec![key.clone(), read.context.clone()]).await;
-        removed.map_err(|_| Finished::unknown("it is there under its new name and may still be under the old one"))
+    async fn remove_read(
+        self: &Arc<Self>,
+        task: &Task,
+        key: &Bytes,
+        read: &Read,
+    ) -> Result<Finished, Finished> {
+        let removed = self
+            .step(
+                task,
+                task.db,
+                ".REMOVE",
+                vec![key.clone(), read.context.clone()],
+            )
+            .await;
+        removed.map_err(|_| {
+            Finished::unknown("it is there under its new name and may still be under the old one")
+        })
     }
 
     /// One of a client's commands, likewise.
@@ -379,10 +558,21 @@ impl Coordinator {
         name: &'static str,
         args: [Bytes; N],
     ) -> Result<Finished, Finished> {
-        let spec = crate::commands::find(name.as_bytes()).ok_or_else(|| Finished::not_done("a command is missing"))?;
-        let args = arguments([Bytes::from_static(name.as_bytes())].into_iter().chain(args));
-        let done = self.run_boxed(Task::new(spec, args, task.db, task.quorum)).await;
-        if done.reply.is_error() { Err(done) } else { Ok(done) }
+        let spec = crate::commands::find(name.as_bytes())
+            .ok_or_else(|| Finished::not_done("a command is missing"))?;
+        let args = arguments(
+            [Bytes::from_static(name.as_bytes())]
+                .into_iter()
+                .chain(args),
+        );
+        let done = self
+            .run_boxed(Task::new(spec, args, task.db, task.quorum))
+            .await;
+        if done.reply.is_error() {
+            Err(done)
+        } else {
+            Ok(done)
+        }
     }
 
     /// One internal command at its key's coordinator; an error reply ends the whole.
@@ -393,10 +583,19 @@ impl Coordinator {
         name: &'static str,
         args: Vec<Bytes>,
     ) -> Result<Finished, Finished> {
-        let spec = internal(name.as_bytes()).ok_or_else(|| Finished::not_done("an internal command is missing"))?;
-        let args = arguments([Bytes::from_static(name.as_bytes())].into_iter().chain(args));
+        let spec = internal(name.as_bytes())
+            .ok_or_else(|| Finished::not_done("an internal command is missing"))?;
+        let args = arguments(
+            [Bytes::from_static(name.as_bytes())]
+                .into_iter()
+                .chain(args),
+        );
         let done = self.run_boxed(Task::new(spec, args, db, task.quorum)).await;
-        if done.reply.is_error() { Err(done) } else { Ok(done) }
+        if done.reply.is_error() {
+            Err(done)
+        } else {
+            Ok(done)
+        }
     }
 
     pub(super) async fn run_boxed(self: &Arc<Self>, task: Task) -> Finished {
@@ -415,9 +614,18 @@ impl Heads for Gathered {
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let within = self.0.range(from.clone()..to.clone());
-        let rows: Vec<_> = within.map(|(row, cell)| (row.clone(), cell.clone())).take(limit + 1).collect();
+        let rows: Vec<_> = within
+            .map(|(row, cell)| (row.clone(), cell.clone()))
+            .take(limit + 1)
+            .collect();
         let next = rows.get(limit).map(|(row, _)| row.clone());
-        Ok((rows.into_iter().take(limit).filter(|(row, _)| !RowKey::is_head(row)).collect(), next))
+        Ok((
+            rows.into_iter()
+                .take(limit)
+                .filter(|(row, _)| !RowKey::is_head(row))
+                .collect(),
+            next,
+        ))
     }
 
     fn clock(&self) -> Clock {
@@ -429,9 +637,16 @@ impl Heads for Gathered {
 fn cell_of(image: &Image) -> Cell {
     let values = image.siblings.iter().chain([&image.winner]);
     Cell::of(values.zip(1..).map(|((data, deadline), counter)| {
-        let value = Value { deadline: deadline.ms(), ..Value::plain(data.clone()) };
+        let value = Value {
+            deadline: deadline.ms(),
+            ..Value::plain(data.clone())
+        };
         let dot = Dot::new(crate::base::id::ActorId(0), counter);
-        Version { dot, stamp: Stamp::default(), payload: Payload::Value(value) }
+        Version {
+            dot,
+            stamp: Stamp::default(),
+            payload: Payload::Value(value),
+        }
     }))
 }
 
@@ -440,7 +655,8 @@ fn refused(error: CommandError) -> Finished {
 }
 
 fn known(name: &'static str) -> Result<&'static Spec, Finished> {
-    crate::commands::find(name.as_bytes()).ok_or_else(|| Finished::not_done(format!("{name} is missing")))
+    crate::commands::find(name.as_bytes())
+        .ok_or_else(|| Finished::not_done(format!("{name} is missing")))
 }
 
 fn arg(task: &Task, at: usize) -> Bytes {

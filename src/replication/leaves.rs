@@ -29,7 +29,9 @@ impl Coordinator {
     ) -> Result<Brought, SyncError> {
         let (mut rest, mut changed) = (leaves, Brought::default());
         while !rest.is_empty() {
-            let (merged, done) = self.merge_first_leaves((peer, work), region, rest, theirs).await?;
+            let (merged, done) = self
+                .merge_first_leaves((peer, work), region, rest, theirs)
+                .await?;
             changed += merged;
             rest = rest.get(done.max(1)..).unwrap_or_default();
         }
@@ -44,7 +46,10 @@ impl Coordinator {
         leaves: &[u16],
         theirs: &Arc<Snapshot>,
     ) -> Result<(Brought, usize), SyncError> {
-        let (replica, some) = (self.replica.clone(), leaves[..leaves.len().min(LEAVES_AT_ONCE)].to_vec());
+        let (replica, some) = (
+            self.replica.clone(),
+            leaves[..leaves.len().min(LEAVES_AT_ONCE)].to_vec(),
+        );
         let hands = self.admission.hands(work).await;
         let hashed = blocking(&*self.env, move || replica.hashed(region, &some));
         let mine = hashed.await.ok_or(SyncError::Away)??;
@@ -54,26 +59,47 @@ impl Coordinator {
         let mut unsaid: BTreeSet<Bytes> = mine.whole().iter().cloned().collect();
         while let Some(left) = mine.leaves.get(at..).filter(|left| !left.is_empty()) {
             let settling = work == Work::Settling;
-            let request = Request::LeafRows { region, leaves: left.to_vec(), from: from.clone(), settling };
-            let Response::LeafRows(found) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
+            let request = Request::LeafRows {
+                region,
+                leaves: left.to_vec(),
+                from: from.clone(),
+                settling,
+            };
+            let Response::LeafRows(found) = self.ask_peer(peer, &request).await? else {
+                return Err(SyncError::Away);
+            };
             if found.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.weight();
             self.admission.take_rows(work, rows, bytes).await;
-            unsaid.retain(|row| found.rows.binary_search_by(|(sent, _)| sent.cmp(row)).is_err());
+            unsaid.retain(|row| {
+                found
+                    .rows
+                    .binary_search_by(|(sent, _)| sent.cmp(row))
+                    .is_err()
+            });
             let next = found.next.clone();
             let lacking = mine.lacking(&found, &from).collect();
-            let rows = self.merge_difference((region, work), found.rows, lacking, theirs).await?;
-            changed += Brought { rows, bytes: bytes as u64 };
+            let rows = self
+                .merge_difference((region, work), found.rows, lacking, theirs)
+                .await?;
+            changed += Brought {
+                rows,
+                bytes: bytes as u64,
+            };
             match next {
                 // A peer that does not get on would keep this going for ever.
-                Some((place, row)) if place > 0 || row > from => (at, from) = (at + usize::from(place), row),
+                Some((place, row)) if place > 0 || row > from => {
+                    (at, from) = (at + usize::from(place), row)
+                }
                 Some(_) => return Err(SyncError::Away),
                 None => break,
             }
         }
-        changed.rows += self.merge_difference((region, work), LeafRows::new(), unsaid, theirs).await?;
+        changed.rows += self
+            .merge_difference((region, work), LeafRows::new(), unsaid, theirs)
+            .await?;
         Ok((changed, mine.leaves.len()))
     }
 
@@ -85,8 +111,12 @@ impl Coordinator {
         lacking: BTreeSet<Bytes>,
         theirs: &Arc<Snapshot>,
     ) -> Result<u64, SyncError> {
-        let mut rows: BTreeMap<Bytes, Cell> = lacking.into_iter().map(|row| (row, Cell::default())).collect();
+        let mut rows: BTreeMap<Bytes, Cell> = lacking
+            .into_iter()
+            .map(|row| (row, Cell::default()))
+            .collect();
         rows.extend(sent);
-        self.merge((region, work), rows.into_iter().collect(), theirs).await
+        self.merge((region, work), rows.into_iter().collect(), theirs)
+            .await
     }
 }

@@ -31,33 +31,56 @@ impl Load {
     /// Nothing yet, with these limits.
     pub fn new(most_commands: usize, most_bytes: usize) -> Arc<Load> {
         let zero = AtomicUsize::default;
-        Arc::new(Load { commands: zero(), bytes: zero(), most_commands, most_bytes })
+        Arc::new(Load {
+            commands: zero(),
+            bytes: zero(),
+            most_commands,
+            most_bytes,
+        })
     }
 
     /// Lets a command in, unless there are too many. One that is larger than all that may wait is let in alone.
     pub fn enter(self: &Arc<Self>, bytes: usize) -> Option<Entered> {
-        let (commands, waiting) = (self.commands.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
-        if commands >= self.most_commands || (waiting > 0 && waiting.saturating_add(bytes) > self.most_bytes) {
+        let (commands, waiting) = (
+            self.commands.load(Ordering::Relaxed),
+            self.bytes.load(Ordering::Relaxed),
+        );
+        if commands >= self.most_commands
+            || (waiting > 0 && waiting.saturating_add(bytes) > self.most_bytes)
+        {
             return None;
         }
         self.commands.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(Entered { load: self.clone(), bytes, era: None })
+        Some(Entered {
+            load: self.clone(),
+            bytes,
+            era: None,
+        })
     }
 
     /// The same for a client's command, with the answer for one that was not let in.
-    pub(super) fn admit(self: &Arc<Self>, view: &ClusterView, args: &[Bytes]) -> Result<Entered, Finished> {
-        let mut entered = self.enter(args.iter().map(Bytes::len).sum()).ok_or_else(|| {
-            metrics::OVERLOADS.increment();
-            Finished::not_done("this node is overloaded")
-        })?;
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        args: &[Bytes],
+    ) -> Result<Entered, Finished> {
+        let mut entered = self
+            .enter(args.iter().map(Bytes::len).sum())
+            .ok_or_else(|| {
+                metrics::OVERLOADS.increment();
+                Finished::not_done("this node is overloaded")
+            })?;
         entered.era = Some(view.era.clone());
         Ok(entered)
     }
 
     /// How many commands are under way, and their bytes.
     pub fn now(&self) -> (usize, usize) {
-        (self.commands.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+        (
+            self.commands.load(Ordering::Relaxed),
+            self.bytes.load(Ordering::Relaxed),
+        )
     }
 }
 

@@ -36,12 +36,17 @@ impl Coordinator {
     pub fn answer(&self, asker: NodeId, Finished { reply, wrote }: Finished) -> Response {
         let has_long = reply.has_long() && self.view.load().can(asker, NAMED_PARTS);
         match reply {
-            Reply::Long(long) => Response::Long { shape: long.shape(), number: self.keep(long) },
+            Reply::Long(long) => Response::Long {
+                shape: long.shape(),
+                number: self.keep(long),
+            },
             Reply::Named(pairs) if has_long => {
                 let kept = pairs.into_iter().map(|(name, value)| {
                     let long = match value {
                         Reply::Long(long) => long,
-                        Reply::Array(items) => Long::new(Shape::Array, items.len() as u64, items.into_iter()),
+                        Reply::Array(items) => {
+                            Long::new(Shape::Array, items.len() as u64, items.into_iter())
+                        }
                         other => Long::new(Shape::Array, 1, std::iter::once(other)),
                     };
                     (name, long.shape(), self.keep(long))
@@ -65,10 +70,25 @@ impl Coordinator {
             *asked = Instant::now();
             long.clone()
         });
-        let Some(long) = asked else { return Response::Refused("this reply is not kept".into()) };
-        let Some(left) = count(&*self.env, &long).await else { return Response::Refused("stopping".into()) };
-        match read_on(&*self.env, &long, BytesMut::new(), PART_BYTES, |item, _, out| item.put(out)).await {
-            Ok((items, _)) => Response::Part { left, items: items.freeze() },
+        let Some(long) = asked else {
+            return Response::Refused("this reply is not kept".into());
+        };
+        let Some(left) = count(&*self.env, &long).await else {
+            return Response::Refused("stopping".into());
+        };
+        match read_on(
+            &*self.env,
+            &long,
+            BytesMut::new(),
+            PART_BYTES,
+            |item, _, out| item.put(out),
+        )
+        .await
+        {
+            Ok((items, _)) => Response::Part {
+                left,
+                items: items.freeze(),
+            },
             Err(Broken(why)) => Response::Refused(why),
         }
     }
@@ -80,7 +100,10 @@ impl Coordinator {
 
     /// Forgets replies of which nobody asks for more. To be called now and then.
     pub fn forget_idle_replies(&self) {
-        self.kept.0.lock().retain(|_, (_, asked)| asked.elapsed() < ASKED_WITHIN);
+        self.kept
+            .0
+            .lock()
+            .retain(|_, (_, asked)| asked.elapsed() < ASKED_WITHIN);
     }
 
     /// The replies that `node` keeps under these numbers, under their names.
@@ -88,7 +111,10 @@ impl Coordinator {
         let mut pairs = Vec::with_capacity(kept.len());
         for (name, shape, number) in kept {
             match self.long_at(node, shape, number).await {
-                Finished { reply: Reply::Long(long), .. } => pairs.push((name, Reply::Long(long))),
+                Finished {
+                    reply: Reply::Long(long),
+                    ..
+                } => pairs.push((name, Reply::Long(long))),
                 failed => return failed,
             }
         }
@@ -97,13 +123,18 @@ impl Coordinator {
 
     /// The reply that `node` keeps under this number, with its first part.
     pub(super) async fn long_at(&self, node: NodeId, shape: Shape, number: u64) -> Finished {
-        let source = Arc::new(Source { env: self.env.clone(), node, number });
+        let source = Arc::new(Source {
+            env: self.env.clone(),
+            node,
+            number,
+        });
         match source.part().await {
             Ok((left, first)) => {
                 let more = move || {
                     let source = source.clone();
                     let broken = |Broken(why)| vec![Reply::error(why)];
-                    async move { source.part().await.map_or_else(broken, |(_, items)| items) }.boxed()
+                    async move { source.part().await.map_or_else(broken, |(_, items)| items) }
+                        .boxed()
                 };
                 Reply::Long(Long::elsewhere(shape, left, first, more)).into()
             }
@@ -139,7 +170,11 @@ struct Source {
 
 impl Source {
     async fn part(&self) -> Result<(u64, Vec<Reply>), Broken> {
-        let answer = timeout(PART_TAKEN_WITHIN, self.env.call(self.node, &Request::Part(self.number))).await;
+        let answer = timeout(
+            PART_TAKEN_WITHIN,
+            self.env.call(self.node, &Request::Part(self.number)),
+        )
+        .await;
         match answer {
             Ok(Ok(Response::Part { left, items })) => {
                 let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
@@ -193,7 +228,9 @@ pub async fn read_on(
             });
             (read, out)
         });
-        let (read, so_far) = read.await.ok_or_else(|| Broken("this node is stopping".into()))?;
+        let (read, so_far) = read
+            .await
+            .ok_or_else(|| Broken("this node is stopping".into()))?;
         out = so_far;
         match read? {
             Read::Enough => return Ok((out, true)),

@@ -26,21 +26,44 @@ pub struct Dumped {
 
 impl Coordinator {
     /// Reads a key, if it is there.
-    pub async fn dump(self: &Arc<Self>, task: &Task, key: Bytes) -> Result<Option<Dumped>, Finished> {
+    pub async fn dump(
+        self: &Arc<Self>,
+        task: &Task,
+        key: Bytes,
+    ) -> Result<Option<Dumped>, Finished> {
         let done = self.step(task, task.db, ".DUMP", vec![key.clone()]).await?;
         match items(&done.reply) {
-            [Reply::Bulk(payload), Reply::Int(ttl_ms), Reply::Bulk(fingerprint)] => {
-                Ok(Some(Dumped { key, payload: payload.clone(), ttl_ms: *ttl_ms, fingerprint: fingerprint.clone() }))
-            }
+            [
+                Reply::Bulk(payload),
+                Reply::Int(ttl_ms),
+                Reply::Bulk(fingerprint),
+            ] => Ok(Some(Dumped {
+                key,
+                payload: payload.clone(),
+                ttl_ms: *ttl_ms,
+                fingerprint: fingerprint.clone(),
+            })),
             _ if done.reply == Reply::Nil => Ok(None),
             _ => Err(Finished::not_done("a dump was expected")),
         }
     }
 
     /// Deletes a key; none if it is no longer what was dumped.
-    pub async fn delete_dumped(self: &Arc<Self>, task: &Task, dumped: &Dumped) -> Result<Option<Finished>, Finished> {
-        let done = self.step(task, task.db, ".DELIF", vec![dumped.key.clone(), dumped.fingerprint.clone()]).await;
-        let done = done.map_err(|_| Finished::unknown("a key is at the target and may still be here"))?;
+    pub async fn delete_dumped(
+        self: &Arc<Self>,
+        task: &Task,
+        dumped: &Dumped,
+    ) -> Result<Option<Finished>, Finished> {
+        let done = self
+            .step(
+                task,
+                task.db,
+                ".DELIF",
+                vec![dumped.key.clone(), dumped.fingerprint.clone()],
+            )
+            .await;
+        let done =
+            done.map_err(|_| Finished::unknown("a key is at the target and may still be here"))?;
         if done.reply != Reply::Int(1) {
             return Ok(None);
         }
@@ -52,8 +75,12 @@ impl Coordinator {
 /// `.DUMP key`: payload, time to live and fingerprint.
 pub(super) fn dump(call: &Call, view: &mut View) -> Answer {
     let (key, now) = (call.arg(1), view.now());
-    let Some(encoded) = encode_key(view, key, PAYLOAD_VERSION)? else { return Ok(Reply::Nil) };
-    let ttl_ms = encoded.expires_ms.map_or(0, |ms| ms.saturating_sub(now).max(1));
+    let Some(encoded) = encode_key(view, key, PAYLOAD_VERSION)? else {
+        return Ok(Reply::Nil);
+    };
+    let ttl_ms = encoded
+        .expires_ms
+        .map_or(0, |ms| ms.saturating_sub(now).max(1));
     Ok(Reply::array([
         Reply::Bulk(encoded.value.payload()),
         Reply::Int(ttl_ms.try_into().unwrap_or(i64::MAX)),

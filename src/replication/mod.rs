@@ -73,7 +73,9 @@ use self::publish::Audience;
 use self::queues::Queues;
 use self::script::Scripts;
 use crate::base::id::{Db, NodeId, Region};
-use crate::base::limits::{MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_TOLD_BEHIND};
+use crate::base::limits::{
+    MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_TOLD_BEHIND,
+};
 use crate::causality::Dot;
 use crate::cluster::{ClusterView, Uptimes};
 use crate::commands::Spec;
@@ -114,7 +116,15 @@ pub struct Task {
 impl Task {
     /// A command that begins here.
     pub fn new(spec: &'static Spec, args: Arguments, db: Db, quorum: Quorum) -> Task {
-        Task { spec, args, db, quorum, hops: 0, errand: None, until_ms: None }
+        Task {
+            spec,
+            args,
+            db,
+            quorum,
+            hops: 0,
+            errand: None,
+            until_ms: None,
+        }
     }
 }
 
@@ -256,23 +266,40 @@ impl Coordinator {
 
     /// Until when `node` may begin what is waited for here as long as `patience` says, or no longer than `until_ms`; as its clock
     /// shows it. Nothing where that is not known: its program is older, or it has not answered yet.
-    pub(super) fn until(&self, node: NodeId, patience: Duration, until_ms: Option<u64>) -> Option<u64> {
+    pub(super) fn until(
+        &self,
+        node: NodeId,
+        patience: Duration,
+        until_ms: Option<u64>,
+    ) -> Option<u64> {
         let latest = self.env.uptime_ms() + patience.as_millis() as u64;
-        self.uptimes.of(node, until_ms.map_or(latest, |until_ms| until_ms.min(latest)))
+        self.uptimes.of(
+            node,
+            until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
+        )
     }
 
     /// Lets a command of several steps go on to its end, even if the client that asked for it leaves in between.
-    pub fn detached(&self, steps: impl Future<Output = Finished> + Send + 'static) -> BoxFuture<'static, Finished> {
+    pub fn detached(
+        &self,
+        steps: impl Future<Output = Finished> + Send + 'static,
+    ) -> BoxFuture<'static, Finished> {
         let (done, wait) = tokio::sync::oneshot::channel();
         self.env.spawn(Box::pin(async move {
             let _ = done.send(steps.await);
         }));
-        Box::pin(async move { wait.await.unwrap_or_else(|_| Finished::unknown("this node is stopping")) })
+        Box::pin(async move {
+            wait.await
+                .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
+        })
     }
 
     /// The region of a key.
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
-        Region { db, partition: self.replica.partitions().of_key(key) }
+        Region {
+            db,
+            partition: self.replica.partitions().of_key(key),
+        }
     }
 }
 
@@ -294,7 +321,9 @@ impl Finished {
 
     /// An error that says that the outcome is not known: it may have been done, or may yet be.
     pub fn unknown(why: impl std::fmt::Display) -> Finished {
-        Finished::reply(Reply::error(format!("{UNKNOWN} it may or may not have been done: {why}")))
+        Finished::reply(Reply::error(format!(
+            "{UNKNOWN} it may or may not have been done: {why}"
+        )))
     }
 }
 

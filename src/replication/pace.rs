@@ -51,11 +51,19 @@ impl Pace {
             self.times.fade(0.5);
         }
         let seconds = took.as_secs_f64();
-        self.mean_s = if self.times.weight() < 1.0 { seconds } else { self.mean_s + (seconds - self.mean_s) * WEIGHT };
+        self.mean_s = if self.times.weight() < 1.0 {
+            seconds
+        } else {
+            self.mean_s + (seconds - self.mean_s) * WEIGHT
+        };
         self.times.note(took);
         self.since_look += 1;
         let enough = self.times.weight() >= TOO_FEW;
-        if enough && (self.since_look >= LOOK || self.p99.is_none() || self.p99.is_some_and(|p99| took > p99)) {
+        if enough
+            && (self.since_look >= LOOK
+                || self.p99.is_none()
+                || self.p99.is_some_and(|p99| took > p99))
+        {
             self.p99 = self.times.quantile(0.99);
             self.since_look = 0;
         }
@@ -84,7 +92,11 @@ pub struct Paces {
 impl Paces {
     /// Nothing is known; nobody may take longer than `most`.
     pub fn new(most: Duration) -> Paces {
-        Paces { most, peers: Mutex::default(), hedges: Mutex::new(SAVED) }
+        Paces {
+            most,
+            peers: Mutex::default(),
+            hedges: Mutex::new(SAVED),
+        }
     }
 
     /// An answer of `peer` took so long, or did not come in it.
@@ -100,7 +112,10 @@ impl Paces {
     /// How long to wait for `peer` before another is asked the same: about its 99th percentile.
     pub fn hedge_after(&self, peer: NodeId) -> Duration {
         let unknown = self.most / 4;
-        self.p99(peer).unwrap_or(unknown).max(LEAST_HEDGE).min(self.most / 2)
+        self.p99(peer)
+            .unwrap_or(unknown)
+            .max(LEAST_HEDGE)
+            .min(self.most / 2)
     }
 
     /// How long `peer` may take before a stand-in is told in its place: far longer than it takes, as far as that is known.
@@ -147,10 +162,17 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_of_which_nothing_is_known_gets_a_quarter_of_its_time_before_a_hedge_and_a_third_for_its_seat() {
+    fn a_peer_of_which_nothing_is_known_gets_a_quarter_of_its_time_before_a_hedge_and_a_third_for_its_seat()
+     {
         let paces = after([MS; 3]);
-        assert_eq!((paces.hedge_after(PEER), paces.give_up_after(PEER)), (MOST / 4, MOST / LEFT));
-        assert_eq!((Pace::default().mean(), Pace::default().p99()), (None, None));
+        assert_eq!(
+            (paces.hedge_after(PEER), paces.give_up_after(PEER)),
+            (MOST / 4, MOST / LEFT)
+        );
+        assert_eq!(
+            (Pace::default().mean(), Pace::default().p99()),
+            (None, None)
+        );
     }
 
     #[test]
@@ -172,7 +194,11 @@ mod tests {
         assert!(paces.hedge_after(PEER) < 3 * MS);
         (0..50).for_each(|_| paces.note(PEER, 200 * MS));
         assert!(paces.hedge_after(PEER) >= 200 * MS);
-        assert_eq!(paces.give_up_after(PEER), MOST / LEFT, "there is time left for another");
+        assert_eq!(
+            paces.give_up_after(PEER),
+            MOST / LEFT,
+            "there is time left for another"
+        );
         (0..4000).for_each(|_| paces.note(PEER, 2 * MS));
         assert!(paces.hedge_after(PEER) < 3 * MS);
     }

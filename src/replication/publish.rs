@@ -54,12 +54,18 @@ impl Coordinator {
 
     /// Lets this node's subscribers have a message.
     pub fn hear(&self, news: &News) -> usize {
-        self.audience.get().map_or(0, |audience| audience.hear(news))
+        self.audience
+            .get()
+            .map_or(0, |audience| audience.hear(news))
     }
 
     /// What this node answers about its subscribers.
     pub fn listening_here(&self, asked: &Listening) -> Reply {
-        self.audience.get().map_or(Reply::Array(Vec::new()), |audience| audience.listening(asked))
+        self.audience
+            .get()
+            .map_or(Reply::Array(Vec::new()), |audience| {
+                audience.listening(asked)
+            })
     }
 
     /// What all nodes that are live answer together. One that does not answer in time is left out: it is about who could
@@ -68,12 +74,18 @@ impl Coordinator {
         let here = self.listening_here(asked);
         let request = Request::Listening(asked.clone());
         let view = self.view.load_full();
-        let others = view.nodes.keys().filter(|node| **node != view.me && view.is_live(**node));
+        let others = view
+            .nodes
+            .keys()
+            .filter(|node| **node != view.me && view.is_live(**node));
         let calls = others.map(|node| timeout(self.patience, self.env.call(*node, &request)));
-        let answers = join_all(calls).await.into_iter().filter_map(|answer| match answer {
-            Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
-            _ => None,
-        });
+        let answers = join_all(calls)
+            .await
+            .into_iter()
+            .filter_map(|answer| match answer {
+                Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
+                _ => None,
+            });
         asked.combine([here].into_iter().chain(answers).collect())
     }
 }

@@ -86,12 +86,30 @@ impl Queues {
             waiter.wait_on(sender);
             return receiver;
         }
-        let Awaited { db, keys, kind, again, .. } = awaited;
+        let Awaited {
+            db,
+            keys,
+            kind,
+            again,
+            ..
+        } = awaited;
         state.last += 1;
         // It has lost its place, and with it perhaps its turn: it had better look.
-        let turn = if again { tell(sender, ALL) } else { Turn::Awaited(sender) };
+        let turn = if again {
+            tell(sender, ALL)
+        } else {
+            Turn::Awaited(sender)
+        };
         let (place, turn) = (state.last, Mutex::new(turn));
-        let waiter = Arc::new(Waiter { who, place, db, keys, kind, turn, back: Notify::new() });
+        let waiter = Arc::new(Waiter {
+            who,
+            place,
+            db,
+            keys,
+            kind,
+            turn,
+            back: Notify::new(),
+        });
         for key in &waiter.keys {
             let queue = state.queues.entry((db, key.clone(), kind)).or_default();
             queue.waiters.insert(place, waiter.clone());
@@ -104,7 +122,9 @@ impl Queues {
     /// Takes somebody out of all queues.
     pub fn leave(&self, who: Who) {
         let mut state = self.state.lock();
-        let Some(waiter) = state.waiters.remove(&who) else { return };
+        let Some(waiter) = state.waiters.remove(&who) else {
+            return;
+        };
         for key in &waiter.keys {
             let wanted = (waiter.db, key.clone(), waiter.kind);
             if let Some(queue) = state.queues.get_mut(&wanted) {
@@ -140,20 +160,33 @@ impl Queues {
     /// What is waited for of a key.
     pub fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
         let (state, first) = (self.state.lock(), (db, key.clone(), None));
-        let queues = state.queues.range(first..).take_while(|((of, name, _), _)| *of == db && name == key);
+        let queues = state
+            .queues
+            .range(first..)
+            .take_while(|((of, name, _), _)| *of == db && name == key);
         queues.map(|(wanted, _)| wanted.clone()).collect()
     }
 
     /// All that is waited for, with what each key was like when turns were given last.
     pub fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
-        self.state.lock().queues.iter().map(|(wanted, queue)| (wanted.clone(), queue.seen.clone())).collect()
+        self.state
+            .lock()
+            .queues
+            .iter()
+            .map(|(wanted, queue)| (wanted.clone(), queue.seen.clone()))
+            .collect()
     }
 
     /// How many keys are waited for, and how many of them also for their going.
     pub fn key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
-        let keys: BTreeSet<(Db, &Bytes)> = state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
-        let going = state.queues.keys().filter(|(_, _, kind)| kind.is_none()).count();
+        let keys: BTreeSet<(Db, &Bytes)> =
+            state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
+        let going = state
+            .queues
+            .keys()
+            .filter(|(_, _, kind)| kind.is_none())
+            .count();
         (keys.len() as u64, going as u64)
     }
 
@@ -181,13 +214,21 @@ impl Queues {
 
     /// The same, and it goes on being so.
     pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
-        self.state.lock().queues.get(wanted).is_some_and(|queue| queue.stirred)
+        self.state
+            .lock()
+            .queues
+            .get(wanted)
+            .is_some_and(|queue| queue.stirred)
     }
 
     /// The next in a queue behind a place.
     pub(super) fn next(&self, wanted: &Wanted, behind: u64) -> Option<Arc<Waiter>> {
         let state = self.state.lock();
-        let mut waiters = state.queues.get(wanted)?.waiters.range((Bound::Excluded(behind), Bound::Unbounded));
+        let mut waiters = state
+            .queues
+            .get(wanted)?
+            .waiters
+            .range((Bound::Excluded(behind), Bound::Unbounded));
         waiters.next().map(|(_, waiter)| waiter.clone())
     }
 }
@@ -241,8 +282,17 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     fn awaited(keys: &[&'static str], again: bool) -> Awaited {
-        let keys = keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect();
-        Awaited { waiter: 0, db: Db(0), keys, kind: Some(Kind::List), again }
+        let keys = keys
+            .iter()
+            .map(|key| Bytes::from_static(key.as_bytes()))
+            .collect();
+        Awaited {
+            waiter: 0,
+            db: Db(0),
+            keys,
+            kind: Some(Kind::List),
+            again,
+        }
     }
 
     fn wanted(key: &'static str) -> Wanted {
@@ -254,16 +304,27 @@ mod tests {
         let queues = Queues::default();
         let mut first = queues.enter((NODE, 7), awaited(&["a", "b"], false));
         let _second = queues.enter((NODE, 3), awaited(&["b"], false));
-        let _third = queues.enter((NODE, 4), Awaited { kind: None, ..awaited(&["b"], false) });
+        let _third = queues.enter(
+            (NODE, 4),
+            Awaited {
+                kind: None,
+                ..awaited(&["b"], false)
+            },
+        );
         assert_eq!(queues.key_counts(), (2, 1));
         queues.leave((NODE, 4));
         let next = queues.next(&wanted("b"), 0).unwrap();
         assert_eq!(next.who(), (NODE, 7));
         next.call(&"b".into());
         assert_eq!(first.try_recv(), Ok(1), "the turn of its second key");
-        assert_eq!(queues.next(&wanted("b"), next.place()).unwrap().who(), (NODE, 3));
+        assert_eq!(
+            queues.next(&wanted("b"), next.place()).unwrap().who(),
+            (NODE, 3)
+        );
         queues.leave((NODE, 7));
-        assert!(queues.next(&wanted("a"), 0).is_none() && queues.of_key(Db(0), &"a".into()).is_empty());
+        assert!(
+            queues.next(&wanted("a"), 0).is_none() && queues.of_key(Db(0), &"a".into()).is_empty()
+        );
         queues.leave((NODE, 3));
         assert!(!queues.any() && queues.all().is_empty());
     }
@@ -280,13 +341,25 @@ mod tests {
         assert_eq!(turn.try_recv(), Ok(0), "the second turn");
         let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
         assert!(turn.try_recv().is_err(), "and no third");
-        assert_eq!(queues.next(&wanted("a"), 0).unwrap().place(), waiter.place(), "it has kept its place");
+        assert_eq!(
+            queues.next(&wanted("a"), 0).unwrap().place(),
+            waiter.place(),
+            "it has kept its place"
+        );
     }
 
     #[test]
     fn who_has_lost_its_place_looks_at_once() {
         let queues = Queues::default();
-        assert_eq!(queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(), Ok(ALL));
-        assert!(queues.enter((NODE, 1), awaited(&["a"], true)).try_recv().is_err());
+        assert_eq!(
+            queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),
+            Ok(ALL)
+        );
+        assert!(
+            queues
+                .enter((NODE, 1), awaited(&["a"], true))
+                .try_recv()
+                .is_err()
+        );
     }
 }

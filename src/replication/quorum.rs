@@ -37,18 +37,29 @@ pub struct Need {
 
 impl Need {
     /// More than there ever are.
-    pub const MORE: Need = Need { replicas: usize::MAX, asked: usize::MAX, zones: 1, strict: false };
+    pub const MORE: Need = Need {
+        replicas: usize::MAX,
+        asked: usize::MAX,
+        zones: 1,
+        strict: false,
+    };
 
     /// So many of so many owners.
     fn of(asked: u8, owners: usize, strict: bool) -> Need {
         let asked = usize::from(asked).max(1);
-        Need { replicas: asked.min(owners.max(1)), asked, zones: 1, strict }
+        Need {
+            replicas: asked.min(owners.max(1)),
+            asked,
+            zones: 1,
+            strict,
+        }
     }
 
     /// Whether enough replicas have something: of the owners in force, and of the others while they change. `owners` says
     /// how many there are on each side.
     pub fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
-        let enough = |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
+        let enough =
+            |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
         *self != Need::MORE && have(0) > 0 && owners.into_iter().enumerate().all(enough)
     }
 }
@@ -66,8 +77,14 @@ impl Need {
         }
         let sides = [view.ring.owners_of(region), view.also(region)];
         sides.into_iter().enumerate().find_map(|(side, owners)| {
-            let counting = have.iter().filter(|seat| seat.counts(side, self.strict)).map(|seat| seat.node);
-            let (have, all) = (view.zones_of(counting).len(), view.zones_of(owners.iter().copied()).len());
+            let counting = have
+                .iter()
+                .filter(|seat| seat.counts(side, self.strict))
+                .map(|seat| seat.node);
+            let (have, all) = (
+                view.zones_of(counting).len(),
+                view.zones_of(owners.iter().copied()).len(),
+            );
             let due = all.min(self.zones.into());
             (have < due).then(|| format!("{have} of {due} zones"))
         })
@@ -77,8 +94,15 @@ impl Need {
 impl Quorums {
     /// The same for all databases, where stand-ins count.
     pub fn new(databases: u16, read: u8, write: u8) -> Self {
-        let setting = || Setting { read: read.into(), write: write.into(), strict: AtomicBool::new(false) };
-        Quorums { databases: (0..databases).map(|_| setting()).collect(), zones: 1.into() }
+        let setting = || Setting {
+            read: read.into(),
+            write: write.into(),
+            strict: AtomicBool::new(false),
+        };
+        Quorums {
+            databases: (0..databases).map(|_| setting()).collect(),
+            zones: 1.into(),
+        }
     }
 
     /// Sets those of all databases, of which `own` (database, R, W) have theirs. None passes through another value.
@@ -99,34 +123,62 @@ impl Quorums {
     /// In which databases only owners count.
     pub fn set_strict(&self, is_strict: impl Fn(Db) -> bool) {
         for (at, setting) in self.databases.iter().enumerate() {
-            setting.strict.store(is_strict(Db(at as u8)), Ordering::Relaxed);
+            setting
+                .strict
+                .store(is_strict(Db(at as u8)), Ordering::Relaxed);
         }
     }
 
     /// What a command needs for a read: never more replicas than there are owners, never none.
     pub fn read(&self, task: &Task, owners: usize) -> Need {
-        let set = self.of(task.db).map_or(1, |setting| setting.read.load(Ordering::Relaxed));
-        Need::of(task.quorum.read.unwrap_or(set), owners, task.quorum.strict.unwrap_or(self.is_strict(task.db)))
+        let set = self
+            .of(task.db)
+            .map_or(1, |setting| setting.read.load(Ordering::Relaxed));
+        Need::of(
+            task.quorum.read.unwrap_or(set),
+            owners,
+            task.quorum.strict.unwrap_or(self.is_strict(task.db)),
+        )
     }
 
     /// What it needs for a write, likewise.
     pub fn write(&self, task: &Task, owners: usize) -> Need {
         let asked = task.quorum.write.unwrap_or(self.write_of(task.db));
-        let need = Need::of(asked, owners, task.quorum.strict.unwrap_or(self.is_strict(task.db)));
-        Need { zones: task.quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)), ..need }
+        let need = Need::of(
+            asked,
+            owners,
+            task.quorum.strict.unwrap_or(self.is_strict(task.db)),
+        );
+        Need {
+            zones: task
+                .quorum
+                .zones
+                .unwrap_or(self.zones.load(Ordering::Relaxed)),
+            ..need
+        }
     }
 
     /// What a write to all of a database needs.
     pub fn write_all(&self, db: Db, owners: usize) -> Need {
         let zones = self.zones.load(Ordering::Relaxed);
-        Need { zones, ..Need::of(self.write_of(db), owners, self.is_strict(db)) }
+        Need {
+            zones,
+            ..Need::of(self.write_of(db), owners, self.is_strict(db))
+        }
     }
 
     /// The least W that any database is set to but for those `apart`, if there are others.
     pub fn least_write(&self, apart: &[Db]) -> usize {
-        let numbered = || self.databases.iter().enumerate().map(|(at, setting)| (Db(at as u8), setting));
+        let numbered = || {
+            self.databases
+                .iter()
+                .enumerate()
+                .map(|(at, setting)| (Db(at as u8), setting))
+        };
         let least = |settings: &mut dyn Iterator<Item = (Db, &Setting)>| {
-            settings.map(|(_, setting)| usize::from(setting.write.load(Ordering::Relaxed)).max(1)).min()
+            settings
+                .map(|(_, setting)| usize::from(setting.write.load(Ordering::Relaxed)).max(1))
+                .min()
         };
         let others = least(&mut numbered().filter(|(db, _)| !apart.contains(db)));
         others.or_else(|| least(&mut numbered())).unwrap_or(1)
@@ -134,12 +186,14 @@ impl Quorums {
 
     /// W of a database as it is set.
     pub fn write_of(&self, db: Db) -> u8 {
-        self.of(db).map_or(1, |setting| setting.write.load(Ordering::Relaxed))
+        self.of(db)
+            .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
     }
 
     /// Whether only owners count in a database as it is set.
     pub fn is_strict(&self, db: Db) -> bool {
-        self.of(db).is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
+        self.of(db)
+            .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
     }
 
     fn of(&self, db: Db) -> Option<&Setting> {
@@ -155,14 +209,27 @@ mod tests {
     use crate::commands::session::Quorum;
 
     fn task(db: u8, quorum: Quorum) -> Task {
-        let args = super::super::arguments(["set", "k", "v"].map(|arg| Bytes::from_static(arg.as_bytes())));
+        let args = super::super::arguments(
+            ["set", "k", "v"].map(|arg| Bytes::from_static(arg.as_bytes())),
+        );
         Task::new(crate::commands::find(b"set").unwrap(), args, Db(db), quorum)
     }
 
     #[test]
     fn every_quorum_is_met_by_one_of_those_that_are_heard() {
-        for (owners, write, met) in [(3, 2, 2), (3, 1, 3), (3, 3, 1), (2, 2, 1), (1, 1, 1), (5, 3, 3)] {
-            assert_eq!(to_meet_all(owners, write), met, "{owners} owners, W={write}");
+        for (owners, write, met) in [
+            (3, 2, 2),
+            (3, 1, 3),
+            (3, 3, 1),
+            (2, 2, 1),
+            (1, 1, 1),
+            (5, 3, 3),
+        ] {
+            assert_eq!(
+                to_meet_all(owners, write),
+                met,
+                "{owners} owners, W={write}"
+            );
         }
         assert_eq!(
             [to_meet_all(1, 2), to_meet_all(2, 3), to_meet_all(3, 5)],
@@ -173,7 +240,10 @@ mod tests {
     }
 
     fn needs(quorums: &Quorums, task: &Task, owners: usize) -> (usize, usize) {
-        (quorums.read(task, owners).replicas, quorums.write(task, owners).replicas)
+        (
+            quorums.read(task, owners).replicas,
+            quorums.write(task, owners).replicas,
+        )
     }
 
     #[test]
@@ -182,23 +252,42 @@ mod tests {
         quorums.set(2, 2, &[(3, 1, 3)]);
         let unasked = task(3, Quorum::default());
         assert_eq!(needs(&quorums, &unasked, 3), (1, 3));
-        let asked = task(3, Quorum { write: Some(2), ..Quorum::default() });
+        let asked = task(
+            3,
+            Quorum {
+                write: Some(2),
+                ..Quorum::default()
+            },
+        );
         assert_eq!(needs(&quorums, &asked, 3), (1, 2));
         let elsewhere = task(4, Quorum::default());
         assert_eq!(needs(&quorums, &elsewhere, 3), (2, 2));
-        assert_eq!(quorums.write(&unasked, 2).replicas, 2, "no more than there are owners");
+        assert_eq!(
+            quorums.write(&unasked, 2).replicas,
+            2,
+            "no more than there are owners"
+        );
         quorums.set(1, 1, &[]);
-        assert_eq!((needs(&quorums, &unasked, 3), quorums.least_write(&[])), ((1, 1), 1));
+        assert_eq!(
+            (needs(&quorums, &unasked, 3), quorums.least_write(&[])),
+            ((1, 1), 1)
+        );
     }
 
     #[test]
     fn stand_ins_count_unless_the_command_or_else_its_database_says_otherwise() {
         let quorums = Quorums::new(16, 2, 2);
-        let asks = |strict| Quorum { strict, ..Quorum::default() };
+        let asks = |strict| Quorum {
+            strict,
+            ..Quorum::default()
+        };
         assert!(!quorums.write(&task(3, asks(None)), 3).strict);
         assert!(quorums.write(&task(3, asks(Some(true))), 3).strict);
         quorums.set_strict(|db| db == Db(3));
-        assert!(quorums.read(&task(3, asks(None)), 3).strict && !quorums.read(&task(4, asks(None)), 3).strict);
+        assert!(
+            quorums.read(&task(3, asks(None)), 3).strict
+                && !quorums.read(&task(4, asks(None)), 3).strict
+        );
         assert!(!quorums.write(&task(3, asks(Some(false))), 3).strict);
     }
 }

@@ -64,13 +64,24 @@ struct Question<'a> {
 impl Question<'_> {
     fn note_brought(&mut self, peer: NodeId, answers: &[Answered]) {
         for (at, (answer, _)) in answers.iter().enumerate() {
-            self.brought.extend(answer.change.new.iter().map(|version| (peer, at, version.dot)));
+            self.brought.extend(
+                answer
+                    .change
+                    .new
+                    .iter()
+                    .map(|version| (peer, at, version.dot)),
+            );
         }
     }
 
     /// Those who were heard and have to be asked again.
     fn take_unsure(&mut self) -> Nodes {
-        let unsure: Nodes = self.heard.iter().copied().filter(|peer| self.is_unsure(*peer)).collect();
+        let unsure: Nodes = self
+            .heard
+            .iter()
+            .copied()
+            .filter(|peer| self.is_unsure(*peer))
+            .collect();
         self.heard.retain(|peer| !unsure.contains(peer));
         unsure
     }
@@ -78,9 +89,16 @@ impl Question<'_> {
     /// Whether `peer` may have replaced what another one brought since it was asked: it would have said so only of what it was
     /// asked about, and it looks as if it had never seen it.
     fn is_unsure(&self, peer: NodeId) -> bool {
-        let told = self.told.iter().rev().find(|(asked, _)| *asked == peer).map_or(0, |(_, told)| *told);
+        let told = self
+            .told
+            .iter()
+            .rev()
+            .find(|(asked, _)| *asked == peer)
+            .map_or(0, |(_, told)| *told);
         let since = self.brought.get(told..).unwrap_or_default();
-        since.iter().any(|(by, row, dot)| *by != peer && !self.brought.contains(&(peer, *row, *dot)))
+        since
+            .iter()
+            .any(|(by, row, dot)| *by != peer && !self.brought.contains(&(peer, *row, *dot)))
     }
 }
 
@@ -145,7 +163,12 @@ impl Coordinator {
                     if !task.quorum.report {
                         return finished;
                     }
-                    this.reported(finished, region, need.replicas, here.into_iter().chain(heard))
+                    this.reported(
+                        finished,
+                        region,
+                        need.replicas,
+                        here.into_iter().chain(heard),
+                    )
                 }
                 Ok(heard) => {
                     metrics::READ_QUORUM_FAILURES.increment();
@@ -162,8 +185,13 @@ impl Coordinator {
         let seats = view.seats(region);
         // Nobody else is there to be asked: what this node has in its store is all there is, also when that has failed.
         let counts_here = |seat: &Seat| seat.counts(0, need.strict) || view.is_alone();
-        let here = seats.iter().find(|seat| seat.node == view.me && counts_here(seat)).map(|_| view.me);
-        let others = seats.iter().filter(|seat| seat.node != view.me && seat.counts(0, need.strict));
+        let here = seats
+            .iter()
+            .find(|seat| seat.node == view.me && counts_here(seat))
+            .map(|_| view.me);
+        let others = seats
+            .iter()
+            .filter(|seat| seat.node != view.me && seat.counts(0, need.strict));
         let candidates = others.map(|seat| seat.node).collect();
         let asking = Asking {
             others: need.replicas - usize::from(here.is_some()),
@@ -175,18 +203,30 @@ impl Coordinator {
     }
 
     fn read_here(&self, region: Region, task: &Task, command: ReadCommand) -> Finished {
-        let call = Call { spec: task.spec, args: &task.args };
-        let answer = self.replica.view_in_turns(region, self.env.now_ms(), |view| {
-            trace::note(Step::Locked);
-            if transaction::sees(call.spec) { self.see(&call, view) } else { command(&call, view) }
-        });
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let answer = self
+            .replica
+            .view_in_turns(region, self.env.now_ms(), |view| {
+                trace::note(Step::Locked);
+                if transaction::sees(call.spec) {
+                    self.see(&call, view)
+                } else {
+                    command(&call, view)
+                }
+            });
         trace::note(Step::Evaluated);
         answer.unwrap_or_else(|error| error.into_reply()).into()
     }
 
     /// The rows of a command's keys, each once, however often it is named: a delta has no row twice.
     pub(super) fn rows_of(&self, region: Region, task: &Task) -> Vec<Bytes> {
-        let mut rows: Vec<Bytes> = self.keys_of(task).map(|key| RowKey::head(region.db, key)).collect();
+        let mut rows: Vec<Bytes> = self
+            .keys_of(task)
+            .map(|key| RowKey::head(region.db, key))
+            .collect();
         if rows.len() > 1 {
             rows.sort_unstable();
             rows.dedup();
@@ -205,13 +245,19 @@ impl Coordinator {
             return Ok(Nodes::new());
         }
         let mut question = self.question(region, rows, asking);
-        let late = question.pending.iter().map(|(peer, _)| self.paces.hedge_after(*peer)).max().unwrap_or_default();
+        let late = question
+            .pending
+            .iter()
+            .map(|(peer, _)| self.paces.hedge_after(*peer))
+            .max()
+            .unwrap_or_default();
         let now = Instant::now();
         let (deadline, mut late_at) = (now + asking.patience, now + late);
         while question.heard.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
-                    self.take_answers(&mut question, peer, answers, (asking.repairs, deadline)).await?;
+                    self.take_answers(&mut question, peer, answers, (asking.repairs, deadline))
+                        .await?;
                 }
                 // One that does not answer is replaced by the next.
                 Ok(Some((peer, None))) => {
@@ -243,8 +289,14 @@ impl Coordinator {
         question.note_brought(peer, &answers);
         let (region, rows) = (question.region, question.rows);
         let Merged { repair, apart } = self.merge_answers(peer, region, rows, answers)?;
-        question.take_unsure().into_iter().for_each(|peer| self.ask_it(question, peer));
-        match (timeout_at(deadline, self.level(peer, region, &apart)).await, repair) {
+        question
+            .take_unsure()
+            .into_iter()
+            .for_each(|peer| self.ask_it(question, peer));
+        match (
+            timeout_at(deadline, self.level(peer, region, &apart)).await,
+            repair,
+        ) {
             (Ok(Ok(())), Some(repair)) if repairs => question.asked.push(Box::pin(async move {
                 let repaired = matches!(repair.await, Ok(Response::Done));
                 (peer, repaired.then(Vec::new))
@@ -259,10 +311,25 @@ impl Coordinator {
         Ok(())
     }
 
-    fn question<'a>(&'a self, region: Region, rows: &'a [Bytes], asking: &'a Asking) -> Question<'a> {
+    fn question<'a>(
+        &'a self,
+        region: Region,
+        rows: &'a [Bytes],
+        asking: &'a Asking,
+    ) -> Question<'a> {
         let (asked, left) = (FuturesUnordered::new(), asking.candidates.iter());
         let (heard, pending, hedges, brought, told) = Default::default();
-        let mut question = Question { region, rows, asked, heard, pending, left, hedges, brought, told };
+        let mut question = Question {
+            region,
+            rows,
+            asked,
+            heard,
+            pending,
+            left,
+            hedges,
+            brought,
+            told,
+        };
         self.paces.asked();
         for _ in 0..asking.others {
             self.ask_next(&mut question);
@@ -281,7 +348,9 @@ impl Coordinator {
         trace::note(Step::Asks(peer));
         question.pending.push((peer, Instant::now()));
         question.told.push((peer, question.brought.len()));
-        question.asked.push(self.ask(peer, question.region, question.rows));
+        question
+            .asked
+            .push(self.ask(peer, question.region, question.rows));
     }
 
     /// Asks somebody else for each that is slow, within bounds.
@@ -298,15 +367,28 @@ impl Coordinator {
     }
 
     fn answered(&self, question: &mut Question, peer: NodeId) {
-        if let Some(at) = question.pending.iter().position(|(pending, _)| *pending == peer) {
-            self.paces.note(peer, question.pending.remove(at).1.elapsed());
+        if let Some(at) = question
+            .pending
+            .iter()
+            .position(|(pending, _)| *pending == peer)
+        {
+            self.paces
+                .note(peer, question.pending.remove(at).1.elapsed());
         }
     }
 
     /// Whoever has not answered took at least so long; and whoever was asked in its place was worth it.
     fn note_the_slow(&self, question: &Question) {
-        if question.pending.iter().any(|(peer, _)| !question.hedges.contains(peer)) {
-            let won = question.heard.iter().filter(|peer| question.hedges.contains(peer)).count();
+        if question
+            .pending
+            .iter()
+            .any(|(peer, _)| !question.hedges.contains(peer))
+        {
+            let won = question
+                .heard
+                .iter()
+                .filter(|peer| question.hedges.contains(peer))
+                .count();
             metrics::HEDGES_WON.add(won as u64);
         }
         for (peer, asked) in &question.pending {
@@ -321,7 +403,17 @@ impl Coordinator {
             .map(|row| {
                 let cell = self.replica.cell(region, row).unwrap_or_default();
                 let dots = cell.dots().collect();
-                (self.env.call(peer, &Request::Row { region, row: row.clone(), dots }), digest_and_size(&cell).0)
+                (
+                    self.env.call(
+                        peer,
+                        &Request::Row {
+                            region,
+                            row: row.clone(),
+                            dots,
+                        },
+                    ),
+                    digest_and_size(&cell).0,
+                )
             })
             .collect();
         Box::pin(async move {
@@ -360,7 +452,12 @@ impl Coordinator {
             }
         }
         let is_sent = !repair.is_empty() && self.view.load().holders(region).contains(&peer);
-        let request = Request::Apply { delta: repair, term: None, conditional: false, exact: false };
+        let request = Request::Apply {
+            delta: repair,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
         let repair = is_sent.then(|| self.env.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);
@@ -376,5 +473,10 @@ impl Coordinator {
 
 /// Of a head row: the digest of the key's other rows here, and how many they are.
 fn digest_and_size(head: &Cell) -> (u128, u64) {
-    head.local().map_or((0, 0), |local| (local.digest(), local.parts.iter().map(|part| part.rows).sum()))
+    head.local().map_or((0, 0), |local| {
+        (
+            local.digest(),
+            local.parts.iter().map(|part| part.rows).sum(),
+        )
+    })
 }

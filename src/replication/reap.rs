@@ -39,14 +39,24 @@ impl Coordinator {
     pub async fn reap(self: &Arc<Self>, skew: Duration) {
         let view = self.view.load_full();
         // To a node whose clock is behind the key is still there, and what it was given more time with may be on its way.
-        let late = if view.is_alone() { Duration::ZERO } else { skew + self.patience };
+        let late = if view.is_alone() {
+            Duration::ZERO
+        } else {
+            skew + self.patience
+        };
         let now = self.env.now_ms().saturating_sub(late.as_millis() as u64);
         let is_due = |region: &Region| {
             let first = self.replica.tally(*region).next_deadline;
             first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
         };
-        let due = self.replica.regions().filter(is_due).filter(|region| self.is_settled_in(*region));
-        let due: Vec<Region> = due.filter(|region| self.may_know_all(&view, *region)).collect();
+        let due = self
+            .replica
+            .regions()
+            .filter(is_due)
+            .filter(|region| self.is_settled_in(*region));
+        let due: Vec<Region> = due
+            .filter(|region| self.may_know_all(&view, *region))
+            .collect();
         if due.is_empty() {
             return;
         }
@@ -59,7 +69,10 @@ impl Coordinator {
                 }
             }
         });
-        stream::iter(reaped).buffer_unordered(SIDE_BY_SIDE).collect::<()>().await;
+        stream::iter(reaped)
+            .buffer_unordered(SIDE_BY_SIDE)
+            .collect::<()>()
+            .await;
     }
 
     async fn reap_region(
@@ -73,12 +86,16 @@ impl Coordinator {
         let expired = blocking(&*self.env, move || replica.expired(region, now, BATCH)).await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         // What there is, not what there could be: most looks at a region find a key or two. Clients wait to hear of them.
-        self.admission.take_rows(Work::Settling, expired.len(), 0).await;
+        self.admission
+            .take_rows(Work::Settling, expired.len(), 0)
+            .await;
         if !self.hear_of(view, region, &expired, strays).await? {
             return Ok(());
         }
         for Expired { key, fields } in expired {
-            self.reap_key(region, now, |draft| draft.reap(&key, |field| fields.contains(field)))?;
+            self.reap_key(region, now, |draft| {
+                draft.reap(&key, |field| fields.contains(field))
+            })?;
         }
         Ok(())
     }
@@ -99,55 +116,102 @@ impl Coordinator {
         }
         let rows = expired.iter().flat_map(|Expired { key, fields }| {
             let head = RowKey::head(region.db, key);
-            let fields = fields.iter().map(|field| RowKey::element(&head, Kind::Hash.tag(), field));
+            let fields = fields
+                .iter()
+                .map(|field| RowKey::element(&head, Kind::Hash.tag(), field));
             fields.chain([head.clone()]).collect::<Vec<Bytes>>()
         });
         let rows: Vec<Bytes> = rows.collect();
-        let asking = Asking { others: others.len(), candidates: others, patience: self.patience, repairs: false };
+        let asking = Asking {
+            others: others.len(),
+            candidates: others,
+            patience: self.patience,
+            repairs: false,
+        };
         let heard = self.hear_rows(region, &rows, &asking).await?;
         Ok(self.knows_all(view, region, &heard, strays))
     }
 
     /// Whether it is worth while to ask: enough others are live.
     fn may_know_all(&self, view: &ClusterView, region: Region) -> bool {
-        let live: Nodes = view.nodes.keys().copied().filter(|node| view.is_live(*node)).collect();
+        let live: Nodes = view
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| view.is_live(*node))
+            .collect();
         self.knows_all(view, region, &live, &Strays::new())
     }
 
     /// Whether those who were heard, and this node, have between them whatever was acknowledged of a region. Where only owners
     /// count, as many of them as meet every quorum have it. Elsewhere any W nodes may have acknowledged something, stand-ins
     /// among them: so fewer than W may be unheard.
-    fn knows_all(&self, view: &ClusterView, region: Region, heard: &[NodeId], strays: &Strays) -> bool {
+    fn knows_all(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        heard: &[NodeId],
+        strays: &Strays,
+    ) -> bool {
         let write = usize::from(self.quorums.write_of(region.db)).max(1);
-        let is_heard =
-            |node: &NodeId| if *node == view.me { !self.replica.is_amnesiac() } else { heard.contains(node) };
+        let is_heard = |node: &NodeId| {
+            if *node == view.me {
+                !self.replica.is_amnesiac()
+            } else {
+                heard.contains(node)
+            }
+        };
         if self.quorums.is_strict(region.db) {
             let mut sides = [view.ring.owners_of(region), view.also(region)].into_iter();
             let is_met = |owners: &[NodeId]| owners.iter().filter(|node| is_heard(node)).count();
-            return sides.all(|owners| owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write));
+            return sides.all(|owners| {
+                owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write)
+            });
         }
         let holders = view.holders(region);
-        let has_nothing =
-            |node: &NodeId| !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region));
+        let has_nothing = |node: &NodeId| {
+            !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region))
+        };
         // A removed member has acknowledged writes too, and counts as unheard until its partitions have new owners.
-        let removed = view.ring.preference(region.partition).iter().filter(|node| !view.nodes.contains_key(node));
-        let unheard = view.nodes.keys().chain(removed).filter(|node| !is_heard(node) && !has_nothing(node)).count();
+        let removed = view
+            .ring
+            .preference(region.partition)
+            .iter()
+            .filter(|node| !view.nodes.contains_key(node));
+        let unheard = view
+            .nodes
+            .keys()
+            .chain(removed)
+            .filter(|node| !is_heard(node) && !has_nothing(node))
+            .count();
         unheard < write.min(view.ring.owner_count(region).max(1))
     }
 
     /// What others hold of those of these regions that they do not own.
     async fn strays(&self, view: &ClusterView, regions: &[Region]) -> Strays {
-        let loose = || regions.iter().filter(|region| !self.quorums.is_strict(region.db));
-        let asked =
-            view.nodes.keys().copied().filter(|node| *node != view.me && view.is_live(*node)).filter_map(|node| {
+        let loose = || {
+            regions
+                .iter()
+                .filter(|region| !self.quorums.is_strict(region.db))
+        };
+        let asked = view
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| *node != view.me && view.is_live(*node))
+            .filter_map(|node| {
                 let foreign = loose().filter(|region| !view.holders(**region).contains(&node));
                 let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
                 (!foreign.is_empty()).then_some(async move {
                     let request = Request::Roots(foreign.into_iter().collect());
                     match timeout(self.patience, self.env.call(node, &request)).await {
-                        Ok(Ok(Response::Roots { regions, counted: true })) => {
-                            Some((node, regions.into_iter().map(|(region, ..)| region).collect()))
-                        }
+                        Ok(Ok(Response::Roots {
+                            regions,
+                            counted: true,
+                        })) => Some((
+                            node,
+                            regions.into_iter().map(|(region, ..)| region).collect(),
+                        )),
                         _ => None,
                     }
                 })

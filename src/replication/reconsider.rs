@@ -69,13 +69,19 @@ impl Coordinator {
             attempt.telling.depose(term);
         }
         let seats = self.view.load().seats(region);
-        let fate =
-            self.replica.fate(region, attempt.telling.delta(), self.env.now_ms()).map_err(|fault| fault.to_string())?;
+        let fate = self
+            .replica
+            .fate(region, attempt.telling.delta(), self.env.now_ms())
+            .map_err(|fault| fault.to_string())?;
         // What is not there any more stands under nobody's term; and what lies beside another value under none but that under which it
         // was written: the other one may have been acknowledged under a later one.
         let stands = fate == Fate::Stands || fate == Fate::Contested && term == attempt.term;
         let exact = stands && self.is_exact(writing);
-        let under = Under { term: Some(term), stand_ins_look: false, exact };
+        let under = Under {
+            term: Some(term),
+            stand_ins_look: false,
+            exact,
+        };
         let is_built_on = match wrote_runs(writing, attempt) {
             Some(dots) => self.is_built_on(region, &dots, attempt.term).await,
             None => false,
@@ -93,7 +99,12 @@ impl Coordinator {
     /// What a client's context leaves beside it is to stay there.
     pub(super) fn is_exact(&self, writing: &Writing) -> bool {
         let Writing { region, need, .. } = writing;
-        let set = self.view.load().ring.owner_count(*region).min(self.quorums.write_of(region.db).into());
+        let set = self
+            .view
+            .load()
+            .ring
+            .owner_count(*region)
+            .min(self.quorums.write_of(region.db).into());
         need.strict && need.replicas >= set && !names_its_context(writing)
     }
 
@@ -105,12 +116,25 @@ impl Coordinator {
         }
     }
 
-    fn judge(&self, writing: &Writing, attempt: &Attempt, fate: Fate, is_built_on: bool) -> Judgement {
+    fn judge(
+        &self,
+        writing: &Writing,
+        attempt: &Attempt,
+        fate: Fate,
+        is_built_on: bool,
+    ) -> Judgement {
         let delta = attempt.telling.delta();
-        let (conditional, strict) = (attempt.telling.is_conditional(), self.quorums.is_strict(writing.region.db));
-        let went_on = delta.rows.iter().any(|(_, change)| !change.superseded.is_empty());
+        let (conditional, strict) = (
+            attempt.telling.is_conditional(),
+            self.quorums.is_strict(writing.region.db),
+        );
+        let went_on = delta
+            .rows
+            .iter()
+            .any(|(_, change)| !change.superseded.is_empty());
         let gone = self.written.fate(delta);
-        let went_on_for_good = attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
+        let went_on_for_good =
+            attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
         match fate {
             // A client's context says what a PUT replaces, whatever else is there: siblings are its answer, and whoever has
             // seen what it wrote must be able to name it.
@@ -129,11 +153,18 @@ impl Coordinator {
             }
             // Who has counted on from it may have been given the number that it would be given now.
             _ if delta.only_runs() && is_built_on => Judgement::Unknown,
-            _ if delta.only_runs() => self.count_again(delta).map_or(Judgement::Stands, Judgement::Replies),
+            _ if delta.only_runs() => self
+                .count_again(delta)
+                .map_or(Judgement::Stands, Judgement::Replies),
             _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, fate),
             // Who coordinated meanwhile may have replaced what it went on from, and removed that: of which nothing is left, and
             // the reply would tell of what was gone.
-            Fate::Stands if conditional && went_on && writing.need.strict && attempt.telling.deposed().is_some() => {
+            Fate::Stands
+                if conditional
+                    && went_on
+                    && writing.need.strict
+                    && attempt.telling.deposed().is_some() =>
+            {
                 if writing.abandoned {
                     Judgement::Stands
                 } else {
@@ -141,11 +172,17 @@ impl Coordinator {
                 }
             }
             Fate::Stands => Judgement::Stands,
-            Fate::Replaced if writing.need.strict && !writing.abandoned && gone != Gone::Replaced => match gone {
-                Gone::Removed => Judgement::Again,
-                _ => Judgement::Unknown,
-            },
-            Fate::Replaced if writing.abandoned || !conditional || !writing.need.strict => Judgement::Stands,
+            Fate::Replaced
+                if writing.need.strict && !writing.abandoned && gone != Gone::Replaced =>
+            {
+                match gone {
+                    Gone::Removed => Judgement::Again,
+                    _ => Judgement::Unknown,
+                }
+            }
+            Fate::Replaced if writing.abandoned || !conditional || !writing.need.strict => {
+                Judgement::Stands
+            }
             Fate::Replaced => Judgement::Unknown,
             // Taken back, it would take what it had replaced with it, which may have been acknowledged: what is beside it may
             // be of a write whose outcome nobody knows, and whose coordinator had not seen that. So both stay, as siblings.
@@ -154,7 +191,11 @@ impl Coordinator {
             Fate::Contested if conditional && went_on => {
                 let certain = strict && attempt.telling.deposed().is_none();
                 let answers = certain || writing.abandoned || !writing.need.strict;
-                if answers { Judgement::Stands } else { Judgement::Unknown }
+                if answers {
+                    Judgement::Stands
+                } else {
+                    Judgement::Unknown
+                }
             }
             Fate::Contested => Judgement::Again,
         }
@@ -165,11 +206,21 @@ impl Coordinator {
     /// read may have been gone when a later coordinator was there.
     fn judge_transaction(&self, writing: &Writing, attempt: &Attempt, fate: Fate) -> Judgement {
         let delta = attempt.telling.delta();
-        let went_on = attempt.took_sums || delta.rows.iter().any(|(_, change)| !change.superseded.is_empty());
-        let counts = delta.rows.iter().flat_map(|(_, change)| &change.new).any(|version| run_of(version).is_some());
+        let went_on = attempt.took_sums
+            || delta
+                .rows
+                .iter()
+                .any(|(_, change)| !change.superseded.is_empty());
+        let counts = delta
+            .rows
+            .iter()
+            .flat_map(|(_, change)| &change.new)
+            .any(|version| run_of(version).is_some());
         let conditional = attempt.telling.is_conditional();
         match fate {
-            Fate::Stands if !(counts || conditional && attempt.telling.deposed().is_some()) => Judgement::Stands,
+            Fate::Stands if !(counts || conditional && attempt.telling.deposed().is_some()) => {
+                Judgement::Stands
+            }
             Fate::Contested if !(counts || went_on && conditional) => Judgement::Again,
             _ if writing.abandoned || !writing.need.strict => Judgement::Stands,
             _ => Judgement::Unknown,
@@ -186,10 +237,12 @@ impl Coordinator {
         let left = fate == Fate::Contested || self.has_left_something(delta);
         match () {
             () if writing.abandoned => Judgement::Stands,
-            () if writing.need.strict => match left || fate == Fate::Replaced || attempt.telling.deposed().is_some() {
-                true => Judgement::Unknown,
-                false => Judgement::Stands,
-            },
+            () if writing.need.strict => {
+                match left || fate == Fate::Replaced || attempt.telling.deposed().is_some() {
+                    true => Judgement::Unknown,
+                    false => Judgement::Stands,
+                }
+            }
             // Increments elsewhere count as if they had come after it.
             () if left && only_removes && !attempt.took_sums => Judgement::Again,
             () => Judgement::Stands,
@@ -199,31 +252,55 @@ impl Coordinator {
     /// Whether a removal did not know of something that is there.
     fn has_left_something(&self, delta: &Delta) -> bool {
         let now = self.env.now_ms();
-        delta.rows.iter().filter(|(_, change)| removes(change)).any(|(row, change)| {
-            let cell = self.replica.cell(delta.region, row);
-            cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
-        })
+        delta
+            .rows
+            .iter()
+            .filter(|(_, change)| removes(change))
+            .any(|(row, change)| {
+                let cell = self.replica.cell(delta.region, row);
+                cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
+            })
     }
 
     /// What an increment is to answer, now that others have become known: what the counter shows without this node's
     /// increments since. None if the counter is gone: then whoever took it away had seen the increment.
     fn count_again(&self, delta: &Delta) -> Option<Reply> {
-        let [(row, change)] = delta.rows.as_slice() else { return None };
-        let mine = change.new.iter().find(|version| matches!(version.payload, Payload::Run(_)))?;
+        let [(row, change)] = delta.rows.as_slice() else {
+            return None;
+        };
+        let mine = change
+            .new
+            .iter()
+            .find(|version| matches!(version.payload, Payload::Run(_)))?;
         let (name, then) = run_of(mine)?;
         let cell = self.replica.cell(delta.region, row).ok()?;
         let mut runs = cell.versions().iter().filter_map(run_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
-        let shown = self.replica.view(delta.region, self.env.now_ms(), |view| view.text(&key)).ok()??;
+        let shown = self
+            .replica
+            .view(delta.region, self.env.now_ms(), |view| view.text(&key))
+            .ok()??;
         let shown = i128::from(crate::base::num::parse_i64(&shown)?);
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
     }
 
     /// Tells the same again, under another term. What has become known of its rows meanwhile is nothing new to it: it was
     /// decided that both stay, and owners that hold both must not say "conflict" for ever.
-    fn told_again(&self, seats: &Seats, attempt: &Attempt, under: Under, reply: Option<Reply>) -> Attempt {
-        let Attempt { reply: former, last, took_sums, telling, .. } = attempt;
+    fn told_again(
+        &self,
+        seats: &Seats,
+        attempt: &Attempt,
+        under: Under,
+        reply: Option<Reply>,
+    ) -> Attempt {
+        let Attempt {
+            reply: former,
+            last,
+            took_sums,
+            telling,
+            ..
+        } = attempt;
         let term = under.term.unwrap_or(attempt.term);
         let (mut delta, conditional) = (telling.delta().clone(), telling.is_conditional());
         if conditional {
@@ -234,15 +311,26 @@ impl Coordinator {
         // It is committed here since long, or will be with what is committed now.
         telling.commit_here(self, self.seat_here(seats), self.replica.committer().last());
         self.doubt_if_deposed(region, term, &mut telling);
-        Attempt { reply: reply.unwrap_or_else(|| former.clone()), term, last: *last, took_sums: *took_sums, telling }
+        Attempt {
+            reply: reply.unwrap_or_else(|| former.clone()),
+            term,
+            last: *last,
+            took_sums: *took_sums,
+            telling,
+        }
     }
 
     /// Says of all that is in the rows of a delta, and not its own, that it was seen and left.
     fn keep_what_is_known(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
-            let Ok(cell) = self.replica.cell(delta.region, row) else { continue };
+            let Ok(cell) = self.replica.cell(delta.region, row) else {
+                continue;
+            };
             let own = |dot: &Dot| change.new.iter().any(|version| version.dot == *dot);
-            let known: Vec<Dot> = cell.dots().filter(|dot| !own(dot) && !delta.kept.contains(dot)).collect();
+            let known: Vec<Dot> = cell
+                .dots()
+                .filter(|dot| !own(dot) && !delta.kept.contains(dot))
+                .collect();
             delta.kept.extend(known);
         }
     }
@@ -256,17 +344,26 @@ impl Coordinator {
         term: Term,
     ) -> Result<Attempt, String> {
         let former = attempt.telling.delta();
-        let call = Call { spec: writing.task.spec, args: &writing.task.args };
+        let call = Call {
+            spec: writing.task.spec,
+            args: &writing.task.args,
+        };
         // What is to be told of has been told.
-        let change = |draft: &mut Draft| self.change(&call, writing.command, draft, &mut Noted::default());
-        let under = Under { term: Some(term), stand_ins_look: false, exact: self.is_exact(writing) };
+        let change =
+            |draft: &mut Draft| self.change(&call, writing.command, draft, &mut Noted::default());
+        let under = Under {
+            term: Some(term),
+            stand_ins_look: false,
+            exact: self.is_exact(writing),
+        };
         let tell = |delta, conditional| self.tell_as_seated(seats, delta, under, conditional);
         let now = self.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
             // Nobody waits for it: it must not begin to take effect now.
             Err(CommandError::from("ERR given up"))
         } else {
-            self.replica.update_again(former.region, now, former, change, Some(tell))
+            self.replica
+                .update_again(former.region, now, former, change, Some(tell))
         };
         let (reply, commit) = match again {
             Ok(done) => done,
@@ -275,7 +372,10 @@ impl Coordinator {
         };
         let again = self.attempted(writing.region, seats, term, reply, commit).1;
         let again = again.ok_or("nothing was left of it to withdraw")?;
-        Ok(Attempt { took_sums: attempt.took_sums | again.took_sums, ..again })
+        Ok(Attempt {
+            took_sums: attempt.took_sums | again.took_sums,
+            ..again
+        })
     }
 
     fn withdraw(
@@ -285,10 +385,20 @@ impl Coordinator {
         term: Term,
         error: CommandError,
     ) -> Result<(Reply, Option<Commit<Telling>>), String> {
-        let under = Under { term: Some(term), stand_ins_look: false, exact: false };
+        let under = Under {
+            term: Some(term),
+            stand_ins_look: false,
+            exact: false,
+        };
         let tell = |delta, conditional| self.tell_as_seated(seats, delta, under, conditional);
         let nothing = |_: &mut Draft| Ok::<(), Fault>(());
-        let withdrawn = self.replica.update_again(former.region, self.env.now_ms(), former, nothing, Some(tell));
+        let withdrawn = self.replica.update_again(
+            former.region,
+            self.env.now_ms(),
+            former,
+            nothing,
+            Some(tell),
+        );
         let ((), commit) = withdrawn.map_err(|fault| fault.to_string())?;
         Ok((error.into_reply(), commit))
     }
@@ -297,7 +407,14 @@ impl Coordinator {
 /// What a strict increment wrote that a client waits for.
 fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
     let delta = attempt.telling.delta();
-    let new = || delta.rows.iter().flat_map(|(_, change)| &change.new).map(|version| version.dot).collect();
+    let new = || {
+        delta
+            .rows
+            .iter()
+            .flat_map(|(_, change)| &change.new)
+            .map(|version| version.dot)
+            .collect()
+    };
     (writing.need.strict && !writing.abandoned && delta.only_runs()).then(new)
 }
 

@@ -9,7 +9,12 @@ use crate::resp::Reply;
 impl Coordinator {
     /// How a node is called: its name, or its id where that is not known.
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        let name = self.view.load().nodes.get(&node).map(|standing| standing.member.name.clone());
+        let name = self
+            .view
+            .load()
+            .nodes
+            .get(&node)
+            .map(|standing| standing.member.name.clone());
         name.unwrap_or_else(|| node.to_string())
     }
 
@@ -31,13 +36,21 @@ impl Coordinator {
             let member = view.nodes.get(&node).map(|standing| &standing.member);
             zones.extend(member.map(|member| member.zone.clone()));
             let name = self.name_of(node);
-            if view.ring.owners_of(region).contains(&node) { &mut owners } else { &mut stand_ins }.push(name);
+            if view.ring.owners_of(region).contains(&node) {
+                &mut owners
+            } else {
+                &mut stand_ins
+            }
+            .push(name);
         }
         let names = |names: Vec<String>| Reply::array(names.into_iter().map(Reply::bulk));
         let reply = Reply::map([
             ("reply", finished.reply),
             ("needed", Reply::Int(needed as i64)),
-            ("answered", Reply::Int((owners.len() + stand_ins.len()) as i64)),
+            (
+                "answered",
+                Reply::Int((owners.len() + stand_ins.len()) as i64),
+            ),
             ("owners", names(owners)),
             ("stand-ins", names(stand_ins)),
             ("zones", names(zones.into_iter().collect())),

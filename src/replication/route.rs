@@ -29,10 +29,16 @@ impl Coordinator {
     /// Starts a command of which the arity has been checked and which reads or writes keys.
     pub fn start(self: &Arc<Self>, task: Task) -> Started {
         match self.regions_of(&task) {
-            Regions::TooLong => {
-                Started::Done(Finished::reply(Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes"))))
-            }
-            _ if task.spec.strays.is_some_and(|strays| strays(&Call { spec: task.spec, args: &task.args })) => {
+            Regions::TooLong => Started::Done(Finished::reply(Reply::error(format!(
+                "ERR key is longer than {MAX_KEY_BYTES} bytes"
+            )))),
+            _ if task.spec.strays.is_some_and(|strays| {
+                strays(&Call {
+                    spec: task.spec,
+                    args: &task.args,
+                })
+            }) =>
+            {
                 self.start_spread(task, &[])
             }
             Regions::One(region) => self.start_in(region, task),
@@ -119,7 +125,9 @@ impl Coordinator {
                     this.run(task).await
                 }))
             }
-            Run::Write(write) => self.serving(task, |task| self.start_write(&view, region, task, write)),
+            Run::Write(write) => {
+                self.serving(task, |task| self.start_write(&view, region, task, write))
+            }
             _ => Started::Done(Finished::not_done("this command concerns no key")),
         }
     }
@@ -137,7 +145,10 @@ impl Coordinator {
             return Onwards::Here;
         }
         // Whoever sent it here does not see that node, or sees another one first: this node may know better.
-        let ready = view.nodes.get(&coordinator).is_some_and(|node| node.health.ready || node.via.is_some());
+        let ready = view
+            .nodes
+            .get(&coordinator)
+            .is_some_and(|node| node.health.ready || node.via.is_some());
         if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
             return Onwards::Elsewhere;
         }
@@ -158,16 +169,30 @@ impl Coordinator {
     }
 
     /// The same; says so if the coordinator of a write did not answer.
-    pub(super) async fn send(self: Arc<Self>, region: Region, task: Task) -> Result<Finished, Silent> {
+    pub(super) async fn send(
+        self: Arc<Self>,
+        region: Region,
+        task: Task,
+    ) -> Result<Finished, Silent> {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
         if hops > 1 {
             metrics::SECOND_HOPS.increment();
         }
-        let quorum = Quorum { trace: trace::is_kept(), ..task.quorum };
+        let quorum = Quorum {
+            trace: trace::is_kept(),
+            ..task.quorum
+        };
         let request = |until_ms| {
             let (args, errand) = (task.args.to_vec(), task.errand);
-            Request::Execute { hops, db: task.db, quorum, args, errand, until_ms }
+            Request::Execute {
+                hops,
+                db: task.db,
+                quorum,
+                args,
+                errand,
+                until_ms,
+            }
         };
         let writes = task.spec.flags.has(Flags::WRITE);
         // As long as it takes to claim, to hear and to be acknowledged there.
@@ -175,30 +200,46 @@ impl Coordinator {
         let (mut tried, mut refused): (SmallVec<[NodeId; 4]>, _) = (SmallVec::new(), None);
         while let Some(node) = self.next_to_try(region, &task, &tried) {
             if node == self.view.load().me {
-                return Ok(Box::pin(self.run(Task { hops: MAX_HOPS, ..task })).await);
+                return Ok(Box::pin(self.run(Task {
+                    hops: MAX_HOPS,
+                    ..task
+                }))
+                .await);
             }
             if task.quorum.zones.is_some() && !self.view.load().can(node, ZONES) {
                 let why = "the program of the node that coordinates is older, and counts no zones";
                 return Ok(Finished::not_done(why));
             }
-            if task.errand.is_some_and(|errand| errand.again) && !self.view.load().can(node, ERRANDS) {
-                return Ok(Finished::unknown("the program of the node that coordinates now is older, and cannot tell"));
+            if task.errand.is_some_and(|errand| errand.again)
+                && !self.view.load().can(node, ERRANDS)
+            {
+                return Ok(Finished::unknown(
+                    "the program of the node that coordinates now is older, and cannot tell",
+                ));
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));
             let request = request(self.until(node, patience, task.until_ms));
             match timeout(patience, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Reply { reply, wrote })) => {
-                    let reply = if quorum.trace { self.unfold(reply) } else { reply };
+                    let reply = if quorum.trace {
+                        self.unfold(reply)
+                    } else {
+                        reply
+                    };
                     trace::note(Step::Heard(node));
                     return Ok(Finished { reply, wrote });
                 }
-                Ok(Ok(Response::Long { shape, number })) => return Ok(self.long_at(node, shape, number).await),
+                Ok(Ok(Response::Long { shape, number })) => {
+                    return Ok(self.long_at(node, shape, number).await);
+                }
                 Ok(Ok(Response::Named(replies))) => return Ok(self.named_at(node, replies).await),
                 // It has done nothing, and another may.
                 Ok(Ok(Response::Refused(why))) => refused = Some(why),
                 Ok(Err(CallError::NotSent)) => {}
-                Ok(Ok(_)) if writes => return Ok(Finished::unknown("the coordinator answered something else")),
+                Ok(Ok(_)) if writes => {
+                    return Ok(Finished::unknown("the coordinator answered something else"));
+                }
                 Err(_) | Ok(Err(CallError::NoAnswer)) if writes => {
                     metrics::UNKNOWN_OUTCOMES.increment();
                     return Err(Silent);
@@ -206,23 +247,38 @@ impl Coordinator {
                 _ => {}
             }
         }
-        Ok(Finished::not_done(refused.as_deref().unwrap_or("no replica of this key is reachable")))
+        Ok(Finished::not_done(
+            refused
+                .as_deref()
+                .unwrap_or("no replica of this key is reachable"),
+        ))
     }
 
     /// The coordinator of a region, or the next live one of its preference list after those that were tried.
     fn next_to_try(&self, region: Region, task: &Task, tried: &[NodeId]) -> Option<NodeId> {
         let view = self.view.load();
         let untried = |node: &NodeId| !tried.contains(node);
-        let first = view.coordinator(region.partition).map(|node| view.way_to(node)).filter(untried);
+        let first = view
+            .coordinator(region.partition)
+            .map(|node| view.way_to(node))
+            .filter(untried);
         first.or_else(|| {
             let (owners, strict) = (view.ring.owners_of(region), self.is_strict(task));
-            let list = if strict { owners } else { view.ring.preference(region.partition) };
-            list.iter().copied().find(|node| view.is_live(*node) && untried(node))
+            let list = if strict {
+                owners
+            } else {
+                view.ring.preference(region.partition)
+            };
+            list.iter()
+                .copied()
+                .find(|node| view.is_live(*node) && untried(node))
         })
     }
 
     fn is_strict(&self, task: &Task) -> bool {
-        task.quorum.strict.unwrap_or_else(|| self.quorums.is_strict(task.db))
+        task.quorum
+            .strict
+            .unwrap_or_else(|| self.quorums.is_strict(task.db))
     }
 
     fn regions_of(&self, task: &Task) -> Regions {
@@ -241,14 +297,20 @@ impl Coordinator {
             regions.push(self.region_of(task.db, key));
         }
         match regions.split_first() {
-            Some((first, others)) if others.iter().all(|region| region == first) => Regions::One(*first),
+            Some((first, others)) if others.iter().all(|region| region == first) => {
+                Regions::One(*first)
+            }
             _ => Regions::Many(regions),
         }
     }
 
     /// Keys of a command, in order.
     pub(super) fn keys_of<'t>(&self, task: &'t Task) -> impl Iterator<Item = &'t Bytes> + use<'t> {
-        task.spec.keys.positions(&task.args).into_iter().filter_map(|at| task.args.get(at))
+        task.spec
+            .keys
+            .positions(&task.args)
+            .into_iter()
+            .filter_map(|at| task.args.get(at))
     }
 }
 

@@ -24,7 +24,10 @@ const SOON: Duration = Duration::from_millis(5);
 /// How often one that waits looks whether a slow script has ended.
 const LOOK: Duration = Duration::from_millis(5);
 
-const KILLED: [&str; 2] = ["Script killed by user with SCRIPT KILL...", "Script killed by user with FUNCTION KILL..."];
+const KILLED: [&str; 2] = [
+    "Script killed by user with SCRIPT KILL...",
+    "Script killed by user with FUNCTION KILL...",
+];
 const TOO_LONG: &str = "Script ended: it ran for longer than script-timeout-ms.";
 const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
                           wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
@@ -70,7 +73,9 @@ pub struct Run(pub Arc<Running>);
 impl Drop for Run {
     fn drop(&mut self) {
         let all = &self.0.all;
-        all.running.lock().retain(|other| !Arc::ptr_eq(other, &self.0));
+        all.running
+            .lock()
+            .retain(|other| !Arc::ptr_eq(other, &self.0));
         if self.0.slow.load(Ordering::Relaxed) {
             all.slow.fetch_sub(1, Ordering::Relaxed);
         }
@@ -106,8 +111,14 @@ impl Running {
 
     /// What others are told while it runs.
     fn busy(&self) -> String {
-        let kind = if self.is_function { "FUNCTION" } else { "SCRIPT" };
-        format!("BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
+        let kind = if self.is_function {
+            "FUNCTION"
+        } else {
+            "SCRIPT"
+        };
+        format!(
+            "BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE."
+        )
     }
 }
 
@@ -149,7 +160,11 @@ impl Runnings {
             began: Instant::now(),
             name,
             // Only a function's caller is shown.
-            given: if is_function { given.to_vec() } else { Vec::new() },
+            given: if is_function {
+                given.to_vec()
+            } else {
+                Vec::new()
+            },
             is_function,
             region,
             wrote: AtomicBool::new(false),
@@ -179,13 +194,20 @@ impl Runnings {
             return None;
         }
         let running = self.0.running.lock();
-        running.iter().find(|one| one.region.is_some_and(&is_wanted) && one.slow.load(Ordering::Relaxed)).cloned()
+        running
+            .iter()
+            .find(|one| one.region.is_some_and(&is_wanted) && one.slow.load(Ordering::Relaxed))
+            .cloned()
     }
 
     /// What those are told who were too early for [`Runnings::wait_for`], and wait for the region itself.
     pub fn busy(&self) -> Busy {
         let all = Runnings(self.0.clone());
-        Box::new(move |region| all.holding(region).filter(|one| one.is_busy()).map(|one| one.busy()))
+        Box::new(move |region| {
+            all.holding(region)
+                .filter(|one| one.is_busy())
+                .map(|one| one.busy())
+        })
     }
 
     /// Waits until no slow script holds a region; what the client is told if that takes too long.
@@ -201,13 +223,29 @@ impl Runnings {
 
     /// The function that has run longest.
     pub fn function(&self) -> Option<Arc<Running>> {
-        self.0.running.lock().iter().find(|one| one.is_function).cloned()
+        self.0
+            .running
+            .lock()
+            .iter()
+            .find(|one| one.is_function)
+            .cloned()
     }
 
     /// Ends the script, or function, that keeps others waiting.
     pub fn kill(&self, function: bool) -> Reply {
-        let busy: Vec<Arc<Running>> = self.0.running.lock().iter().filter(|one| one.is_busy()).cloned().collect();
-        let Some(one) = busy.iter().find(|one| one.is_function == function).or(busy.first()) else {
+        let busy: Vec<Arc<Running>> = self
+            .0
+            .running
+            .lock()
+            .iter()
+            .filter(|one| one.is_busy())
+            .cloned()
+            .collect();
+        let Some(one) = busy
+            .iter()
+            .find(|one| one.is_function == function)
+            .or(busy.first())
+        else {
             return Reply::error(NOT_BUSY);
         };
         if one.wrote.load(Ordering::Relaxed) {

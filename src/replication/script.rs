@@ -39,10 +39,14 @@ use crate::resp::Reply;
 const COUNT_AT: usize = 6;
 
 /// Commands that only nodes send: no client can name them.
-pub(super) static INTERNAL: [Spec; 1] =
-    [Spec::new(".EVAL", "sha rights code text place numkeys [key ...] [arg ...]", Group::Scripting, Run::Write(eval))
-        .arity(-7)
-        .keys(Keys::Found(keys))];
+pub(super) static INTERNAL: [Spec; 1] = [Spec::new(
+    ".EVAL",
+    "sha rights code text place numkeys [key ...] [arg ...]",
+    Group::Scripting,
+    Run::Write(eval),
+)
+.arity(-7)
+.keys(Keys::Found(keys))];
 
 /// Whether a command is a script.
 pub(super) fn is(spec: &Spec) -> bool {
@@ -52,7 +56,9 @@ pub(super) fn is(spec: &Spec) -> bool {
 /// The declaration of scripts, if that is what arguments call.
 pub(super) fn named(args: &[Bytes]) -> Option<&'static Spec> {
     let [spec] = &INTERNAL;
-    args.first().filter(|name| *name == spec.name && spec.allows(args.len())).map(|_| spec)
+    args.first()
+        .filter(|name| *name == spec.name && spec.allows(args.len()))
+        .map(|_| spec)
 }
 
 /// Scripts are named by so many.
@@ -62,7 +68,11 @@ const SHA_DIGITS: usize = 40;
 const KNOWN: u64 = 64 * 1024 * 1024;
 
 /// That of the cluster's own database.
-pub(super) const OWN_QUORUM: Quorum = Quorum { read: Some(2), write: Some(2), ..Quorum::PLAIN };
+pub(super) const OWN_QUORUM: Quorum = Quorum {
+    read: Some(2),
+    write: Some(2),
+    ..Quorum::PLAIN
+};
 
 /// The scripts that a node has met lately, and those that it runs.
 pub struct Scripts {
@@ -84,7 +94,11 @@ pub struct Found {
 
 impl From<Arc<Program>> for Found {
     fn from(program: Arc<Program>) -> Self {
-        Found { permissions: program.permissions, program, function: None }
+        Found {
+            permissions: program.permissions,
+            program,
+            function: None,
+        }
     }
 }
 
@@ -99,7 +113,10 @@ impl Weighter<Bytes, Arc<Program>> for BySize {
 
 impl Default for Scripts {
     fn default() -> Self {
-        Scripts { known: Mutex::new(Cache::with_weighter(10_000, KNOWN, BySize)), running: Runnings::default() }
+        Scripts {
+            known: Mutex::new(Cache::with_weighter(10_000, KNOWN, BySize)),
+            running: Runnings::default(),
+        }
     }
 }
 
@@ -110,7 +127,9 @@ impl Scripts {
 
     fn keep(&self, program: Program) -> Arc<Program> {
         let program = Arc::new(program);
-        self.known.lock().insert(program.sha.clone(), program.clone());
+        self.known
+            .lock()
+            .insert(program.sha.clone(), program.clone());
         program
     }
 
@@ -145,16 +164,33 @@ pub fn task(
     place: &Bytes,
     (keys, args): (&[Bytes], &[Bytes]),
 ) -> Task {
-    let Found { program, function, .. } = found;
+    let Found {
+        program, function, ..
+    } = found;
     let number = |count: usize| Bytes::from(count.to_string());
     let mut rights = vec![if read_only { b'r' } else { b'w' }];
     rights.extend(function.iter().flatten());
     let (name, rights) = (Bytes::from_static(b".EVAL"), rights.into());
     let code = number(program.code);
     let code = caller.map_or(code.clone(), |caller| [code, caller].join(&b' ').into());
-    let head = [name, program.sha.clone(), rights, code, program.text.clone(), place.clone()];
-    let rest = [number(keys.len())].into_iter().chain(keys.iter().cloned()).chain(args.iter().cloned());
-    Task::new(&INTERNAL[0], arguments(head.into_iter().chain(rest)), db, quorum)
+    let head = [
+        name,
+        program.sha.clone(),
+        rights,
+        code,
+        program.text.clone(),
+        place.clone(),
+    ];
+    let rest = [number(keys.len())]
+        .into_iter()
+        .chain(keys.iter().cloned())
+        .chain(args.iter().cloned());
+    Task::new(
+        &INTERNAL[0],
+        arguments(head.into_iter().chain(rest)),
+        db,
+        quorum,
+    )
 }
 
 /// Where the script's code begins, and its [`Session::caller`] if that lacks some right. Both are one argument so that a
@@ -165,20 +201,32 @@ fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
 }
 
 fn key_count(args: &[Bytes]) -> Option<usize> {
-    let count = args.get(COUNT_AT).and_then(|count| usize::try_from(parse_i64(count)?).ok())?;
+    let count = args
+        .get(COUNT_AT)
+        .and_then(|count| usize::try_from(parse_i64(count)?).ok())?;
     (count < args.len() - COUNT_AT).then_some(count)
 }
 
 fn keys(args: &[Bytes]) -> Vec<usize> {
-    let Some(count) = key_count(args) else { return Vec::new() };
-    [COUNT_AT - 1].into_iter().chain(COUNT_AT + 1..COUNT_AT + 1 + count).collect()
+    let Some(count) = key_count(args) else {
+        return Vec::new();
+    };
+    [COUNT_AT - 1]
+        .into_iter()
+        .chain(COUNT_AT + 1..COUNT_AT + 1 + count)
+        .collect()
 }
 
 fn eval(call: &Call, draft: &mut Draft) -> Answer {
     perform(
         call,
         draft,
-        Around { caller: None, overseer: Arc::new(Unwatched), note: &mut |_, _| {}, publish: &mut |_| 0 },
+        Around {
+            caller: None,
+            overseer: Arc::new(Unwatched),
+            note: &mut |_, _| {},
+            publish: &mut |_| 0,
+        },
     )
 }
 
@@ -189,13 +237,29 @@ pub(super) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer 
     if caller.is_some() && around.caller.is_none() {
         return Err("NOPERM the user of this script is not known here".into());
     }
-    let code = parse_i64(code).and_then(|code| usize::try_from(code).ok()).ok_or(SYNTAX)?;
+    let code = parse_i64(code)
+        .and_then(|code| usize::try_from(code).ok())
+        .ok_or(SYNTAX)?;
     let (rights, function) = call.arg(2).split_first().ok_or(SYNTAX)?;
-    let program =
-        Program { sha: call.arg(1).clone(), text: call.arg(4).clone(), code, permissions: Permissions::default() };
+    let program = Program {
+        sha: call.arg(1).clone(),
+        text: call.arg(4).clone(),
+        code,
+        permissions: Permissions::default(),
+    };
     let function = (!function.is_empty()).then(|| Bytes::copy_from_slice(function));
-    let (keys, args) = call.args.get(COUNT_AT + 1..).unwrap_or_default().split_at(count);
-    let what = What { program: &program, function: function.as_ref(), keys, args, read_only: *rights == b'r' };
+    let (keys, args) = call
+        .args
+        .get(COUNT_AT + 1..)
+        .unwrap_or_default()
+        .split_at(count);
+    let what = What {
+        program: &program,
+        function: function.as_ref(),
+        keys,
+        args,
+        read_only: *rights == b'r',
+    };
     held::run(&what, draft, around)
 }
 
@@ -209,19 +273,35 @@ impl Coordinator {
         news: &mut Vec<News>,
     ) -> Answer {
         let mut publish = |message: News| {
-            let asked = Listening::Numbers { shard: message.shard, channels: vec![message.channel.clone()] };
+            let asked = Listening::Numbers {
+                shard: message.shard,
+                channels: vec![message.channel.clone()],
+            };
             let count = match self.listening_here(&asked) {
-                Reply::Array(parts) => {
-                    parts.last().and_then(|last| if let Reply::Int(n) = last { Some(*n) } else { None })
-                }
+                Reply::Array(parts) => parts.last().and_then(|last| {
+                    if let Reply::Int(n) = last {
+                        Some(*n)
+                    } else {
+                        None
+                    }
+                }),
                 _ => None,
             };
             news.push(message);
-            count.and_then(|count| usize::try_from(count).ok()).unwrap_or_default()
+            count
+                .and_then(|count| usize::try_from(count).ok())
+                .unwrap_or_default()
         };
         let is_function = call.arg(2).len() > 1;
-        let region = Region { db: draft.db(), partition: self.replica.partitions().of_key(call.arg(COUNT_AT - 1)) };
-        let shown = if is_function { call.arg(2).slice(1..) } else { call.arg(1).clone() };
+        let region = Region {
+            db: draft.db(),
+            partition: self.replica.partitions().of_key(call.arg(COUNT_AT - 1)),
+        };
+        let shown = if is_function {
+            call.arg(2).slice(1..)
+        } else {
+            call.arg(1).clone()
+        };
         let run = self.scripts.running.begin(
             &self.env,
             shown,
@@ -238,13 +318,28 @@ impl Coordinator {
             }
             note(call, draft);
         };
-        let around = Around { caller: None, overseer: run.0.clone(), note: &mut note, publish: &mut publish };
+        let around = Around {
+            caller: None,
+            overseer: run.0.clone(),
+            note: &mut note,
+            publish: &mut publish,
+        };
         if let Some(caller) = code_and_caller(call).1
             && let Some(access) = self.access()
             && let Some((session, command)) = Session::of_caller(caller, access.all_users())
         {
             let deny = |denial: &Denial| access.deny(&session, &command, denial, Context::Script);
-            return perform(call, draft, Around { caller: Some(Caller { session: &session, deny: &deny }), ..around });
+            return perform(
+                call,
+                draft,
+                Around {
+                    caller: Some(Caller {
+                        session: &session,
+                        deny: &deny,
+                    }),
+                    ..around
+                },
+            );
         }
         perform(call, draft, around)
     }
@@ -259,7 +354,9 @@ impl Coordinator {
             Script::Text(text) => {
                 let program = Program::new(text.clone()).map_err(|why| Some(Reply::error(why)))?;
                 let known = self.scripts.get(&program.sha);
-                Ok(known.unwrap_or_else(|| self.scripts.keep(program.owned())).into())
+                Ok(known
+                    .unwrap_or_else(|| self.scripts.keep(program.owned()))
+                    .into())
             }
             Script::Function(name) => {
                 let found = self.libraries.find(name).ok_or(None)?;
@@ -280,9 +377,9 @@ impl Coordinator {
             Script::Sha(sha) | Script::Text(sha) => sha,
         };
         match self.text_of(sha).await {
-            Reply::Bulk(text) => {
-                Program::new(text).map(|program| self.scripts.keep(program).into()).map_err(Reply::error)
-            }
+            Reply::Bulk(text) => Program::new(text)
+                .map(|program| self.scripts.keep(program).into())
+                .map_err(Reply::error),
             Reply::Nil => Err(Reply::error(NO_SCRIPT)),
             failed => Err(failed),
         }
@@ -294,7 +391,10 @@ impl Coordinator {
             Reply::Bulk(text) => Reply::Bulk(text),
             nothing => {
                 let answers = self.notice(Notice::Find(sha.clone())).await;
-                answers.into_iter().find(|answer| matches!(answer, Reply::Bulk(_))).unwrap_or(nothing)
+                answers
+                    .into_iter()
+                    .find(|answer| matches!(answer, Reply::Bulk(_)))
+                    .unwrap_or(nothing)
             }
         }
     }
@@ -306,7 +406,9 @@ impl Coordinator {
             Ok(spec) => spec,
             Err(error) => return error.into_reply(),
         };
-        Box::pin(self.run(Task::new(spec, args, Db::OWN, OWN_QUORUM))).await.reply
+        Box::pin(self.run(Task::new(spec, args, Db::OWN, OWN_QUORUM)))
+            .await
+            .reply
     }
 
     /// Answers what is asked about scripts.
@@ -317,7 +419,9 @@ impl Coordinator {
                 let mut known = Vec::with_capacity(shas.len());
                 for sha in &shas {
                     let here = self.scripts.get(sha).is_some();
-                    known.push(Reply::Int((here || matches!(self.text_of(sha).await, Reply::Bulk(_))).into()));
+                    known.push(Reply::Int(
+                        (here || matches!(self.text_of(sha).await, Reply::Bulk(_))).into(),
+                    ));
                 }
                 Reply::Array(known)
             }
@@ -344,8 +448,12 @@ impl Coordinator {
 
     async fn flush_scripts(self: &Arc<Self>) -> Reply {
         let task = Task::new(&INTERNAL[0], arguments([]), Db::OWN, Quorum::default());
-        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None)).await.reply;
-        let Reply::Array(names) = listed else { return listed };
+        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None))
+            .await
+            .reply;
+        let Reply::Array(names) = listed else {
+            return listed;
+        };
         for name in names {
             // All others are not scripts.
             if let Reply::Bulk(name) = name
@@ -363,7 +471,11 @@ impl Coordinator {
 
     /// Has all nodes forget what they keep of scripts, or look at functions anew.
     pub(super) async fn forget_scripts(self: &Arc<Self>, scripts: bool) {
-        let notice = if scripts { Notice::ForgetScripts } else { Notice::ReadFunctions };
+        let notice = if scripts {
+            Notice::ForgetScripts
+        } else {
+            Notice::ReadFunctions
+        };
         self.heed(&notice);
         self.notice(notice).await;
     }
@@ -371,7 +483,11 @@ impl Coordinator {
     /// Does what another node asks about scripts.
     pub fn heed(&self, notice: &Notice) -> Reply {
         match notice {
-            Notice::Find(sha) => return Reply::bulk_or_nil(self.scripts.get(sha).map(|program| program.text.clone())),
+            Notice::Find(sha) => {
+                return Reply::bulk_or_nil(
+                    self.scripts.get(sha).map(|program| program.text.clone()),
+                );
+            }
             Notice::ForgetScripts => self.scripts.clear(),
             Notice::ReadFunctions => self.libraries.expire(),
             Notice::End { function } => return self.scripts.running.kill(*function),
@@ -382,13 +498,19 @@ impl Coordinator {
     /// Tells all nodes that are live; what they answer.
     async fn notice(self: &Arc<Self>, notice: Notice) -> Vec<Reply> {
         let view = self.view.load_full();
-        let others = view.nodes.keys().filter(|node| **node != view.me && view.is_live(**node));
+        let others = view
+            .nodes
+            .keys()
+            .filter(|node| **node != view.me && view.is_live(**node));
         let request = Request::Scripts(notice);
         let calls = others.map(|node| timeout(self.patience, self.env.call(*node, &request)));
-        let answers = join_all(calls).await.into_iter().filter_map(|answer| match answer {
-            Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
-            _ => None,
-        });
+        let answers = join_all(calls)
+            .await
+            .into_iter()
+            .filter_map(|answer| match answer {
+                Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
+                _ => None,
+            });
         answers.collect()
     }
 
@@ -399,7 +521,10 @@ impl Coordinator {
             return here;
         }
         let answers = self.notice(Notice::End { function }).await;
-        answers.into_iter().find(|answer| !is_idle(answer)).unwrap_or(here)
+        answers
+            .into_iter()
+            .find(|answer| !is_idle(answer))
+            .unwrap_or(here)
     }
 }
 
@@ -421,8 +546,19 @@ mod tests {
     fn a_script_names_its_keys_and_what_is_none_of_ours_is_refused() {
         let program: Found = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let (keys_of_it, args) = (["a".into(), "b".into()], ["c".into()]);
-        let task = task(Db(0), Quorum::default(), &program, false, None, &"a".into(), (&keys_of_it, &args));
-        let named: Vec<&[u8]> = keys(&task.args).into_iter().map(|at| &task.args[at][..]).collect();
+        let task = task(
+            Db(0),
+            Quorum::default(),
+            &program,
+            false,
+            None,
+            &"a".into(),
+            (&keys_of_it, &args),
+        );
+        let named: Vec<&[u8]> = keys(&task.args)
+            .into_iter()
+            .map(|at| &task.args[at][..])
+            .collect();
         assert_eq!(named, [b"a", b"a", b"b"]);
         for count in ["x", "-1", "4", "9223372036854775807"] {
             let mut args = task.args.clone();

@@ -23,35 +23,64 @@ const AT_ONCE: usize = 512;
 
 impl Coordinator {
     pub(super) async fn sort(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let call = Call { spec: task.spec, args: &task.args };
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
         let refused = |error: crate::commands::CommandError| Finished::reply(error.into_reply());
         let (key, sort) = (call.arg(1), Sort::parse(&call).map_err(refused)?);
         let kind = match self.plain(task, "TYPE", [key.clone()]).await?.reply {
             Reply::Simple(name) => Kind::named(&name),
             _ => None,
         };
-        let read = self.plain(task, "SORT_RO", [key.clone(), "BY".into(), "nosort".into()]).await?;
-        let elements = texts(read.reply).into_iter().flatten().collect::<Vec<Bytes>>();
+        let read = self
+            .plain(task, "SORT_RO", [key.clone(), "BY".into(), "nosort".into()])
+            .await?;
+        let elements = texts(read.reply)
+            .into_iter()
+            .flatten()
+            .collect::<Vec<Bytes>>();
         let weights = match sort.weighed_by() {
             Some(pattern) => {
-                let keys = elements.iter().map(|element| pattern.key_of(element)).collect();
+                let keys = elements
+                    .iter()
+                    .map(|element| pattern.key_of(element))
+                    .collect();
                 Some(self.named(task, keys).await)
             }
             None => None,
         };
         let elements = sort.arrange(kind, elements, weights).map_err(refused)?;
-        let gets = || sort.gets.iter().filter(|get| matches!(get, Pattern::Key { .. }));
-        let keys = elements.iter().flat_map(|element| gets().map(|get| get.key_of(element))).collect();
+        let gets = || {
+            sort.gets
+                .iter()
+                .filter(|get| matches!(get, Pattern::Key { .. }))
+        };
+        let keys = elements
+            .iter()
+            .flat_map(|element| gets().map(|get| get.key_of(element)))
+            .collect();
         let found = self.named(task, keys).await;
         let shown = sort.show(&elements, found);
         match &sort.store {
             None => Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)).into()),
-            Some(target) => self.store_list(task, target, shown.into_iter().map(Option::unwrap_or_default)).await,
+            Some(target) => {
+                self.store_list(
+                    task,
+                    target,
+                    shown.into_iter().map(Option::unwrap_or_default),
+                )
+                .await
+            }
         }
     }
 
     /// What is at some keys, or in fields of theirs; nothing where there is no string, or no such field.
-    async fn named(self: &Arc<Self>, task: &Task, keys: Vec<Option<(Bytes, Option<Bytes>)>>) -> Vec<Option<Bytes>> {
+    async fn named(
+        self: &Arc<Self>,
+        task: &Task,
+        keys: Vec<Option<(Bytes, Option<Bytes>)>>,
+    ) -> Vec<Option<Bytes>> {
         let mut found = Vec::with_capacity(keys.len());
         for some in keys.chunks(AT_ONCE) {
             let asked = some.iter().cloned().map(|named| async move {
@@ -61,7 +90,15 @@ impl Coordinator {
                     None => self.plain(task, "GET", [key]).await,
                     Some(field) => self.plain(task, "HGET", [key, field]).await,
                 };
-                if let Ok(Finished { reply: Reply::Bulk(text), .. }) = read { Some(text) } else { None }
+                if let Ok(Finished {
+                    reply: Reply::Bulk(text),
+                    ..
+                }) = read
+                {
+                    Some(text)
+                } else {
+                    None
+                }
             });
             found.extend(join_all(asked).await);
         }
@@ -79,8 +116,15 @@ impl Coordinator {
         for (element, counter) in elements.zip(1..) {
             // Nobody gives such dots: what is pushed later has a place of its own.
             let position = Position::between(last.as_ref(), None, Dot::new(ActorId(0), counter));
-            let image = Image { winner: (element, Deadline::Never), siblings: Vec::new() };
-            parcels.push(parcels::encode(&Parcel { tag: Kind::List.tag(), name: position.encode(), image }));
+            let image = Image {
+                winner: (element, Deadline::Never),
+                siblings: Vec::new(),
+            };
+            parcels.push(parcels::encode(&Parcel {
+                tag: Kind::List.tag(),
+                name: position.encode(),
+                image,
+            }));
             last = Some(position);
         }
         self.store_rows(task, target, parcels.into_iter()).await
@@ -88,6 +132,17 @@ impl Coordinator {
 }
 
 fn texts(reply: Reply) -> Vec<Option<Bytes>> {
-    let Reply::Array(items) = reply else { return Vec::new() };
-    items.into_iter().map(|item| if let Reply::Bulk(text) = item { Some(text) } else { None }).collect()
+    let Reply::Array(items) = reply else {
+        return Vec::new();
+    };
+    items
+        .into_iter()
+        .map(|item| {
+            if let Reply::Bulk(text) = item {
+                Some(text)
+            } else {
+                None
+            }
+        })
+        .collect()
 }

@@ -21,9 +21,14 @@ impl Coordinator {
     /// Starts a command of several regions, those of its keys in turn. What this node can evaluate takes effect before this returns.
     pub(super) fn start_spread(self: &Arc<Self>, task: Task, regions: &[Region]) -> Started {
         // Each part is done once for itself.
-        let task = Task { errand: None, ..task };
+        let task = Task {
+            errand: None,
+            ..task
+        };
         if task.quorum.report {
-            return Started::Done(Reply::error("ERR REPORT is for commands whose keys lie in one partition").into());
+            return Started::Done(
+                Reply::error("ERR REPORT is for commands whose keys lie in one partition").into(),
+            );
         }
         match task.spec.across {
             Across::Split(combine) => self.start_split(task, regions, combine),
@@ -35,22 +40,42 @@ impl Coordinator {
     }
 
     fn start_split(self: &Arc<Self>, task: Task, regions: &[Region], combine: Combine) -> Started {
-        let Task { spec, db, quorum, hops, .. } = task;
+        let Task {
+            spec,
+            db,
+            quorum,
+            hops,
+            ..
+        } = task;
         self.replica.look_at(db, self.keys_of(&task));
         let (parts, places) = parts(task, regions);
         let writes = spec.flags.has(Flags::WRITE);
-        let mut split = Split { combine, writes, places, done: Vec::with_capacity(parts.len()), ticket: None };
+        let mut split = Split {
+            combine,
+            writes,
+            places,
+            done: Vec::with_capacity(parts.len()),
+            ticket: None,
+        };
         let mut later = Vec::new();
         for (region, args) in parts {
             let part = split.done.len();
             split.done.push(Finished::reply(Reply::Nil));
-            match self.start_in(region, Task { hops, ..Task::new(spec, args, db, quorum) }) {
+            match self.start_in(
+                region,
+                Task {
+                    hops,
+                    ..Task::new(spec, args, db, quorum)
+                },
+            ) {
                 Started::Done(finished) => split.done[part] = finished,
                 Started::Committed(finished, ticket) => {
                     split.done[part] = finished;
                     split.ticket = split.ticket.max(Some(ticket));
                 }
-                Started::Later(waiting) => later.push(waiting.map(move |finished| (part, finished))),
+                Started::Later(waiting) => {
+                    later.push(waiting.map(move |finished| (part, finished)))
+                }
             }
         }
         if later.is_empty() {
@@ -80,14 +105,29 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<(Region, Arguments)>, Vec<P
     let mut parts: Vec<(Region, Arguments)> = Vec::with_capacity(regions.len());
     let mut places = Vec::with_capacity(regions.len());
     let mut part_of: BTreeMap<Region, usize> = BTreeMap::new();
-    for (at, region) in task.spec.keys.positions(&task.args).into_iter().zip(regions) {
+    for (at, region) in task
+        .spec
+        .keys
+        .positions(&task.args)
+        .into_iter()
+        .zip(regions)
+    {
         let part = *part_of.entry(*region).or_insert_with(|| {
             parts.push((*region, arguments([name.clone()])));
             parts.len() - 1
         });
         let (end, args) = ((at + step).min(task.args.len()), &mut parts[part].1);
-        places.push(Place { part, key: (args.len() - 1) / step });
-        args.extend(task.args.get_mut(at..end).unwrap_or_default().iter_mut().map(std::mem::take));
+        places.push(Place {
+            part,
+            key: (args.len() - 1) / step,
+        });
+        args.extend(
+            task.args
+                .get_mut(at..end)
+                .unwrap_or_default()
+                .iter_mut()
+                .map(std::mem::take),
+        );
     }
     (parts, places)
 }
@@ -105,8 +145,13 @@ struct Split {
 impl Split {
     fn finish(self) -> Started {
         let wrote = self.done.iter().rev().find_map(|finished| finished.wrote);
-        let replies: Vec<Reply> = self.done.into_iter().map(|finished| finished.reply).collect();
-        let reply = failure(&replies, self.writes).unwrap_or_else(|| combined(replies, self.combine, &self.places));
+        let replies: Vec<Reply> = self
+            .done
+            .into_iter()
+            .map(|finished| finished.reply)
+            .collect();
+        let reply = failure(&replies, self.writes)
+            .unwrap_or_else(|| combined(replies, self.combine, &self.places));
         let finished = Finished { reply, wrote };
         match self.ticket {
             Some(ticket) => Started::Committed(finished, ticket),
@@ -120,7 +165,9 @@ impl Split {
 fn failure(replies: &[Reply], writes: bool) -> Option<Reply> {
     let error = replies.iter().find(|reply| reply.is_error())?;
     match writes && replies.iter().any(may_have_been_done) {
-        true => Some(Finished::unknown("not all of its keys' replicas answered as they should").reply),
+        true => {
+            Some(Finished::unknown("not all of its keys' replicas answered as they should").reply)
+        }
         false => Some(error.clone()),
     }
 }
@@ -128,9 +175,19 @@ fn failure(replies: &[Reply], writes: bool) -> Option<Reply> {
 /// One reply of many.
 fn combined(replies: Vec<Reply>, combine: Combine, places: &[Place]) -> Reply {
     match combine {
-        Combine::Sum => Reply::Int(replies.iter().map(|reply| if let Reply::Int(n) = reply { *n } else { 0 }).sum()),
+        Combine::Sum => Reply::Int(
+            replies
+                .iter()
+                .map(|reply| if let Reply::Int(n) = reply { *n } else { 0 })
+                .sum(),
+        ),
         Combine::AllOk => Reply::ok(),
-        Combine::Interleave => Reply::Array(places.iter().map(|place| element(&replies, place)).collect()),
+        Combine::Interleave => Reply::Array(
+            places
+                .iter()
+                .map(|place| element(&replies, place))
+                .collect(),
+        ),
     }
 }
 

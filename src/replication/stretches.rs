@@ -18,7 +18,11 @@ use crate::replica::{Comparison, Next, Snapshot, rows_said};
 impl Coordinator {
     /// Whether a peer's program knows of stretches.
     pub(super) fn compares_stretches(&self, peer: NodeId) -> bool {
-        self.view.load().nodes.get(&peer).is_some_and(|standing| standing.member.features & STRETCHES != 0)
+        self.view
+            .load()
+            .nodes
+            .get(&peer)
+            .is_some_and(|standing| standing.member.features & STRETCHES != 0)
     }
 
     /// Merges what differs in all that is to be compared.
@@ -50,15 +54,25 @@ impl Coordinator {
                 Next::Done => return Ok(changed),
             };
             let read = to_read(rows_said(&stretches));
-            let request = Request::Compare { region, stretches, settling: work == Work::Settling, names_end: true };
-            let Response::Compared(found) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
+            let request = Request::Compare {
+                region,
+                stretches,
+                settling: work == Work::Settling,
+                names_end: true,
+            };
+            let Response::Compared(found) = self.ask_peer(peer, &request).await? else {
+                return Err(SyncError::Away);
+            };
             if found.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.weight();
             self.admission.take_rows(work, rows, bytes + read).await;
             let rows = comparison.hear(found).ok_or(SyncError::Away)?;
-            changed += Brought { rows: self.merge((region, work), rows, theirs).await?, bytes: bytes as u64 };
+            changed += Brought {
+                rows: self.merge((region, work), rows, theirs).await?,
+                bytes: bytes as u64,
+            };
         }
     }
 }

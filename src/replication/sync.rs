@@ -87,30 +87,49 @@ impl Coordinator {
     /// not own whenever it does not take itself for the coordinator, and may be asked as one all the same.
     pub(super) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
         let view = self.view.load();
-        let foreign = regions.iter().filter(|region| !view.owns_region(**region) && self.replica.knows(**region));
+        let foreign = regions
+            .iter()
+            .filter(|region| !view.owns_region(**region) && self.replica.knows(**region));
         foreign.map(|region| self.replica.pin(*region)).collect()
     }
 
     /// For what is asked of whole regions: where this node coordinates but is not settled, it pulls what enough other
     /// owners have. One that took over may lack acknowledged writes: a scan would not show them, a clear would leave them;
     /// for that one it claims a term first. Where stand-ins count, whoever can be reached will do.
-    pub async fn catch_up(self: &Arc<Self>, regions: &[Region], claims: bool) -> Result<(), String> {
-        let strict = regions.iter().any(|region| self.quorums.is_strict(region.db));
-        let lacking: Vec<Region> = regions.iter().copied().filter(|region| !self.is_settled_in(*region)).collect();
+    pub async fn catch_up(
+        self: &Arc<Self>,
+        regions: &[Region],
+        claims: bool,
+    ) -> Result<(), String> {
+        let strict = regions
+            .iter()
+            .any(|region| self.quorums.is_strict(region.db));
+        let lacking: Vec<Region> = regions
+            .iter()
+            .copied()
+            .filter(|region| !self.is_settled_in(*region))
+            .collect();
         if lacking.is_empty() {
             return Ok(());
         }
-        let unsettled: BTreeSet<Partition> = lacking.iter().map(|region| region.partition).collect();
+        let unsettled: BTreeSet<Partition> =
+            lacking.iter().map(|region| region.partition).collect();
         let unsettled: Vec<Partition> = unsettled.into_iter().collect();
         let behind = |why: &str| format!("this node has not caught up with the others: {why}");
         let pulling = async {
-            let holds = if claims { self.claim(&unsettled).await } else { BTreeMap::new() };
+            let holds = if claims {
+                self.claim(&unsettled).await
+            } else {
+                BTreeMap::new()
+            };
             let enough = self.pull_from_enough(&unsettled, &lacking, &holds).await;
             (enough, holds)
         };
         match timeout(self.patience * 5, pulling).await {
             Ok((true, holds)) => {
-                holds.into_iter().for_each(|(partition, hold)| self.set_settled(partition, hold.term));
+                holds
+                    .into_iter()
+                    .for_each(|(partition, hold)| self.set_settled(partition, hold.term));
                 Ok(())
             }
             Ok((false, _)) if !strict => Ok(()),
@@ -130,8 +149,14 @@ impl Coordinator {
         let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
         for partition in partitions {
             let view = self.view.load();
-            let kinds = self.kinds(&view, *partition).into_iter().map(|(region, _)| region);
-            for seat in kinds.flat_map(|region| view.seats(region).to_vec()).filter(|seat| seat.node != view.me) {
+            let kinds = self
+                .kinds(&view, *partition)
+                .into_iter()
+                .map(|(region, _)| region);
+            for seat in kinds
+                .flat_map(|region| view.seats(region).to_vec())
+                .filter(|seat| seat.node != view.me)
+            {
                 peers.entry(seat.node).or_default().insert(*partition);
             }
         }
@@ -139,20 +164,36 @@ impl Coordinator {
         for (peer, shared) in peers {
             let shared: Vec<Partition> = shared.into_iter().collect();
             let pulled = self.sync_also(peer, &shared, asked, Work::Settling).await;
-            let granted = |at: &Partition| holds.get(at).is_none_or(|hold| hold.granted.contains(&peer));
-            let counted = pulled.partitions.into_iter().filter(|at| pulled.counted && granted(at));
+            let granted = |at: &Partition| {
+                holds
+                    .get(at)
+                    .is_none_or(|hold| hold.granted.contains(&peer))
+            };
+            let counted = pulled
+                .partitions
+                .into_iter()
+                .filter(|at| pulled.counted && granted(at));
             counted.for_each(|partition| heard.entry(partition).or_default().push(peer));
         }
         let of = |partition: &Partition| heard.get(partition).map_or(&[][..], Vec::as_slice);
         let enough = |region: &Region| {
-            self.is_enough_of(*region, self.quorums.write_of(region.db).into(), of(&region.partition))
+            self.is_enough_of(
+                *region,
+                self.quorums.write_of(region.db).into(),
+                of(&region.partition),
+            )
         };
         let owned = |at: &Partition| !self.view.load().owns(*at) || self.is_enough(*at, of(at));
         partitions.iter().all(owned) && asked.iter().all(enough)
     }
 
     /// Pulls from `peer` whatever differs in what this node holds of these partitions.
-    pub async fn sync_with(self: &Arc<Self>, peer: NodeId, partitions: &[Partition], work: Work) -> Pulled {
+    pub async fn sync_with(
+        self: &Arc<Self>,
+        peer: NodeId,
+        partitions: &[Partition],
+        work: Work,
+    ) -> Pulled {
         self.sync_also(peer, partitions, &[], work).await
     }
 
@@ -164,7 +205,12 @@ impl Coordinator {
         also: &[Region],
         work: Work,
     ) -> Pulled {
-        let mut pulled = Pulled { brought: Brought::default(), counted: true, partitions: Vec::new(), ended: None };
+        let mut pulled = Pulled {
+            brought: Brought::default(),
+            counted: true,
+            partitions: Vec::new(),
+            ended: None,
+        };
         for chunk in partitions.chunks(ROOTS_AT_ONCE) {
             if let Err(error) = self.sync_some(peer, chunk, also, work, &mut pulled).await {
                 pulled.ended = Some(error);
@@ -184,28 +230,39 @@ impl Coordinator {
         work: Work,
         pulled: &mut Pulled,
     ) -> Result<(), SyncError> {
-        let Response::Roots { regions, counted } = self.ask_peer(peer, &Request::Roots(partitions.to_vec())).await?
+        let Response::Roots { regions, counted } = self
+            .ask_peer(peer, &Request::Roots(partitions.to_vec()))
+            .await?
         else {
             return Err(SyncError::Away);
         };
         pulled.counted &= counted;
         let (mine, view) = (self.digests(partitions), self.view.load_full());
         // What the peer has of a database that has fewer owners is none of this node's.
-        let wanted = |region: Region| self.replica.knows(region) && (view.holds(region) || also.contains(&region));
-        let differs =
-            |(region, root, clock): &(Region, u128, u64)| wanted(*region) && mine.get(region) != Some(&(*root, *clock));
-        let differing: Vec<Region> = regions.into_iter().filter(differs).map(|(region, ..)| region).collect();
-        let mut left: Vec<Partition> = differing.iter().map(|region| region.partition).collect();
-        let syncs = differing
+        let wanted = |region: Region| {
+            self.replica.knows(region) && (view.holds(region) || also.contains(&region))
+        };
+        let differs = |(region, root, clock): &(Region, u128, u64)| {
+            wanted(*region) && mine.get(region) != Some(&(*root, *clock))
+        };
+        let differing: Vec<Region> = regions
             .into_iter()
-            .map(|region| async move { (region.partition, self.sync_region(peer, region, work).await) });
+            .filter(differs)
+            .map(|(region, ..)| region)
+            .collect();
+        let mut left: Vec<Partition> = differing.iter().map(|region| region.partition).collect();
+        let syncs = differing.into_iter().map(|region| async move {
+            (region.partition, self.sync_region(peer, region, work).await)
+        });
         let mut syncs = stream::iter(syncs).buffer_unordered(side_by_side(work));
         let mut ended = Ok(());
         while let Some((partition, synced)) = syncs.next().await {
             match synced {
                 Ok(brought) => {
                     pulled.brought += brought;
-                    left.iter().position(|at| *at == partition).map(|place| left.swap_remove(place));
+                    left.iter()
+                        .position(|at| *at == partition)
+                        .map(|place| left.swap_remove(place));
                 }
                 // Nor will it answer for the others.
                 Err(SyncError::Away) => {
@@ -215,12 +272,19 @@ impl Coordinator {
                 Err(error) => ended = Err(error),
             }
         }
-        pulled.partitions.extend(partitions.iter().filter(|at| !left.contains(at)));
+        pulled
+            .partitions
+            .extend(partitions.iter().filter(|at| !left.contains(at)));
         ended
     }
 
     /// Pulls one region.
-    pub async fn sync_region(self: &Arc<Self>, peer: NodeId, region: Region, work: Work) -> Result<Brought, SyncError> {
+    pub async fn sync_region(
+        self: &Arc<Self>,
+        peer: NodeId,
+        region: Region,
+        work: Work,
+    ) -> Result<Brought, SyncError> {
         let incarnation = self.replica.incarnation(region);
         let theirs = match self.ask_peer(peer, &Request::Snapshot(region)).await? {
             Response::Snapshot(snapshot) => Arc::new(snapshot),
@@ -228,11 +292,18 @@ impl Coordinator {
         };
         let pulling = self.replica.begin_pull(region, &theirs);
         let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
-        self.prove((peer, region), &theirs, &pulling, &differed).await?;
+        self.prove((peer, region), &theirs, &pulling, &differed)
+            .await?;
         let ticket = loop {
             let doubtful = pulling.take_doubtful().ok_or(SyncError::Changed)?;
-            try_join_all(doubtful.iter().map(|row| self.compare_row(peer, region, row))).await?;
-            let Response::Number(now) = self.ask_peer(peer, &Request::Incarnation(region)).await? else {
+            try_join_all(
+                doubtful
+                    .iter()
+                    .map(|row| self.compare_row(peer, region, row)),
+            )
+            .await?;
+            let Response::Number(now) = self.ask_peer(peer, &Request::Incarnation(region)).await?
+            else {
                 return Err(SyncError::Away);
             };
             match self.replica.join(region, &theirs, incarnation, now)? {
@@ -241,7 +312,11 @@ impl Coordinator {
                 None => return Err(SyncError::Changed),
             }
         };
-        self.replica.committer().wait(ticket).await.map_err(|error| Fault::Store(error.to_string()))?;
+        self.replica
+            .committer()
+            .wait(ticket)
+            .await
+            .map_err(|error| Fault::Store(error.to_string()))?;
         metrics::SYNCED_REGIONS.increment();
         metrics::repaired(metrics::Cause::Sync, changed.rows);
         Ok(changed)
@@ -262,8 +337,15 @@ impl Coordinator {
         }
         let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(from) = next {
-            let request = Request::Held { region, leaves: leaves.clone(), from: from.clone(), due: due.clone() };
-            let Response::Held(held) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
+            let request = Request::Held {
+                region,
+                leaves: leaves.clone(),
+                from: from.clone(),
+                due: due.clone(),
+            };
+            let Response::Held(held) = self.ask_peer(peer, &request).await? else {
+                return Err(SyncError::Away);
+            };
             if held.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
@@ -282,19 +364,40 @@ impl Coordinator {
             "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
         );
         for row in &missing {
-            let request = Request::Row { region, row: row.clone(), dots: Vec::new() };
-            let Response::Row(answer) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
+            let request = Request::Row {
+                region,
+                row: row.clone(),
+                dots: Vec::new(),
+            };
+            let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
+                return Err(SyncError::Away);
+            };
             pulling.restore(row, &answer.change.new)?;
         }
         Err(SyncError::Missed)
     }
 
     /// Takes over what a peer knows of a row and this node does not.
-    pub async fn compare_row(&self, peer: NodeId, region: Region, row: &Bytes) -> Result<(), SyncError> {
+    pub async fn compare_row(
+        &self,
+        peer: NodeId,
+        region: Region,
+        row: &Bytes,
+    ) -> Result<(), SyncError> {
         let dots = self.replica.cell(region, row)?.dots().collect();
-        let request = Request::Row { region, row: row.clone(), dots };
-        let Response::Row(answer) = self.ask_peer(peer, &request).await? else { return Err(SyncError::Away) };
-        self.replica.apply(&Delta::of_row(region, row.clone(), answer.change), self.env.now_ms(), false)?;
+        let request = Request::Row {
+            region,
+            row: row.clone(),
+            dots,
+        };
+        let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
+            return Err(SyncError::Away);
+        };
+        self.replica.apply(
+            &Delta::of_row(region, row.clone(), answer.change),
+            self.env.now_ms(),
+            false,
+        )?;
         Ok(())
     }
 
@@ -314,24 +417,52 @@ impl Coordinator {
         if branches.is_empty() {
             return Ok((Brought::default(), Vec::new()));
         }
-        let hashes = match self.ask_peer(peer, &Request::Leaves { region, branches: branches.clone() }).await? {
+        let hashes = match self
+            .ask_peer(
+                peer,
+                &Request::Leaves {
+                    region,
+                    branches: branches.clone(),
+                },
+            )
+            .await?
+        {
             Response::Leaves(hashes) => hashes,
             _ => return Err(SyncError::Away),
         };
         // Rows of this side are listed from the store: what is in memory now must be there.
         let committer = self.replica.committer();
-        committer.wait(committer.last()).await.map_err(|error| Fault::Store(error.to_string()))?;
+        committer
+            .wait(committer.last())
+            .await
+            .map_err(|error| Fault::Store(error.to_string()))?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
             let mine = self.replica.leaves(region, usize::from(*branch));
-            let leaves = theirs.iter().enumerate().filter(|(at, hash)| mine.get(*at).unwrap_or(&0) != *hash);
-            differing.extend(leaves.map(|(at, hash)| ((usize::from(*branch) * LEAVES_PER_BRANCH + at) as u16, *hash)));
+            let leaves = theirs
+                .iter()
+                .enumerate()
+                .filter(|(at, hash)| mine.get(*at).unwrap_or(&0) != *hash);
+            differing.extend(leaves.map(|(at, hash)| {
+                (
+                    (usize::from(*branch) * LEAVES_PER_BRANCH + at) as u16,
+                    *hash,
+                )
+            }));
         }
         let leaves: Vec<u16> = differing.iter().map(|(leaf, _)| *leaf).collect();
-        let stretches = leaves.iter().map(|leaf| self.replica.stretch_of_leaf(region, *leaf));
+        let stretches = leaves
+            .iter()
+            .map(|leaf| self.replica.stretch_of_leaf(region, *leaf));
         let brought = match self.compares_stretches(peer) {
-            true => self.merge_stretches((peer, work), region, Comparison::of(stretches), theirs).await,
-            false => self.merge_leaves((peer, work), region, &leaves, theirs).await,
+            true => {
+                self.merge_stretches((peer, work), region, Comparison::of(stretches), theirs)
+                    .await
+            }
+            false => {
+                self.merge_leaves((peer, work), region, &leaves, theirs)
+                    .await
+            }
         };
         Ok((brought?, differing))
     }
@@ -352,15 +483,31 @@ impl Coordinator {
             _ => return Err(SyncError::Away),
         };
         let committer = self.replica.committer();
-        committer.wait(committer.last()).await.map_err(|error| Fault::Store(error.to_string()))?;
+        committer
+            .wait(committer.last())
+            .await
+            .map_err(|error| Fault::Store(error.to_string()))?;
         let changed = if self.compares_stretches(peer) {
             let keys: BTreeSet<&Bytes> = heads.iter().collect();
-            let stretches = keys.into_iter().map(|head| Stretch { from: head.clone(), to: RowKey::after_key(head) });
-            self.merge_stretches((peer, Work::Settling), region, Comparison::of(stretches), &theirs).await?
+            let stretches = keys.into_iter().map(|head| Stretch {
+                from: head.clone(),
+                to: RowKey::after_key(head),
+            });
+            self.merge_stretches(
+                (peer, Work::Settling),
+                region,
+                Comparison::of(stretches),
+                &theirs,
+            )
+            .await?
         } else {
-            let leaves: BTreeSet<u16> = heads.iter().filter_map(|head| self.replica.leaf(head)).collect();
+            let leaves: BTreeSet<u16> = heads
+                .iter()
+                .filter_map(|head| self.replica.leaf(head))
+                .collect();
             let leaves: Vec<u16> = leaves.into_iter().collect();
-            self.merge_leaves((peer, Work::Settling), region, &leaves, &theirs).await?
+            self.merge_leaves((peer, Work::Settling), region, &leaves, &theirs)
+                .await?
         };
         metrics::repaired(metrics::Cause::Read, changed.rows);
         Ok(())
@@ -380,19 +527,29 @@ impl Coordinator {
         let (replica, theirs) = (self.replica.clone(), theirs.clone());
         let (count, bytes) = weigh(&rows);
         let hands = self.admission.hands(work).await;
-        let merged = blocking(&*self.env, move || replica.merge_rows(region, &rows, theirs.known())).await;
+        let merged = blocking(&*self.env, move || {
+            replica.merge_rows(region, &rows, theirs.known())
+        })
+        .await;
         hands.moved(count, bytes);
         Ok(merged.ok_or(SyncError::Away)??)
     }
 
     /// Roots and clock hashes of this node's regions of some partitions.
     pub fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
-        let all = partitions.iter().flat_map(|partition| self.replica.digests(self.databases, *partition));
-        all.map(|(region, root, clock)| (region, (root, clock))).collect()
+        let all = partitions
+            .iter()
+            .flat_map(|partition| self.replica.digests(self.databases, *partition));
+        all.map(|(region, root, clock)| (region, (root, clock)))
+            .collect()
     }
 
     /// Asks what may be asked twice: once more if the link broke meanwhile.
-    pub(super) async fn ask_peer(&self, peer: NodeId, request: &Request) -> Result<Response, SyncError> {
+    pub(super) async fn ask_peer(
+        &self,
+        peer: NodeId,
+        request: &Request,
+    ) -> Result<Response, SyncError> {
         let asking = async {
             match self.env.call(peer, request).await {
                 Err(CallError::NoAnswer) => self.env.call(peer, request).await,

@@ -90,14 +90,29 @@ pub(super) enum Gathered {
 
 impl Coordinator {
     /// Tells every seat but this node's own, in the order in which they sit. The calls leave before this returns.
-    pub(super) fn tell_seats(&self, seats: &Seats, delta: Delta, under: Under, conditional: bool) -> Telling {
+    pub(super) fn tell_seats(
+        &self,
+        seats: &Seats,
+        delta: Delta,
+        under: Under,
+        conditional: bool,
+    ) -> Telling {
         let (me, now) = (self.view.load().me, Instant::now());
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
         }
-        let request = Request::Apply { delta, term: under.term, conditional, exact: under.exact };
-        let owners = seats.iter().filter(|seat| seat.node != me && seat.stands_in_for.is_none());
-        let calls: SmallVec<[(Seat, _); 4]> = owners.map(|seat| (*seat, self.env.call(seat.node, &request))).collect();
+        let request = Request::Apply {
+            delta,
+            term: under.term,
+            conditional,
+            exact: under.exact,
+        };
+        let owners = seats
+            .iter()
+            .filter(|seat| seat.node != me && seat.stands_in_for.is_none());
+        let calls: SmallVec<[(Seat, _); 4]> = owners
+            .map(|seat| (*seat, self.env.call(seat.node, &request)))
+            .collect();
         let mut telling = Telling {
             delta: told_by(request),
             conditional,
@@ -115,14 +130,22 @@ impl Coordinator {
             conflicts: SmallVec::new(),
         };
         telling.used.push(me);
-        trace::note(Step::Tells(seats.iter().filter(|seat| seat.node != me).count()));
-        calls.into_iter().for_each(|(seat, call)| telling.await_answer(seat, call));
+        trace::note(Step::Tells(
+            seats.iter().filter(|seat| seat.node != me).count(),
+        ));
+        calls
+            .into_iter()
+            .for_each(|(seat, call)| telling.await_answer(seat, call));
         for seat in seats.iter().filter(|seat| seat.node != me) {
             if let Some(owner) = seat.stands_in_for {
                 telling.keep(self, *seat, owner);
             }
         }
-        let late = telling.pending.iter().map(|seat| self.paces.give_up_after(seat.node)).max();
+        let late = telling
+            .pending
+            .iter()
+            .map(|seat| self.paces.give_up_after(seat.node))
+            .max();
         // There must be time left for who is told instead.
         telling.late_at = now + late.unwrap_or(Duration::ZERO).min(self.patience / 2);
         telling
@@ -134,7 +157,9 @@ impl Coordinator {
             return;
         }
         // What is dropped here, a sync heals.
-        let Some(entered) = self.behind.enter(telling.delta.weight()) else { return };
+        let Some(entered) = self.behind.enter(telling.delta.weight()) else {
+            return;
+        };
         let this = self.clone();
         self.env.spawn(Box::pin(async move {
             let deadline = telling.began + this.patience;
@@ -156,12 +181,22 @@ impl Telling {
         self.pending.push(seat);
         self.asked.push(Box::pin(async move {
             let stored = committer.wait(ticket).await;
-            (seat, stored.map(|()| Response::Done).map_err(|_| CallError::NoAnswer))
+            (
+                seat,
+                stored
+                    .map(|()| Response::Done)
+                    .map_err(|_| CallError::NoAnswer),
+            )
         }));
     }
 
     /// Waits until as many replicas that count have it as are needed, or somebody knows better.
-    pub(super) async fn gather(&mut self, coordinator: &Coordinator, need: Need, deadline: Instant) -> Gathered {
+    pub(super) async fn gather(
+        &mut self,
+        coordinator: &Coordinator,
+        need: Need,
+        deadline: Instant,
+    ) -> Gathered {
         loop {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
                 return Gathered::Doubted;
@@ -170,7 +205,11 @@ impl Telling {
             if enough && (need.zones <= 1 || !self.reach_zones(coordinator, need)) {
                 return Gathered::Enough;
             }
-            let until = if self.hurried { deadline } else { self.late_at.min(deadline) };
+            let until = if self.hurried {
+                deadline
+            } else {
+                self.late_at.min(deadline)
+            };
             match timeout_at(until, self.asked.next()).await {
                 Ok(Some(said)) => self.take(coordinator, said),
                 Ok(None) => return Gathered::Short,
@@ -189,7 +228,11 @@ impl Telling {
         let told: SmallVec<[Seat; 8]> = self.stored.iter().chain(&self.pending).copied().collect();
         if !need.strict && need.lacks_zones(&view, region, &told).is_some() {
             let mut reached = view.zones_of(told.iter().map(|seat| seat.node));
-            for owner in view.holders(region).into_iter().filter(|owner| reached.insert(view.zone_of(*owner))) {
+            for owner in view
+                .holders(region)
+                .into_iter()
+                .filter(|owner| reached.insert(view.zone_of(*owner)))
+            {
                 let is_free = |node| !self.used.contains(&node);
                 if let Some(seat) = view.stand_in_beside(region, owner, is_free) {
                     self.keep(coordinator, seat, owner);
@@ -201,7 +244,10 @@ impl Telling {
 
     /// How many have it, and count on a side.
     pub(super) fn have(&self, side: usize, strict: bool) -> usize {
-        self.stored.iter().filter(|seat| seat.counts(side, strict)).count()
+        self.stored
+            .iter()
+            .filter(|seat| seat.counts(side, strict))
+            .count()
     }
 
     /// Who has it.
@@ -253,7 +299,11 @@ impl Telling {
     /// Has a stand-in keep it for an owner.
     fn keep(&mut self, coordinator: &Coordinator, seat: Seat, owner: NodeId) {
         metrics::HINTS_SENT.increment();
-        let request = Request::Keep { owner, delta: self.delta.clone(), conditional: self.stand_ins_look };
+        let request = Request::Keep {
+            owner,
+            delta: self.delta.clone(),
+            conditional: self.stand_ins_look,
+        };
         let call = coordinator.env.call(seat.node, &request);
         self.await_answer(seat, call);
     }
@@ -280,7 +330,10 @@ impl Telling {
             Ok(Response::Deposed(term)) => self.depose(term),
             Ok(Response::Conflict) => self.conflicts.push(seat.node),
             Ok(Response::Uncounted) => {
-                self.stored.push(Seat { counted: false, ..seat });
+                self.stored.push(Seat {
+                    counted: false,
+                    ..seat
+                });
                 // It has it, but somebody must count in its place; unless somebody sits there for that reason.
                 if seat.counted {
                     self.replace(coordinator, seat);
@@ -294,7 +347,12 @@ impl Telling {
     fn hurry(&mut self, coordinator: &Coordinator) {
         self.hurried = true;
         let me = coordinator.view.load().me;
-        for seat in self.pending.clone().into_iter().filter(|seat| seat.node != me) {
+        for seat in self
+            .pending
+            .clone()
+            .into_iter()
+            .filter(|seat| seat.node != me)
+        {
             self.replace(coordinator, seat);
         }
     }
@@ -307,8 +365,16 @@ impl Telling {
         self.replaced.push(seat.node);
         let view = coordinator.view.load();
         let stand_ins = view.ring.stand_ins_of(self.delta.region);
-        if let Some(node) = stand_ins.iter().copied().find(|node| view.counts(*node) && !self.used.contains(node)) {
-            self.keep(coordinator, seat.taken_by(node), seat.stands_in_for.unwrap_or(seat.node));
+        if let Some(node) = stand_ins
+            .iter()
+            .copied()
+            .find(|node| view.counts(*node) && !self.used.contains(node))
+        {
+            self.keep(
+                coordinator,
+                seat.taken_by(node),
+                seat.stands_in_for.unwrap_or(seat.node),
+            );
         }
     }
 }
@@ -318,6 +384,9 @@ fn told_by(request: Request) -> Delta {
     match request {
         Request::Apply { delta, .. } | Request::Keep { delta, .. } => delta,
         // Nothing else tells any.
-        _ => Delta::new(Region { db: Db(0), partition: Partition(0) }),
+        _ => Delta::new(Region {
+            db: Db(0),
+            partition: Partition(0),
+        }),
     }
 }

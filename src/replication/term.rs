@@ -59,7 +59,12 @@ pub struct Hold {
 
 impl Hold {
     fn new(term: Term, granted: Nodes) -> Hold {
-        Hold { term, granted, asked: Instant::now(), owners: Nodes::new() }
+        Hold {
+            term,
+            granted,
+            asked: Instant::now(),
+            owners: Nodes::new(),
+        }
     }
 }
 
@@ -88,11 +93,18 @@ impl Terms {
     /// None yet.
     pub(super) fn new(partitions: usize) -> Terms {
         let places = (0..partitions).map(|_| Mutex::default()).collect();
-        Terms { places, turns: (0..partitions).map(|_| tokio::sync::Mutex::default()).collect() }
+        Terms {
+            places,
+            turns: (0..partitions)
+                .map(|_| tokio::sync::Mutex::default())
+                .collect(),
+        }
     }
 
     fn with<T>(&self, partition: Partition, look: impl FnOnce(&mut Place) -> T) -> Option<T> {
-        self.places.get(usize::from(partition.0)).map(|place| look(&mut place.lock()))
+        self.places
+            .get(usize::from(partition.0))
+            .map(|place| look(&mut place.lock()))
     }
 }
 
@@ -121,13 +133,18 @@ impl Coordinator {
     /// The term under which it may. Whoever owns other regions of a partition coordinates one that it does not own only until
     /// an owner is ready, and may be rid of it at any time: it always asks.
     pub(super) fn settled_in(&self, view: &ClusterView, region: Region) -> Option<Term> {
-        self.settled(region.partition).filter(|_| view.owns_region(region))
+        self.settled(region.partition)
+            .filter(|_| view.owns_region(region))
     }
 
     fn settled(&self, partition: Partition) -> Option<Term> {
-        let term = self
-            .terms
-            .with(partition, |place| place.hold.as_ref().filter(|_| place.settled).map(|hold| hold.term))??;
+        let term = self.terms.with(partition, |place| {
+            place
+                .hold
+                .as_ref()
+                .filter(|_| place.settled)
+                .map(|hold| hold.term)
+        })??;
         (self.replica.term(partition) == term).then_some(term)
     }
 
@@ -135,7 +152,9 @@ impl Coordinator {
     /// become known meanwhile.
     pub fn set_settled(&self, partition: Partition, term: Term) {
         self.terms.with(partition, |place| {
-            let hold = place.hold.get_or_insert_with(|| Hold::new(term, Nodes::new()));
+            let hold = place
+                .hold
+                .get_or_insert_with(|| Hold::new(term, Nodes::new()));
             place.settled |= hold.term == term;
             place.caught_up = true;
         });
@@ -148,7 +167,9 @@ impl Coordinator {
 
     /// Whether this node has pulled what enough other owners had of `partition`, since it may have missed something.
     pub fn is_caught_up(&self, partition: Partition) -> bool {
-        self.terms.with(partition, |place| place.caught_up).unwrap_or(false)
+        self.terms
+            .with(partition, |place| place.caught_up)
+            .unwrap_or(false)
     }
 
     /// Says so; to say that it has not also unsettles.
@@ -165,16 +186,32 @@ impl Coordinator {
         let view = self.view.load();
         let (owners, owns) = (view.ring.owner_count(region), view.owns_region(region));
         let here = owns && view.counts(view.me);
-        to_meet_all(owners, write).saturating_sub(here.into()).min(owners.saturating_sub(owns.into()))
+        to_meet_all(owners, write)
+            .saturating_sub(here.into())
+            .min(owners.saturating_sub(owns.into()))
     }
 
     /// One region of `partition` for all databases that have the same N, and one for each that has its own; with the least W
     /// that is set there.
-    pub fn kinds(&self, view: &ClusterView, partition: Partition) -> SmallVec<[(Region, usize); 4]> {
+    pub fn kinds(
+        &self,
+        view: &ClusterView,
+        partition: Partition,
+    ) -> SmallVec<[(Region, usize); 4]> {
         let apart = view.ring.apart();
-        let rest = (Region { db: Db::OWN, partition }, self.quorums.least_write(apart));
-        let own =
-            apart.iter().map(|db| (Region { db: *db, partition }, usize::from(self.quorums.write_of(*db)).max(1)));
+        let rest = (
+            Region {
+                db: Db::OWN,
+                partition,
+            },
+            self.quorums.least_write(apart),
+        );
+        let own = apart.iter().map(|db| {
+            (
+                Region { db: *db, partition },
+                usize::from(self.quorums.write_of(*db)).max(1),
+            )
+        });
         [rest].into_iter().chain(own).collect()
     }
 
@@ -183,7 +220,8 @@ impl Coordinator {
     pub fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
         let view = self.view.load();
         let mut kinds = self.kinds(&view, partition).into_iter();
-        let is_heard = |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
+        let is_heard =
+            |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
         view.owns(partition) && kinds.all(is_heard)
     }
 
@@ -201,13 +239,21 @@ impl Coordinator {
             None => true,
         };
         let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
-        self.claim_once(&wanting, |_, _| false, Duration::ZERO).await;
-        partitions.iter().filter_map(|partition| Some((*partition, self.held(*partition)?))).collect()
+        self.claim_once(&wanting, |_, _| false, Duration::ZERO)
+            .await;
+        partitions
+            .iter()
+            .filter_map(|partition| Some((*partition, self.held(*partition)?)))
+            .collect()
     }
 
     /// A node has come up: it may have granted a later term than this one's, to itself perhaps.
     pub fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
-        for partition in ring.partitions().iter().filter(|at| ring.owners(*at).contains(&node)) {
+        for partition in ring
+            .partitions()
+            .iter()
+            .filter(|at| ring.owners(*at).contains(&node))
+        {
             self.terms.with(partition, |place| {
                 place.came_up = Some(Instant::now());
                 if !place.unheard.contains(&node) {
@@ -237,7 +283,8 @@ impl Coordinator {
                 own.entry(next).or_default().push((partition, term));
             }
         }
-        own.into_iter().for_each(|(next, terms)| drop(self.env.call(next, &Request::Claim(terms))));
+        own.into_iter()
+            .for_each(|(next, terms)| drop(self.env.call(next, &Request::Claim(terms))));
     }
 
     /// Asks owners that came up since this node claimed its terms to grant them (again). One that took itself for the
@@ -245,12 +292,24 @@ impl Coordinator {
     pub async fn settle_doubts(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
-            let unheard = self.terms.with(*partition, |place| place.unheard.clone()).unwrap_or_default();
-            let Some(hold) = self.held(*partition).filter(|_| !unheard.is_empty()) else { continue };
+            let unheard = self
+                .terms
+                .with(*partition, |place| place.unheard.clone())
+                .unwrap_or_default();
+            let Some(hold) = self.held(*partition).filter(|_| !unheard.is_empty()) else {
+                continue;
+            };
             let view = self.view.load();
-            for peer in view.live_peers(*partition).into_iter().filter(|peer| unheard.contains(peer)) {
+            for peer in view
+                .live_peers(*partition)
+                .into_iter()
+                .filter(|peer| unheard.contains(peer))
+            {
                 if view.counts(peer) {
-                    doubted.entry(peer).or_default().push((*partition, hold.term));
+                    doubted
+                        .entry(peer)
+                        .or_default()
+                        .push((*partition, hold.term));
                 }
             }
         }
@@ -258,10 +317,13 @@ impl Coordinator {
             return;
         }
         let claims: BTreeSet<(Partition, Term)> = doubted.values().flatten().copied().collect();
-        let claimed = self.ask_for_grants(doubted, |_| false, Duration::ZERO).await;
+        let claimed = self
+            .ask_for_grants(doubted, |_| false, Duration::ZERO)
+            .await;
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
-            self.terms.with(partition, |place| place.grant(term, granted));
+            self.terms
+                .with(partition, |place| place.grant(term, granted));
         }
     }
 
@@ -270,7 +332,11 @@ impl Coordinator {
     /// With `strict` everybody who answers soon is heard before it is claimed, see [`Coordinator::has_unheard`].
     pub(super) async fn hold(&self, region: Region, others: usize, strict: bool) -> Option<Hold> {
         let partition = region.partition;
-        let grace = if strict { self.patience / GRACE } else { Duration::ZERO };
+        let grace = if strict {
+            self.patience / GRACE
+        } else {
+            Duration::ZERO
+        };
         let _turn = self.terms.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..TRIES {
             if let Some(hold) = self.held(partition)
@@ -293,12 +359,16 @@ impl Coordinator {
     /// How many of these own a region.
     fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
         let view = self.view.load();
-        nodes.iter().filter(|node| view.ring.owners_of(region).contains(node)).count()
+        nodes
+            .iter()
+            .filter(|node| view.ring.owners_of(region).contains(node))
+            .count()
     }
 
     /// Whether those who own the partition now were asked a moment ago: to ask them again is of no use.
     fn was_asked_for(&self, partition: Partition, hold: &Hold) -> bool {
-        hold.asked.elapsed() < self.patience && hold.owners[..] == *self.view.load().ring.owners(partition)
+        hold.asked.elapsed() < self.patience
+            && hold.owners[..] == *self.view.load().ring.owners(partition)
     }
 
     /// Leaves the way to others for a moment.
@@ -329,25 +399,37 @@ impl Coordinator {
 
     /// Those of some regions, each with a term and how many other owners must know no later one, of which they do not say so.
     pub(super) async fn outlived(&self, held: &[(Region, Term, usize)]) -> Vec<Region> {
-        let claims: BTreeSet<(Partition, Term)> = held.iter().map(|(at, term, _)| (at.partition, *term)).collect();
+        let claims: BTreeSet<(Partition, Term)> = held
+            .iter()
+            .map(|(at, term, _)| (at.partition, *term))
+            .collect();
         let claims: Vec<(Partition, Term)> = claims.into_iter().collect();
-        let confirmed =
-            |(region, _, others): &(Region, Term, usize), by: &Nodes| self.owners_among(*region, by) >= *others;
-        let enough = |at, by: &Nodes| held.iter().filter(|held| held.0.partition == at).all(|held| confirmed(held, by));
+        let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
+            self.owners_among(*region, by) >= *others
+        };
+        let enough = |at, by: &Nodes| {
+            held.iter()
+                .filter(|held| held.0.partition == at)
+                .all(|held| confirmed(held, by))
+        };
         let claimed = self.ask_owners(&claims, enough, Duration::ZERO).await;
         let nobody = Nodes::new();
         let holds = |held: &&(Region, Term, usize)| {
             let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
             confirmed(held, by) && self.replica.term(held.0.partition) == held.1
         };
-        held.iter().filter(|held| !holds(held)).map(|(at, ..)| *at).collect()
+        held.iter()
+            .filter(|held| !holds(held))
+            .map(|(at, ..)| *at)
+            .collect()
     }
 
     /// Those who granted what is held of a partition, are live, and own some of it still: by another layout others do, who
     /// know nothing of the term.
     pub(super) fn live_of(&self, partition: Partition, hold: &Hold) -> Nodes {
         let view = self.view.load();
-        let owns = |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
+        let owns =
+            |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
         hold.granted.iter().copied().filter(owns).collect()
     }
 
@@ -359,11 +441,16 @@ impl Coordinator {
         enough: impl Fn(Partition, &Nodes) -> bool,
         grace: Duration,
     ) -> bool {
-        let claims: Vec<(Partition, Term)> = partitions.iter().map(|at| (*at, self.to_claim(*at))).collect();
+        let claims: Vec<(Partition, Term)> = partitions
+            .iter()
+            .map(|at| (*at, self.to_claim(*at)))
+            .collect();
         if claims.is_empty() {
             return false;
         }
-        let Ok((latest, ticket)) = self.replica.grant(&claims) else { return false };
+        let Ok((latest, ticket)) = self.replica.grant(&claims) else {
+            return false;
+        };
         let (began, ring) = (Instant::now(), self.view.load().ring.clone());
         let claimed = self.ask_owners(&claims, enough, grace).await;
         if self.replica.committer().wait(ticket).await.is_err() {
@@ -378,7 +465,10 @@ impl Coordinator {
                 }
             });
         }
-        claimed.refused || latest.iter().any(|(at, term)| self.replica.term(*at) != *term)
+        claimed.refused
+            || latest
+                .iter()
+                .any(|(at, term)| self.replica.term(*at) != *term)
     }
 
     /// The term that is held, or else the next one.
@@ -389,7 +479,8 @@ impl Coordinator {
         }
         metrics::TERMS_CLAIMED.increment();
         let next = known.next(self.view.load().me);
-        self.terms.with(partition, |place| place.claimed = Some(next));
+        self.terms
+            .with(partition, |place| place.claimed = Some(next));
         next
     }
 
@@ -406,13 +497,21 @@ impl Coordinator {
             }
         }
         let nobody = Nodes::new();
-        let has_enough =
-            |claimed: &Claimed| claims.iter().all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)));
+        let has_enough = |claimed: &Claimed| {
+            claims
+                .iter()
+                .all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)))
+        };
         self.ask_for_grants(by_peer, has_enough, grace).await
     }
 
     /// Claims, until that is enough and for a `grace` more, or all have answered.
-    async fn ask_for_grants(&self, by_peer: Claims, has_enough: impl Fn(&Claimed) -> bool, grace: Duration) -> Claimed {
+    async fn ask_for_grants(
+        &self,
+        by_peer: Claims,
+        has_enough: impl Fn(&Claimed) -> bool,
+        grace: Duration,
+    ) -> Claimed {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (peer, claims) in by_peer {
             let call = self.env.call(peer, &Request::Claim(claims.clone()));
@@ -446,7 +545,9 @@ impl Coordinator {
         terms: &[(Partition, Term)],
     ) {
         for (partition, known) in terms {
-            let Some((_, term)) = claims.iter().find(|(at, _)| at == partition) else { continue };
+            let Some((_, term)) = claims.iter().find(|(at, _)| at == partition) else {
+                continue;
+            };
             if known == term {
                 claimed.granted.entry(*partition).or_default().push(peer);
             } else if known > term {

@@ -88,25 +88,36 @@ pub(super) fn is_kept() -> bool {
 impl Trace {
     /// One that begins now.
     pub fn begin() -> Trace {
-        Trace(Arc::new(Timeline { began: Instant::now(), steps: Mutex::default() }))
+        Trace(Arc::new(Timeline {
+            began: Instant::now(),
+            steps: Mutex::default(),
+        }))
     }
 
     /// One of a command that has waited so long for its turn.
     pub fn begin_after(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
-        Trace(Arc::new(Timeline { began, steps: Mutex::new(vec![(waited, Step::Begins)]) }))
+        Trace(Arc::new(Timeline {
+            began,
+            steps: Mutex::new(vec![(waited, Step::Begins)]),
+        }))
     }
 
     /// The one that is kept of what runs now, or else a new one.
     pub fn here() -> Trace {
-        TRACE.try_with(Trace::clone).unwrap_or_else(|_| Trace::begin())
+        TRACE
+            .try_with(Trace::clone)
+            .unwrap_or_else(|_| Trace::begin())
     }
 
     /// Starts a command under this trace, which follows it to its end.
     pub fn around<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
         match TRACE.sync_scope(self.clone(), start) {
-            (Started::Later(later), more) => (Started::Later(Box::pin(TRACE.scope(self.clone(), later))), more),
+            (Started::Later(later), more) => (
+                Started::Later(Box::pin(TRACE.scope(self.clone(), later))),
+                more,
+            ),
             at_once => at_once,
         }
     }
@@ -123,7 +134,11 @@ impl Trace {
 
 impl Coordinator {
     /// Starts a command, waits for its end, and tells what became of it in between.
-    pub async fn explained(self: &Arc<Self>, trace: &Trace, started: Started) -> (Finished, Vec<TracedStep>) {
+    pub async fn explained(
+        self: &Arc<Self>,
+        trace: &Trace,
+        started: Started,
+    ) -> (Finished, Vec<TracedStep>) {
         let finished = match started {
             Started::Done(finished) => finished,
             Started::Committed(finished, ticket) => {
@@ -142,7 +157,11 @@ impl Coordinator {
         let me = self.name_of(self.view.load().me);
         let told = |(at, step): (Duration, Step)| match step {
             Step::Elsewhere(told) => told,
-            step => TracedStep { at_us: at.as_micros() as u64, node: me.clone(), what: self.words(&step) },
+            step => TracedStep {
+                at_us: at.as_micros() as u64,
+                node: me.clone(),
+                what: self.words(&step),
+            },
         };
         let mut all: Vec<TracedStep> = steps.into_iter().map(told).collect();
         all.sort_by_key(|step| step.at_us);
@@ -152,7 +171,11 @@ impl Coordinator {
     /// Notes the owners that are away: the quorum is found without them.
     pub(super) fn note_who_is_away(&self, view: &ClusterView, region: Region) {
         if is_kept() {
-            let away = view.ring.owners_of(region).iter().filter(|owner| !view.is_live(**owner));
+            let away = view
+                .ring
+                .owners_of(region)
+                .iter()
+                .filter(|owner| !view.is_live(**owner));
             away.for_each(|owner| note(Step::Away(*owner)));
         }
     }
@@ -162,17 +185,21 @@ impl Coordinator {
         let (reply, steps) = unfold(reply);
         let _ = TRACE.try_with(|trace| {
             // It began while the request was under way: half of what is left over is taken for the way there.
-            let (now, last) = (trace.0.began.elapsed().as_micros() as u64, steps.last().map_or(0, |step| step.at_us));
-            let sent = trace
-                .0
-                .steps
-                .lock()
-                .iter()
-                .rev()
-                .find_map(|(at, step)| matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64));
-            let began = sent.map_or(0, |sent| sent + now.saturating_sub(sent).saturating_sub(last) / 2);
+            let (now, last) = (
+                trace.0.began.elapsed().as_micros() as u64,
+                steps.last().map_or(0, |step| step.at_us),
+            );
+            let sent = trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
+                matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64)
+            });
+            let began = sent.map_or(0, |sent| {
+                sent + now.saturating_sub(sent).saturating_sub(last) / 2
+            });
             for step in steps {
-                trace.add(Step::Elsewhere(TracedStep { at_us: began + step.at_us, ..step }));
+                trace.add(Step::Elsewhere(TracedStep {
+                    at_us: began + step.at_us,
+                    ..step
+                }));
             }
         });
         reply
@@ -190,13 +217,19 @@ impl Coordinator {
             Step::Evaluated => "has evaluated it".to_owned(),
             Step::Tells(0) => "hands the change to its store".to_owned(),
             Step::Tells(1) => "hands the change to its store and tells another".to_owned(),
-            Step::Tells(others) => format!("hands the change to its store and tells {others} others"),
+            Step::Tells(others) => {
+                format!("hands the change to its store and tells {others} others")
+            }
             Step::Stored => "its store has the change".to_owned(),
             Step::Has(node, None) => format!("{} has the change", name(node)),
-            Step::Has(node, Some(owner)) => format!("{} has the change, for {}", name(node), name(owner)),
+            Step::Has(node, Some(owner)) => {
+                format!("{} has the change, for {}", name(node), name(owner))
+            }
             Step::Refused(node) => format!("{} does not count, or did not take it", name(node)),
             Step::Reconsiders => "thinks again: somebody else wrote, or coordinates".to_owned(),
-            Step::Claims(partition) => format!("claims partition {} and hears the others", partition.0),
+            Step::Claims(partition) => {
+                format!("claims partition {} and hears the others", partition.0)
+            }
             Step::Asks(node) => format!("asks {}", name(node)),
             Step::Hedges => "has waited long enough and asks one more".to_owned(),
             Step::Heard(node) => format!("{} has answered", name(node)),
@@ -216,25 +249,41 @@ pub fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
 /// Steps as clients see them: microseconds since the command came, who, and what.
 pub fn shown(steps: Vec<TracedStep>) -> Reply {
     Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
-        Reply::array([Reply::Int(at_us.cast_signed()), Reply::bulk(node), Reply::bulk(what)])
+        Reply::array([
+            Reply::Int(at_us.cast_signed()),
+            Reply::bulk(node),
+            Reply::bulk(what),
+        ])
     }))
 }
 
 /// What [`fold`] put together. Anything else is a reply without steps.
 fn unfold(folded: Reply) -> (Reply, Vec<TracedStep>) {
-    let Reply::Array(parts) = folded else { return (folded, Vec::new()) };
+    let Reply::Array(parts) = folded else {
+        return (folded, Vec::new());
+    };
     match <[Reply; 2]>::try_from(parts) {
-        Ok([reply, Reply::Array(steps)]) => (reply, steps.into_iter().filter_map(step_of).collect()),
+        Ok([reply, Reply::Array(steps)]) => {
+            (reply, steps.into_iter().filter_map(step_of).collect())
+        }
         Ok(parts) => (Reply::Array(parts.into()), Vec::new()),
         Err(parts) => (Reply::Array(parts), Vec::new()),
     }
 }
 
 fn step_of(shown: Reply) -> Option<TracedStep> {
-    let Reply::Array(parts) = shown else { return None };
-    let [Reply::Int(at), Reply::Bulk(node), Reply::Bulk(what)] = &parts[..] else { return None };
+    let Reply::Array(parts) = shown else {
+        return None;
+    };
+    let [Reply::Int(at), Reply::Bulk(node), Reply::Bulk(what)] = &parts[..] else {
+        return None;
+    };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Some(TracedStep { at_us: u64::try_from(*at).ok()?, node: text(node), what: text(what) })
+    Some(TracedStep {
+        at_us: u64::try_from(*at).ok()?,
+        node: text(node),
+        what: text(what),
+    })
 }
 
 #[cfg(test)]
@@ -243,9 +292,20 @@ mod tests {
 
     #[test]
     fn steps_travel_with_a_reply_whatever_that_is() {
-        let steps = vec![TracedStep { at_us: 12, node: "n".into(), what: "has evaluated it".into() }];
-        for reply in [Reply::Nil, Reply::error("ERR x"), Reply::array([Reply::Int(1), Reply::array([])])] {
-            assert_eq!(unfold(fold(reply.clone(), steps.clone())), (reply, steps.clone()));
+        let steps = vec![TracedStep {
+            at_us: 12,
+            node: "n".into(),
+            what: "has evaluated it".into(),
+        }];
+        for reply in [
+            Reply::Nil,
+            Reply::error("ERR x"),
+            Reply::array([Reply::Int(1), Reply::array([])]),
+        ] {
+            assert_eq!(
+                unfold(fold(reply.clone(), steps.clone())),
+                (reply, steps.clone())
+            );
         }
         assert_eq!(unfold(Reply::ok()), (Reply::ok(), Vec::new()));
     }
@@ -264,10 +324,18 @@ mod tests {
             };
             (Started::Later(Box::pin(later)), ())
         });
-        let (Started::Later(later), ()) = started else { panic!("it comes later") };
+        let (Started::Later(later), ()) = started else {
+            panic!("it comes later")
+        };
         later.await;
         note(Step::Locked);
-        let steps: Vec<Step> = trace.0.steps.lock().iter().map(|(_, step)| step.clone()).collect();
+        let steps: Vec<Step> = trace
+            .0
+            .steps
+            .lock()
+            .iter()
+            .map(|(_, step)| step.clone())
+            .collect();
         assert_eq!(steps, [Step::Locked, Step::Evaluated, Step::Stored]);
     }
 }

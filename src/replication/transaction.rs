@@ -31,10 +31,17 @@ use crate::resp::{Arguments, Reply};
 
 /// Commands that only nodes send: no client can name them.
 pub(super) static INTERNAL: [Spec; 2] = [
-    Spec::new(".EXEC", "watched [key seen ...] [count arg ...]", Group::Transactions, Run::Write(exec))
-        .arity(-2)
-        .keys(Keys::Found(keys)),
-    Spec::new(".SEEN", "key", Group::Transactions, Run::Read(seen)).arity(2).keys(Keys::FIRST),
+    Spec::new(
+        ".EXEC",
+        "watched [key seen ...] [count arg ...]",
+        Group::Transactions,
+        Run::Write(exec),
+    )
+    .arity(-2)
+    .keys(Keys::Found(keys)),
+    Spec::new(".SEEN", "key", Group::Transactions, Run::Read(seen))
+        .arity(2)
+        .keys(Keys::FIRST),
 ];
 
 /// Whether a command is a transaction.
@@ -48,7 +55,12 @@ pub(super) fn sees(spec: &Spec) -> bool {
 }
 
 /// The transaction of some commands, to be run in the database of all their keys.
-pub fn task<'c>(db: Db, quorum: Quorum, watched: &[WatchedKey], commands: impl Iterator<Item = &'c Arguments>) -> Task {
+pub fn task<'c>(
+    db: Db,
+    quorum: Quorum,
+    watched: &[WatchedKey],
+    commands: impl Iterator<Item = &'c Arguments>,
+) -> Task {
     let number = |count: usize| Bytes::from(count.to_string());
     let mut args = arguments([Bytes::from_static(b".EXEC"), number(watched.len())]);
     for WatchedKey { key, seen, .. } in watched {
@@ -70,7 +82,10 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn read(args: &'a [Bytes]) -> Option<Parts<'a>> {
-        let count = |at: usize| args.get(at).and_then(|arg| usize::try_from(parse_i64(arg)?).ok());
+        let count = |at: usize| {
+            args.get(at)
+                .and_then(|arg| usize::try_from(parse_i64(arg)?).ok())
+        };
         let end = count(1)?.checked_mul(2)?.checked_add(2)?;
         let (watched, mut at, mut commands) = (args.get(2..end)?, end, Vec::new());
         while at < args.len() {
@@ -83,7 +98,9 @@ impl<'a> Parts<'a> {
 }
 
 fn keys(args: &[Bytes]) -> Vec<usize> {
-    let Some(parts) = Parts::read(args) else { return Vec::new() };
+    let Some(parts) = Parts::read(args) else {
+        return Vec::new();
+    };
     let mut keys: Vec<usize> = (0..parts.watched.len() / 2).map(|at| 2 + at * 2).collect();
     for (begin, args) in parts.commands {
         if let Ok(spec) = inner(args) {
@@ -101,12 +118,18 @@ fn inner(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
 /// Whether there are scripts among the commands of a transaction.
 pub(super) fn has_scripts(task: &Task) -> bool {
     is(task.spec)
-        && Parts::read(&task.args)
-            .is_some_and(|parts| parts.commands.iter().any(|(_, args)| script::named(args).is_some()))
+        && Parts::read(&task.args).is_some_and(|parts| {
+            parts
+                .commands
+                .iter()
+                .any(|(_, args)| script::named(args).is_some())
+        })
 }
 
 fn exec(call: &Call, draft: &mut Draft) -> Answer {
-    perform(call, draft, &|_| 0, &mut |call, command, draft| command(call, draft))
+    perform(call, draft, &|_| 0, &mut |call, command, draft| {
+        command(call, draft)
+    })
 }
 
 /// Runs a transaction, of which `change` does what may change rows. `apart` says by what a watched key's digest differs from the
@@ -162,7 +185,10 @@ pub(super) fn fingerprint(cell: &Cell, now: u64, apart: u128) -> Bytes {
         return Bytes::new();
     }
     // Voids come and go without anything being done to the key.
-    let shown = cell.versions().iter().filter(|version| !matches!(version.payload, Payload::Void(_)));
+    let shown = cell
+        .versions()
+        .iter()
+        .filter(|version| !matches!(version.payload, Payload::Void(_)));
     let dots: Vec<Dot> = shown.map(|version| version.dot).collect();
     let mut out = Vec::new();
     put_dots(&mut out, &dots);
@@ -173,23 +199,47 @@ pub(super) fn fingerprint(cell: &Cell, now: u64, apart: u128) -> Bytes {
 
 impl Coordinator {
     /// What some keys of a database are known again by, as their coordinators see them.
-    pub async fn seen(self: &Arc<Self>, db: Db, quorum: Quorum, keys: &[Bytes]) -> Result<Vec<WatchedKey>, Finished> {
+    pub async fn seen(
+        self: &Arc<Self>,
+        db: Db,
+        quorum: Quorum,
+        keys: &[Bytes],
+    ) -> Result<Vec<WatchedKey>, Finished> {
         let looks = keys.iter().map(|key| async move {
             let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
-            let quorum = Quorum { report: false, ..quorum };
-            match self.run(Task::new(&INTERNAL[1], args, db, quorum)).await.reply {
-                Reply::Bulk(seen) => Ok(WatchedKey { db, key: key.clone(), seen }),
+            let quorum = Quorum {
+                report: false,
+                ..quorum
+            };
+            match self
+                .run(Task::new(&INTERNAL[1], args, db, quorum))
+                .await
+                .reply
+            {
+                Reply::Bulk(seen) => Ok(WatchedKey {
+                    db,
+                    key: key.clone(),
+                    seen,
+                }),
                 error @ Reply::Error(_) => Err(Finished::reply(error)),
-                _ => Err(Finished::not_done("the coordinator answered something else")),
+                _ => Err(Finished::not_done(
+                    "the coordinator answered something else",
+                )),
             }
         });
         try_join_all(looks).await
     }
 
     /// Whether watched keys are still what they were.
-    pub async fn is_unchanged(self: &Arc<Self>, quorum: Quorum, watched: &[WatchedKey]) -> Result<bool, Finished> {
+    pub async fn is_unchanged(
+        self: &Arc<Self>,
+        quorum: Quorum,
+        watched: &[WatchedKey],
+    ) -> Result<bool, Finished> {
         for key in watched {
-            let now = self.seen(key.db, quorum, std::slice::from_ref(&key.key)).await?;
+            let now = self
+                .seen(key.db, quorum, std::slice::from_ref(&key.key))
+                .await?;
             if now.first().is_none_or(|now| now.seen != key.seen) {
                 return Ok(false);
             }
@@ -198,10 +248,14 @@ impl Coordinator {
     }
 
     /// The region that all of some keys lie in.
-    pub fn one_region<'k>(&self, mut keys: impl Iterator<Item = (Db, &'k Bytes)>) -> Option<Region> {
+    pub fn one_region<'k>(
+        &self,
+        mut keys: impl Iterator<Item = (Db, &'k Bytes)>,
+    ) -> Option<Region> {
         let (db, key) = keys.next()?;
         let region = self.region_of(db, key);
-        keys.all(|(db, key)| self.region_of(db, key) == region).then_some(region)
+        keys.all(|(db, key)| self.region_of(db, key) == region)
+            .then_some(region)
     }
 }
 
@@ -210,23 +264,38 @@ mod tests {
     use super::*;
 
     fn words(line: &str) -> Arguments {
-        line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+        line.split(' ')
+            .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+            .collect()
     }
 
     #[test]
     fn a_transaction_names_the_keys_that_it_watches_and_those_of_its_commands() {
-        let watched = [WatchedKey { db: Db(0), key: "w".into(), seen: Bytes::new() }];
+        let watched = [WatchedKey {
+            db: Db(0),
+            key: "w".into(),
+            seen: Bytes::new(),
+        }];
         let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
         let task = task(Db(0), Quorum::default(), &watched, commands.iter());
-        let keys: Vec<&[u8]> = keys(&task.args).into_iter().map(|at| &task.args[at][..]).collect();
+        let keys: Vec<&[u8]> = keys(&task.args)
+            .into_iter()
+            .map(|at| &task.args[at][..])
+            .collect();
         assert_eq!(keys, [&b"w"[..], b"a", b"b", b"c", b"d", b"e"]);
     }
 
     #[test]
     fn arguments_that_are_none_of_ours_are_refused() {
-        for line in
-            [".EXEC x", ".EXEC 1", ".EXEC 1 k", ".EXEC 0 2 get", ".EXEC 0 0", ".EXEC 0 -1", ".EXEC 9223372036854775807"]
-        {
+        for line in [
+            ".EXEC x",
+            ".EXEC 1",
+            ".EXEC 1 k",
+            ".EXEC 0 2 get",
+            ".EXEC 0 0",
+            ".EXEC 0 -1",
+            ".EXEC 9223372036854775807",
+        ] {
             assert!(Parts::read(&words(line)).is_none(), "{line}");
             assert!(keys(&words(line)).is_empty());
         }

@@ -30,10 +30,17 @@ impl Coordinator {
         timeout: Duration,
         synced: bool,
     ) -> usize {
-        let deadline = if timeout.is_zero() { None } else { Some(Instant::now() + timeout) };
+        let deadline = if timeout.is_zero() {
+            None
+        } else {
+            Some(Instant::now() + timeout)
+        };
         loop {
             let limit = deadline.unwrap_or_else(|| Instant::now() + self.patience);
-            let have = self.count_with(region, dot, synced, limit).await.saturating_sub(1);
+            let have = self
+                .count_with(region, dot, synced, limit)
+                .await
+                .saturating_sub(1);
             if have >= replicas || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return have;
             }
@@ -50,8 +57,18 @@ impl Coordinator {
             (nodes, view.me)
         };
         let peers = nodes.iter().filter(|node| **node != me);
-        let mut asked: FuturesUnordered<_> =
-            peers.map(|peer| self.env.call(*peer, &Request::Has { region, dot, synced })).collect();
+        let mut asked: FuturesUnordered<_> = peers
+            .map(|peer| {
+                self.env.call(
+                    *peer,
+                    &Request::Has {
+                        region,
+                        dot,
+                        synced,
+                    },
+                )
+            })
+            .collect();
         let here = nodes.contains(&me);
         let mut have = 0;
         if here && self.replica.has(region, dot) {
@@ -75,6 +92,9 @@ impl Coordinator {
             })
             .await;
         }
-        matches!(timeout_at(limit, committer.wait_synced(last)).await, Ok(Ok(())))
+        matches!(
+            timeout_at(limit, committer.wait_synced(last)).await,
+            Ok(Ok(()))
+        )
     }
 }

@@ -53,7 +53,11 @@ const AGAIN: (Duration, Duration) = (Duration::from_millis(20), Duration::from_m
 
 impl Coordinator {
     /// Starts a write, then has those served who wait for what it touches, before it is answered.
-    pub(super) fn serving(self: &Arc<Self>, task: Task, start: impl FnOnce(Task) -> Started) -> Started {
+    pub(super) fn serving(
+        self: &Arc<Self>,
+        task: Task,
+        start: impl FnOnce(Task) -> Started,
+    ) -> Started {
         let (db, waits) = (task.db, task.spec.waits.is_some());
         // Nobody knows which keys a script will feed.
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
@@ -64,8 +68,16 @@ impl Coordinator {
             return started;
         }
         let wanted: Vec<Wanted> = match touched {
-            Some(keys) => keys.iter().flat_map(|key| self.queues.of_key(db, key)).collect(),
-            None => self.queues.all().into_iter().map(|(wanted, _)| wanted).collect(),
+            Some(keys) => keys
+                .iter()
+                .flat_map(|key| self.queues.of_key(db, key))
+                .collect(),
+            None => self
+                .queues
+                .all()
+                .into_iter()
+                .map(|(wanted, _)| wanted)
+                .collect(),
         };
         if wanted.is_empty() {
             return started;
@@ -90,15 +102,31 @@ impl Coordinator {
 
     /// Keys in which a write may leave something for others: what it takes from itself it does not.
     fn fed_by(&self, task: &Task) -> Vec<Bytes> {
-        let call = Call { spec: task.spec, args: &task.args };
-        let awaited = task.spec.waits.map(|waits| (waits.keys)(&call)).unwrap_or_default();
-        let fed = task.spec.keys.positions(&task.args).into_iter().filter(|at| !awaited.contains(at));
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let awaited = task
+            .spec
+            .waits
+            .map(|waits| (waits.keys)(&call))
+            .unwrap_or_default();
+        let fed = task
+            .spec
+            .keys
+            .positions(&task.args)
+            .into_iter()
+            .filter(|at| !awaited.contains(at));
         fed.filter_map(|at| task.args.get(at).cloned()).collect()
     }
 
     /// Gives turns for keys that have changed. Resolves when all who could have something had theirs, or after a while; the
     /// rest goes on by itself. Who is not `patient` leaves what is being served already to whoever does it.
-    fn serve(self: &Arc<Self>, wanted: Vec<Wanted>, patient: bool) -> impl Future<Output = ()> + Send + use<> {
+    fn serve(
+        self: &Arc<Self>,
+        wanted: Vec<Wanted>,
+        patient: bool,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let (done, served) = oneshot::channel::<()>();
         let this = self.clone();
         self.env.spawn(Box::pin(async move {
@@ -111,7 +139,9 @@ impl Coordinator {
     }
 
     async fn serve_queue(&self, wanted: &Wanted, patient: bool) {
-        let Some(serving) = self.queues.stir(wanted) else { return };
+        let Some(serving) = self.queues.stir(wanted) else {
+            return;
+        };
         loop {
             let held = match patient {
                 true => serving.lock().await,
@@ -136,7 +166,9 @@ impl Coordinator {
         let (db, key, kind) = wanted;
         let mut behind = 0;
         while kind.is_none() || kind_of_head(&self.head_of(*db, key), self.env.now_ms()) == *kind {
-            let Some(waiter) = self.queues.next(wanted, behind) else { return };
+            let Some(waiter) = self.queues.next(wanted, behind) else {
+                return;
+            };
             behind = waiter.place();
             waiter.call(key);
             if timeout(TURN, waiter.back()).await.is_err() {
@@ -146,7 +178,9 @@ impl Coordinator {
     }
 
     fn head_of(&self, db: Db, key: &Bytes) -> Arc<Cell> {
-        self.replica.cell(self.region_of(db, key), &RowKey::head(db, key)).unwrap_or_default()
+        self.replica
+            .cell(self.region_of(db, key), &RowKey::head(db, key))
+            .unwrap_or_default()
     }
 
     fn seen_of(&self, (db, key, _): &Wanted) -> Bytes {
@@ -160,9 +194,17 @@ impl Coordinator {
             return;
         }
         let view = self.view.load_full();
-        let lost = self.queues.waiters().into_iter().filter(|(node, _)| !view.is_live(*node));
+        let lost = self
+            .queues
+            .waiters()
+            .into_iter()
+            .filter(|(node, _)| !view.is_live(*node));
         lost.for_each(|who| self.queues.leave(who));
-        let changed = self.queues.all().into_iter().filter(|(wanted, seen)| *seen != Some(self.seen_of(wanted)));
+        let changed = self
+            .queues
+            .all()
+            .into_iter()
+            .filter(|(wanted, seen)| *seen != Some(self.seen_of(wanted)));
         let changed: Vec<Wanted> = changed.map(|(wanted, _)| wanted).collect();
         if !changed.is_empty() {
             self.serve(changed, true).await;
@@ -171,19 +213,40 @@ impl Coordinator {
 
     /// Takes a place in the queues of all keys that a command waits for.
     fn take_places(&self, task: &Task, waits: &Waits) -> Places {
-        let call = Call { spec: task.spec, args: &task.args };
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
         let view = self.view.load();
         let (mut places, waiter) = (Vec::<Place>::new(), self.env.random());
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
             let node = self.queue_of(&view, self.region_of(task.db, key));
-            let known = places.iter().position(|place| place.node == node).unwrap_or_else(|| {
-                let here = (node == view.me).then(|| self.queues.clone());
-                let awaited = Awaited { waiter, db: task.db, keys: Vec::new(), kind: waits.kind, again: false };
-                let (env, positions, turn) = (self.env.clone(), Vec::new(), std::future::pending().boxed());
-                places.push(Place { node, me: view.me, here, env, awaited, positions, turn });
-                places.len() - 1
-            });
+            let known = places
+                .iter()
+                .position(|place| place.node == node)
+                .unwrap_or_else(|| {
+                    let here = (node == view.me).then(|| self.queues.clone());
+                    let awaited = Awaited {
+                        waiter,
+                        db: task.db,
+                        keys: Vec::new(),
+                        kind: waits.kind,
+                        again: false,
+                    };
+                    let (env, positions, turn) =
+                        (self.env.clone(), Vec::new(), std::future::pending().boxed());
+                    places.push(Place {
+                        node,
+                        me: view.me,
+                        here,
+                        env,
+                        awaited,
+                        positions,
+                        turn,
+                    });
+                    places.len() - 1
+                });
             places[known].awaited.keys.push(key.clone());
             places[known].positions.push(at);
         }
@@ -195,15 +258,22 @@ impl Coordinator {
     fn are_right(&self, places: &Places) -> bool {
         let view = self.view.load();
         places.0.iter().all(|place| {
-            let regions = place.awaited.keys.iter().map(|key| self.region_of(place.awaited.db, key));
-            regions.into_iter().all(|region| self.queue_of(&view, region) == place.node)
+            let regions = place
+                .awaited
+                .keys
+                .iter()
+                .map(|key| self.region_of(place.awaited.db, key));
+            regions
+                .into_iter()
+                .all(|region| self.queue_of(&view, region) == place.node)
         })
     }
 
     /// At which node clients wait for keys of a region: where they are coordinated, or, if this node does not reach that one,
     /// where changes of it are seen.
     fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
-        view.coordinator(region.partition).map_or(view.me, |node| view.way_to(node))
+        view.coordinator(region.partition)
+            .map_or(view.me, |node| view.way_to(node))
     }
 }
 
@@ -231,10 +301,21 @@ impl Place {
     /// Waits for the next turn.
     fn wait(&mut self) {
         self.turn = match &self.here {
-            Some(queues) => queues.enter(self.who(), self.awaited.clone()).map(Result::ok).boxed(),
+            Some(queues) => queues
+                .enter(self.who(), self.awaited.clone())
+                .map(Result::ok)
+                .boxed(),
             None => {
-                let call = self.env.call(self.node, &Request::Await(self.awaited.clone()));
-                let turn = |answer| if let Ok(Response::Number(key)) = answer { Some(key) } else { None };
+                let call = self
+                    .env
+                    .call(self.node, &Request::Await(self.awaited.clone()));
+                let turn = |answer| {
+                    if let Ok(Response::Number(key)) = answer {
+                        Some(key)
+                    } else {
+                        None
+                    }
+                };
                 call.map(turn).boxed()
             }
         };
@@ -246,7 +327,10 @@ impl Drop for Place {
     fn drop(&mut self) {
         match &self.here {
             Some(queues) => queues.leave(self.who()),
-            None => drop(self.env.call(self.node, &Request::Leave(self.awaited.waiter))),
+            None => drop(
+                self.env
+                    .call(self.node, &Request::Leave(self.awaited.waiter)),
+            ),
         }
     }
 }
@@ -264,7 +348,10 @@ impl Places {
         });
         let (at, turn) = turn.await;
         let key = usize::try_from(turn?).ok().filter(|_| turn != Some(ALL));
-        Some((at, key.and_then(|key| self.0[at].positions.get(key).copied())))
+        Some((
+            at,
+            key.and_then(|key| self.0[at].positions.get(key).copied()),
+        ))
     }
 }
 
@@ -282,7 +369,11 @@ async fn look(coordinator: Arc<Coordinator>, task: Task) -> Looked {
     let finished = coordinator.run(task).await;
     match &finished.reply {
         reply if is_nothing(reply) => Looked::Nothing,
-        Reply::Error(text) if text.starts_with(b"NOREPLICAS") || text.starts_with(b"UNAVAILABLE") => Looked::Unreached,
+        Reply::Error(text)
+            if text.starts_with(b"NOREPLICAS") || text.starts_with(b"UNAVAILABLE") =>
+        {
+            Looked::Unreached
+        }
         _ => Looked::Found(finished),
     }
 }
@@ -295,7 +386,10 @@ pub fn is_nothing(reply: &Reply) -> bool {
 /// What a command that has found nothing asks for from then on: `now` is the moment at which it looked first.
 pub fn from_then_on(task: Task, reply: Reply) -> Task {
     match reply {
-        Reply::NotYet(args) => Task { args: args.into_iter().collect(), ..task },
+        Reply::NotYet(args) => Task {
+            args: args.into_iter().collect(),
+            ..task
+        },
         _ => task,
     }
 }
@@ -307,11 +401,16 @@ pub async fn wait<E>(
     task: Task,
     ended: impl Future<Output = E>,
 ) -> Result<Finished, E> {
-    let Some(waits) = task.spec.waits else { return Ok(current().run(task).await) };
+    let Some(waits) = task.spec.waits else {
+        return Ok(current().run(task).await);
+    };
     let (mut ended, mut pause) = (pin!(ended), AGAIN.0);
     loop {
         let coordinator = current();
-        let (queues, mut places) = (coordinator.queues.clone(), coordinator.take_places(&task, waits));
+        let (queues, mut places) = (
+            coordinator.queues.clone(),
+            coordinator.take_places(&task, waits),
+        );
         // Something may have come before.
         let mut looked = look(coordinator, task.clone()).await;
         loop {
@@ -326,9 +425,19 @@ pub async fn wait<E>(
                 turn = next_turn(&current, &queues, &mut places) => turn,
             };
             let Some((place, key)) = turn else { break };
-            let call = Call { spec: task.spec, args: &task.args };
+            let call = Call {
+                spec: task.spec,
+                args: &task.args,
+            };
             let args = key.map_or_else(|| task.args.clone(), |key| (waits.alone)(&call, key));
-            looked = look(current(), Task { args, ..task.clone() }).await;
+            looked = look(
+                current(),
+                Task {
+                    args,
+                    ..task.clone()
+                },
+            )
+            .await;
             if matches!(looked, Looked::Nothing) {
                 places.0[place].wait();
                 pause = AGAIN.0;

@@ -33,7 +33,10 @@ pub(super) struct Watched {
 
 impl Default for Watched {
     fn default() -> Self {
-        Watched { until_ms: AtomicU64::new(0), apart: Mutex::new(Cache::new(KEPT)) }
+        Watched {
+            until_ms: AtomicU64::new(0),
+            apart: Mutex::new(Cache::new(KEPT)),
+        }
     }
 }
 
@@ -44,7 +47,8 @@ impl Watched {
     }
 
     fn begin(&self, head: Bytes, now: u64) {
-        self.until_ms.store(now.saturating_add(LATELY_MS), Ordering::Relaxed);
+        self.until_ms
+            .store(now.saturating_add(LATELY_MS), Ordering::Relaxed);
         let mut apart = self.apart.lock();
         if apart.get(&head).is_none() {
             apart.insert(head, 0);
@@ -58,14 +62,24 @@ impl Coordinator {
         let (key, now) = (call.arg(1), view.now());
         let (head, cell) = (RowKey::head(view.db(), key), view.cell(key)?);
         self.watched.begin(head.clone(), now);
-        Ok(Reply::Bulk(super::transaction::fingerprint(&cell, now, self.watched.apart(&head))))
+        Ok(Reply::Bulk(super::transaction::fingerprint(
+            &cell,
+            now,
+            self.watched.apart(&head),
+        )))
     }
 
     /// Whether [`Coordinator::note_nothing`] is to be told what a command does: it may change nothing of a key that is watched.
     pub(super) fn may_note_nothing(&self, call: &Call, draft: &Draft) -> bool {
         draft.now() < self.watched.until_ms.load(Ordering::Relaxed)
             && may_change_nothing(call.spec)
-            && call.keys().any(|key| self.watched.apart.lock().peek(&RowKey::head(draft.db(), key)).is_some())
+            && call.keys().any(|key| {
+                self.watched
+                    .apart
+                    .lock()
+                    .peek(&RowKey::head(draft.db(), key))
+                    .is_some()
+            })
     }
 
     /// Notes of which watched keys a command has written rows, since the draft was saved, and changed nothing.
@@ -73,7 +87,9 @@ impl Coordinator {
         let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
         for became in draft.changed_since().into_iter().filter(is_unchanged) {
             let hash = |row, cell| self.replica.row_hash(row, cell);
-            let by = became.rows.iter().fold(0, |by, (row, before, after)| by ^ hash(row, before) ^ hash(row, after));
+            let by = became.rows.iter().fold(0, |by, (row, before, after)| {
+                by ^ hash(row, before) ^ hash(row, after)
+            });
             if let Some(mut apart) = self.watched.apart.lock().get_mut(&became.head) {
                 *apart ^= by;
             }

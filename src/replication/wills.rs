@@ -85,14 +85,25 @@ impl Coordinator {
         let number = will.number;
         let heir = {
             let view = self.view.load();
-            let able = |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
+            let able =
+                |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
             let able: Vec<NodeId> = view.nodes.keys().copied().filter(able).collect();
             *able.get(usize::try_from(number).unwrap_or(0) % able.len().max(1))?
         };
         self.wills.own.lock().insert(number);
-        let testament = Testament { coordinator: self.clone(), heir, number };
-        let made = self.env.call(heir, &Request::Will(AboutWill::Made(will, replies)));
-        matches!(timeout(self.patience / 4, made).await, Ok(Ok(Response::Reply { .. }))).then_some(testament)
+        let testament = Testament {
+            coordinator: self.clone(),
+            heir,
+            number,
+        };
+        let made = self
+            .env
+            .call(heir, &Request::Will(AboutWill::Made(will, replies)));
+        matches!(
+            timeout(self.patience / 4, made).await,
+            Ok(Ok(Response::Reply { .. }))
+        )
+        .then_some(testament)
     }
 
     /// Does what `testator` says of a will.
@@ -101,7 +112,16 @@ impl Coordinator {
         match about {
             AboutWill::Made(will, replies) => {
                 let (seen, replies) = (Instant::now(), replies[..].into());
-                kept.insert(will.number, Kept { testator, will, replies, seen, is_orphan: false });
+                kept.insert(
+                    will.number,
+                    Kept {
+                        testator,
+                        will,
+                        replies,
+                        seen,
+                        is_orphan: false,
+                    },
+                );
             }
             AboutWill::Heard(number, replies) => {
                 if let Some(kept) = kept.get_mut(&number) {
@@ -109,7 +129,9 @@ impl Coordinator {
                 }
             }
             AboutWill::Done(number) => drop(kept.remove(&number)),
-            AboutWill::Runs(number) => return Reply::Int(self.wills.own.lock().contains(&number).into()),
+            AboutWill::Runs(number) => {
+                return Reply::Int(self.wills.own.lock().contains(&number).into());
+            }
         }
         Reply::ok()
     }
@@ -120,9 +142,14 @@ impl Coordinator {
         let mut gone = Vec::new();
         for (number, testator) in self.doubtful_wills() {
             if self.view.load().is_live(testator) {
-                let call = self.env.call(testator, &Request::Will(AboutWill::Runs(number)));
+                let call = self
+                    .env
+                    .call(testator, &Request::Will(AboutWill::Runs(number)));
                 match timeout(self.patience / 4, call).await {
-                    Ok(Ok(Response::Reply { reply: Reply::Int(0), .. })) => {}
+                    Ok(Ok(Response::Reply {
+                        reply: Reply::Int(0),
+                        ..
+                    })) => {}
                     Ok(Ok(_)) => {
                         if let Some(kept) = self.wills.kept.lock().get_mut(&number) {
                             kept.seen = Instant::now();
@@ -142,8 +169,13 @@ impl Coordinator {
             if was_gone && is_gone {
                 // Later than that nobody would know what was done of it.
                 match kept.seen.elapsed() < self.patience * PATIENCES {
-                    true => orphans.push((kept.will.clone(), read(std::mem::take(&mut kept.replies).freeze()))),
-                    false => tracing::warn!("a script ended in the middle, and nobody has finished it in time"),
+                    true => orphans.push((
+                        kept.will.clone(),
+                        read(std::mem::take(&mut kept.replies).freeze()),
+                    )),
+                    false => tracing::warn!(
+                        "a script ended in the middle, and nobody has finished it in time"
+                    ),
                 }
             }
             !(was_gone && is_gone)
@@ -154,14 +186,22 @@ impl Coordinator {
     /// Those whose testators are gone, or have not been heard of for long.
     fn doubtful_wills(&self) -> Vec<(u64, NodeId)> {
         let (view, kept) = (self.view.load(), self.wills.kept.lock());
-        let doubtful = kept.iter().filter(|(_, kept)| !view.is_live(kept.testator) || kept.seen.elapsed() >= LONG);
-        doubtful.map(|(number, kept)| (*number, kept.testator)).collect()
+        let doubtful = kept
+            .iter()
+            .filter(|(_, kept)| !view.is_live(kept.testator) || kept.seen.elapsed() >= LONG);
+        doubtful
+            .map(|(number, kept)| (*number, kept.testator))
+            .collect()
     }
 }
 
 /// Replies that stand one behind the other.
 fn read(replies: Bytes) -> VecDeque<Reply> {
     let mut reader = Reader::new(replies);
-    std::iter::from_fn(|| Some(reader.remaining()).filter(|left| *left > 0).and_then(|_| Reply::read(&mut reader).ok()))
-        .collect()
+    std::iter::from_fn(|| {
+        Some(reader.remaining())
+            .filter(|left| *left > 0)
+            .and_then(|_| Reply::read(&mut reader).ok())
+    })
+    .collect()
 }

@@ -90,7 +90,9 @@ impl Coordinator {
         task: Task,
         command: WriteCommand,
     ) -> Started {
-        let again = task.errand.is_some_and(|errand| errand.again || self.errands.know(errand.number));
+        let again = task
+            .errand
+            .is_some_and(|errand| errand.again || self.errands.know(errand.number));
         if view.is_sole(region) && !again {
             return self.write_alone(region, &task, command);
         }
@@ -106,22 +108,50 @@ impl Coordinator {
             Ok(entered) => entered,
             Err(overloaded) => return Started::Done(overloaded),
         };
-        let insists = if task.quorum.insists { self.patience * errands::PATIENCES } else { Duration::ZERO };
-        let (deadline, _pinned) = (Instant::now() + insists.max(self.patience_for(&task.args)), self.pin(&[region]));
+        let insists = if task.quorum.insists {
+            self.patience * errands::PATIENCES
+        } else {
+            Duration::ZERO
+        };
+        let (deadline, _pinned) = (
+            Instant::now() + insists.max(self.patience_for(&task.args)),
+            self.pin(&[region]),
+        );
         let (abandoned, heard, _entered) = (false, false, entered);
-        let writing = Writing { region, task, command, need, deadline, abandoned, heard, _entered, _pinned };
-        let hears =
-            again || need.strict && (self.has_unheard(region.partition) || self.has_siblings(region, &writing.task));
-        let settled = self.settled_in(view, region).filter(|_| seated.is_ok() && !hears && self.may_give_dots());
+        let writing = Writing {
+            region,
+            task,
+            command,
+            need,
+            deadline,
+            abandoned,
+            heard,
+            _entered,
+            _pinned,
+        };
+        let hears = again
+            || need.strict
+                && (self.has_unheard(region.partition) || self.has_siblings(region, &writing.task));
+        let settled = self
+            .settled_in(view, region)
+            .filter(|_| seated.is_ok() && !hears && self.may_give_dots());
         let Some(term) = settled else {
             let this = self.clone();
-            return Started::Later(Box::pin(async move { this.write_after_asking(writing).await }));
+            return Started::Later(Box::pin(
+                async move { this.write_after_asking(writing).await },
+            ));
         };
         let this = self.clone();
         match self.evaluate(&writing, &seats, term) {
-            Ok((_, Some(attempt))) => Started::Later(Box::pin(async move { this.conclude(writing, attempt).await })),
+            Ok((_, Some(attempt))) => {
+                Started::Later(Box::pin(
+                    async move { this.conclude(writing, attempt).await },
+                ))
+            }
             Ok((reply, None)) if need.strict => {
-                Started::Later(Box::pin(async move { this.confirm(writing, reply, term).await }))
+                Started::Later(Box::pin(
+                    async move { this.confirm(writing, reply, term).await },
+                ))
             }
             Ok((reply, None)) => Started::Done(self.finished(&writing, reply, None, [])),
             Err(error) => Started::Done(error.into_reply().into()),
@@ -129,25 +159,45 @@ impl Coordinator {
     }
 
     /// Whether enough replicas can be told, and this node may coordinate.
-    fn has_seats(&self, view: &ClusterView, seats: &Seats, region: Region, need: Need) -> Result<(), String> {
-        let live = |side| seats.iter().filter(|seat| seat.counts(side, need.strict)).count();
+    fn has_seats(
+        &self,
+        view: &ClusterView,
+        seats: &Seats,
+        region: Region,
+        need: Need,
+    ) -> Result<(), String> {
+        let live = |side| {
+            seats
+                .iter()
+                .filter(|seat| seat.counts(side, need.strict))
+                .count()
+        };
         if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
             return Err("no owner of this key is reachable, and only owners count".into());
         }
         match need.is_met(seats.owners, live) {
-            true if need.zones > 1 => match need.lacks_zones(view, region, &view.takers(region, seats)) {
-                Some(zones) => Err(format!("replicas in {zones} reachable")),
-                None => Ok(()),
-            },
+            true if need.zones > 1 => {
+                match need.lacks_zones(view, region, &view.takers(region, seats)) {
+                    Some(zones) => Err(format!("replicas in {zones} reachable")),
+                    None => Ok(()),
+                }
+            }
             true => Ok(()),
-            false if live(0) < need.replicas => Err(format!("{} of {} replicas reachable", live(0), need.replicas)),
+            false if live(0) < need.replicas => Err(format!(
+                "{} of {} replicas reachable",
+                live(0),
+                need.replicas
+            )),
             false => Err("too few of the nodes are reachable that are to own this key".into()),
         }
     }
 
     /// The only owner needs nobody.
     fn write_alone(&self, region: Region, task: &Task, command: WriteCommand) -> Started {
-        let call = Call { spec: task.spec, args: &task.args };
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
         let nobody = None::<fn(Delta, bool)>;
         let reported = |finished| match task.quorum.report {
             true => self.reported(finished, region, 1, [self.view.load().me]),
@@ -159,7 +209,10 @@ impl Coordinator {
             self.check_time(task)?;
             self.change(&call, command, draft, &mut noted)
         };
-        match self.replica.update(region, self.env.now_ms(), change, nobody) {
+        match self
+            .replica
+            .update(region, self.env.now_ms(), change, nobody)
+        {
             Ok((reply, None)) => {
                 self.tell_of(region.db, noted);
                 Started::Done(reported(reply.into()))
@@ -168,7 +221,10 @@ impl Coordinator {
                 self.note_errand(errands::answered(task.errand, &reply).as_deref());
                 trace::note(Step::Tells(0));
                 self.tell_of(region.db, noted);
-                let finished = reported(Finished { reply, wrote: Some((region, commit.last)) });
+                let finished = reported(Finished {
+                    reply,
+                    wrote: Some((region, commit.last)),
+                });
                 Started::Committed(finished, commit.ticket)
             }
             Err(error) => {
@@ -229,7 +285,9 @@ impl Coordinator {
         let Writing { region, need, .. } = *writing;
         loop {
             let view = self.view.load_full();
-            let Err(why) = self.has_seats(&view, &view.seats(region), region, need) else { return Ok(()) };
+            let Err(why) = self.has_seats(&view, &view.seats(region), region, need) else {
+                return Ok(());
+            };
             if let Onwards::Elsewhere = self.onwards(region, &writing.task) {
                 return Ok(());
             }
@@ -243,7 +301,10 @@ impl Coordinator {
     /// Nobody knows beforehand which keys a script will look at: rather than of those that it names, it waits until all of the
     /// partition has been heard of. Where that does not come about it is run on what there is.
     async fn await_settled(self: &Arc<Self>, writing: &Writing) {
-        let latest = writing.deadline.checked_sub(self.patience / 2).unwrap_or(writing.deadline);
+        let latest = writing
+            .deadline
+            .checked_sub(self.patience / 2)
+            .unwrap_or(writing.deadline);
         if self.view.load().is_proxy(writing.region) {
             // It never is settled here: owners that are not ready have to be asked each time.
             let _ = timeout_at(latest, self.catch_up(&[writing.region], false)).await;
@@ -272,7 +333,9 @@ impl Coordinator {
         }
         for tried in 0.. {
             match self.try_to_take_over(writing, also).await {
-                Err(why) if Instant::now() + self.patience / 8 >= writing.deadline => return Err(why),
+                Err(why) if Instant::now() + self.patience / 8 >= writing.deadline => {
+                    return Err(why);
+                }
                 // Whoever is live may answer the next time.
                 Err(_) => self.step_back(tried + 2).await,
                 term => return term,
@@ -281,19 +344,38 @@ impl Coordinator {
         Err("another node coordinates this key as well".into())
     }
 
-    async fn try_to_take_over(self: &Arc<Self>, writing: &Writing, also: &[NodeId]) -> Result<Term, String> {
+    async fn try_to_take_over(
+        self: &Arc<Self>,
+        writing: &Writing,
+        also: &[NodeId],
+    ) -> Result<Term, String> {
         let (region, strict) = (writing.region, writing.need.strict);
         trace::note(Step::Claims(region.partition));
         let others = self.others_to_hear(region, self.quorums.write_of(region.db).into());
-        let hold = self.hold(region, others, strict).await.ok_or("another node coordinates this key as well")?;
+        let hold = self
+            .hold(region, others, strict)
+            .await
+            .ok_or("another node coordinates this key as well")?;
         let asking = self.to_hear(&hold, others, writing, also);
         if strict && asking.candidates.len() < asking.others {
-            return Err(format!("{} of {} other replicas granted to coordinate", asking.candidates.len(), others));
+            return Err(format!(
+                "{} of {} other replicas granted to coordinate",
+                asking.candidates.len(),
+                others
+            ));
         }
         let rows = self.rows_of(region, &writing.task);
-        let heard = self.hear_rows(region, &rows, &asking).await.map_err(|fault| fault.to_string())?;
+        let heard = self
+            .hear_rows(region, &rows, &asking)
+            .await
+            .map_err(|fault| fault.to_string())?;
         if heard.len() >= asking.others {
-            if strict && !self.remove_deposed(region, &rows).await.map_err(|fault| fault.to_string())? {
+            if strict
+                && !self
+                    .remove_deposed(region, &rows)
+                    .await
+                    .map_err(|fault| fault.to_string())?
+            {
                 return Err("too few of the other replicas tell who wrote what is there".into());
             }
             return Ok(hold.term);
@@ -301,7 +383,11 @@ impl Coordinator {
         // Others must be asked to grant it, next time.
         self.let_go(region.partition, hold.term);
         match strict {
-            true => Err(format!("{} of {} other replicas answered", heard.len(), asking.others)),
+            true => Err(format!(
+                "{} of {} other replicas answered",
+                heard.len(),
+                asking.others
+            )),
             false => Ok(hold.term),
         }
     }
@@ -319,20 +405,42 @@ impl Coordinator {
             let seats = view.seats(region);
             let sitting = seats.iter().filter(|seat| seat.sides[0] != Side::Neither);
             let sitting = sitting.map(|seat| seat.node);
-            let more: Nodes = sitting.filter(|node| *node != view.me && !candidates.contains(node)).collect();
+            let more: Nodes = sitting
+                .filter(|node| *node != view.me && !candidates.contains(node))
+                .collect();
             candidates.extend(more);
             others = others.min(candidates.len());
         }
-        Asking { others, candidates, patience: self.patience / 2, repairs: false }
+        Asking {
+            others,
+            candidates,
+            patience: self.patience / 2,
+            repairs: false,
+        }
     }
 
     /// Runs the command over a draft, commits it here and tells the other seats, in the order of changes.
-    fn evaluate(&self, writing: &Writing, seats: &Seats, term: Term) -> Result<(Reply, Option<Attempt>), CommandError> {
-        let call = Call { spec: writing.task.spec, args: &writing.task.args };
-        let under = Under { term: Some(term), stand_ins_look: !writing.need.strict, exact: self.is_exact(writing) };
+    fn evaluate(
+        &self,
+        writing: &Writing,
+        seats: &Seats,
+        term: Term,
+    ) -> Result<(Reply, Option<Attempt>), CommandError> {
+        let call = Call {
+            spec: writing.task.spec,
+            args: &writing.task.args,
+        };
+        let under = Under {
+            term: Some(term),
+            stand_ins_look: !writing.need.strict,
+            exact: self.is_exact(writing),
+        };
         let (mut noted, said) = (Noted::default(), Cell::new(None));
         let tell = |delta, conditional| {
-            let delta = Delta { answered: said.take(), ..delta };
+            let delta = Delta {
+                answered: said.take(),
+                ..delta
+            };
             self.note_errand(delta.answered.as_deref());
             self.tell_as_seated(seats, delta, under, conditional)
         };
@@ -341,10 +449,17 @@ impl Coordinator {
             self.check_time(&writing.task)?;
             let answer = self.change(&call, writing.command, draft, &mut noted);
             trace::note(Step::Evaluated);
-            said.set(answer.as_ref().ok().and_then(|reply| errands::answered(writing.task.errand, reply)));
+            said.set(
+                answer
+                    .as_ref()
+                    .ok()
+                    .and_then(|reply| errands::answered(writing.task.errand, reply)),
+            );
             answer
         };
-        let (reply, commit) = self.replica.update(writing.region, self.env.now_ms(), change, Some(tell))?;
+        let (reply, commit) =
+            self.replica
+                .update(writing.region, self.env.now_ms(), change, Some(tell))?;
         self.tell_of(writing.region.db, noted);
         Ok(self.attempted(writing.region, seats, term, reply, commit))
     }
@@ -368,12 +483,28 @@ impl Coordinator {
         reply: Reply,
         commit: Option<Commit<Telling>>,
     ) -> (Reply, Option<Attempt>) {
-        let Some(Commit { last, ticket, told: Some(mut telling), took_sums, .. }) = commit else {
+        let Some(Commit {
+            last,
+            ticket,
+            told: Some(mut telling),
+            took_sums,
+            ..
+        }) = commit
+        else {
             return (reply, None);
         };
         telling.commit_here(self, self.seat_here(seats), ticket);
         self.doubt_if_deposed(region, term, &mut telling);
-        (reply.clone(), Some(Attempt { reply, term, last, took_sums, telling }))
+        (
+            reply.clone(),
+            Some(Attempt {
+                reply,
+                term,
+                last,
+                took_sums,
+                telling,
+            }),
+        )
     }
 
     /// To be asked after the commit: whoever was granted a later term here before that may have read without it.
@@ -387,12 +518,25 @@ impl Coordinator {
     /// Tells the other live owners of something that nobody waits for, and that needs no term.
     pub fn tell(&self, delta: Delta) {
         let peers = self.view.load().live_holders(delta.region);
-        let request = Request::Apply { delta, term: None, conditional: false, exact: false };
-        peers.iter().for_each(|peer| drop(self.env.call(*peer, &request)));
+        let request = Request::Apply {
+            delta,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
+        peers
+            .iter()
+            .for_each(|peer| drop(self.env.call(*peer, &request)));
     }
 
     /// Tells the seats; a stand-in that coordinates keeps the hint itself.
-    pub(super) fn tell_as_seated(&self, seats: &Seats, delta: Delta, under: Under, conditional: bool) -> Telling {
+    pub(super) fn tell_as_seated(
+        &self,
+        seats: &Seats,
+        delta: Delta,
+        under: Under,
+        conditional: bool,
+    ) -> Telling {
         if let Some(owner) = self.seat_here(seats).stands_in_for {
             // Without it, giving back the region delivers what it has.
             let _ = self.replica.keep_own(owner, &delta, self.env.now_ms());
@@ -403,21 +547,45 @@ impl Coordinator {
     /// This node's seat.
     pub(super) fn seat_here(&self, seats: &[Seat]) -> Seat {
         let me = self.view.load().me;
-        let none = Seat { node: me, stands_in_for: None, counted: false, sides: [Side::Neither; 2] };
-        seats.iter().copied().find(|seat| seat.node == me).unwrap_or(none)
+        let none = Seat {
+            node: me,
+            stands_in_for: None,
+            counted: false,
+            sides: [Side::Neither; 2],
+        };
+        seats
+            .iter()
+            .copied()
+            .find(|seat| seat.node == me)
+            .unwrap_or(none)
     }
 
     /// Answers when enough replicas have the change. The others' acknowledgements are not waited for.
-    pub(super) async fn conclude(self: Arc<Self>, writing: Writing, mut attempt: Attempt) -> Finished {
-        let Need { replicas, strict, .. } = writing.need;
+    pub(super) async fn conclude(
+        self: Arc<Self>,
+        writing: Writing,
+        mut attempt: Attempt,
+    ) -> Finished {
+        let Need {
+            replicas, strict, ..
+        } = writing.need;
         for tried in 0.. {
-            match attempt.telling.gather(&self, writing.need, writing.deadline).await {
+            match attempt
+                .telling
+                .gather(&self, writing.need, writing.deadline)
+                .await
+            {
                 Gathered::Enough => break,
                 Gathered::Short => {
                     let have = attempt.telling.have(0, strict);
-                    let lacks = writing.need.lacks_zones(&self.view.load(), writing.region, attempt.telling.stored());
+                    let lacks = writing.need.lacks_zones(
+                        &self.view.load(),
+                        writing.region,
+                        attempt.telling.stored(),
+                    );
                     let zones = lacks.map_or(String::new(), |zones| format!(", in {zones},"));
-                    let why = format!("{have} of {replicas} replicas{zones} acknowledged it in time");
+                    let why =
+                        format!("{have} of {replicas} replicas{zones} acknowledged it in time");
                     return self.give_up(writing, attempt, why);
                 }
                 Gathered::Doubted => {
@@ -427,15 +595,26 @@ impl Coordinator {
                         Ok(Ok(())) => {}
                         Ok(Err(why)) => return self.give_up(writing, attempt, why),
                         Err(_) => {
-                            return self.give_up(writing, attempt, "another node coordinates this key as well".into());
+                            return self.give_up(
+                                writing,
+                                attempt,
+                                "another node coordinates this key as well".into(),
+                            );
                         }
                     }
                 }
             }
         }
-        let Attempt { reply, last, telling, .. } = attempt;
+        let Attempt {
+            reply,
+            last,
+            telling,
+            ..
+        } = attempt;
         let stored: SmallVec<[Seat; 4]> = telling.stored().iter().copied().collect();
-        telling.waited_for().for_each(|node| trace::note(Step::Leaves(node)));
+        telling
+            .waited_for()
+            .for_each(|node| trace::note(Step::Leaves(node)));
         trace::note(Step::Enough(telling.have(0, strict)));
         metrics::write_waited(replicas, telling.took());
         self.note_acknowledged(&stored);
@@ -445,7 +624,13 @@ impl Coordinator {
 
     fn note_acknowledged(&self, stored: &[Seat]) {
         let me = self.view.load().me;
-        for Seat { node, stands_in_for, counted, .. } in stored {
+        for Seat {
+            node,
+            stands_in_for,
+            counted,
+            ..
+        } in stored
+        {
             metrics::acknowledged(match (*node == me, stands_in_for, counted) {
                 (_, _, false) => Acknowledged::Uncounted,
                 (true, ..) => Acknowledged::Coordinator,
@@ -464,8 +649,15 @@ impl Coordinator {
         metrics::UNKNOWN_OUTCOMES.increment();
         if let Some(entered) = self.behind.enter(attempt.telling.delta().weight()) {
             let deadline = Instant::now() + self.patience * GIVEN_UP_FOR;
-            let writing = Writing { deadline, abandoned: true, _entered: entered, ..writing };
-            self.env.clone().spawn(Box::pin(async move { drop(Box::pin(self.conclude(writing, attempt)).await) }));
+            let writing = Writing {
+                deadline,
+                abandoned: true,
+                _entered: entered,
+                ..writing
+            };
+            self.env.clone().spawn(Box::pin(async move {
+                drop(Box::pin(self.conclude(writing, attempt)).await)
+            }));
         }
         Finished::unknown(why)
     }
@@ -477,8 +669,13 @@ impl Coordinator {
         last: Option<Dot>,
         stored: impl IntoIterator<Item = Seat>,
     ) -> Finished {
-        let Writing { region, task, need, .. } = writing;
-        let finished = Finished { reply, wrote: last.map(|last| (*region, last)) };
+        let Writing {
+            region, task, need, ..
+        } = writing;
+        let finished = Finished {
+            reply,
+            wrote: last.map(|last| (*region, last)),
+        };
         if !task.quorum.report {
             return finished;
         }
@@ -493,7 +690,10 @@ impl Coordinator {
     /// A write that changed nothing was decided by what is here: under strict quorums only if no later coordinator was
     /// granted a term meanwhile, which those who would have granted it say.
     async fn confirm(self: Arc<Self>, writing: Writing, reply: Reply, term: Term) -> Finished {
-        let others = self.others_to_hear(writing.region, self.quorums.write_of(writing.region.db).into());
+        let others = self.others_to_hear(
+            writing.region,
+            self.quorums.write_of(writing.region.db).into(),
+        );
         if self.still_holds(writing.region, term, others).await {
             return self.found(writing, reply).await;
         }
@@ -509,7 +709,12 @@ impl Coordinator {
             return self.finished(&writing, reply, None, []);
         }
         let before = self.known_of(region, &writing.task);
-        if let Err(error) = self.replica.committer().wait(self.replica.submitted(region)).await {
+        if let Err(error) = self
+            .replica
+            .committer()
+            .wait(self.replica.submitted(region))
+            .await
+        {
             return Finished::not_done(error);
         }
         // While owners change, enough of those that are to read it must have it as well.
@@ -519,7 +724,9 @@ impl Coordinator {
             }
         }
         // Once: what others write meanwhile changes it, too.
-        if !std::mem::replace(&mut writing.heard, true) && self.known_of(region, &writing.task) != before {
+        if !std::mem::replace(&mut writing.heard, true)
+            && self.known_of(region, &writing.task) != before
+        {
             return self.decide_again(writing).await;
         }
         self.finished(&writing, reply, None, [])
@@ -531,23 +738,53 @@ impl Coordinator {
 
     /// What this node knows of a command's keys: their dots, and digests of their other rows.
     fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
-        let cells =
-            self.rows_of(region, task).into_iter().map(|row| self.replica.cell(region, &row).unwrap_or_default());
-        cells.map(|cell| (cell.dots().collect(), cell.local().map_or(0, |local| local.digest()))).collect()
+        let cells = self
+            .rows_of(region, task)
+            .into_iter()
+            .map(|row| self.replica.cell(region, &row).unwrap_or_default());
+        cells
+            .map(|cell| {
+                (
+                    cell.dots().collect(),
+                    cell.local().map_or(0, |local| local.digest()),
+                )
+            })
+            .collect()
     }
 
-    async fn find_on(self: &Arc<Self>, side: usize, region: Region, need: Need, task: &Task) -> Result<(), Finished> {
+    async fn find_on(
+        self: &Arc<Self>,
+        side: usize,
+        region: Region,
+        need: Need,
+        task: &Task,
+    ) -> Result<(), Finished> {
         let view = self.view.load_full();
         let seats = view.seats(region);
         let replicas = need.asked.min(seats.owners[side]);
-        let counting = seats.iter().filter(|seat| seat.counts(side, true)).map(|seat| seat.node);
+        let counting = seats
+            .iter()
+            .filter(|seat| seat.counts(side, true))
+            .map(|seat| seat.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let (have, rows) = (here.len(), self.rows_of(region, task));
-        let others = if rows.is_empty() { 0 } else { replicas.saturating_sub(have) };
-        let asking = Asking { others, candidates, patience: self.patience / 2, repairs: true };
+        let others = if rows.is_empty() {
+            0
+        } else {
+            replicas.saturating_sub(have)
+        };
+        let asking = Asking {
+            others,
+            candidates,
+            patience: self.patience / 2,
+            repairs: true,
+        };
         match self.hear_rows(region, &rows, &asking).await {
             Ok(heard) if heard.len() >= others => Ok(()),
-            Ok(heard) => Err(self.too_few(format!("{} of {replicas} replicas answered", have + heard.len()))),
+            Ok(heard) => Err(self.too_few(format!(
+                "{} of {replicas} replicas answered",
+                have + heard.len()
+            ))),
             Err(fault) => Err(Finished::not_done(fault)),
         }
     }

@@ -38,7 +38,10 @@ const LOOKED_FOR: Duration = Duration::from_secs(60);
 
 /// What a cluster's founder has written before anybody claimed a term was written under the earliest. It is not
 /// [`Term::NONE`], which says that nobody knows of any.
-const FOUNDERS: Term = Term { number: 0, node: NodeId(1) };
+const FOUNDERS: Term = Term {
+    number: 0,
+    node: NodeId(1),
+};
 
 /// A term as it is remembered.
 pub(super) fn remembered(term: Term) -> Term {
@@ -108,15 +111,23 @@ impl Written {
                 place.forgotten.insert(region.db, replica.clock(region));
             }
         }
-        Written { places: places.into_iter().map(Mutex::new).collect(), removed: Mutex::default() }
+        Written {
+            places: places.into_iter().map(Mutex::new).collect(),
+            removed: Mutex::default(),
+        }
     }
 
     fn note(&self, delta: &Delta, term: Term) {
-        let Some(place) = self.places.get(usize::from(delta.region.partition.0)) else { return };
+        let Some(place) = self.places.get(usize::from(delta.region.partition.0)) else {
+            return;
+        };
         let mut place = place.lock();
         let new = delta.rows.iter().flat_map(|(_, change)| &change.new);
         // What a command saw and left was seen under its term, too.
-        for dot in new.map(|version| version.dot).chain(delta.kept.iter().copied()) {
+        for dot in new
+            .map(|version| version.dot)
+            .chain(delta.kept.iter().copied())
+        {
             place.note(delta.region.db, dot, remembered(term));
         }
     }
@@ -128,7 +139,13 @@ impl Written {
         let forgotten = remembered.forgotten.get(&region.db);
         let latest = |dot: &Dot| {
             let holds = |run: &&Run| run.db == region.db && run.holds(*dot);
-            match remembered.runs.iter().filter(holds).map(|run| run.term).max() {
+            match remembered
+                .runs
+                .iter()
+                .filter(holds)
+                .map(|run| run.term)
+                .max()
+            {
                 None if forgotten.is_some_and(|forgotten| forgotten.contains(*dot)) => None,
                 latest => Some(latest.unwrap_or(Term::NONE)),
             }
@@ -139,7 +156,12 @@ impl Written {
     fn note_removed(&self, region: Region, row: Bytes, dots: Vec<Dot>) {
         let mut removed = self.removed.lock();
         removed.retain(|removed| removed.at.elapsed() < LOOKED_FOR);
-        removed.push(Removed { region, row, dots, at: Instant::now() });
+        removed.push(Removed {
+            region,
+            row,
+            dots,
+            at: Instant::now(),
+        });
     }
 
     /// What became of an attempt that is not there any more.
@@ -147,9 +169,15 @@ impl Written {
         let removed = self.removed.lock();
         let mut gone = Gone::Replaced;
         for (row, change) in &attempt.rows {
-            let of_row = removed.iter().filter(|removed| removed.region == attempt.region && removed.row == *row);
+            let of_row = removed
+                .iter()
+                .filter(|removed| removed.region == attempt.region && removed.row == *row);
             for removed in of_row {
-                gone = match change.new.iter().any(|version| removed.dots.contains(&version.dot)) {
+                gone = match change
+                    .new
+                    .iter()
+                    .any(|version| removed.dots.contains(&version.dot))
+                {
                     true => return Gone::Removed,
                     false => Gone::Either,
                 };
@@ -167,7 +195,11 @@ impl Run {
 
 impl Remembered {
     fn note(&mut self, db: Db, dot: Dot, term: Term) {
-        let continued = self.runs.iter_mut().rev().find(|run| (run.db, run.actor, run.term) == (db, dot.actor, term));
+        let continued = self
+            .runs
+            .iter_mut()
+            .rev()
+            .find(|run| (run.db, run.actor, run.term) == (db, dot.actor, term));
         if let Some(run) = continued
             && (run.holds(dot) || run.last + 1 == dot.counter)
         {
@@ -175,10 +207,25 @@ impl Remembered {
             return;
         }
         if self.runs.len() == REMEMBERED {
-            let Run { db, actor, first, last, .. } = self.runs.remove(0);
-            self.forgotten.entry(db).or_default().add_interval(actor, first, last);
+            let Run {
+                db,
+                actor,
+                first,
+                last,
+                ..
+            } = self.runs.remove(0);
+            self.forgotten
+                .entry(db)
+                .or_default()
+                .add_interval(actor, first, last);
         }
-        self.runs.push(Run { db, actor: dot.actor, first: dot.counter, last: dot.counter, term });
+        self.runs.push(Run {
+            db,
+            actor: dot.actor,
+            first: dot.counter,
+            last: dot.counter,
+            term,
+        });
     }
 }
 
@@ -191,7 +238,12 @@ impl Coordinator {
     /// Answers another node that asks under which terms these were written; nothing if this one may have forgotten.
     pub fn written_under(&self, region: Region, dots: &[Dot]) -> Option<Vec<(Partition, Term)>> {
         let terms = self.written.of(region, dots)?;
-        Some(terms.into_iter().map(|term| (region.partition, term)).collect())
+        Some(
+            terms
+                .into_iter()
+                .map(|term| (region.partition, term))
+                .collect(),
+        )
     }
 
     /// Goes through keys that have come to have several values: nobody may write them any more, who would do it.
@@ -210,7 +262,11 @@ impl Coordinator {
     fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
         let cell = self.replica.cell(region, row).unwrap_or_default();
         let dots: Vec<Dot> = cell.values().map(|version| version.dot).collect();
-        let is_known = |dot: &Dot| self.written.of(region, &[*dot]).is_some_and(|terms| terms != [Term::NONE]);
+        let is_known = |dot: &Dot| {
+            self.written
+                .of(region, &[*dot])
+                .is_some_and(|terms| terms != [Term::NONE])
+        };
         dots.len() > 1 && dots.iter().any(is_known)
     }
 
@@ -220,12 +276,22 @@ impl Coordinator {
         if self.hold(region, others, true).await.is_none() {
             return false;
         }
-        let Some(candidates) = self.granted(region) else { return false };
+        let Some(candidates) = self.granted(region) else {
+            return false;
+        };
         let (rows, patience) = (std::slice::from_ref(row), self.patience / 2);
-        let asking = Asking { others, candidates, patience, repairs: false };
+        let asking = Asking {
+            others,
+            candidates,
+            patience,
+            repairs: false,
+        };
         let heard = self.hear_rows(region, rows, &asking).await;
         heard.is_ok_and(|heard| heard.len() >= others)
-            && self.remove_deposed(region, rows).await.is_ok_and(|decided| decided)
+            && self
+                .remove_deposed(region, rows)
+                .await
+                .is_ok_and(|decided| decided)
     }
 
     /// How many others must have been heard of what any client was told that it is done.
@@ -245,7 +311,10 @@ impl Coordinator {
     pub(super) fn has_siblings(&self, region: Region, task: &Task) -> bool {
         let mut keys = self.keys_of(task);
         keys.any(|key| {
-            let cell = self.replica.cell(region, &RowKey::head(region.db, key)).unwrap_or_default();
+            let cell = self
+                .replica
+                .cell(region, &RowKey::head(region.db, key))
+                .unwrap_or_default();
             cell.values().count() > 1
         })
     }
@@ -253,7 +322,11 @@ impl Coordinator {
     /// Removes from rows what coordinators wrote who had been deposed, where it lies beside what a later one wrote. To be called
     /// by who has just read these rows from those who granted its term. Says whether it could be decided: whoever goes on from a
     /// value although others may tell of a later one hides what was acknowledged.
-    pub(super) async fn remove_deposed(self: &Arc<Self>, region: Region, rows: &[Bytes]) -> Result<bool, Fault> {
+    pub(super) async fn remove_deposed(
+        self: &Arc<Self>,
+        region: Region,
+        rows: &[Bytes],
+    ) -> Result<bool, Fault> {
         for row in rows {
             let cell = self.replica.cell(region, row)?;
             let values: Vec<&Version> = cell.values().collect();
@@ -269,15 +342,28 @@ impl Coordinator {
             let latest = terms.iter().copied().max().unwrap_or(Term::NONE);
             tracing::trace!(%region, ?dots, ?terms, "of several values those stay that were written under {latest}");
             let deposed = |(_, term): &(&Version, Term)| *term != Term::NONE && *term < latest;
-            let deposed = values.into_iter().zip(terms).filter(deposed).map(|(version, _)| version.clone());
-            let change = RowChange { new: deposed.collect(), ..RowChange::default() };
+            let deposed = values
+                .into_iter()
+                .zip(terms)
+                .filter(deposed)
+                .map(|(version, _)| version.clone());
+            let change = RowChange {
+                new: deposed.collect(),
+                ..RowChange::default()
+            };
             if !change.new.is_empty() {
                 let dots = change.new.iter().map(|version| version.dot).collect();
                 self.written.note_removed(region, row.clone(), dots);
                 let former = Delta::of_row(region, row.clone(), change);
                 let nothing = |_: &mut Draft| Ok::<(), Fault>(());
                 let tell = |delta, _| self.tell(delta);
-                self.replica.update_again(region, self.env.now_ms(), &former, nothing, Some(tell))?;
+                self.replica.update_again(
+                    region,
+                    self.env.now_ms(),
+                    &former,
+                    nothing,
+                    Some(tell),
+                )?;
             }
         }
         Ok(true)
@@ -286,18 +372,34 @@ impl Coordinator {
     /// Asks those who granted what this node holds under which terms these were written, or seen.
     pub(super) async fn ask_for_terms(&self, region: Region, dots: &[Dot]) -> Told {
         let view = self.view.load_full();
-        if !view.holders(region).iter().all(|owner| view.can(*owner, OUTLOOKS)) {
+        if !view
+            .holders(region)
+            .iter()
+            .all(|owner| view.can(*owner, OUTLOOKS))
+        {
             return Told::Forgotten;
         }
-        let Some(mut latest) = self.written_under(region, dots) else { return Told::Forgotten };
-        let Some(granted) = self.granted(region) else { return Told::TooFew };
-        let request = Request::Written { region, dots: dots.to_vec() };
-        let asked = granted.iter().map(|node| timeout(self.patience / 2, self.env.call(*node, &request)));
+        let Some(mut latest) = self.written_under(region, dots) else {
+            return Told::Forgotten;
+        };
+        let Some(granted) = self.granted(region) else {
+            return Told::TooFew;
+        };
+        let request = Request::Written {
+            region,
+            dots: dots.to_vec(),
+        };
+        let asked = granted
+            .iter()
+            .map(|node| timeout(self.patience / 2, self.env.call(*node, &request)));
         let (mut heard, mut forgotten) = (0, false);
         for answer in join_all(asked).await {
             match answer {
                 Ok(Ok(Response::Terms(terms))) if terms.len() == latest.len() => {
-                    latest.iter_mut().zip(terms).for_each(|(latest, known)| *latest = max(*latest, known));
+                    latest
+                        .iter_mut()
+                        .zip(terms)
+                        .for_each(|(latest, known)| *latest = max(*latest, known));
                     heard += 1;
                 }
                 Ok(Ok(_)) => forgotten = true,

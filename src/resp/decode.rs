@@ -12,7 +12,9 @@
 //! an oracle in tests.
 
 use super::inline;
-use crate::base::limits::{MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES};
+use crate::base::limits::{
+    MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES,
+};
 use crate::base::num::parse_i64;
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr2;
@@ -59,9 +61,10 @@ impl Limits {
     fn ordinary(&self) -> (usize, usize) {
         match self.authenticated {
             true => (self.max_arguments, self.max_bulk),
-            false => {
-                (self.max_arguments.min(MAX_ARGUMENTS_UNAUTHENTICATED), self.max_bulk.min(MAX_BULK_UNAUTHENTICATED))
-            }
+            false => (
+                self.max_arguments.min(MAX_ARGUMENTS_UNAUTHENTICATED),
+                self.max_bulk.min(MAX_BULK_UNAUTHENTICATED),
+            ),
         }
     }
 }
@@ -105,9 +108,13 @@ impl ProtocolError {
     pub fn reply(&self) -> Bytes {
         match self {
             ProtocolError::ExpectedBulk(b'\r' | b'\n') => ProtocolError::ExpectedBulk(b' ').reply(),
-            ProtocolError::ExpectedBulk(byte) => {
-                [b"ERR Protocol error: expected '$', got '".as_slice(), &[*byte], b"'"].concat().into()
-            }
+            ProtocolError::ExpectedBulk(byte) => [
+                b"ERR Protocol error: expected '$', got '".as_slice(),
+                &[*byte],
+                b"'",
+            ]
+            .concat()
+            .into(),
             other => format!("ERR {other}").into(),
         }
     }
@@ -134,7 +141,15 @@ impl Decoder {
     /// A decoder for a new connection.
     pub fn new(limits: Limits) -> Self {
         let arguments = Arguments::new();
-        Decoder { limits, missing: 0, bulk: None, searched: 0, arguments, held: 0, failed: None }
+        Decoder {
+            limits,
+            missing: 0,
+            bulk: None,
+            searched: 0,
+            arguments,
+            held: 0,
+            failed: None,
+        }
     }
 
     /// Changes what the client may send, from the next header on: after AUTH, RESET or CONFIG SET.
@@ -151,7 +166,8 @@ impl Decoder {
     /// each needs beside them. With the buffer's length this is what Redis limits as `client-query-buffer-limit`, which is the
     /// caller's to hold.
     pub fn held(&self) -> usize {
-        self.held.saturating_add(self.arguments.len().saturating_mul(size_of::<Bytes>()))
+        self.held
+            .saturating_add(self.arguments.len().saturating_mul(size_of::<Bytes>()))
     }
 
     /// The next request, taken off the front of `buffer`; `None` when more bytes are needed. Call again until then:
@@ -170,7 +186,8 @@ impl Decoder {
         {
             return Ok(Some(arguments));
         }
-        self.advance(buffer).inspect_err(|&error| self.failed = Some(error))
+        self.advance(buffer)
+            .inspect_err(|&error| self.failed = Some(error))
     }
 
     /// The next request if it is all there and ordinary. Everything else, and every error, is for [`Decoder::advance`],
@@ -181,7 +198,12 @@ impl Decoder {
         let (spans, len) = self.ordinary(buffer, &mut spans)?;
         self.searched = 0;
         let request = buffer.split_to(len).freeze();
-        Some(spans.iter().map(|&(begin, end)| request.slice(begin..end)).collect())
+        Some(
+            spans
+                .iter()
+                .map(|&(begin, end)| request.slice(begin..end))
+                .collect(),
+        )
     }
 
     /// Where each argument of the request at the front of the buffer begins and ends, and where the request does.
@@ -191,11 +213,17 @@ impl Decoder {
         buffer: &[u8],
         spans: &'a mut [(usize, usize); ORDINARY_ARGUMENTS],
     ) -> Option<(&'a [(usize, usize)], usize)> {
-        let (b'*', count, mut at) = short_header(buffer)? else { return None };
+        let (b'*', count, mut at) = short_header(buffer)? else {
+            return None;
+        };
         let (max_arguments, max_bulk) = self.limits.ordinary();
-        let spans = spans.get_mut(..count).filter(|_| count > 0 && count <= max_arguments)?;
+        let spans = spans
+            .get_mut(..count)
+            .filter(|_| count > 0 && count <= max_arguments)?;
         for span in spans.iter_mut() {
-            let (b'$', length, header) = short_header(buffer.get(at..)?)? else { return None };
+            let (b'$', length, header) = short_header(buffer.get(at..)?)? else {
+                return None;
+            };
             let begin = at.saturating_add(header);
             let end = begin.saturating_add(length);
             at = end.saturating_add(2);
@@ -230,7 +258,9 @@ impl Decoder {
 
     /// Reads the header of an array; false when it is not all there.
     fn begin(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
-        let Some((count, taken)) = self.header(buffer, ProtocolError::CountTooLong)? else { return Ok(false) };
+        let Some((count, taken)) = self.header(buffer, ProtocolError::CountTooLong)? else {
+            return Ok(false);
+        };
         let count = count.ok_or(ProtocolError::InvalidCount)?;
         // A count below one asks for nothing and is not answered.
         let count = usize::try_from(count).unwrap_or(0);
@@ -271,12 +301,16 @@ impl Decoder {
     /// Reads the header of a bulk.
     #[inline]
     fn length(&mut self, buffer: &mut BytesMut) -> Result<Option<usize>, ProtocolError> {
-        let Some((length, taken)) = self.header(buffer, ProtocolError::LengthTooLong)? else { return Ok(None) };
+        let Some((length, taken)) = self.header(buffer, ProtocolError::LengthTooLong)? else {
+            return Ok(None);
+        };
         match buffer.first() {
             Some(b'$') => {}
             other => return Err(ProtocolError::ExpectedBulk(other.copied().unwrap_or(0))),
         }
-        let length = length.and_then(|length| usize::try_from(length).ok()).ok_or(ProtocolError::InvalidLength)?;
+        let length = length
+            .and_then(|length| usize::try_from(length).ok())
+            .ok_or(ProtocolError::InvalidLength)?;
         if length > self.limits.max_bulk {
             return Err(ProtocolError::InvalidLength);
         }
@@ -295,26 +329,40 @@ impl Decoder {
         buffer: &[u8],
         too_long: ProtocolError,
     ) -> Result<Option<(Option<i64>, usize)>, ProtocolError> {
-        let Some(end) = self.line_end(buffer, b'\r', too_long)? else { return Ok(None) };
+        let Some(end) = self.line_end(buffer, b'\r', too_long)? else {
+            return Ok(None);
+        };
         if buffer.len() < end.saturating_add(2) {
             return Ok(None);
         }
         self.searched = 0;
-        Ok(Some((buffer.get(1..end).and_then(parse_i64), end.saturating_add(2))))
+        Ok(Some((
+            buffer.get(1..end).and_then(parse_i64),
+            end.saturating_add(2),
+        )))
     }
 
     fn inline(&mut self, buffer: &mut BytesMut) -> Result<Option<Arguments>, ProtocolError> {
-        let Some(end) = self.line_end(buffer, b'\n', ProtocolError::InlineTooLong)? else { return Ok(None) };
+        let Some(end) = self.line_end(buffer, b'\n', ProtocolError::InlineTooLong)? else {
+            return Ok(None);
+        };
         self.searched = 0;
         let line = buffer.get(..end).unwrap_or_default();
         let arguments = inline::split(line.strip_suffix(b"\r").unwrap_or(line));
         buffer.advance(end.saturating_add(1));
-        arguments.map(Some).map_err(|_| ProtocolError::UnbalancedQuotes)
+        arguments
+            .map(Some)
+            .map_err(|_| ProtocolError::UnbalancedQuotes)
     }
 
     /// Where the first `mark` is, unless a NUL hides it. Where a line may end does not depend on how it arrives: a mark
     /// beyond the limit is as good as none.
-    fn line_end(&mut self, buffer: &[u8], mark: u8, too_long: ProtocolError) -> Result<Option<usize>, ProtocolError> {
+    fn line_end(
+        &mut self,
+        buffer: &[u8],
+        mark: u8,
+        too_long: ProtocolError,
+    ) -> Result<Option<usize>, ProtocolError> {
         let unsearched = buffer.get(self.searched..).unwrap_or_default();
         let found = memchr2(mark, 0, unsearched).map(|at| at.saturating_add(self.searched));
         self.searched = found.unwrap_or(buffer.len());
@@ -333,11 +381,25 @@ impl Decoder {
 /// its length. Anything else, valid or not, is for the careful way.
 #[inline]
 fn short_header(buffer: &[u8]) -> Option<(u8, usize, usize)> {
-    let digits = |digits: [u8; 3]| digits.iter().fold(0, |value, &byte| value * 10 + usize::from(byte & 0x0f));
+    let digits = |digits: [u8; 3]| {
+        digits
+            .iter()
+            .fold(0, |value, &byte| value * 10 + usize::from(byte & 0x0f))
+    };
     match *buffer {
         [mark, a @ b'0'..=b'9', b'\r', _, ..] => Some((mark, digits([0, 0, a]), 4)),
-        [mark, a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => Some((mark, digits([0, a, b]), 5)),
-        [mark, a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', _, ..] => Some((mark, digits([a, b, c]), 6)),
+        [mark, a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => {
+            Some((mark, digits([0, a, b]), 5))
+        }
+        [
+            mark,
+            a @ b'1'..=b'9',
+            b @ b'0'..=b'9',
+            c @ b'0'..=b'9',
+            b'\r',
+            _,
+            ..,
+        ] => Some((mark, digits([a, b, c]), 6)),
         _ => None,
     }
 }
@@ -357,8 +419,13 @@ mod tests {
     use super::*;
 
     /// All requests of `wire`, cut into pieces of `size` bytes, and the error that ends them.
-    fn decode_by(limits: Limits, wire: &[u8], size: usize) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
-        let (mut decoder, mut buffer, mut requests) = (Decoder::new(limits), BytesMut::new(), Vec::new());
+    fn decode_by(
+        limits: Limits,
+        wire: &[u8],
+        size: usize,
+    ) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
+        let (mut decoder, mut buffer, mut requests) =
+            (Decoder::new(limits), BytesMut::new(), Vec::new());
         for piece in wire.chunks(size) {
             buffer.extend_from_slice(piece);
             loop {
@@ -390,7 +457,10 @@ mod tests {
     }
 
     fn unauthenticated() -> Limits {
-        Limits { authenticated: false, ..Limits::default() }
+        Limits {
+            authenticated: false,
+            ..Limits::default()
+        }
     }
 
     #[test]
@@ -401,7 +471,10 @@ mod tests {
 
     #[test]
     fn counts_below_one_and_empty_lines_are_no_requests() {
-        assert_eq!(requests(b"*0\r\n*-1\r\n*-7\r\n\r\n\n  \r\nPING\n*0\r\n"), [vec!["PING"]]);
+        assert_eq!(
+            requests(b"*0\r\n*-1\r\n*-7\r\n\r\n\n  \r\nPING\n*0\r\n"),
+            [vec!["PING"]]
+        );
     }
 
     #[test]
@@ -411,7 +484,10 @@ mod tests {
 
     #[test]
     fn arguments_may_hold_any_bytes() {
-        assert_eq!(requests(b"*1\r\n$6\r\n\r\n*1\0\xff\r\n"), [vec![&b"\r\n*1\0\xff"[..]]]);
+        assert_eq!(
+            requests(b"*1\r\n$6\r\n\r\n*1\0\xff\r\n"),
+            [vec![&b"\r\n*1\0\xff"[..]]]
+        );
     }
 
     #[test]
@@ -420,7 +496,10 @@ mod tests {
         let mut buffer = BytesMut::from("*1");
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
         buffer.extend_from_slice(b"\r\n$1\r\na\r\n\n\0\n");
-        assert_eq!(decoder.decode(&mut buffer).unwrap().unwrap().to_vec(), ["a"]);
+        assert_eq!(
+            decoder.decode(&mut buffer).unwrap().unwrap().to_vec(),
+            ["a"]
+        );
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
         assert_eq!(&buffer[..], b"\0\n");
     }
@@ -439,7 +518,10 @@ mod tests {
             (b"*01\r\n".to_vec(), "invalid multibulk length"),
             (b"*+1\r\n".to_vec(), "invalid multibulk length"),
             (b"*2147483648\r\n".to_vec(), "invalid multibulk length"),
-            (b"*99999999999999999999\r\n".to_vec(), "invalid multibulk length"),
+            (
+                b"*99999999999999999999\r\n".to_vec(),
+                "invalid multibulk length",
+            ),
             (b"*1\r\n$x\r\n".to_vec(), "invalid bulk length"),
             (b"*1\r\n$-1\r\n".to_vec(), "invalid bulk length"),
             (b"*1\r\n$536870913\r\n".to_vec(), "invalid bulk length"),
@@ -451,7 +533,10 @@ mod tests {
             (long("a"), "too big inline request"),
             (long("*"), "too big mbulk count string"),
             (long("*1\r\n$"), "too big bulk count string"),
-            ([b"a\0\n".as_slice(), &long("")].concat(), "too big inline request"),
+            (
+                [b"a\0\n".as_slice(), &long("")].concat(),
+                "too big inline request",
+            ),
         ] {
             assert_eq!(error(&wire), format!("ERR Protocol error: {expected}"));
         }
@@ -459,19 +544,31 @@ mod tests {
 
     #[test]
     fn a_byte_that_is_no_text_is_quoted_as_it_is() {
-        assert_eq!(&ProtocolError::ExpectedBulk(0xff).reply()[..], b"ERR Protocol error: expected '$', got '\xff'");
+        assert_eq!(
+            &ProtocolError::ExpectedBulk(0xff).reply()[..],
+            b"ERR Protocol error: expected '$', got '\xff'"
+        );
     }
 
     #[test]
     fn a_line_may_be_as_long_as_the_limit() {
         let word = vec![b'w'; MAX_INLINE_BYTES];
-        assert_eq!(requests(&[&word[..], b"\n"].concat()), [vec![Bytes::from(word)]]);
+        assert_eq!(
+            requests(&[&word[..], b"\n"].concat()),
+            [vec![Bytes::from(word)]]
+        );
     }
 
     #[test]
     fn clients_that_have_not_authenticated_get_small_limits() {
-        assert_eq!(decode_by(unauthenticated(), b"*10\r\n$16384\r\n", 1), (vec![], None));
-        assert_eq!(error_with(unauthenticated(), b"*11\r\n"), "ERR Protocol error: unauthenticated multibulk length");
+        assert_eq!(
+            decode_by(unauthenticated(), b"*10\r\n$16384\r\n", 1),
+            (vec![], None)
+        );
+        assert_eq!(
+            error_with(unauthenticated(), b"*11\r\n"),
+            "ERR Protocol error: unauthenticated multibulk length"
+        );
         assert_eq!(
             error_with(unauthenticated(), b"*1\r\n$16385\r\n"),
             "ERR Protocol error: unauthenticated bulk length"
@@ -480,12 +577,17 @@ mod tests {
 
     #[test]
     fn a_whole_request_of_too_many_arguments_is_refused_like_one_that_comes_in_pieces() {
-        let request = |count: usize| [format!("*{count}\r\n"), "$1\r\na\r\n".repeat(count)].concat();
+        let request =
+            |count: usize| [format!("*{count}\r\n"), "$1\r\na\r\n".repeat(count)].concat();
         let ten = decode_by(unauthenticated(), request(10).as_bytes(), usize::MAX);
         assert_eq!(ten, (vec![vec![Bytes::from("a"); 10]], None));
         for count in 11..=ORDINARY_ARGUMENTS + 1 {
             let expected = "ERR Protocol error: unauthenticated multibulk length";
-            assert_eq!(error_with(unauthenticated(), request(count).as_bytes()), expected, "{count}");
+            assert_eq!(
+                error_with(unauthenticated(), request(count).as_bytes()),
+                expected,
+                "{count}"
+            );
             assert_eq!(requests(request(count).as_bytes()), [vec!["a"; count]]);
         }
     }
@@ -503,8 +605,14 @@ mod tests {
     #[test]
     fn an_error_is_final() {
         let mut decoder = Decoder::new(Limits::default());
-        assert_eq!(decoder.decode(&mut BytesMut::from("*x\r\n")), Err(ProtocolError::InvalidCount));
-        assert_eq!(decoder.decode(&mut BytesMut::from("PING\r\n")), Err(ProtocolError::InvalidCount));
+        assert_eq!(
+            decoder.decode(&mut BytesMut::from("*x\r\n")),
+            Err(ProtocolError::InvalidCount)
+        );
+        assert_eq!(
+            decoder.decode(&mut BytesMut::from("PING\r\n")),
+            Err(ProtocolError::InvalidCount)
+        );
     }
 
     #[test]
@@ -512,18 +620,33 @@ mod tests {
         let mut buffer = BytesMut::from("*2\r\n$3\r\nGET\r\n$1000\r\n");
         buffer.extend_from_slice(&[b'k'; 1002]);
         let memory = buffer.as_ptr_range();
-        let arguments = Decoder::new(Limits::default()).decode(&mut buffer).unwrap().unwrap();
-        assert!(arguments.iter().all(|argument| memory.contains(&argument.as_ptr())));
+        let arguments = Decoder::new(Limits::default())
+            .decode(&mut buffer)
+            .unwrap()
+            .unwrap();
+        assert!(
+            arguments
+                .iter()
+                .all(|argument| memory.contains(&argument.as_ptr()))
+        );
     }
 
     #[test]
     fn a_half_received_request_is_held_and_counted() {
-        let (mut decoder, mut buffer) =
-            (Decoder::new(Limits::default()), BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe"));
+        let (mut decoder, mut buffer) = (
+            Decoder::new(Limits::default()),
+            BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe"),
+        );
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
-        assert_eq!((decoder.held(), &buffer[..]), (3 + size_of::<Bytes>(), &b"he"[..]));
+        assert_eq!(
+            (decoder.held(), &buffer[..]),
+            (3 + size_of::<Bytes>(), &b"he"[..])
+        );
         buffer.extend_from_slice(b"llo\r\n$1\r\nx\r\n");
-        assert_eq!(decoder.decode(&mut buffer).unwrap().unwrap().to_vec(), ["SET", "hello", "x"]);
+        assert_eq!(
+            decoder.decode(&mut buffer).unwrap().unwrap().to_vec(),
+            ["SET", "hello", "x"]
+        );
         assert_eq!((decoder.held(), buffer.len()), (0, 0));
     }
 

@@ -43,7 +43,9 @@ fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut
         Reply::Array(items) => many(b'*', items, protocol, depth, out),
         Reply::Set(items) => many(if resp3 { b'~' } else { b'*' }, items, protocol, depth, out),
         Reply::Push(items) => many(if resp3 { b'>' } else { b'*' }, items, protocol, depth, out),
-        Reply::Several(items) => items.iter().for_each(|item| encode_at(item, protocol, depth, out)),
+        Reply::Several(items) => items
+            .iter()
+            .for_each(|item| encode_at(item, protocol, depth, out)),
         Reply::Map(pairs) => map(pairs, protocol, depth, out),
         Reply::Pairs(pairs) => array_of_pairs(pairs, resp3, protocol, depth, out),
         Reply::Named(pairs) if resp3 => map(pairs, protocol, depth, out),
@@ -68,14 +70,19 @@ pub(super) fn encode_head(shape: Shape, count: u64, protocol: Protocol, out: &mu
     match (shape, protocol) {
         (Shape::Set, Protocol::Resp3) => header(b'~', count, out),
         (Shape::Map | Shape::Named, Protocol::Resp3) => header(b'%', count / 2, out),
-        (Shape::Pairs, Protocol::Resp3) | (Shape::Named, Protocol::Resp2) => header(b'*', count / 2, out),
+        (Shape::Pairs, Protocol::Resp3) | (Shape::Named, Protocol::Resp2) => {
+            header(b'*', count / 2, out)
+        }
         _ => header(b'*', count, out),
     }
 }
 
 /// Appends what stands before each two items.
 pub(super) fn encode_pair(shape: Shape, protocol: Protocol, out: &mut BytesMut) {
-    if matches!((shape, protocol), (Shape::Pairs, Protocol::Resp3) | (Shape::Named, Protocol::Resp2)) {
+    if matches!(
+        (shape, protocol),
+        (Shape::Pairs, Protocol::Resp3) | (Shape::Named, Protocol::Resp2)
+    ) {
         header(b'*', 2, out);
     }
 }
@@ -123,7 +130,13 @@ fn line(mark: u8, text: &[u8], out: &mut BytesMut) {
     out.put_u8(mark);
     match memchr2(b'\r', b'\n', text) {
         None => out.extend_from_slice(text),
-        Some(_) => out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte })),
+        Some(_) => out.extend(text.iter().map(|&byte| {
+            if matches!(byte, b'\r' | b'\n') {
+                b' '
+            } else {
+                byte
+            }
+        })),
     }
     out.extend_from_slice(b"\r\n");
 }
@@ -141,7 +154,9 @@ fn many(mark: u8, items: &[Reply], protocol: Protocol, depth: usize, out: &mut B
         return line(b'-', TOO_DEEP, out);
     }
     header(mark, items.len(), out);
-    items.iter().for_each(|item| encode_at(item, protocol, depth.saturating_add(1), out));
+    items
+        .iter()
+        .for_each(|item| encode_at(item, protocol, depth.saturating_add(1), out));
 }
 
 fn map(pairs: &[(Reply, Reply)], protocol: Protocol, depth: usize, out: &mut BytesMut) {
@@ -158,11 +173,25 @@ fn map(pairs: &[(Reply, Reply)], protocol: Protocol, depth: usize, out: &mut Byt
     }
 }
 
-fn array_of_pairs(pairs: &[(Reply, Reply)], nested: bool, protocol: Protocol, depth: usize, out: &mut BytesMut) {
+fn array_of_pairs(
+    pairs: &[(Reply, Reply)],
+    nested: bool,
+    protocol: Protocol,
+    depth: usize,
+    out: &mut BytesMut,
+) {
     if depth.saturating_add(1) >= MAX_DEPTH {
         return line(b'-', TOO_DEEP, out);
     }
-    header(b'*', if nested { pairs.len() } else { pairs.len().saturating_mul(2) }, out);
+    header(
+        b'*',
+        if nested {
+            pairs.len()
+        } else {
+            pairs.len().saturating_mul(2)
+        },
+        out,
+    );
     for (first, second) in pairs {
         if nested {
             header(b'*', 2, out);
@@ -203,14 +232,25 @@ mod tests {
             | Reply::BigNumber(bytes)
             | Reply::Decimal(bytes)
             | Reply::Verbatim { text: bytes, .. } => Frame2::BulkString(bytes.clone()),
-            Reply::Double(value) => Frame2::BulkString(Bytes::copy_from_slice(format_f64(*value).as_bytes())),
-            Reply::Nil | Reply::NilArray | Reply::NotYet(_) => Frame2::Null,
-            Reply::Array(items) | Reply::Set(items) | Reply::Push(items) | Reply::Several(items) => many(items),
-            Reply::Map(pairs) | Reply::Pairs(pairs) => {
-                Frame2::Array(pairs.iter().flat_map(|(key, value)| [frame2(key), frame2(value)]).collect())
+            Reply::Double(value) => {
+                Frame2::BulkString(Bytes::copy_from_slice(format_f64(*value).as_bytes()))
             }
+            Reply::Nil | Reply::NilArray | Reply::NotYet(_) => Frame2::Null,
+            Reply::Array(items)
+            | Reply::Set(items)
+            | Reply::Push(items)
+            | Reply::Several(items) => many(items),
+            Reply::Map(pairs) | Reply::Pairs(pairs) => Frame2::Array(
+                pairs
+                    .iter()
+                    .flat_map(|(key, value)| [frame2(key), frame2(value)])
+                    .collect(),
+            ),
             Reply::Named(pairs) => Frame2::Array(
-                pairs.iter().map(|(key, value)| Frame2::Array(vec![frame2(key), frame2(value)])).collect(),
+                pairs
+                    .iter()
+                    .map(|(key, value)| Frame2::Array(vec![frame2(key), frame2(value)]))
+                    .collect(),
             ),
             Reply::Long(long) => frame2(&long.whole()),
         }
@@ -221,30 +261,73 @@ mod tests {
         let attributes = None;
         let many = |items: &[Reply]| items.iter().map(frame3).collect::<Vec<_>>();
         match reply {
-            Reply::Simple(text) => Frame3::SimpleString { data: text.clone(), attributes },
-            Reply::Error(text) => Frame3::SimpleError { data: std::str::from_utf8(text).unwrap().into(), attributes },
-            Reply::Int(value) => Frame3::Number { data: *value, attributes },
-            Reply::Bool(value) => Frame3::Boolean { data: *value, attributes },
-            Reply::Bulk(bytes) => Frame3::BlobString { data: bytes.clone(), attributes },
-            Reply::BigNumber(digits) => Frame3::BigNumber { data: digits.clone(), attributes },
-            Reply::Verbatim { text, .. } => {
-                Frame3::VerbatimString { data: text.clone(), format: VerbatimStringFormat::Text, attributes }
-            }
-            Reply::Double(value) => Frame3::Double { data: *value, attributes },
-            Reply::Decimal(digits) => {
-                Frame3::Double { data: std::str::from_utf8(digits).unwrap().parse().unwrap(), attributes }
-            }
+            Reply::Simple(text) => Frame3::SimpleString {
+                data: text.clone(),
+                attributes,
+            },
+            Reply::Error(text) => Frame3::SimpleError {
+                data: std::str::from_utf8(text).unwrap().into(),
+                attributes,
+            },
+            Reply::Int(value) => Frame3::Number {
+                data: *value,
+                attributes,
+            },
+            Reply::Bool(value) => Frame3::Boolean {
+                data: *value,
+                attributes,
+            },
+            Reply::Bulk(bytes) => Frame3::BlobString {
+                data: bytes.clone(),
+                attributes,
+            },
+            Reply::BigNumber(digits) => Frame3::BigNumber {
+                data: digits.clone(),
+                attributes,
+            },
+            Reply::Verbatim { text, .. } => Frame3::VerbatimString {
+                data: text.clone(),
+                format: VerbatimStringFormat::Text,
+                attributes,
+            },
+            Reply::Double(value) => Frame3::Double {
+                data: *value,
+                attributes,
+            },
+            Reply::Decimal(digits) => Frame3::Double {
+                data: std::str::from_utf8(digits).unwrap().parse().unwrap(),
+                attributes,
+            },
             Reply::Nil | Reply::NilArray | Reply::NotYet(_) => Frame3::Null,
-            Reply::Array(items) | Reply::Several(items) => Frame3::Array { data: many(items), attributes },
-            Reply::Push(items) => Frame3::Push { data: many(items), attributes },
-            Reply::Set(items) => Frame3::Set { data: many(items).into_iter().collect(), attributes },
+            Reply::Array(items) | Reply::Several(items) => Frame3::Array {
+                data: many(items),
+                attributes,
+            },
+            Reply::Push(items) => Frame3::Push {
+                data: many(items),
+                attributes,
+            },
+            Reply::Set(items) => Frame3::Set {
+                data: many(items).into_iter().collect(),
+                attributes,
+            },
             Reply::Pairs(pairs) => {
-                let pair = |(first, second): &(Reply, Reply)| many(&[first.clone(), second.clone()]);
-                let data = pairs.iter().map(|both| Frame3::Array { data: pair(both), attributes: None }).collect();
+                let pair =
+                    |(first, second): &(Reply, Reply)| many(&[first.clone(), second.clone()]);
+                let data = pairs
+                    .iter()
+                    .map(|both| Frame3::Array {
+                        data: pair(both),
+                        attributes: None,
+                    })
+                    .collect();
                 Frame3::Array { data, attributes }
             }
             Reply::Map(pairs) | Reply::Named(pairs) => {
-                let data = pairs.iter().map(|(key, value)| (frame3(key), frame3(value))).collect();
+                let data = pairs
+                    .iter()
+                    .map(|(key, value)| (frame3(key), frame3(value)))
+                    .collect();
                 Frame3::Map { data, attributes }
             }
             Reply::Long(long) => frame3(&long.whole()),
@@ -281,21 +364,45 @@ mod tests {
         for (reply, resp2, resp3) in [
             (Reply::ok(), "+OK\r\n", "+OK\r\n"),
             (Reply::error("ERR a\r\nb"), "-ERR a  b\r\n", "-ERR a  b\r\n"),
-            (Reply::Int(i64::MIN), ":-9223372036854775808\r\n", ":-9223372036854775808\r\n"),
-            (Reply::Int(i64::MAX), ":9223372036854775807\r\n", ":9223372036854775807\r\n"),
+            (
+                Reply::Int(i64::MIN),
+                ":-9223372036854775808\r\n",
+                ":-9223372036854775808\r\n",
+            ),
+            (
+                Reply::Int(i64::MAX),
+                ":9223372036854775807\r\n",
+                ":9223372036854775807\r\n",
+            ),
             (Reply::Int(10), ":10\r\n", ":10\r\n"),
             (Reply::bulk(""), "$0\r\n\r\n", "$0\r\n\r\n"),
-            (Reply::bulk("a\r\nb"), "$4\r\na\r\nb\r\n", "$4\r\na\r\nb\r\n"),
+            (
+                Reply::bulk("a\r\nb"),
+                "$4\r\na\r\nb\r\n",
+                "$4\r\na\r\nb\r\n",
+            ),
             (Reply::bulk_or_nil(None), "$-1\r\n", "_\r\n"),
             (Reply::NilArray, "*-1\r\n", "_\r\n"),
             (Reply::Array(vec![]), "*0\r\n", "*0\r\n"),
             (Reply::Array(item()), "*1\r\n:1\r\n", "*1\r\n:1\r\n"),
             (Reply::Set(item()), "*1\r\n:1\r\n", "~1\r\n:1\r\n"),
             (Reply::Push(item()), "*1\r\n:1\r\n", ">1\r\n:1\r\n"),
-            (Reply::map([("a", Reply::Nil)]), "*2\r\n$1\r\na\r\n$-1\r\n", "%1\r\n$1\r\na\r\n_\r\n"),
-            (Reply::Named(vec![(Reply::Int(1), Reply::Nil)]), "*1\r\n*2\r\n:1\r\n$-1\r\n", "%1\r\n:1\r\n_\r\n"),
+            (
+                Reply::map([("a", Reply::Nil)]),
+                "*2\r\n$1\r\na\r\n$-1\r\n",
+                "%1\r\n$1\r\na\r\n_\r\n",
+            ),
+            (
+                Reply::Named(vec![(Reply::Int(1), Reply::Nil)]),
+                "*1\r\n*2\r\n:1\r\n$-1\r\n",
+                "%1\r\n:1\r\n_\r\n",
+            ),
             (Reply::Double(3.5), "$3\r\n3.5\r\n", ",3.5\r\n"),
-            (Reply::Double(f64::NEG_INFINITY), "$4\r\n-inf\r\n", ",-inf\r\n"),
+            (
+                Reply::Double(f64::NEG_INFINITY),
+                "$4\r\n-inf\r\n",
+                ",-inf\r\n",
+            ),
             (Reply::Bool(true), ":1\r\n", "#t\r\n"),
             (Reply::Bool(false), ":0\r\n", "#f\r\n"),
             (Reply::BigNumber("123".into()), "$3\r\n123\r\n", "(123\r\n"),
@@ -309,7 +416,16 @@ mod tests {
     #[test]
     fn what_is_nested_too_deep_is_an_error_in_its_place() {
         let whole = |depth| text(&nested(depth), Protocol::Resp3);
-        assert_eq!(whole(MAX_DEPTH), format!("{}:7\r\n", "*1\r\n".repeat(MAX_DEPTH)));
-        assert_eq!(whole(MAX_DEPTH + 1), format!("{}-ERR reply is nested too deep\r\n", "*1\r\n".repeat(MAX_DEPTH)));
+        assert_eq!(
+            whole(MAX_DEPTH),
+            format!("{}:7\r\n", "*1\r\n".repeat(MAX_DEPTH))
+        );
+        assert_eq!(
+            whole(MAX_DEPTH + 1),
+            format!(
+                "{}-ERR reply is nested too deep\r\n",
+                "*1\r\n".repeat(MAX_DEPTH)
+            )
+        );
     }
 }

@@ -43,12 +43,18 @@ fn word(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), UnbalancedQuotes> {
 /// One step inside quotes: a byte and what follows it, or nothing at the closing quote.
 type Step = fn(&[u8]) -> Result<(Option<u8>, &[u8]), UnbalancedQuotes>;
 
-fn quoted(mut rest: &[u8], mut argument: Vec<u8>, step: Step) -> Result<(Vec<u8>, &[u8]), UnbalancedQuotes> {
+fn quoted(
+    mut rest: &[u8],
+    mut argument: Vec<u8>,
+    step: Step,
+) -> Result<(Vec<u8>, &[u8]), UnbalancedQuotes> {
     loop {
         let (byte, after) = step(rest)?;
         match byte {
             Some(byte) => argument.push(byte),
-            None if after.first().is_none_or(|&byte| is_blank(byte)) => return Ok((argument, after)),
+            None if after.first().is_none_or(|&byte| is_blank(byte)) => {
+                return Ok((argument, after));
+            }
             None => return Err(UnbalancedQuotes),
         }
         rest = after;
@@ -59,7 +65,9 @@ fn double_quoted(rest: &[u8]) -> Result<(Option<u8>, &[u8]), UnbalancedQuotes> {
     match rest {
         [] => Err(UnbalancedQuotes),
         [b'"', after @ ..] => Ok((None, after)),
-        [b'\\', b'x', high, low, after @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+        [b'\\', b'x', high, low, after @ ..]
+            if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+        {
             Ok((Some(nibble(*high) << 4 | nibble(*low)), after))
         }
         [b'\\', escaped, after @ ..] => Ok((Some(unescape(*escaped)), after)),
@@ -106,7 +114,8 @@ mod tests {
     use super::*;
 
     fn words(line: &str) -> Result<Vec<Vec<u8>>, UnbalancedQuotes> {
-        split(line.as_bytes()).map(|arguments| arguments.iter().map(|argument| argument.to_vec()).collect())
+        split(line.as_bytes())
+            .map(|arguments| arguments.iter().map(|argument| argument.to_vec()).collect())
     }
 
     #[test]
@@ -135,7 +144,16 @@ mod tests {
 
     #[test]
     fn quotes_that_are_open_or_closed_inside_a_word_are_refused() {
-        for line in [r#"""#, r#"a "b"#, r#""a"b"#, "'a'b", "'", r#""a\"#, r#""a\""#, r#""a"'b'"#] {
+        for line in [
+            r#"""#,
+            r#"a "b"#,
+            r#""a"b"#,
+            "'a'b",
+            "'",
+            r#""a\"#,
+            r#""a\""#,
+            r#""a"'b'"#,
+        ] {
             assert_eq!(words(line), Err(UnbalancedQuotes), "{line:?}");
         }
     }

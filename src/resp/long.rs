@@ -106,7 +106,11 @@ fn paired(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
 
 impl Long {
     /// A reply of `count` items, both of each pair counted.
-    pub fn new(shape: Shape, count: u64, items: impl Iterator<Item = Reply> + Send + 'static) -> Long {
+    pub fn new(
+        shape: Shape,
+        count: u64,
+        items: impl Iterator<Item = Reply> + Send + 'static,
+    ) -> Long {
         Long::counted(shape, move || count, items)
     }
 
@@ -116,7 +120,15 @@ impl Long {
         count: impl FnOnce() -> u64 + Send + 'static,
         items: impl Iterator<Item = Reply> + Send + 'static,
     ) -> Long {
-        Long::over(shape, Rest { count: Some(Box::new(count)), left: 0, items: Box::new(items), more: None })
+        Long::over(
+            shape,
+            Rest {
+                count: Some(Box::new(count)),
+                left: 0,
+                items: Box::new(items),
+                more: None,
+            },
+        )
     }
 
     /// A reply of `count` items of which `first` are here; `more` brings the next.
@@ -127,11 +139,22 @@ impl Long {
         more: impl FnMut() -> BoxFuture<'static, Vec<Reply>> + Send + 'static,
     ) -> Long {
         let items = Box::new(first.into_iter());
-        Long::over(shape, Rest { count: None, left: count, items, more: Some(Box::new(more)) })
+        Long::over(
+            shape,
+            Rest {
+                count: None,
+                left: count,
+                items,
+                more: Some(Box::new(more)),
+            },
+        )
     }
 
     fn over(shape: Shape, rest: Rest) -> Long {
-        Long { shape, rest: Arc::new(Mutex::new(rest)) }
+        Long {
+            shape,
+            rest: Arc::new(Mutex::new(rest)),
+        }
     }
 
     /// What its elements make up.
@@ -191,7 +214,9 @@ impl Long {
         let mut rest = self.rest.lock();
         while left > 0 {
             match (rest.items.next(), &mut rest.more) {
-                (Some(Reply::Error(why)), _) => return Err(Broken(String::from_utf8_lossy(&why).into_owned())),
+                (Some(Reply::Error(why)), _) => {
+                    return Err(Broken(String::from_utf8_lossy(&why).into_owned()));
+                }
                 (Some(item), _) => {
                     let wanted = take(item, left);
                     left -= 1;
@@ -225,7 +250,10 @@ impl PartialEq for Long {
 
 impl fmt::Debug for Long {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Long").field("shape", &self.shape).field("left", &self.rest.lock().left).finish()
+        f.debug_struct("Long")
+            .field("shape", &self.shape)
+            .field("left", &self.rest.lock().left)
+            .finish()
     }
 }
 
@@ -242,7 +270,11 @@ mod tests {
 
     /// The same in parts of three, of which the first is here.
     fn numbers_elsewhere(shape: Shape, count: u64, there: i64) -> Long {
-        let part = move |from: i64| (from..there.min(from + 3)).map(Reply::Int).collect::<Vec<_>>();
+        let part = move |from: i64| {
+            (from..there.min(from + 3))
+                .map(Reply::Int)
+                .collect::<Vec<_>>()
+        };
         let mut from = 0;
         Long::elsewhere(shape, count, part(0), move || {
             from += 3;
@@ -270,15 +302,29 @@ mod tests {
 
     #[test]
     fn in_pieces_it_is_what_it_is_as_a_whole_wherever_it_lies() {
-        for shape in [Shape::Array, Shape::Set, Shape::Map, Shape::Pairs, Shape::Named] {
+        for shape in [
+            Shape::Array,
+            Shape::Set,
+            Shape::Map,
+            Shape::Pairs,
+            Shape::Named,
+        ] {
             for protocol in [Protocol::Resp2, Protocol::Resp3] {
                 let mut whole = BytesMut::new();
                 encode(&numbers(shape, 1_000, 1_000).whole(), protocol, &mut whole);
-                assert_eq!(written(&numbers(shape, 1_000, 1_000), protocol).unwrap(), whole);
-                assert_eq!(written(&numbers_elsewhere(shape, 1_000, 1_000), protocol).unwrap(), whole);
+                assert_eq!(
+                    written(&numbers(shape, 1_000, 1_000), protocol).unwrap(),
+                    whole
+                );
+                assert_eq!(
+                    written(&numbers_elsewhere(shape, 1_000, 1_000), protocol).unwrap(),
+                    whole
+                );
             }
         }
-        let gathered = numbers_elsewhere(Shape::Map, 10, 10).gathered().now_or_never();
+        let gathered = numbers_elsewhere(Shape::Map, 10, 10)
+            .gathered()
+            .now_or_never();
         assert_eq!(gathered, Some(numbers(Shape::Map, 10, 10).whole()));
     }
 
@@ -286,7 +332,13 @@ mod tests {
     fn one_that_lacks_elements_says_so() {
         assert!(written(&numbers(Shape::Array, 3, 2), Protocol::Resp2).is_err());
         assert!(written(&numbers_elsewhere(Shape::Array, 9, 8), Protocol::Resp2).is_err());
-        assert!(numbers_elsewhere(Shape::Array, 9, 6).gathered().now_or_never().unwrap().is_error());
+        assert!(
+            numbers_elsewhere(Shape::Array, 9, 6)
+                .gathered()
+                .now_or_never()
+                .unwrap()
+                .is_error()
+        );
         let failed = Long::new(Shape::Array, 1, std::iter::once(Reply::error("ERR gone")));
         assert!(written(&failed, Protocol::Resp2).is_err());
         let failed = Long::new(Shape::Array, 1, std::iter::once(Reply::error("ERR gone")));

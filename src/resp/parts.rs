@@ -17,16 +17,26 @@ pub fn text(reply: &Reply) -> String {
 pub fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
     const NIL: &Reply = &Reply::Nil;
     let Reply::Map(pairs) = map else { return NIL };
-    let found = pairs.iter().find(|(key, _)| matches!(key, Reply::Bulk(key) if key == name));
+    let found = pairs
+        .iter()
+        .find(|(key, _)| matches!(key, Reply::Bulk(key) if key == name));
     found.map_or(NIL, |(_, value)| value)
 }
 
 /// The items of an array.
 pub fn items(reply: &Reply) -> &[Reply] {
-    if let Reply::Array(items) = reply { items } else { &[] }
+    if let Reply::Array(items) = reply {
+        items
+    } else {
+        &[]
+    }
 }
 
 /// An integer.
 pub fn int(reply: &Reply) -> Option<i64> {
-    if let Reply::Int(number) = reply { Some(*number) } else { None }
+    if let Reply::Int(number) = reply {
+        Some(*number)
+    } else {
+        None
+    }
 }

@@ -104,12 +104,20 @@ impl Reply {
 
     /// Pairs under names.
     pub fn map(pairs: impl IntoIterator<Item = (&'static str, Reply)>) -> Self {
-        Reply::Map(pairs.into_iter().map(|(name, value)| (Reply::bulk_static(name), value)).collect())
+        Reply::Map(
+            pairs
+                .into_iter()
+                .map(|(name, value)| (Reply::bulk_static(name), value))
+                .collect(),
+        )
     }
 
     /// Text for people.
     pub fn text(text: impl Into<Bytes>) -> Self {
-        Reply::Verbatim { format: *b"txt", text: text.into() }
+        Reply::Verbatim {
+            format: *b"txt",
+            text: text.into(),
+        }
     }
 
     /// Whether names have long replies.
@@ -187,16 +195,21 @@ impl Reply {
             tag::FALSE => Reply::Bool(false),
             tag::INT => Reply::Int(reader.signed()?),
             tag::DOUBLE => Reply::Double(f64::from_bits(reader.u64()?)),
-            tag::VERBATIM => {
-                Reply::Verbatim { format: [reader.u8()?, reader.u8()?, reader.u8()?], text: reader.bytes()? }
-            }
+            tag::VERBATIM => Reply::Verbatim {
+                format: [reader.u8()?, reader.u8()?, reader.u8()?],
+                text: reader.bytes()?,
+            },
             tag::ARRAY => Reply::Array(read_items(reader, depth)?),
             tag::SET => Reply::Set(read_items(reader, depth)?),
             tag::PUSH => Reply::Push(read_items(reader, depth)?),
             tag::MAP => Reply::Map(read_pairs(reader, depth)?),
             tag::PAIRS => Reply::Pairs(read_pairs(reader, depth)?),
             tag::NAMED => Reply::Named(read_pairs(reader, depth)?),
-            tag::NOT_YET => Reply::NotYet((0..reader.count()?).map(|_| reader.bytes()).collect::<Decoded<_>>()?),
+            tag::NOT_YET => Reply::NotYet(
+                (0..reader.count()?)
+                    .map(|_| reader.bytes())
+                    .collect::<Decoded<_>>()?,
+            ),
             _ => return Err(DecodeError::Unknown("reply tag")),
         })
     }
@@ -239,7 +252,9 @@ fn put_items(tag: u8, items: &[Reply], depth: usize, out: &mut BytesMut) {
     }
     out.put_u8(tag);
     put_varint(out, items.len() as u64);
-    items.iter().for_each(|item| item.put_at(depth.saturating_add(1), out));
+    items
+        .iter()
+        .for_each(|item| item.put_at(depth.saturating_add(1), out));
 }
 
 fn put_pairs(tag: u8, pairs: &[(Reply, Reply)], depth: usize, out: &mut BytesMut) {
@@ -259,10 +274,19 @@ fn read_items(reader: &mut Reader, depth: usize) -> Decoded<Vec<Reply>> {
 }
 
 fn read_pairs(reader: &mut Reader, depth: usize) -> Decoded<Vec<(Reply, Reply)>> {
-    read_many(reader, depth, |reader, depth| Ok((Reply::read_at(reader, depth)?, Reply::read_at(reader, depth)?)))
+    read_many(reader, depth, |reader, depth| {
+        Ok((
+            Reply::read_at(reader, depth)?,
+            Reply::read_at(reader, depth)?,
+        ))
+    })
 }
 
-fn read_many<T>(reader: &mut Reader, depth: usize, one: impl Fn(&mut Reader, usize) -> Decoded<T>) -> Decoded<Vec<T>> {
+fn read_many<T>(
+    reader: &mut Reader,
+    depth: usize,
+    one: impl Fn(&mut Reader, usize) -> Decoded<T>,
+) -> Decoded<Vec<T>> {
     if depth >= MAX_DEPTH {
         return Err(DecodeError::Invalid("reply depth"));
     }
@@ -291,8 +315,12 @@ pub(super) mod tests {
             Just(Reply::Nil),
             Just(Reply::NilArray),
             prop::collection::vec(bytes(), 0..4).prop_map(Reply::NotYet),
-            prop_oneof![any::<f64>().prop_filter("a number", |value| !value.is_nan()), Just(1.5), Just(f64::INFINITY)]
-                .prop_map(Reply::Double),
+            prop_oneof![
+                any::<f64>().prop_filter("a number", |value| !value.is_nan()),
+                Just(1.5),
+                Just(f64::INFINITY)
+            ]
+            .prop_map(Reply::Double),
             any::<bool>().prop_map(Reply::Bool),
             "-?[1-9][0-9]{0,4}\\.[0-9]{1,17}".prop_map(|digits| Reply::Decimal(digits.into())),
             "-?[1-9][0-9]{0,30}".prop_map(|digits| Reply::BigNumber(digits.into())),
@@ -306,10 +334,20 @@ pub(super) mod tests {
                 many().prop_map(Reply::Push),
                 prop::collection::btree_set(bytes(), 0..5)
                     .prop_map(|names| Reply::Set(names.into_iter().map(Reply::Bulk).collect())),
-                prop::collection::btree_map(bytes(), inner.clone(), 0..4)
-                    .prop_map(|pairs| Reply::Named(pairs.into_iter().map(|(k, v)| (Reply::Bulk(k), v)).collect())),
-                prop::collection::btree_map(bytes(), inner, 0..4)
-                    .prop_map(|pairs| Reply::Map(pairs.into_iter().map(|(k, v)| (Reply::Bulk(k), v)).collect())),
+                prop::collection::btree_map(bytes(), inner.clone(), 0..4).prop_map(|pairs| {
+                    Reply::Named(
+                        pairs
+                            .into_iter()
+                            .map(|(k, v)| (Reply::Bulk(k), v))
+                            .collect(),
+                    )
+                }),
+                prop::collection::btree_map(bytes(), inner, 0..4).prop_map(|pairs| Reply::Map(
+                    pairs
+                        .into_iter()
+                        .map(|(k, v)| (Reply::Bulk(k), v))
+                        .collect()
+                )),
             ]
         })
     }
@@ -353,7 +391,10 @@ pub(super) mod tests {
     #[test]
     fn nesting_is_kept_to_the_limit_and_cut_beyond_it() {
         let deepest = nested(MAX_DEPTH);
-        assert_eq!(Reply::read(&mut Reader::new(compact(&deepest))), Ok(deepest));
+        assert_eq!(
+            Reply::read(&mut Reader::new(compact(&deepest))),
+            Ok(deepest)
+        );
         let read = Reply::read(&mut Reader::new(compact(&nested(MAX_DEPTH + 1)))).unwrap();
         assert!(format!("{read:?}").contains("nested too deep"));
     }
@@ -361,20 +402,28 @@ pub(super) mod tests {
     #[test]
     fn received_nesting_beyond_the_limit_is_refused() {
         let raw = [tag::ARRAY, 1].repeat(100_000);
-        assert_eq!(Reply::read(&mut Reader::new(raw.into())), Err(DecodeError::Invalid("reply depth")));
+        assert_eq!(
+            Reply::read(&mut Reader::new(raw.into())),
+            Err(DecodeError::Invalid("reply depth"))
+        );
     }
 
     #[test]
     fn a_count_beyond_the_bytes_is_truncation_not_an_allocation() {
         let mut raw = vec![tag::MAP];
         put_varint(&mut raw, u64::MAX);
-        assert_eq!(Reply::read(&mut Reader::new(raw.into())), Err(DecodeError::Truncated));
+        assert_eq!(
+            Reply::read(&mut Reader::new(raw.into())),
+            Err(DecodeError::Truncated)
+        );
     }
 
     #[test]
     fn bytes_that_are_read_are_slices_of_the_frame() {
         let frame = compact(&Reply::bulk("value of some length"));
-        let Ok(Reply::Bulk(bytes)) = Reply::read(&mut Reader::new(frame.clone())) else { panic!("a bulk") };
+        let Ok(Reply::Bulk(bytes)) = Reply::read(&mut Reader::new(frame.clone())) else {
+            panic!("a bulk")
+        };
         assert!(frame.as_ptr_range().contains(&bytes.as_ptr()));
     }
 }

@@ -40,8 +40,16 @@ impl Network {
     /// order in which they were laid.
     pub(super) fn pipe(&mut self, from: Vertex, to: Vertex, room: u64, cost: u32) -> Pipe {
         let pipe = self.edges.len();
-        self.edges.push(Edge { to: to.0, room, cost: i64::from(cost) });
-        self.edges.push(Edge { to: from.0, room: 0, cost: -i64::from(cost) });
+        self.edges.push(Edge {
+            to: to.0,
+            room,
+            cost: i64::from(cost),
+        });
+        self.edges.push(Edge {
+            to: from.0,
+            room: 0,
+            cost: -i64::from(cost),
+        });
         self.leaving[from.0].push(pipe);
         self.leaving[to.0].push(pipe + 1);
         Pipe(pipe)
@@ -102,7 +110,10 @@ impl Network {
         let mut queue = VecDeque::from([source]);
         levels[source] = 0;
         while let Some(at) = queue.pop_front() {
-            for edge in self.open(at).filter(|edge| self.reduced(at, edge, potential) == 0) {
+            for edge in self
+                .open(at)
+                .filter(|edge| self.reduced(at, edge, potential) == 0)
+            {
                 if levels[edge.to] == UNREACHED {
                     levels[edge.to] = levels[at] + 1;
                     queue.push_back(edge.to);
@@ -114,7 +125,13 @@ impl Network {
 
     /// Fills paths that climb one level with each edge until there are none; returns how much they took. A dead end
     /// loses its level, so that nobody enters it again.
-    fn fill_level(&mut self, source: usize, sink: usize, mut levels: Vec<usize>, potential: &[i64]) -> u64 {
+    fn fill_level(
+        &mut self,
+        source: usize,
+        sink: usize,
+        mut levels: Vec<usize>,
+        potential: &[i64],
+    ) -> u64 {
         let mut tried = vec![0; levels.len()];
         let mut path: Vec<usize> = Vec::new();
         let mut total = 0;
@@ -127,7 +144,9 @@ impl Network {
             }
             let untried = &self.leaving[at][tried[at]..];
             let climbs = |edge: &Edge| {
-                edge.room > 0 && levels[edge.to] == levels[at] + 1 && self.reduced(at, edge, potential) == 0
+                edge.room > 0
+                    && levels[edge.to] == levels[at] + 1
+                    && self.reduced(at, edge, potential) == 0
             };
             match untried.iter().position(|&edge| climbs(&self.edges[edge])) {
                 Some(skipped) => {
@@ -142,7 +161,11 @@ impl Network {
 
     /// Sends what the narrowest edge of `path` allows.
     fn push(&mut self, path: &[usize]) -> u64 {
-        let amount = path.iter().map(|&edge| self.edges[edge].room).min().unwrap_or(0);
+        let amount = path
+            .iter()
+            .map(|&edge| self.edges[edge].room)
+            .min()
+            .unwrap_or(0);
         for &edge in path {
             self.edges[edge].room -= amount;
             self.edges[edge ^ 1].room += amount;
@@ -151,7 +174,10 @@ impl Network {
     }
 
     fn open(&self, at: usize) -> impl Iterator<Item = &Edge> {
-        self.leaving[at].iter().map(|&edge| &self.edges[edge]).filter(|edge| edge.room > 0)
+        self.leaving[at]
+            .iter()
+            .map(|&edge| &self.edges[edge])
+            .filter(|edge| edge.room > 0)
     }
 
     fn reduced(&self, from: usize, edge: &Edge, potential: &[i64]) -> i64 {
@@ -184,21 +210,36 @@ mod tests {
             net.pipe(seat, sink, 1, 0);
         }
         let taken = net.fill(source, sink);
-        (taken, pipes.iter().map(|&(pipe, cost)| net.carried(pipe) * u64::from(cost)).sum())
+        (
+            taken,
+            pipes
+                .iter()
+                .map(|&(pipe, cost)| net.carried(pipe) * u64::from(cost))
+                .sum(),
+        )
     }
 
     /// The same by trying everything: most taken, then least cost.
     fn assign_naively(costs: &[Vec<Option<u32>>], used: u32) -> (u64, u64) {
-        let Some((worker, rest)) = costs.split_first() else { return (0, 0) };
+        let Some((worker, rest)) = costs.split_first() else {
+            return (0, 0);
+        };
         let idle = assign_naively(rest, used);
-        let busy = worker.iter().enumerate().filter(|(job, _)| used & (1 << job) == 0).filter_map(|(job, cost)| {
-            let (taken, sum) = assign_naively(rest, used | (1 << job));
-            cost.map(|cost| (taken + 1, sum + u64::from(cost)))
-        });
-        busy.fold(
-            idle,
-            |best, other| if (other.0, Reverse(other.1)) > (best.0, Reverse(best.1)) { other } else { best },
-        )
+        let busy = worker
+            .iter()
+            .enumerate()
+            .filter(|(job, _)| used & (1 << job) == 0)
+            .filter_map(|(job, cost)| {
+                let (taken, sum) = assign_naively(rest, used | (1 << job));
+                cost.map(|cost| (taken + 1, sum + u64::from(cost)))
+            });
+        busy.fold(idle, |best, other| {
+            if (other.0, Reverse(other.1)) > (best.0, Reverse(best.1)) {
+                other
+            } else {
+                best
+            }
+        })
     }
 
     proptest! {

@@ -11,32 +11,50 @@ impl Layout {
     /// Whether some region has no owner among those who are left.
     pub fn has_orphans(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
         let least = usize::from(self.replicas.least());
-        self.owners.iter().any(|owners| !owners.iter().take(least).any(|owner| is_left(*owner)))
+        self.owners
+            .iter()
+            .any(|owners| !owners.iter().take(least).any(|owner| is_left(*owner)))
     }
 
     /// This layout with other owners where regions have none left: members that are, in the order in which they would stand
     /// in, then whoever was to own it. None if nobody is left who may own anything.
     pub fn inherited(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
-        if !self.members.iter().any(|member| member.weight > 0 && is_left(member.id)) {
+        if !self
+            .members
+            .iter()
+            .any(|member| member.weight > 0 && is_left(member.id))
+        {
             return None;
         }
         let least = usize::from(self.replicas.least());
         let lists = preference_lists(self);
-        let heirs = lists.chunks(self.members.len()).zip(&self.owners).map(|(list, owners)| {
-            if owners.iter().take(least).any(|owner| is_left(*owner)) {
-                return owners.clone();
-            }
-            let (left, gone): (Vec<NodeId>, Vec<NodeId>) =
-                list.iter().filter(|id| may_own(id)).partition(|id| is_left(**id));
-            left.into_iter().chain(gone).take(owners.len()).collect()
-        });
-        Some(Layout { owners: heirs.collect(), ..self.clone() })
+        let heirs = lists
+            .chunks(self.members.len())
+            .zip(&self.owners)
+            .map(|(list, owners)| {
+                if owners.iter().take(least).any(|owner| is_left(*owner)) {
+                    return owners.clone();
+                }
+                let (left, gone): (Vec<NodeId>, Vec<NodeId>) = list
+                    .iter()
+                    .filter(|id| may_own(id))
+                    .partition(|id| is_left(**id));
+                left.into_iter().chain(gone).take(owners.len()).collect()
+            });
+        Some(Layout {
+            owners: heirs.collect(),
+            ..self.clone()
+        })
     }
 
     /// This layout once more, as what follows it instead of `next`.
     pub fn instead_of(&self, next: &Layout) -> Layout {
-        Layout { version: next.version, parent: next.parent, ..self.clone() }
+        Layout {
+            version: next.version,
+            parent: next.parent,
+            ..self.clone()
+        }
     }
 }
 
@@ -49,15 +67,35 @@ mod tests {
     use crate::base::id::{Db, Region};
 
     fn layout(nodes: u64, replicas: impl Into<Replicas>) -> Layout {
-        let member = |id| LayoutMember { id: NodeId(id), weight: u32::from(id != nodes), zone: String::new() };
-        plan(&(1..=nodes).map(member).collect::<Vec<_>>(), Partitions::new(16).unwrap(), replicas, None)
+        let member = |id| LayoutMember {
+            id: NodeId(id),
+            weight: u32::from(id != nodes),
+            zone: String::new(),
+        };
+        plan(
+            &(1..=nodes).map(member).collect::<Vec<_>>(),
+            Partitions::new(16).unwrap(),
+            replicas,
+            None,
+        )
     }
 
     /// The regions that have nobody left.
     fn lost(layout: &Layout, gone: &BTreeSet<NodeId>) -> usize {
-        let regions =
-            layout.partitions().iter().flat_map(|partition| [0, 5].map(|db| Region { db: Db(db), partition }));
-        regions.filter(|region| layout.owners_of(*region).iter().all(|owner| gone.contains(owner))).count()
+        let regions = layout.partitions().iter().flat_map(|partition| {
+            [0, 5].map(|db| Region {
+                db: Db(db),
+                partition,
+            })
+        });
+        regions
+            .filter(|region| {
+                layout
+                    .owners_of(*region)
+                    .iter()
+                    .all(|owner| gone.contains(owner))
+            })
+            .count()
     }
 
     #[test]
@@ -71,10 +109,25 @@ mod tests {
                 let is_left = |id: NodeId| !gone.contains(&id);
                 let after = before.inherited(is_left).unwrap();
                 assert_eq!(before.has_orphans(is_left), lost(&before, &gone) > 0);
-                assert_eq!(lost(&after, &gone), 0, "{replicas} {own:?} without {gone:?}");
-                assert_eq!(Layout::decode(&after.encode().into()).as_ref(), Ok(&after), "it is a layout like others");
-                for at in before.partitions().iter().filter(|at| before.owners(*at) != after.owners(*at)) {
-                    let first = before.owners(at).iter().take(own.unwrap_or(replicas).into());
+                assert_eq!(
+                    lost(&after, &gone),
+                    0,
+                    "{replicas} {own:?} without {gone:?}"
+                );
+                assert_eq!(
+                    Layout::decode(&after.encode().into()).as_ref(),
+                    Ok(&after),
+                    "it is a layout like others"
+                );
+                for at in before
+                    .partitions()
+                    .iter()
+                    .filter(|at| before.owners(*at) != after.owners(*at))
+                {
+                    let first = before
+                        .owners(at)
+                        .iter()
+                        .take(own.unwrap_or(replicas).into());
                     assert!(first.into_iter().all(|owner| gone.contains(owner)));
                 }
             }

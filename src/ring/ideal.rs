@@ -83,12 +83,19 @@ impl Ideal {
     pub(super) fn new(members: &[LayoutMember], partitions: Partitions, replicas: u8) -> Ideal {
         let mut by_zone: BTreeMap<&str, Vec<Node>> = BTreeMap::new();
         for LayoutMember { id, weight, zone } in members.iter().filter(|member| member.weight > 0) {
-            by_zone.entry(zone).or_default().push(Node { id: *id, weight: *weight, share: Share::new(0, 1) });
+            by_zone.entry(zone).or_default().push(Node {
+                id: *id,
+                weight: *weight,
+                share: Share::new(0, 1),
+            });
         }
         let sizes: Vec<u64> = by_zone.values().map(|nodes| nodes.len() as u64).collect();
         let owners = sizes.iter().sum::<u64>().min(replicas.into());
         let level = even_level(&sizes, owners);
-        let zones = by_zone.into_iter().map(|(name, nodes)| Zone::new(name, nodes, level)).collect();
+        let zones = by_zone
+            .into_iter()
+            .map(|(name, nodes)| Zone::new(name, nodes, level))
+            .collect();
         let mut ideal = Ideal { owners, zones };
         ideal.pour(partitions.count().into());
         ideal
@@ -130,14 +137,23 @@ impl Ideal {
 impl Zone {
     fn new(name: &str, nodes: Vec<Node>, level: u64) -> Zone {
         let size = nodes.len() as u64;
-        Zone { name: name.into(), nodes, least: size.min(level), most: size.min(level + 1), share: Share::new(0, 1) }
+        Zone {
+            name: name.into(),
+            nodes,
+            least: size.min(level),
+            most: size.min(level + 1),
+            share: Share::new(0, 1),
+        }
     }
 
     fn take(&mut self, level: Level) {
         for node in &mut self.nodes {
             node.share = level.share(node.weight);
         }
-        self.share = Share::new(self.nodes.iter().map(|node| node.share.of).sum(), level.weight);
+        self.share = Share::new(
+            self.nodes.iter().map(|node| node.share.of).sum(),
+            level.weight,
+        );
     }
 
     /// By how much the share is below what the zone must own, in parts.
@@ -147,7 +163,9 @@ impl Zone {
 
     /// By how much the share is above what the zone can own, in parts.
     fn over(&self, partitions: u128) -> u128 {
-        self.share.of.saturating_sub(partitions * u128::from(self.most) * self.share.parts)
+        self.share
+            .of
+            .saturating_sub(partitions * u128::from(self.most) * self.share.parts)
     }
 }
 
@@ -162,19 +180,34 @@ struct Level {
 impl Level {
     /// The level at which `nodes` hold `places` together, of which there are at most `cap` for each.
     fn of<'a>(nodes: impl Iterator<Item = &'a Node> + Clone, places: u128, cap: u128) -> Level {
-        let mut level = Level { places, weight: 0, cap };
+        let mut level = Level {
+            places,
+            weight: 0,
+            cap,
+        };
         loop {
             let full = nodes.clone().filter(|node| level.fills(node.weight));
             let rest = places - cap * full.count() as u128;
-            let weight =
-                nodes.clone().filter(|node| !level.fills(node.weight)).map(|node| u128::from(node.weight)).sum();
+            let weight = nodes
+                .clone()
+                .filter(|node| !level.fills(node.weight))
+                .map(|node| u128::from(node.weight))
+                .sum();
             if weight == 0 {
-                return Level { places: cap, weight: 1, cap };
+                return Level {
+                    places: cap,
+                    weight: 1,
+                    cap,
+                };
             }
             if level.weight == weight {
                 return level;
             }
-            level = Level { places: rest, weight, cap };
+            level = Level {
+                places: rest,
+                weight,
+                cap,
+            };
         }
     }
 
@@ -184,14 +217,20 @@ impl Level {
     }
 
     fn share(self, weight: u32) -> Share {
-        Share::new((u128::from(weight) * self.places).min(self.cap * self.weight), self.weight)
+        Share::new(
+            (u128::from(weight) * self.places).min(self.cap * self.weight),
+            self.weight,
+        )
     }
 }
 
 /// The largest level that zones of these sizes reach when `owners` are dealt to them evenly.
 fn even_level(sizes: &[u64], owners: u64) -> u64 {
     let dealt = |level: u64| sizes.iter().map(|&size| size.min(level)).sum::<u64>();
-    (1..=owners).take_while(|&level| dealt(level) <= owners).last().unwrap_or(0)
+    (1..=owners)
+        .take_while(|&level| dealt(level) <= owners)
+        .last()
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -221,28 +260,48 @@ mod tests {
 
     #[test]
     fn load_is_by_weight_where_nothing_is_in_the_way() {
-        assert_eq!(loads(&ideal(&[(1, 0), (2, 0), (4, 0), (4, 0), (5, 0)], 16, 3)), [3.0, 6.0, 12.0, 12.0, 15.0]);
+        assert_eq!(
+            loads(&ideal(&[(1, 0), (2, 0), (4, 0), (4, 0), (5, 0)], 16, 3)),
+            [3.0, 6.0, 12.0, 12.0, 15.0]
+        );
     }
 
     #[test]
     fn no_node_owns_a_partition_twice_however_heavy_it_is() {
-        assert_eq!(loads(&ideal(&[(1, 0), (1, 0), (100, 0)], 16, 2)), [8.0, 8.0, 16.0]);
+        assert_eq!(
+            loads(&ideal(&[(1, 0), (1, 0), (100, 0)], 16, 2)),
+            [8.0, 8.0, 16.0]
+        );
         assert_eq!(loads(&ideal(&[(1, 0), (7, 0), (100, 0)], 16, 3)), [16.0; 3]);
     }
 
     #[test]
     fn a_zone_owns_its_least_and_no_more_than_its_most_whatever_its_weight() {
-        assert_eq!(loads(&ideal(&[(1, 0), (9, 1), (9, 1), (18, 1)], 16, 2)), [16.0, 4.0, 4.0, 8.0]);
-        assert_eq!(loads(&ideal(&[(90, 0), (90, 0), (1, 1), (3, 2)], 16, 2)), [8.0, 8.0, 4.0, 12.0]);
+        assert_eq!(
+            loads(&ideal(&[(1, 0), (9, 1), (9, 1), (18, 1)], 16, 2)),
+            [16.0, 4.0, 4.0, 8.0]
+        );
+        assert_eq!(
+            loads(&ideal(&[(90, 0), (90, 0), (1, 1), (3, 2)], 16, 2)),
+            [8.0, 8.0, 4.0, 12.0]
+        );
     }
 
     #[test]
     fn zones_share_a_partition_as_evenly_as_their_sizes_allow() {
         let bounds = |nodes: &[(u32, usize)], replicas| -> Vec<(u64, u64)> {
-            ideal(nodes, 16, replicas).zones.iter().map(|zone| (zone.least, zone.most)).collect()
+            ideal(nodes, 16, replicas)
+                .zones
+                .iter()
+                .map(|zone| (zone.least, zone.most))
+                .collect()
         };
         let sizes = |sizes: &[usize]| -> Vec<(u32, usize)> {
-            sizes.iter().enumerate().flat_map(|(zone, &size)| vec![(1, zone); size]).collect()
+            sizes
+                .iter()
+                .enumerate()
+                .flat_map(|(zone, &size)| vec![(1, zone); size])
+                .collect()
         };
         assert_eq!(bounds(&sizes(&[3, 3, 3, 3]), 3), [(0, 1); 4]);
         assert_eq!(bounds(&sizes(&[3, 3]), 3), [(1, 2); 2]);

@@ -103,32 +103,49 @@ impl Layout {
 
     /// The member with this id.
     pub fn member(&self, id: NodeId) -> Option<&LayoutMember> {
-        let at = self.members.binary_search_by_key(&id, |member| member.id).ok()?;
+        let at = self
+            .members
+            .binary_search_by_key(&id, |member| member.id)
+            .ok()?;
         self.members.get(at)
     }
 
     /// The owners of `partition`, coordinator first; empty if there is no such partition. A prefix of the list is as
     /// good a list for a smaller N: it spans as many zones as it can, and every position is spread evenly over nodes.
     pub fn owners(&self, partition: Partition) -> &[NodeId] {
-        self.owners.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
+        self.owners
+            .get(usize::from(partition.0))
+            .map_or(&[], Vec::as_slice)
     }
 
     /// The owners of a region: as many of its partition's, from the first on, as its database's N.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
-        let (owners, turned) = (self.owners(region.partition), self.has_turned(region.partition));
-        let replicas = self.turning.as_ref().filter(|_| turned).map_or(&self.replicas, |(next, _)| next);
-        owners.get(..replicas.of(region.db).into()).unwrap_or(owners)
+        let (owners, turned) = (
+            self.owners(region.partition),
+            self.has_turned(region.partition),
+        );
+        let replicas = self
+            .turning
+            .as_ref()
+            .filter(|_| turned)
+            .map_or(&self.replicas, |(next, _)| next);
+        owners
+            .get(..replicas.of(region.db).into())
+            .unwrap_or(owners)
     }
 
     /// Whether N of the next layout holds for a partition although this one still gives way to it.
     pub(super) fn has_turned(&self, partition: Partition) -> bool {
-        self.turning.as_ref().is_some_and(|(_, turned)| turned.contains(&partition))
+        self.turning
+            .as_ref()
+            .is_some_and(|(_, turned)| turned.contains(&partition))
     }
 
     /// What `node` has.
     pub fn share(&self, node: NodeId) -> NodeShare {
-        let count =
-            |holds: &dyn Fn(&Vec<NodeId>) -> bool| self.owners.iter().filter(|owners| holds(owners)).count() as u64;
+        let count = |holds: &dyn Fn(&Vec<NodeId>) -> bool| {
+            self.owners.iter().filter(|owners| holds(owners)).count() as u64
+        };
         NodeShare {
             owned: count(&|owners| owners.contains(&node)),
             coordinated: count(&|owners| owners.first() == Some(&node)),
@@ -138,13 +155,22 @@ impl Layout {
     /// Databases whose owners may differ from those of others, here or in `other`: each that has an N of its own, and none
     /// for all the rest together.
     pub fn kinds(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
-        let own: BTreeSet<Db> = self.replicas.own().keys().chain(other.replicas.own().keys()).copied().collect();
+        let own: BTreeSet<Db> = self
+            .replicas
+            .own()
+            .keys()
+            .chain(other.replicas.own().keys())
+            .copied()
+            .collect();
         [None].into_iter().chain(own.into_iter().map(Some))
     }
 
     /// Of how many partitions `node` owns the region of these databases: see [`Layout::kinds`].
     pub fn owned_of(&self, node: NodeId, db: Option<Db>) -> u64 {
-        self.partitions.iter().filter(|at| self.owners_of(of(db, *at)).contains(&node)).count() as u64
+        self.partitions
+            .iter()
+            .filter(|at| self.owners_of(of(db, *at)).contains(&node))
+            .count() as u64
     }
 
     /// Partitions of which `next` gives a region to other nodes, in whatever order.
@@ -153,25 +179,49 @@ impl Layout {
             one.len() == other.len() && one.iter().all(|owner| other.contains(owner))
         };
         let kinds: Vec<Option<Db>> = self.kinds(next).collect();
-        let differs = move |db: &Option<Db>, at| !same((self.owners_of(of(*db, at)), next.owners_of(of(*db, at))));
-        self.partitions.iter().filter(move |at| kinds.iter().any(|db| differs(db, *at)))
+        let differs = move |db: &Option<Db>, at| {
+            !same((self.owners_of(of(*db, at)), next.owners_of(of(*db, at))))
+        };
+        self.partitions
+            .iter()
+            .filter(move |at| kinds.iter().any(|db| differs(db, *at)))
     }
 
     /// What is in force while this layout gives way to `next`: the partitions in `kept` still have their owners of here,
     /// all others have those of `next`. Members are those of both.
     pub fn between(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
-        let members = self.members.iter().chain(&next.members).map(|member| (member.id, member.clone()));
+        let members = self
+            .members
+            .iter()
+            .chain(&next.members)
+            .map(|member| (member.id, member.clone()));
         let members: BTreeMap<NodeId, LayoutMember> = members.collect();
-        let owners = self.partitions.iter().map(|at| if kept.contains(&at) { self } else { next }.owners(at).to_vec());
-        let turned = || self.partitions.iter().filter(|at| !kept.contains(at)).collect();
+        let owners = self.partitions.iter().map(|at| {
+            if kept.contains(&at) { self } else { next }
+                .owners(at)
+                .to_vec()
+        });
+        let turned = || {
+            self.partitions
+                .iter()
+                .filter(|at| !kept.contains(at))
+                .collect()
+        };
         let turning = (self.replicas != next.replicas).then(|| (next.replicas.clone(), turned()));
-        Layout { owners: owners.collect(), members: members.into_values().collect(), turning, ..self.clone() }
+        Layout {
+            owners: owners.collect(),
+            members: members.into_values().collect(),
+            turning,
+            ..self.clone()
+        }
     }
 
     /// What has to move for this layout to become `next`: one move per place that a node gains. Which owner it replaces
     /// says whose place is taken, not where data comes from: any old owner can send it.
     pub fn moves(&self, next: &Layout) -> Vec<Move> {
-        self.kinds(next).flat_map(|db| self.moves_of(db, next)).collect()
+        self.kinds(next)
+            .flat_map(|db| self.moves_of(db, next))
+            .collect()
     }
 
     /// Who gets a region of `partition` by `next` that it has not.
@@ -202,8 +252,14 @@ impl Layout {
         let ideal = Ideal::new(&self.members, self.partitions, replicas);
         let places = u64::from(self.partitions.count()) * ideal.owners;
         let held = |id| previous.owned_of(id, db);
-        let gained: u64 = ideal.nodes().map(|node| node.share.floor().saturating_sub(held(node.id))).sum();
-        let kept: u64 = ideal.nodes().map(|node| node.share.ceil().min(held(node.id))).sum();
+        let gained: u64 = ideal
+            .nodes()
+            .map(|node| node.share.floor().saturating_sub(held(node.id)))
+            .sum();
+        let kept: u64 = ideal
+            .nodes()
+            .map(|node| node.share.ceil().min(held(node.id)))
+            .sum();
         gained.max(places.saturating_sub(kept))
     }
 
@@ -248,17 +304,37 @@ impl Layout {
             return Err(DecodeError::Unknown("layout format"));
         }
         let (version, parent) = (reader.varint()?, reader.u128()?);
-        let partitions = Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("number of partitions"))?;
+        let partitions =
+            Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("number of partitions"))?;
         let mut replicas = Replicas::from(reader.u8()?);
         if format == WITH_OWN {
             replicas.read_own(&mut reader)?;
         }
-        let members = (0..reader.count()?).map(|_| read_member(&mut reader)).collect::<Decoded<Vec<_>>>()?;
-        let owners = partitions.iter().map(|_| read_owners(&mut reader, &members)).collect::<Decoded<Vec<_>>>()?;
+        let members = (0..reader.count()?)
+            .map(|_| read_member(&mut reader))
+            .collect::<Decoded<Vec<_>>>()?;
+        let owners = partitions
+            .iter()
+            .map(|_| read_owners(&mut reader, &members))
+            .collect::<Decoded<Vec<_>>>()?;
         reader.finish()?;
-        let layout = Layout { version, parent, partitions, replicas, members, owners, turning: None };
-        layout.check_form().map_err(|_| DecodeError::Invalid("layout"))?;
-        if layout.encode() == **bytes { Ok(layout) } else { Err(DecodeError::Invalid("layout encoding")) }
+        let layout = Layout {
+            version,
+            parent,
+            partitions,
+            replicas,
+            members,
+            owners,
+            turning: None,
+        };
+        layout
+            .check_form()
+            .map_err(|_| DecodeError::Invalid("layout"))?;
+        if layout.encode() == **bytes {
+            Ok(layout)
+        } else {
+            Err(DecodeError::Invalid("layout encoding"))
+        }
     }
 
     /// Whether this layout is all that the planner promises; if not, the first thing that is wrong.
@@ -276,13 +352,22 @@ impl Layout {
     fn moves_of(&self, db: Option<Db>, next: &Layout) -> Vec<Move> {
         let of_partition = |partition| {
             let moves = self.moves_in(of(db, partition), next);
-            moves.map(move |(from, to)| Move { partition, db, from, to })
+            moves.map(move |(from, to)| Move {
+                partition,
+                db,
+                from,
+                to,
+            })
         };
         next.partitions.iter().flat_map(of_partition).collect()
     }
 
     /// Who replaces whom in a region.
-    fn moves_in(&self, region: Region, next: &Layout) -> impl Iterator<Item = (Option<NodeId>, NodeId)> {
+    fn moves_in(
+        &self,
+        region: Region,
+        next: &Layout,
+    ) -> impl Iterator<Item = (Option<NodeId>, NodeId)> {
         let (old, new) = (self.owners_of(region), next.owners_of(region));
         let mut replaced = old.iter().filter(|owner| !new.contains(owner)).copied();
         let gained = new.iter().filter(|owner| !old.contains(owner));
@@ -292,17 +377,40 @@ impl Layout {
     /// The invariants without which a layout means nothing.
     fn check_form(&self) -> Result<(), String> {
         ensure(self.version > 0, || "version 0".into())?;
-        ensure(self.replicas.is_within(MAX_REPLICAS), || format!("{:?}", self.replicas))?;
-        ensure(self.members.len() <= MAX_MEMBERS, || format!("{} members", self.members.len()))?;
-        ensure(self.members.is_sorted_by(|a, b| a.id < b.id), || "members out of order".into())?;
-        ensure(self.owners.len() == usize::from(self.partitions.count()), || "partitions are missing".into())?;
-        let weighted: BTreeSet<NodeId> = self.members.iter().filter(|m| m.weight > 0).map(|m| m.id).collect();
+        ensure(self.replicas.is_within(MAX_REPLICAS), || {
+            format!("{:?}", self.replicas)
+        })?;
+        ensure(self.members.len() <= MAX_MEMBERS, || {
+            format!("{} members", self.members.len())
+        })?;
+        ensure(self.members.is_sorted_by(|a, b| a.id < b.id), || {
+            "members out of order".into()
+        })?;
+        ensure(
+            self.owners.len() == usize::from(self.partitions.count()),
+            || "partitions are missing".into(),
+        )?;
+        let weighted: BTreeSet<NodeId> = self
+            .members
+            .iter()
+            .filter(|m| m.weight > 0)
+            .map(|m| m.id)
+            .collect();
         let due = weighted.len().min(self.replicas.most().into());
         for (partition, owners) in self.owners.iter().enumerate() {
             let distinct: BTreeSet<NodeId> = owners.iter().copied().collect();
-            ensure(distinct.len() == owners.len(), || format!("partition {partition} has an owner twice"))?;
-            ensure(distinct.is_subset(&weighted), || format!("partition {partition} has an owner without weight"))?;
-            ensure(owners.len() == due, || format!("partition {partition} has {} owners, not {due}", owners.len()))?;
+            ensure(distinct.len() == owners.len(), || {
+                format!("partition {partition} has an owner twice")
+            })?;
+            ensure(distinct.is_subset(&weighted), || {
+                format!("partition {partition} has an owner without weight")
+            })?;
+            ensure(owners.len() == due, || {
+                format!(
+                    "partition {partition} has {} owners, not {due}",
+                    owners.len()
+                )
+            })?;
         }
         Ok(())
     }
@@ -310,19 +418,39 @@ impl Layout {
     /// Owners lie in zones as evenly as these allow, and so does every prefix of the list.
     fn check_zones(&self) -> Result<(), String> {
         let ideal = self.ideal();
-        let zone_of: BTreeMap<NodeId, usize> =
-            ideal.zones.iter().enumerate().flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at))).collect();
+        let zone_of: BTreeMap<NodeId, usize> = ideal
+            .zones
+            .iter()
+            .enumerate()
+            .flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at)))
+            .collect();
         for (partition, owners) in self.owners.iter().enumerate() {
-            let zones: Vec<usize> = owners.iter().filter_map(|owner| zone_of.get(owner).copied()).collect();
-            let used = |until: usize, zone: usize| zones.iter().take(until).filter(|&&other| other == zone).count();
+            let zones: Vec<usize> = owners
+                .iter()
+                .filter_map(|owner| zone_of.get(owner).copied())
+                .collect();
+            let used = |until: usize, zone: usize| {
+                zones
+                    .iter()
+                    .take(until)
+                    .filter(|&&other| other == zone)
+                    .count()
+            };
             for (at, zone) in ideal.zones.iter().enumerate() {
                 let here = used(zones.len(), at) as u64;
                 let fair = (zone.least..=zone.most).contains(&here);
-                ensure(fair, || format!("partition {partition} has {here} owners in one zone"))?;
+                ensure(fair, || {
+                    format!("partition {partition} has {here} owners in one zone")
+                })?;
             }
             for (at, &zone) in zones.iter().enumerate() {
-                let first = zones.iter().skip(at).all(|&later| used(at, zone) <= used(at, later));
-                ensure(first, || format!("partition {partition} goes back to a zone before it has seen all"))?;
+                let first = zones
+                    .iter()
+                    .skip(at)
+                    .all(|&later| used(at, zone) <= used(at, later));
+                ensure(first, || {
+                    format!("partition {partition} goes back to a zone before it has seen all")
+                })?;
             }
         }
         Ok(())
@@ -333,11 +461,15 @@ impl Layout {
         let ideal = self.ideal();
         for node in ideal.nodes() {
             let NodeShare { owned, coordinated } = self.share(node.id);
-            ensure(node.share.allows(owned), || format!("{} owns {owned} partitions, not {:?}", node.id, node.share))?;
+            ensure(node.share.allows(owned), || {
+                format!("{} owns {owned} partitions, not {:?}", node.id, node.share)
+            })?;
             let even = Share::new(owned.into(), ideal.owners.into());
             // Where the order says which databases a node owns, keeping it comes first.
             let fair = even.allows(coordinated) || !self.replicas.own().is_empty();
-            ensure(fair, || format!("{} coordinates {coordinated} of {owned}", node.id))?;
+            ensure(fair, || {
+                format!("{} coordinates {coordinated} of {owned}", node.id)
+            })?;
         }
         Ok(())
     }
@@ -346,7 +478,10 @@ impl Layout {
 /// The region of a partition that stands for all of these databases: see [`Layout::kinds`].
 fn of(db: Option<Db>, partition: Partition) -> Region {
     // The cluster's own database never has an N of its own.
-    Region { db: db.unwrap_or(Db::OWN), partition }
+    Region {
+        db: db.unwrap_or(Db::OWN),
+        partition,
+    }
 }
 
 fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String> {
@@ -356,13 +491,20 @@ fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String>
 fn read_member(reader: &mut Reader) -> Decoded<LayoutMember> {
     let id = NodeId(reader.u64()?);
     let weight = u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("weight"))?;
-    Ok(LayoutMember { id, weight, zone: reader.text()? })
+    Ok(LayoutMember {
+        id,
+        weight,
+        zone: reader.text()?,
+    })
 }
 
 fn read_owners(reader: &mut Reader, members: &[LayoutMember]) -> Decoded<Vec<NodeId>> {
     let owner = |reader: &mut Reader| {
         let index = usize::try_from(reader.varint()?).ok();
-        index.and_then(|index| members.get(index)).map(|member| member.id).ok_or(DecodeError::Invalid("owner"))
+        index
+            .and_then(|index| members.get(index))
+            .map(|member| member.id)
+            .ok_or(DecodeError::Invalid("owner"))
     };
     (0..reader.count()?).map(|_| owner(reader)).collect()
 }
@@ -441,7 +583,12 @@ mod tests {
     fn with_own(previous: &Layout, own: Option<u8>) -> Layout {
         let mut replicas = previous.replicas().clone();
         replicas.set_own(Db(5), own);
-        plan(previous.members(), previous.partitions(), replicas, Some(previous))
+        plan(
+            previous.members(),
+            previous.partitions(),
+            replicas,
+            Some(previous),
+        )
     }
 
     #[test]
@@ -461,23 +608,58 @@ mod tests {
             again(&|replicas| replicas.set_own(Db::OWN, Some(2))).is_err(),
             "the cluster's own goes with all others"
         );
-        assert!(again(&|replicas| replicas.set_own(Db(6), Some(4))).is_err(), "lists are too short then");
+        assert!(
+            again(&|replicas| replicas.set_own(Db(6), Some(4))).is_err(),
+            "lists are too short then"
+        );
     }
 
     #[test]
     fn while_n_changes_each_partition_goes_by_the_side_that_holds_there() {
         let one = layout(&[1, 1, 1, 1, 1]);
         let two = with_own(&one, Some(1));
-        assert_eq!(one.changes_to(&two).count(), 16, "owners go, although the list stays");
+        assert_eq!(
+            one.changes_to(&two).count(),
+            16,
+            "owners go, although the list stays"
+        );
         let kept: BTreeSet<Partition> = (0..4).map(Partition).collect();
         let ring = super::super::Ring::new(one.between(&two, &kept));
         for partition in one.partitions().iter() {
-            let (own, other) = (Region { db: Db(5), partition }, Region { db: Db(4), partition });
-            let counts = if kept.contains(&partition) { (3, 1) } else { (1, 3) };
-            assert_eq!((ring.owner_count(own), ring.others_of(own, two.owners(partition)).len()), counts);
-            assert_eq!((ring.owner_count(other), ring.others_of(other, two.owners(partition)).len()), (3, 3));
+            let (own, other) = (
+                Region {
+                    db: Db(5),
+                    partition,
+                },
+                Region {
+                    db: Db(4),
+                    partition,
+                },
+            );
+            let counts = if kept.contains(&partition) {
+                (3, 1)
+            } else {
+                (1, 3)
+            };
+            assert_eq!(
+                (
+                    ring.owner_count(own),
+                    ring.others_of(own, two.owners(partition)).len()
+                ),
+                counts
+            );
+            assert_eq!(
+                (
+                    ring.owner_count(other),
+                    ring.others_of(other, two.owners(partition)).len()
+                ),
+                (3, 3)
+            );
             assert_eq!(ring.owners_of(own), ring.layout().owners_of(own));
-            assert_eq!(ring.stand_ins_of(own), &ring.preference(partition)[counts.0..]);
+            assert_eq!(
+                ring.stand_ins_of(own),
+                &ring.preference(partition)[counts.0..]
+            );
         }
     }
 
@@ -488,8 +670,12 @@ mod tests {
         two.owners[3].swap(0, 2);
         two.owners[4].swap(1, 2);
         assert_eq!(one.changes_to(&two).collect::<Vec<_>>(), [Partition(3)]);
-        let moved =
-            Move { partition: Partition(3), db: Some(Db(5)), from: Some(one.owners[3][0]), to: one.owners[3][2] };
+        let moved = Move {
+            partition: Partition(3),
+            db: Some(Db(5)),
+            from: Some(one.owners[3][0]),
+            to: one.owners[3][2],
+        };
         assert_eq!(one.moves(&two), [moved]);
         assert_eq!(one.gainers(Partition(3), &two), [moved.to].into());
     }
@@ -509,14 +695,37 @@ mod tests {
         assert_eq!(reread(|l| l.version = 0), invalid);
         assert_eq!(reread(|l| l.replicas = 0.into()), invalid);
         assert_eq!(reread(|l| l.replicas = (MAX_REPLICAS + 1).into()), invalid);
-        assert_eq!(reread(|l| l.replicas = 2.into()), invalid, "lists are too long then");
-        assert_eq!(reread(|l| l.members.swap(0, 1)), Err(DecodeError::Invalid("layout")), "out of order");
-        assert_eq!(reread(|l| l.owners[3][0] = l.owners[3][1]), invalid, "an owner twice");
-        assert_eq!(reread(|l| l.owners[3][0] = NodeId(3)), invalid, "an owner of weight 0");
-        assert_eq!(reread(|l| l.owners[3][0] = NodeId(77)), Err(DecodeError::Invalid("owner")), "a stranger");
+        assert_eq!(
+            reread(|l| l.replicas = 2.into()),
+            invalid,
+            "lists are too long then"
+        );
+        assert_eq!(
+            reread(|l| l.members.swap(0, 1)),
+            Err(DecodeError::Invalid("layout")),
+            "out of order"
+        );
+        assert_eq!(
+            reread(|l| l.owners[3][0] = l.owners[3][1]),
+            invalid,
+            "an owner twice"
+        );
+        assert_eq!(
+            reread(|l| l.owners[3][0] = NodeId(3)),
+            invalid,
+            "an owner of weight 0"
+        );
+        assert_eq!(
+            reread(|l| l.owners[3][0] = NodeId(77)),
+            Err(DecodeError::Invalid("owner")),
+            "a stranger"
+        );
         assert_eq!(reread(|l| l.owners[3].clear()), invalid);
         assert!(reread(|l| l.owners.truncate(15)).is_err());
-        assert_eq!(reread(|l| l.owners.push(l.owners[0].clone())), Err(DecodeError::Trailing));
+        assert_eq!(
+            reread(|l| l.owners.push(l.owners[0].clone())),
+            Err(DecodeError::Trailing)
+        );
     }
 
     #[test]
@@ -524,14 +733,20 @@ mod tests {
         let mut bytes = layout(&[1, 1, 1]).encode();
         assert_eq!(bytes[..2], [FORMAT, 1]);
         bytes.splice(1..2, [0x81, 0x00]);
-        assert_eq!(Layout::decode(&bytes.into()), Err(DecodeError::Invalid("layout encoding")));
+        assert_eq!(
+            Layout::decode(&bytes.into()),
+            Err(DecodeError::Invalid("layout encoding"))
+        );
     }
 
     #[test]
     fn another_format_is_unknown() {
         let mut bytes = layout(&[1]).encode();
         bytes[0] = WITH_OWN + 1;
-        assert_eq!(Layout::decode(&bytes.into()), Err(DecodeError::Unknown("layout format")));
+        assert_eq!(
+            Layout::decode(&bytes.into()),
+            Err(DecodeError::Unknown("layout format"))
+        );
     }
 
     #[test]
@@ -541,10 +756,23 @@ mod tests {
             change(&mut layout.owners);
             layout.check_form().and(layout.check())
         };
-        let zone = |parity: u64| (1..=6).filter(|id| id % 2 == parity).map(NodeId).collect::<Vec<_>>();
+        let zone = |parity: u64| {
+            (1..=6)
+                .filter(|id| id % 2 == parity)
+                .map(NodeId)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(check(&|_| ()), Ok(()));
-        assert!(check(&|owners| owners[0] = zone(0)).unwrap_err().contains("in one zone"));
-        assert!(check(&|owners| *owners = vec![owners[0].clone(); 16]).unwrap_err().contains("owns"));
+        assert!(
+            check(&|owners| owners[0] = zone(0))
+                .unwrap_err()
+                .contains("in one zone")
+        );
+        assert!(
+            check(&|owners| *owners = vec![owners[0].clone(); 16])
+                .unwrap_err()
+                .contains("owns")
+        );
         assert!(check(&|owners| owners.iter_mut().for_each(|list| list.sort())).is_err());
         let coordinators = |owners: &mut Vec<Vec<NodeId>>| {
             // The two owners of one zone may change places without harm to zones or data.
@@ -559,8 +787,16 @@ mod tests {
     #[test]
     fn shares_count_partitions_owned_and_coordinated() {
         let layout = layout(&[1, 1, 1, 0]);
-        let shares: Vec<NodeShare> = layout.members().iter().map(|m| layout.share(m.id)).collect();
-        assert!(shares[..3].iter().all(|share| share.owned == 16 && (5..=6).contains(&share.coordinated)));
+        let shares: Vec<NodeShare> = layout
+            .members()
+            .iter()
+            .map(|m| layout.share(m.id))
+            .collect();
+        assert!(
+            shares[..3]
+                .iter()
+                .all(|share| share.owned == 16 && (5..=6).contains(&share.coordinated))
+        );
         assert_eq!(shares[3], NodeShare::default());
         assert_eq!(layout.member(NodeId(4)).map(|m| m.weight), Some(0));
         assert_eq!(layout.member(NodeId(5)), None);

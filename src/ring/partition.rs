@@ -83,15 +83,22 @@ mod tests {
 
     #[test]
     fn only_powers_of_two_up_to_the_slots_are_counts() {
-        let accepted: Vec<u16> = (0..=u16::MAX).filter(|&count| Partitions::new(count).is_some()).collect();
-        assert_eq!(accepted, (0..=14).map(|bits| 1 << bits).collect::<Vec<u16>>());
+        let accepted: Vec<u16> = (0..=u16::MAX)
+            .filter(|&count| Partitions::new(count).is_some())
+            .collect();
+        assert_eq!(
+            accepted,
+            (0..=14).map(|bits| 1 << bits).collect::<Vec<u16>>()
+        );
     }
 
     #[test]
     fn partitions_tile_the_slots_in_order() {
         for partitions in all_counts() {
-            let tiled: Vec<(u16, Partition)> =
-                partitions.iter().flat_map(|p| partitions.slots(p).map(move |slot| (slot, p))).collect();
+            let tiled: Vec<(u16, Partition)> = partitions
+                .iter()
+                .flat_map(|p| partitions.slots(p).map(move |slot| (slot, p)))
+                .collect();
             assert_eq!(tiled.len(), usize::from(SLOTS));
             for (at, &(slot, partition)) in tiled.iter().enumerate() {
                 assert_eq!(usize::from(slot), at);
@@ -103,10 +110,17 @@ mod tests {
     #[test]
     fn the_tokens_of_partitions_adjoin_and_cover_everything() {
         for partitions in all_counts() {
-            let ranges: Vec<_> = partitions.iter().map(|p| partitions.tokens(p).unwrap()).collect();
+            let ranges: Vec<_> = partitions
+                .iter()
+                .map(|p| partitions.tokens(p).unwrap())
+                .collect();
             assert_eq!(ranges.first().unwrap().start().raw(), 0);
             assert_eq!(*ranges.last().unwrap().end(), Token::MAX);
-            assert!(ranges.windows(2).all(|pair| pair[0].end().next() == Some(*pair[1].start())));
+            assert!(
+                ranges
+                    .windows(2)
+                    .all(|pair| pair[0].end().next() == Some(*pair[1].start()))
+            );
         }
     }
 
@@ -122,7 +136,12 @@ mod tests {
         let partitions = Partitions::new(64).unwrap();
         for key in [&b"foo"[..], b"bar", b"{foo}bar", b""] {
             assert_eq!(partitions.of_key(key), partitions.of_token(Token::of(key)));
-            assert!(partitions.tokens(partitions.of_key(key)).unwrap().contains(&Token::of(key)));
+            assert!(
+                partitions
+                    .tokens(partitions.of_key(key))
+                    .unwrap()
+                    .contains(&Token::of(key))
+            );
         }
     }
 }

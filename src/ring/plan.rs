@@ -67,7 +67,8 @@ pub fn plan(
     let chosen = choose(&ideal, partitions, before);
     // Where databases have an N of their own the order says who owns what. If only N changes, it stays as far as it was: so
     // nothing moves of a database whose N stays.
-    let stays = !replicas.own().is_empty() && previous.is_some_and(|layout| layout.members == members);
+    let stays =
+        !replicas.own().is_empty() && previous.is_some_and(|layout| layout.members == members);
     let owners = order(&ideal, partitions, chosen, before, stays);
     Layout {
         version: previous.map_or(1, |layout| layout.version().saturating_add(1)),
@@ -88,15 +89,24 @@ fn choose(ideal: &Ideal, partitions: Partitions, before: Before) -> Owners {
     for partition in shuffled(partitions, before.version()) {
         let place = dealer.vertex();
         dealer.supply(place, floating);
-        let zones = sorted(ideal.zones.iter().zip(&drains), |(zone, _)| zone_affinity(partition, zone));
+        let zones = sorted(ideal.zones.iter().zip(&drains), |(zone, _)| {
+            zone_affinity(partition, zone)
+        });
         for (zone, drains) in zones {
             let entry = dealer.vertex();
             dealer.supply(entry, zone.least);
             dealer.net.pipe(place, entry, zone.most - zone.least, 0);
-            let nodes =
-                sorted(zone.nodes.iter().zip(drains), |(node, _)| node_affinity(partition, node.id, node.share));
+            let nodes = sorted(zone.nodes.iter().zip(drains), |(node, _)| {
+                node_affinity(partition, node.id, node.share)
+            });
             for (node, drain) in nodes {
-                dealer.offer(partition, entry, node.id, *drain, before.owned(partition, node.id, ideal.owners));
+                dealer.offer(
+                    partition,
+                    entry,
+                    node.id,
+                    *drain,
+                    before.owned(partition, node.id, ideal.owners),
+                );
             }
         }
     }
@@ -104,24 +114,51 @@ fn choose(ideal: &Ideal, partitions: Partitions, before: Before) -> Owners {
 }
 
 /// The sink side of [`choose`]: what nodes and zones take. Returns the nodes' vertices as [`Ideal`] has them.
-fn drains_by_weight(dealer: &mut Dealer, ideal: &Ideal, partitions: Partitions) -> Vec<Vec<Vertex>> {
+fn drains_by_weight(
+    dealer: &mut Dealer,
+    ideal: &Ideal,
+    partitions: Partitions,
+) -> Vec<Vec<Vertex>> {
     let places = u64::from(partitions.count()) * ideal.owners;
-    let shares = ideal.zones.iter().map(|zone| (zone.share, zone.nodes.iter().map(|node| node.share).collect()));
+    let shares = ideal.zones.iter().map(|zone| {
+        (
+            zone.share,
+            zone.nodes.iter().map(|node| node.share).collect(),
+        )
+    });
     dealer.drains(places, shares.collect())
 }
 
 /// Puts the owners of each partition in order, position by position; if it `stays`, whoever had a position keeps it.
-fn order(ideal: &Ideal, partitions: Partitions, mut chosen: Owners, before: Before, stays: bool) -> Owners {
-    let zone_of: BTreeMap<NodeId, usize> =
-        ideal.zones.iter().enumerate().flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at))).collect();
+fn order(
+    ideal: &Ideal,
+    partitions: Partitions,
+    mut chosen: Owners,
+    before: Before,
+    stays: bool,
+) -> Owners {
+    let zone_of: BTreeMap<NodeId, usize> = ideal
+        .zones
+        .iter()
+        .enumerate()
+        .flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at)))
+        .collect();
     let mut ordered: Owners = vec![Vec::new(); chosen.len()];
     for position in 0..ideal.owners as usize {
         let eligible = |((partition, list), left): ((Partition, &Vec<NodeId>), &Vec<NodeId>)| {
             let fresh = freshest(list, left, &zone_of);
-            let kept = fresh.iter().copied().find(|node| stays && before.held(partition, position, *node));
+            let kept = fresh
+                .iter()
+                .copied()
+                .find(|node| stays && before.held(partition, position, *node));
             kept.map_or(fresh, |node| vec![node])
         };
-        let eligible = partitions.iter().zip(&ordered).zip(&chosen).map(eligible).collect();
+        let eligible = partitions
+            .iter()
+            .zip(&ordered)
+            .zip(&chosen)
+            .map(eligible)
+            .collect();
         let next = deal_position(position, partitions, &ordered, eligible, before);
         for ((list, left), next) in ordered.iter_mut().zip(&mut chosen).zip(next) {
             left.retain(|owner| !next.contains(owner));
@@ -133,9 +170,16 @@ fn order(ideal: &Ideal, partitions: Partitions, mut chosen: Owners, before: Befo
 
 /// Those of `left` in the zones that `list` has used least.
 fn freshest(list: &[NodeId], left: &[NodeId], zone_of: &BTreeMap<NodeId, usize>) -> Vec<NodeId> {
-    let used = |node: &NodeId| list.iter().filter(|listed| zone_of.get(listed) == zone_of.get(node)).count();
+    let used = |node: &NodeId| {
+        list.iter()
+            .filter(|listed| zone_of.get(listed) == zone_of.get(node))
+            .count()
+    };
     let least = left.iter().map(used).min();
-    left.iter().filter(|node| Some(used(node)) == least).copied().collect()
+    left.iter()
+        .filter(|node| Some(used(node)) == least)
+        .copied()
+        .collect()
 }
 
 /// Picks one of `eligible` for each partition.
@@ -149,8 +193,11 @@ fn deal_position(
     let mut shares: BTreeMap<NodeId, BTreeMap<Option<NodeId>, u128>> = BTreeMap::new();
     for (list, eligible) in ordered.iter().zip(&eligible) {
         for node in eligible {
-            *shares.entry(*node).or_default().entry(list.last().copied()).or_default() +=
-                WHOLE / eligible.len() as u128;
+            *shares
+                .entry(*node)
+                .or_default()
+                .entry(list.last().copied())
+                .or_default() += WHOLE / eligible.len() as u128;
         }
     }
     let mut dealer = Dealer::new();
@@ -158,9 +205,17 @@ fn deal_position(
     for ((partition, list), eligible) in partitions.iter().zip(ordered).zip(eligible) {
         let place = dealer.vertex();
         dealer.supply(place, 1);
-        for node in sorted(eligible.into_iter(), |node| node_affinity(partition, *node, Share::new(1, 1))) {
+        for node in sorted(eligible.into_iter(), |node| {
+            node_affinity(partition, *node, Share::new(1, 1))
+        }) {
             let kept = before.held(partition, position, node);
-            dealer.offer(partition, place, node, drains[&(node, list.last().copied())], kept);
+            dealer.offer(
+                partition,
+                place,
+                node,
+                drains[&(node, list.last().copied())],
+                kept,
+            );
         }
     }
     dealer.deal(partitions)
@@ -176,17 +231,25 @@ fn drains_by_pair(
     shares: &BTreeMap<NodeId, BTreeMap<Option<NodeId>, u128>>,
 ) -> BTreeMap<(NodeId, Option<NodeId>), Vertex> {
     let share = |parts| Share::new(parts, WHOLE);
-    let groups =
-        shares.values().map(|pairs| (share(pairs.values().sum()), pairs.values().map(|p| share(*p)).collect()));
+    let groups = shares.values().map(|pairs| {
+        (
+            share(pairs.values().sum()),
+            pairs.values().map(|p| share(*p)).collect(),
+        )
+    });
     let drains = dealer.drains(partitions.count().into(), groups.collect());
-    let names = shares.iter().flat_map(|(node, pairs)| pairs.keys().map(|last| (*node, *last)));
+    let names = shares
+        .iter()
+        .flat_map(|(node, pairs)| pairs.keys().map(|last| (*node, *last)));
     names.zip(drains.into_iter().flatten()).collect()
 }
 
 /// Partitions by hash, otherwise for each version: who comes first keeps its owners, and in ring order the same
 /// runs of partitions would change hands together, time after time, until a few nodes share most of what they have.
 fn shuffled(partitions: Partitions, version: u64) -> Vec<Partition> {
-    sorted(partitions.iter(), |partition| xxh3_64_with_seed(&partition.0.to_be_bytes(), version))
+    sorted(partitions.iter(), |partition| {
+        xxh3_64_with_seed(&partition.0.to_be_bytes(), version)
+    })
 }
 
 /// What `partition` tries zones by: a hash, lower for those that shall own more.
@@ -222,8 +285,14 @@ impl Before<'_> {
     /// others, those who are first in the list have more of the data.
     fn owned(self, partition: Partition, node: NodeId, count: u64) -> bool {
         let owners = self.owners(partition);
-        let alike = self.0.is_none_or(|layout| layout.replicas().own().is_empty());
-        let first = if alike { None } else { owners.get(..count as usize) };
+        let alike = self
+            .0
+            .is_none_or(|layout| layout.replicas().own().is_empty());
+        let first = if alike {
+            None
+        } else {
+            owners.get(..count as usize)
+        };
         first.unwrap_or(owners).contains(&node)
     }
 
@@ -248,7 +317,12 @@ impl Dealer {
     fn new() -> Dealer {
         let mut net = Network::default();
         let (source, sink) = (net.vertex(), net.vertex());
-        Dealer { net, source, sink, offers: Vec::new() }
+        Dealer {
+            net,
+            source,
+            sink,
+            offers: Vec::new(),
+        }
     }
 
     fn vertex(&mut self) -> Vertex {
@@ -275,7 +349,12 @@ impl Dealer {
         for (group, shares) in groups {
             let remainder = self.vertex();
             let taken = shares.iter().map(|share| share.floor()).sum();
-            drains.push(shares.into_iter().map(|share| self.drain(share, 0, remainder)).collect());
+            drains.push(
+                shares
+                    .into_iter()
+                    .map(|share| self.drain(share, 0, remainder))
+                    .collect(),
+            );
             self.rounded(remainder, group, taken, spill);
             due += group.floor();
         }
@@ -292,7 +371,8 @@ impl Dealer {
     /// `at` must take `share` rounded down, of which `taken` is taken elsewhere, and may pass on one more.
     fn rounded(&mut self, at: Vertex, share: Share, taken: u64, remainder: Vertex) {
         self.net.pipe(at, self.sink, share.floor() - taken, 0);
-        self.net.pipe(at, remainder, share.ceil() - share.floor(), 0);
+        self.net
+            .pipe(at, remainder, share.ceil() - share.floor(), 0);
     }
 
     /// Deals as cheaply as possible; returns who got what.

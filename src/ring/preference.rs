@@ -38,11 +38,24 @@ pub struct Ring {
 impl Ring {
     /// Works out the preference lists of `layout`: one entry per partition and member.
     pub fn new(layout: Layout) -> Ring {
-        let next = layout.turning.as_ref().map_or_else(Vec::new, |(next, _)| next.table());
-        let turned = layout.turning.iter().flat_map(|_| layout.partitions().iter().map(|at| layout.has_turned(at)));
+        let next = layout
+            .turning
+            .as_ref()
+            .map_or_else(Vec::new, |(next, _)| next.table());
+        let turned = layout
+            .turning
+            .iter()
+            .flat_map(|_| layout.partitions().iter().map(|at| layout.has_turned(at)));
         let own = layout.replicas().own().keys();
-        let apart: BTreeSet<Db> =
-            own.chain(layout.turning.iter().flat_map(|(next, _)| next.own().keys())).copied().collect();
+        let apart: BTreeSet<Db> = own
+            .chain(
+                layout
+                    .turning
+                    .iter()
+                    .flat_map(|(next, _)| next.own().keys()),
+            )
+            .copied()
+            .collect();
         Ring {
             apart: apart.into_iter().collect(),
             hash: layout.hash(),
@@ -82,9 +95,17 @@ impl Ring {
 
     /// N of a region; with `other` as it is on the other side of a change.
     fn replicas(&self, region: Region, other: bool) -> usize {
-        let turned = self.turned.get(usize::from(region.partition.0)).copied().unwrap_or(false);
+        let turned = self
+            .turned
+            .get(usize::from(region.partition.0))
+            .copied()
+            .unwrap_or(false);
         let next = !self.turned.is_empty() && turned != other;
-        self.replicas[usize::from(next)].get(usize::from(region.db.0)).copied().unwrap_or(1).into()
+        self.replicas[usize::from(next)]
+            .get(usize::from(region.db.0))
+            .copied()
+            .unwrap_or(1)
+            .into()
     }
 
     /// Databases that have an N of their own, or have had one until now: all others have the same owners.
@@ -94,7 +115,8 @@ impl Ring {
 
     /// How many owners a region has.
     pub fn owner_count(&self, region: Region) -> usize {
-        self.replicas(region, false).min(self.owners(region.partition).len())
+        self.replicas(region, false)
+            .min(self.owners(region.partition).len())
     }
 
     /// Everyone who owns a region of `partition`, coordinator first.
@@ -118,31 +140,56 @@ impl Ring {
 
     /// The stand-ins of a region, in order. Whoever owns other regions of its partition comes first.
     pub fn stand_ins_of(&self, region: Region) -> &[NodeId] {
-        self.preference(region.partition).get(self.owner_count(region)..).unwrap_or(&[])
+        self.preference(region.partition)
+            .get(self.owner_count(region)..)
+            .unwrap_or(&[])
     }
 
     /// Those who own nothing of `partition`, in the order in which they stand in.
     pub fn stand_ins(&self, partition: Partition) -> &[NodeId] {
-        self.preference(partition).get(self.owners(partition).len()..).unwrap_or(&[])
+        self.preference(partition)
+            .get(self.owners(partition).len()..)
+            .unwrap_or(&[])
     }
 
     /// The preference list of a region, with what each member is to it.
     pub fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, Role)> {
         let owners = self.owner_count(region);
-        let role = move |at| if at < owners { Role::Owner } else { Role::StandIn };
-        self.preference(region.partition).iter().enumerate().map(move |(at, node)| (*node, role(at)))
+        let role = move |at| {
+            if at < owners {
+                Role::Owner
+            } else {
+                Role::StandIn
+            }
+        };
+        self.preference(region.partition)
+            .iter()
+            .enumerate()
+            .map(move |(at, node)| (*node, role(at)))
     }
 
     /// What `node` is to a region; none for a stranger.
     pub fn role(&self, region: Region, node: NodeId) -> Option<Role> {
-        self.roles(region).find(|(other, _)| *other == node).map(|(_, role)| role)
+        self.roles(region)
+            .find(|(other, _)| *other == node)
+            .map(|(_, role)| role)
     }
 
     /// Who coordinates `partition` while those are live whom `is_live` names: the first live owner, or else the first
     /// live stand-in.
-    pub fn first_live(&self, partition: Partition, is_live: impl Fn(NodeId) -> bool) -> Option<(NodeId, Role)> {
-        let live = |list: &[NodeId], role| list.iter().copied().find(|node| is_live(*node)).map(|node| (node, role));
-        live(self.owners(partition), Role::Owner).or_else(|| live(self.stand_ins(partition), Role::StandIn))
+    pub fn first_live(
+        &self,
+        partition: Partition,
+        is_live: impl Fn(NodeId) -> bool,
+    ) -> Option<(NodeId, Role)> {
+        let live = |list: &[NodeId], role| {
+            list.iter()
+                .copied()
+                .find(|node| is_live(*node))
+                .map(|node| (node, role))
+        };
+        live(self.owners(partition), Role::Owner)
+            .or_else(|| live(self.stand_ins(partition), Role::StandIn))
     }
 }
 
@@ -157,7 +204,10 @@ pub(super) fn preference_lists(layout: &Layout) -> Vec<NodeId> {
     for last_round in [false, true] {
         for partition in layout.partitions().iter().rev() {
             let owners = layout.owners(partition);
-            owners.iter().rev().for_each(|owner| move_to_front(&mut walk, *owner));
+            owners
+                .iter()
+                .rev()
+                .for_each(|owner| move_to_front(&mut walk, *owner));
             if last_round {
                 // The owners themselves are met first.
                 backwards.push(domains.sorted(&walk, owners.len()));
@@ -181,10 +231,24 @@ struct Domains {
 
 impl Domains {
     fn new(layout: &Layout) -> Domains {
-        let zones: BTreeSet<&str> = layout.members().iter().map(|member| member.zone.as_str()).collect();
-        let number: HashMap<&str, usize> = zones.iter().enumerate().map(|(at, zone)| (*zone, at)).collect();
-        let of = layout.members().iter().map(|m| (m.id, (number[m.zone.as_str()], m.weight > 0)));
-        Domains { of: of.collect(), zones: zones.len() }
+        let zones: BTreeSet<&str> = layout
+            .members()
+            .iter()
+            .map(|member| member.zone.as_str())
+            .collect();
+        let number: HashMap<&str, usize> = zones
+            .iter()
+            .enumerate()
+            .map(|(at, zone)| (*zone, at))
+            .collect();
+        let of = layout
+            .members()
+            .iter()
+            .map(|m| (m.id, (number[m.zone.as_str()], m.weight > 0)));
+        Domains {
+            of: of.collect(),
+            zones: zones.len(),
+        }
     }
 
     /// `walk`, which begins with so many `owners`, with its stand-ins in order of preference. Taking the next one of
@@ -194,7 +258,14 @@ impl Domains {
         let ranked = walk.iter().enumerate().map(|(at, node)| {
             let (zone, owning) = self.of[node];
             used[zone] += 1;
-            ((at >= owners, !owning, if at < owners { 0 } else { used[zone] }), *node)
+            (
+                (
+                    at >= owners,
+                    !owning,
+                    if at < owners { 0 } else { used[zone] },
+                ),
+                *node,
+            )
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -209,11 +280,18 @@ mod tests {
     use proptest::prelude::*;
 
     fn member(id: u64, weight: u32, zone: &str) -> LayoutMember {
-        LayoutMember { id: NodeId(id), weight, zone: zone.into() }
+        LayoutMember {
+            id: NodeId(id),
+            weight,
+            zone: zone.into(),
+        }
     }
 
     fn region(partition: Partition) -> Region {
-        Region { db: Db(0), partition }
+        Region {
+            db: Db(0),
+            partition,
+        }
     }
 
     fn ring(members: &[LayoutMember], replicas: u8) -> Ring {
@@ -223,7 +301,11 @@ mod tests {
     /// Stand-ins as the module's words have them, taken one by one.
     fn stand_ins_naively(layout: &Layout, partition: Partition) -> Vec<NodeId> {
         let count = layout.partitions().count();
-        let ahead = (0..count).flat_map(|step| layout.owners(Partition((partition.0 + step) % count)).to_vec());
+        let ahead = (0..count).flat_map(|step| {
+            layout
+                .owners(Partition((partition.0 + step) % count))
+                .to_vec()
+        });
         let mut walk: Vec<NodeId> = Vec::new();
         for node in ahead.chain(layout.members().iter().map(|m| m.id)) {
             if !walk.contains(&node) {
@@ -233,9 +315,17 @@ mod tests {
         let member = |node: &NodeId| layout.member(*node).unwrap();
         let mut list = layout.owners(partition).to_vec();
         while list.len() < walk.len() {
-            let used = |node: &NodeId| list.iter().filter(|l| member(l).zone == member(node).zone).count();
+            let used = |node: &NodeId| {
+                list.iter()
+                    .filter(|l| member(l).zone == member(node).zone)
+                    .count()
+            };
             let left = walk.iter().filter(|node| !list.contains(node));
-            list.push(*left.min_by_key(|node| (member(node).weight == 0, used(node))).unwrap());
+            list.push(
+                *left
+                    .min_by_key(|node| (member(node).weight == 0, used(node)))
+                    .unwrap(),
+            );
         }
         list.split_off(layout.owners(partition).len())
     }
@@ -259,17 +349,30 @@ mod tests {
 
     #[test]
     fn the_first_stand_in_comes_from_a_zone_without_owners() {
-        let members: Vec<_> = (0..8).map(|id| member(id, 1, ["a", "b", "c", "d"][id as usize % 4])).collect();
+        let members: Vec<_> = (0..8)
+            .map(|id| member(id, 1, ["a", "b", "c", "d"][id as usize % 4]))
+            .collect();
         let ring = ring(&members, 3);
         for partition in ring.partitions().iter() {
-            let zones: BTreeSet<u64> = ring.preference(partition)[..4].iter().map(|node| node.0 % 4).collect();
+            let zones: BTreeSet<u64> = ring.preference(partition)[..4]
+                .iter()
+                .map(|node| node.0 % 4)
+                .collect();
             assert_eq!(zones.len(), 4);
         }
     }
 
     #[test]
     fn members_without_weight_stand_in_last_even_in_a_zone_of_their_own() {
-        let ring = ring(&[member(1, 1, "a"), member(2, 1, "a"), member(3, 1, "a"), member(9, 0, "b")], 2);
+        let ring = ring(
+            &[
+                member(1, 1, "a"),
+                member(2, 1, "a"),
+                member(3, 1, "a"),
+                member(9, 0, "b"),
+            ],
+            2,
+        );
         for partition in ring.partitions().iter() {
             assert_eq!(ring.preference(partition).last(), Some(&NodeId(9)));
             assert_eq!(ring.role(region(partition), NodeId(9)), Some(Role::StandIn));
@@ -285,14 +388,20 @@ mod tests {
         for dead in 0..=5 {
             let role = if dead < 3 { Role::Owner } else { Role::StandIn };
             let live = |node| !list[..dead].contains(&node);
-            assert_eq!(ring.first_live(partition, live), list.get(dead).map(|node| (*node, role)));
+            assert_eq!(
+                ring.first_live(partition, live),
+                list.get(dead).map(|node| (*node, role))
+            );
         }
     }
 
     #[test]
     fn strangers_and_partitions_that_do_not_exist_have_no_place() {
         let ring = ring(&[member(1, 1, "a")], 3);
-        assert_eq!(ring.role(region(Partition(0)), NodeId(1)), Some(Role::Owner));
+        assert_eq!(
+            ring.role(region(Partition(0)), NodeId(1)),
+            Some(Role::Owner)
+        );
         assert_eq!(ring.role(region(Partition(0)), NodeId(2)), None);
         assert!(ring.preference(Partition(64)).is_empty());
         assert_eq!(ring.first_live(Partition(64), |_| true), None);

@@ -29,7 +29,10 @@ pub struct Replicas {
 
 impl From<u8> for Replicas {
     fn from(all: u8) -> Replicas {
-        Replicas { all, own: BTreeMap::new() }
+        Replicas {
+            all,
+            own: BTreeMap::new(),
+        }
     }
 }
 
@@ -78,14 +81,20 @@ impl Replicas {
 
     /// Those that databases have for themselves, as text: `5=2,7=1`.
     pub fn own_text(&self) -> String {
-        let own: Vec<String> = self.own.iter().map(|(db, replicas)| format!("{}={replicas}", db.0)).collect();
+        let own: Vec<String> = self
+            .own
+            .iter()
+            .map(|(db, replicas)| format!("{}={replicas}", db.0))
+            .collect();
         own.join(",")
     }
 
     /// All numbers in use, each within `most`.
     pub(super) fn clamped(mut self, most: u8) -> Replicas {
         self.all = self.all.clamp(1, most);
-        self.own.values_mut().for_each(|own| *own = (*own).clamp(1, most));
+        self.own
+            .values_mut()
+            .for_each(|own| *own = (*own).clamp(1, most));
         self
     }
 

@@ -96,7 +96,9 @@ pub fn hashtag(key: &[u8]) -> &[u8] {
 
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, nothing reflected.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, &byte| (crc << 8) ^ CRC16[usize::from((crc >> 8) as u8 ^ byte)])
+    bytes.iter().fold(0, |crc, &byte| {
+        (crc << 8) ^ CRC16[usize::from((crc >> 8) as u8 ^ byte)]
+    })
 }
 
 const CRC16: [u16; 256] = crc16_table();
@@ -108,7 +110,11 @@ const fn crc16_table() -> [u16; 256] {
         let mut crc = (byte as u16) << 8;
         let mut bit = 0;
         while bit < 8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
+            crc = if crc & 0x8000 == 0 {
+                crc << 1
+            } else {
+                (crc << 1) ^ 0x1021
+            };
             bit += 1;
         }
         table[byte] = crc;
@@ -162,7 +168,10 @@ mod tests {
         assert_eq!(Token::last_of(Slot(SLOTS - 1)), Token::MAX);
         assert_eq!(Token::from_raw(Token::MAX.raw() + 1), None);
         assert_eq!(Token::MAX.next(), None);
-        assert_eq!(Token::last_of(Slot(6)).next(), Some(Token::first_of(Slot(7))));
+        assert_eq!(
+            Token::last_of(Slot(6)).next(),
+            Some(Token::first_of(Slot(7)))
+        );
         assert_eq!(Slot::new(SLOTS), None);
     }
 

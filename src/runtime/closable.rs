@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
-use crate::storage::{Batch, Durability, Fingerprint, Scroll, Space, Store, StoreError, Usage, Visitor};
+use crate::storage::{
+    Batch, Durability, Fingerprint, Scroll, Space, Store, StoreError, Usage, Visitor,
+};
 
 /// How often to look whether calls under way have ended.
 const LOOK: Duration = Duration::from_millis(5);
@@ -26,13 +28,19 @@ impl ClosableStore {
     /// Takes over an open store.
     pub fn new(store: Box<dyn Store>) -> ClosableStore {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
-        ClosableStore { inner: ArcSwapOption::from_pointee(store), fingerprint, boot }
+        ClosableStore {
+            inner: ArcSwapOption::from_pointee(store),
+            fingerprint,
+            boot,
+        }
     }
 
     /// Closes it: waits up to `patience` for calls under way, then drops it. Says whether it is closed; if not, a call
     /// hangs in it. Blocks.
     pub fn close(&self, patience: Duration) -> bool {
-        let Some(mut store) = self.inner.swap(None) else { return true };
+        let Some(mut store) = self.inner.swap(None) else {
+            return true;
+        };
         let until = Instant::now() + patience;
         loop {
             match Arc::try_unwrap(store) {
@@ -47,7 +55,10 @@ impl ClosableStore {
         }
     }
 
-    fn with<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, StoreError>) -> Result<T, StoreError> {
+    fn with<T>(
+        &self,
+        call: impl FnOnce(&dyn Store) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         match self.inner.load().as_ref() {
             Some(store) => call(&***store),
             None => Err(StoreError::Failed("it is being opened again".into())),
@@ -60,11 +71,23 @@ impl Store for ClosableStore {
         self.with(|store| store.get(space, key))
     }
 
-    fn visit(&self, space: Space, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
         self.with(|store| store.visit(space, from, to, visit))
     }
 
-    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.with(|store| store.range(space, from, to, limit))
     }
 
@@ -134,10 +157,15 @@ mod tests {
     #[test]
     fn a_closed_store_fails_whoever_still_holds_it() {
         let store = ClosableStore::new(Box::new(MemoryStore::new()));
-        store.write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced).unwrap();
+        store
+            .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)
+            .unwrap();
         assert_eq!(store.get(Space::Data, b"k"), Ok(Some("v".into())));
         assert!(store.close(Duration::ZERO));
-        assert!(matches!(store.get(Space::Data, b"k"), Err(StoreError::Failed(_))));
+        assert!(matches!(
+            store.get(Space::Data, b"k"),
+            Err(StoreError::Failed(_))
+        ));
         assert!(matches!(store.sync(), Err(StoreError::Failed(_))));
         assert!(store.close(Duration::ZERO), "it is closed already");
     }
@@ -147,7 +175,10 @@ mod tests {
         let below = MemoryStore::new();
         let (fingerprint, boot) = (below.fingerprint(), below.boot_id());
         let store = ClosableStore::new(Box::new(below));
-        assert_eq!((store.fingerprint(), store.boot_id(), store.is_ready()), (fingerprint, boot, true));
+        assert_eq!(
+            (store.fingerprint(), store.boot_id(), store.is_ready()),
+            (fingerprint, boot, true)
+        );
         store.set_mark(b"mark").unwrap();
         assert_eq!(store.mark(), Ok(Some("mark".into())));
     }
@@ -155,7 +186,9 @@ mod tests {
     #[test]
     fn a_call_under_way_is_waited_for_and_no_longer_than_patience() {
         let store = ClosableStore::new(Box::new(MemoryStore::new()));
-        store.write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced).unwrap();
+        store
+            .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)
+            .unwrap();
         let closed = std::thread::scope(|scope| {
             let (tell, told) = std::sync::mpsc::channel();
             let (end, ended) = std::sync::mpsc::channel::<()>();

@@ -36,8 +36,14 @@ impl<T> Default for Questions<T> {
 
 impl<T: Send + 'static> Questions<T> {
     /// Asks, and waits up to `patience`; none if there is no answer. An answer that comes later is for the next to ask.
-    pub async fn ask(&mut self, patience: Duration, question: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let asked = self.asked.get_or_insert_with(|| tokio::task::spawn_blocking(question));
+    pub async fn ask(
+        &mut self,
+        patience: Duration,
+        question: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let asked = self
+            .asked
+            .get_or_insert_with(|| tokio::task::spawn_blocking(question));
         let answer = timeout(patience, asked).await.ok()?;
         self.asked = None;
         answer.ok()

@@ -51,7 +51,8 @@ impl Env for TokioEnv {
     }
 
     fn step_aside(&self) {
-        let serves = Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
+        let serves = Handle::try_current()
+            .is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
         if serves {
             // The work that this thread had goes to another one, which has taken over when it drops what it is given.
             let (given, taken) = std::sync::mpsc::channel::<()>();
@@ -60,14 +61,20 @@ impl Env for TokioEnv {
         }
     }
 
-    fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Result<Response, CallError>> {
+    fn call(
+        &self,
+        to: NodeId,
+        request: &Request,
+    ) -> BoxFuture<'static, Result<Response, CallError>> {
         self.links.call(to, request)
     }
 }
 
 /// Milliseconds since the Unix epoch; 0 for a clock before it.
 pub fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Milliseconds since the machine began, sleep included where the system counts it.

@@ -15,7 +15,10 @@ const MOST_PLACES: u64 = 1 << 16;
 
 /// Moves a peer's connection behind those of clients. Where there is no such place, it stays where it is.
 pub fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {
-    let places = getrlimit(Resource::Nofile).current.unwrap_or(MOST_PLACES).min(MOST_PLACES);
+    let places = getrlimit(Resource::Nofile)
+        .current
+        .unwrap_or(MOST_PLACES)
+        .min(MOST_PLACES);
     let last = i32::try_from(places - places / 8).unwrap_or(i32::MAX);
     let stream = stream.into_std()?;
     let moved = fcntl_dupfd_cloexec(&stream, last).map_or(stream, Socket::from);
@@ -34,10 +37,14 @@ mod tests {
     #[tokio::test]
     async fn a_peer_s_connection_has_a_place_behind_those_of_clients_and_works_there() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
         let mut accepted = place_last(accepted).unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         assert!(accepted.as_raw_fd() > client.as_raw_fd() + 100);
         peer.write_all(b"hello").await.unwrap();
         let mut heard = [0; 5];

@@ -75,9 +75,16 @@ impl From<StartError> for Halt {
 /// What becomes of a node that has ended since another cluster claims it.
 pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: Claim) -> Halt {
     let replica = node.replica();
-    let keys: u64 = replica.regions().map(|region| replica.tally(region).keys).sum();
+    let keys: u64 = replica
+        .regions()
+        .map(|region| replica.tally(region).keys)
+        .sum();
     if keys == 0 {
-        tracing::warn!("Nothing was written here: this node begins anew, and joins {} ({})", claim.at, claim.clusters);
+        tracing::warn!(
+            "Nothing was written here: this node begins anew, and joins {} ({})",
+            claim.at,
+            claim.clusters
+        );
         return Halt::BeginAnew(Some(claim.at).filter(|at| !config.join.contains(at)));
     }
     // Or it would serve again until it is dialled.
@@ -85,12 +92,18 @@ pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: Claim) -> H
     if let Err(error) = store.write(vec![rival], Durability::Synced) {
         tracing::warn!("it could not be noted where the other cluster is: {error}");
     }
-    Halt::Failed(two_truths(config, &claim, &format!("{keys} key{}", if keys == 1 { "" } else { "s" })))
+    Halt::Failed(two_truths(
+        config,
+        &claim,
+        &format!("{keys} key{}", if keys == 1 { "" } else { "s" }),
+    ))
 }
 
 /// Where another cluster was that claimed this node.
 pub fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
-    Ok(store.get(Space::Node, RIVAL_KEY)?.and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
+    Ok(store
+        .get(Space::Node, RIVAL_KEY)?
+        .and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
 }
 
 /// What to say of a node that has data and belongs to another cluster as well.
@@ -109,31 +122,61 @@ pub fn begin_anew(config: &Config, join: Option<String>) -> StartError {
         return StartError::because(error);
     }
     let mut arguments = std::env::args_os().skip(1).collect::<Vec<_>>();
-    arguments.extend(join.into_iter().flat_map(|join| ["--join".into(), join.into()]));
+    arguments.extend(
+        join.into_iter()
+            .flat_map(|join| ["--join".into(), join.into()]),
+    );
     let program = std::env::current_exe();
-    let error = program.map(|program| Command::new(program).args(arguments).exec()).unwrap_or_else(|error| error);
-    StartError(format!("This program could not be started anew: {error}; start it again"))
+    let error = program
+        .map(|program| Command::new(program).args(arguments).exec())
+        .unwrap_or_else(|error| error);
+    StartError(format!(
+        "This program could not be started anew: {error}; start it again"
+    ))
 }
 
 /// Of the addresses that are to be joined, those of others; and whether this node is to found a cluster if none of them
 /// answers.
 pub fn others(config: &Config) -> (Vec<String>, bool) {
-    let founds = config.join.first().is_some_and(|first| is_own(config, first));
-    (config.join.iter().filter(|address| !is_own(config, address)).cloned().collect(), founds)
+    let founds = config
+        .join
+        .first()
+        .is_some_and(|first| is_own(config, first));
+    (
+        config
+            .join
+            .iter()
+            .filter(|address| !is_own(config, address))
+            .cloned()
+            .collect(),
+        founds,
+    )
 }
 
 /// Whether an address is that at which this node is met by others.
 fn is_own(config: &Config, address: &str) -> bool {
-    let announced = config.announce_ip.as_ref().is_some_and(|host| *address == format!("{host}:{}", config.peer_port));
-    let Ok(mut addresses) = address.to_socket_addrs() else { return announced };
+    let announced = config
+        .announce_ip
+        .as_ref()
+        .is_some_and(|host| *address == format!("{host}:{}", config.peer_port));
+    let Ok(mut addresses) = address.to_socket_addrs() else {
+        return announced;
+    };
     let listens = |host: &str, at: std::net::IpAddr| match host {
         // Only addresses of this machine can be bound.
         "0.0.0.0" | "::" => UdpSocket::bind((at, 0)).is_ok(),
-        host => (host, 0).to_socket_addrs().is_ok_and(|mut own| own.any(|own| own.ip() == at)),
+        host => (host, 0)
+            .to_socket_addrs()
+            .is_ok_and(|mut own| own.any(|own| own.ip() == at)),
     };
     announced
-        || addresses
-            .any(|at| at.port() == config.peer_port && config.peer_bind.iter().any(|bind| listens(&bind.host, at.ip())))
+        || addresses.any(|at| {
+            at.port() == config.peer_port
+                && config
+                    .peer_bind
+                    .iter()
+                    .any(|bind| listens(&bind.host, at.ip()))
+        })
 }
 
 impl Introduction {
@@ -144,7 +187,11 @@ impl Introduction {
             if current.get().coordinator.view.load().is_alone() {
                 return claim;
             }
-            tracing::warn!("Two clusters know this node, and both have others: {}, at {}", claim.clusters, claim.at);
+            tracing::warn!(
+                "Two clusters know this node, and both have others: {}, at {}",
+                claim.clusters,
+                claim.at
+            );
             std::future::pending::<()>().await;
         }
     }

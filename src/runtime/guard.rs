@@ -32,7 +32,10 @@ pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
             beating.fetch_add(1, Ordering::Relaxed);
         }
     });
-    thread::Builder::new().name("redynamo-guard".to_owned()).spawn(move || look(&current, &settings, &pulse)).map(drop)
+    thread::Builder::new()
+        .name("redynamo-guard".to_owned())
+        .spawn(move || look(&current, &settings, &pulse))
+        .map(drop)
 }
 
 fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
@@ -40,11 +43,19 @@ fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
     let (mut last_beats, mut computed_us, mut worked) = (0, 0, 0);
     loop {
         thread::sleep(LOOK);
-        let Some(limit) = settings.config().disk_stall_timeout else { continue };
-        let (now, committer) = (began.elapsed(), current.load().replica().committer().clone());
+        let Some(limit) = settings.config().disk_stall_timeout else {
+            continue;
+        };
+        let (now, committer) = (
+            began.elapsed(),
+            current.load().replica().committer().clone(),
+        );
         let still = disk.look(now, &committer);
         if still >= limit && !committer.has_failed() {
-            committer.halt(&format!("the disk has done nothing for {} s", still.as_secs()));
+            committer.halt(&format!(
+                "the disk has done nothing for {} s",
+                still.as_secs()
+            ));
         }
         let beats = pulse.load(Ordering::Relaxed);
         if std::mem::replace(&mut last_beats, beats) == beats {
@@ -70,7 +81,11 @@ struct Disk {
 impl Disk {
     fn look(&mut self, now: Duration, committer: &Committer) -> Duration {
         let (committed, synced) = (committer.committed().0, committer.synced().0);
-        let to_sync = if committer.policy() == SyncPolicy::No { synced } else { committed };
+        let to_sync = if committer.policy() == SyncPolicy::No {
+            synced
+        } else {
+            committed
+        };
         let commits = self.commits.look(now, committer.last().0, committed);
         commits.max(self.syncs.look(now, to_sync, synced))
     }
@@ -86,16 +101,32 @@ mod tests {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
         let (mut disk, second) = (Disk::default(), Duration::from_secs(1));
         let mut look = |at: u32| disk.look(second * at, &committer);
-        assert_eq!((look(0), look(1)), (Duration::ZERO, Duration::ZERO), "there is nothing to do");
-        committer.submit([Change::put(Space::Data, "k", "v")], &[]).unwrap();
+        assert_eq!(
+            (look(0), look(1)),
+            (Duration::ZERO, Duration::ZERO),
+            "there is nothing to do"
+        );
+        committer
+            .submit([Change::put(Space::Data, "k", "v")], &[])
+            .unwrap();
         assert_eq!((look(2), look(3)), (second, second * 2));
         committer.commit_pending();
-        assert_eq!((look(4), look(5)), (second, second * 2), "committed, and not synced");
+        assert_eq!(
+            (look(4), look(5)),
+            (second, second * 2),
+            "committed, and not synced"
+        );
         committer.sync().unwrap();
         assert_eq!(look(6), Duration::ZERO);
-        committer.submit([Change::put(Space::Data, "k", "v")], &[]).unwrap();
+        committer
+            .submit([Change::put(Space::Data, "k", "v")], &[])
+            .unwrap();
         committer.set_policy(SyncPolicy::No);
         committer.commit_pending();
-        assert_eq!((look(7), look(8)), (Duration::ZERO, Duration::ZERO), "nobody wants it synced");
+        assert_eq!(
+            (look(7), look(8)),
+            (Duration::ZERO, Duration::ZERO),
+            "nobody wants it synced"
+        );
     }
 }

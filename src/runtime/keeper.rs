@@ -124,7 +124,8 @@ impl Keeper {
         let mut mentioned = Instant::now();
         loop {
             let node = self.current.get();
-            let closely = self.room_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
+            let closely =
+                self.room_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
             tokio::select! {
                 biased;
                 why = node.dismissed() => return Ended::Dismissed(why),
@@ -149,7 +150,9 @@ impl Keeper {
         let count = metrics::LOG_LINES_LEFT_OUT.get();
         let more = count.saturating_sub(std::mem::replace(&mut self.left_out, count));
         if more > 0 {
-            tracing::info!("{more} lines were left out of this log, since there were too many of their kind");
+            tracing::info!(
+                "{more} lines were left out of this log, since there were too many of their kind"
+            );
         }
     }
 
@@ -164,7 +167,9 @@ impl Keeper {
 
     /// Takes in less when room runs out, and all again when there is some.
     async fn look_at_room(&mut self) {
-        let Some(Left { room, needs }) = self.room().await else { return };
+        let Some(Left { room, needs }) = self.room().await else {
+            return;
+        };
         self.room_is_tight = needs.is_tight(room.free);
         let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(room.free);
         let next = match (self.intake, needs.intake(room.free, self.intake)) {
@@ -183,7 +188,10 @@ impl Keeper {
             return;
         }
         match next {
-            Intake::All => tracing::info!("There is room on the disk again: {} are free", mb(room.free)),
+            Intake::All => tracing::info!(
+                "There is room on the disk again: {} are free",
+                mb(room.free)
+            ),
             Intake::Leaving => tracing::warn!("This node leaves the quorums: {why}"),
             Intake::Removals => tracing::warn!("Nothing but deletions is taken in: {why}"),
             Intake::Nothing => tracing::warn!("No changes are taken in: {why}"),
@@ -199,8 +207,14 @@ impl Keeper {
     async fn recover(&mut self, failure: &StoreError) -> Result<(), StartError> {
         let (began, old) = (Instant::now(), self.current.get());
         tracing::error!("{failure}. Reads go on; it is opened again when the disk takes writes");
-        let again = self.recovered.is_some_and(|recovered| recovered.elapsed() < WELL);
-        self.pause = if again { (self.pause * 2).min(PROBE_PAUSE.1) } else { PROBE_PAUSE.0 };
+        let again = self
+            .recovered
+            .is_some_and(|recovered| recovered.elapsed() < WELL);
+        self.pause = if again {
+            (self.pause * 2).min(PROBE_PAUSE.1)
+        } else {
+            PROBE_PAUSE.0
+        };
         old.replica().committer().stop();
         tell_everyone(old.clone());
         sleep(self.pause).await;
@@ -222,7 +236,10 @@ impl Keeper {
         self.recovered = Some(Instant::now());
         self.intake = Intake::All;
         metrics::STORE_RECOVERIES.increment();
-        tracing::info!("The store takes writes again, {:.1} s after it failed", began.elapsed().as_secs_f64());
+        tracing::info!(
+            "The store takes writes again, {:.1} s after it failed",
+            began.elapsed().as_secs_f64()
+        );
         Ok(())
     }
 
@@ -237,10 +254,9 @@ impl Keeper {
             let dir = self.dir();
             let writes = self.probes.ask(PATIENCE.1, move || probe(&dir)).await;
             // Room for deletions is enough: they make more.
-            let has_room = self
-                .room()
-                .await
-                .is_some_and(|Left { room, needs }| needs.intake(room.free, Intake::Nothing) != Intake::Nothing);
+            let has_room = self.room().await.is_some_and(|Left { room, needs }| {
+                needs.intake(room.free, Intake::Nothing) != Intake::Nothing
+            });
             match writes {
                 Some(Ok(())) if left && has_room => return Ok(()),
                 Some(Err(error)) => tracing::debug!(%error, "the disk takes no writes"),
@@ -272,7 +288,13 @@ impl Keeper {
         let opened = tokio::task::spawn_blocking(move || open(&opening, &members, committed)).await;
         let (replica, life) = opened.map_err(StartError::because)??;
         self.life = life;
-        let node = Node::new(self.env.clone(), replica, membership, old.me, node_options(&config));
+        let node = Node::new(
+            self.env.clone(),
+            replica,
+            membership,
+            old.me,
+            node_options(&config),
+        );
         node.remembers(last_life);
         Ok(node)
     }
@@ -291,7 +313,11 @@ impl Keeper {
         let look = move || Ok((Room::at(&dir)?, store.usage()));
         let (room, usage) = self.room.ask(PATIENCE.0, look).await?.ok()?;
         let needs = Needs::of(self.settings.config().disk_free_min, room.size, &usage);
-        self.server.note_disk(Disk { free: room.free, size: room.size, least: needs.all() });
+        self.server.note_disk(Disk {
+            free: room.free,
+            size: room.size,
+            least: needs.all(),
+        });
         Some(Left { room, needs })
     }
 
@@ -300,12 +326,19 @@ impl Keeper {
     }
 
     fn lost(&self, why: &str) -> StartError {
-        StartError(format!("The store in {} cannot be recovered by this process: {why}", self.dir().display()))
+        StartError(format!(
+            "The store in {} cannot be recovered by this process: {why}",
+            self.dir().display()
+        ))
     }
 }
 
 /// Opens what a life left that had `committed` batches with notes.
-fn open(config: &Config, membership: &Membership, committed: u64) -> Result<(Arc<Replica>, Life), StartError> {
+fn open(
+    config: &Config,
+    membership: &Membership,
+    committed: u64,
+) -> Result<(Arc<Replica>, Life), StartError> {
     let store = open_store(config)?;
     let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {

@@ -6,7 +6,10 @@ use std::thread;
 
 /// Calls `then` when the standard input has closed. What is written to it is passed over.
 pub fn when_stdin_closes(then: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    thread::Builder::new().name("lifeline".to_owned()).spawn(move || until_closed(io::stdin(), then)).map(drop)
+    thread::Builder::new()
+        .name("lifeline".to_owned())
+        .spawn(move || until_closed(io::stdin(), then))
+        .map(drop)
 }
 
 fn until_closed(mut input: impl Read, then: impl FnOnce()) {
@@ -29,7 +32,8 @@ mod tests {
     fn it_waits_for_the_end_of_its_input_and_no_longer() {
         let (mut reader, writer) = io::pipe().unwrap();
         let (tell, told) = mpsc::channel();
-        let waiting = thread::spawn(move || until_closed(&mut reader, move || tell.send(()).unwrap()));
+        let waiting =
+            thread::spawn(move || until_closed(&mut reader, move || tell.send(()).unwrap()));
         io::Write::write_all(&mut &writer, b"noise\n").unwrap();
         assert_eq!(told.try_recv(), Err(mpsc::TryRecvError::Empty));
         drop(writer);

@@ -99,7 +99,9 @@ impl Links {
             return ready(Err(CallError::NotSent)).boxed();
         };
         match link.send(request) {
-            Some(answer) => answer.map(|answer| answer.unwrap_or(Err(CallError::NoAnswer))).boxed(),
+            Some(answer) => answer
+                .map(|answer| answer.unwrap_or(Err(CallError::NoAnswer)))
+                .boxed(),
             None => ready(Err(CallError::NotSent)).boxed(),
         }
     }
@@ -121,8 +123,14 @@ impl Links {
 
     /// Tells a node that takes another's place who is linked now.
     pub fn introduce(&self, node: &Node) {
-        let up = self.links.iter().filter(|link| link.state.lock().up).map(|link| *link.key());
-        up.collect::<Vec<_>>().into_iter().for_each(|id| node.met(id));
+        let up = self
+            .links
+            .iter()
+            .filter(|link| link.state.lock().up)
+            .map(|link| *link.key());
+        up.collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| node.met(id));
     }
 
     /// Waits until each member has been met or is known to be away: what this node believes before that is nothing that
@@ -140,7 +148,14 @@ impl Links {
 
     fn begin_missing(&self, current: &CurrentNode, introduction: &Introduction) {
         let node = current.get();
-        for id in node.coordinator.view.load().nodes.keys().filter(|id| **id != node.me) {
+        for id in node
+            .coordinator
+            .view
+            .load()
+            .nodes
+            .keys()
+            .filter(|id| **id != node.me)
+        {
             if !self.links.contains_key(id) {
                 let link = Arc::new(Link::default());
                 self.links.insert(*id, link.clone());
@@ -180,7 +195,8 @@ impl LinkState {
     /// Whether the peer should have answered something by now.
     fn is_silent(&self) -> bool {
         let late = |since: Instant| since.elapsed() > SILENCE;
-        self.silent_since.is_some_and(late) && self.busy_until.is_none_or(|until| until < Instant::now())
+        self.silent_since.is_some_and(late)
+            && self.busy_until.is_none_or(|until| until < Instant::now())
     }
 
     /// A request was answered: who waits for that, if anybody still does.
@@ -197,7 +213,11 @@ impl LinkState {
         self.out.clear();
         self.silent_since = None;
         for (id, sender) in self.waiting.drain() {
-            let error = if id > self.last_taken { CallError::NotSent } else { CallError::NoAnswer };
+            let error = if id > self.last_taken {
+                CallError::NotSent
+            } else {
+                CallError::NoAnswer
+            };
             let _ = sender.send(Err(error));
         }
     }
@@ -230,13 +250,28 @@ impl Link {
         let mut said = String::new();
         loop {
             let node = current.get();
-            let peer = node.coordinator.view.load().nodes.get(&id).map(|standing| standing.member.clone());
+            let peer = node
+                .coordinator
+                .view
+                .load()
+                .nodes
+                .get(&id)
+                .map(|standing| standing.member.clone());
             let Some(peer) = peer else { return };
-            let (addr, greeting) = (peer.peer_addr(), introduction.hello(&node).seeking(Some(peer.name)));
+            let (addr, greeting) = (
+                peer.peer_addr(),
+                introduction.hello(&node).seeking(Some(peer.name)),
+            );
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
             match timeout(CONNECT_PATIENCE, dial(&addr, &greeting)).await {
-                Ok(Ok(Welcome { stream, protection, membership, former, .. })) => {
+                Ok(Ok(Welcome {
+                    stream,
+                    protection,
+                    membership,
+                    former,
+                    ..
+                })) => {
                     pause = RETRY.0;
                     let node = current.get();
                     node.was_known(former);
@@ -245,7 +280,9 @@ impl Link {
                     self.state.lock().rise(membership.members.get(&id));
                     tokio::spawn(node.ping(id));
                     let began = Instant::now();
-                    let ended = self.carry_on((stream, protection), &addr, &greeting, &introduction.policy).await;
+                    let ended = self
+                        .carry_on((stream, protection), &addr, &greeting, &introduction.policy)
+                        .await;
                     tracing::debug!(peer = %id, ?ended, "link ended");
                     self.state.lock().fall();
                     current.get().broke(id);
@@ -254,10 +291,13 @@ impl Link {
                         continue;
                     }
                 }
-                Ok(Err(error)) if error.kind() == DISMISSED => return current.get().dismiss(&error.to_string()),
+                Ok(Err(error)) if error.kind() == DISMISSED => {
+                    return current.get().dismiss(&error.to_string());
+                }
                 // Whoever answers there will not change its mind by itself: worth a line, once.
                 Ok(Err(error))
-                    if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind()) && said != error.to_string() =>
+                    if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind())
+                        && said != error.to_string() =>
                 {
                     tracing::warn!("No link to node {id} at {addr}: {error}");
                     said = error.to_string();
@@ -340,7 +380,11 @@ impl Link {
         };
         let stream = reading.unsplit(writing);
         match &ended {
-            Ok(_) => drop(tokio::spawn(self.clone().hear_out(stream, input, self.state.lock().last_taken))),
+            Ok(_) => drop(tokio::spawn(self.clone().hear_out(
+                stream,
+                input,
+                self.state.lock().last_taken,
+            ))),
             Err(error) if error.kind() == ErrorKind::TimedOut => abandon(stream.socket()),
             Err(_) => {}
         }
@@ -367,7 +411,11 @@ impl Link {
     }
 
     /// Hands answers to their callers until the connection fails.
-    async fn read(&self, reading: &mut (impl AsyncRead + Unpin), input: &mut BytesMut) -> std::io::Result<Infallible> {
+    async fn read(
+        &self,
+        reading: &mut (impl AsyncRead + Unpin),
+        input: &mut BytesMut,
+    ) -> std::io::Result<Infallible> {
         loop {
             input.reserve(16 * 1024);
             let read = reading.read_buf(input).await?;
@@ -396,7 +444,8 @@ impl Link {
         }
         writing.flush().await?;
         metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
-        self.state.lock().busy_until = Some(Instant::now() + Duration::from_micros(out.len() as u64 / TAKEN_PER_MICRO));
+        self.state.lock().busy_until =
+            Some(Instant::now() + Duration::from_micros(out.len() as u64 / TAKEN_PER_MICRO));
         Ok(())
     }
 
@@ -408,7 +457,12 @@ impl Link {
 }
 
 /// Resolves with a connection that is nearer to what the settings want than the `present` one.
-async fn dial_better(addr: &str, greeting: &Greeting, policy: &LinkPolicy, present: &Protection) -> Trusted {
+async fn dial_better(
+    addr: &str,
+    greeting: &Greeting,
+    policy: &LinkPolicy,
+    present: &Protection,
+) -> Trusted {
     loop {
         sleep(protection::LOOK).await;
         if !policy.prefers(present)

@@ -58,7 +58,12 @@ impl Introduction {
     pub fn hello(&self, node: &Node) -> Greeting {
         let membership = node.membership();
         let member = membership.members.get(&node.me).cloned();
-        Greeting { introduction: self.clone(), cluster: Some(membership.cluster), member, seeks: String::new() }
+        Greeting {
+            introduction: self.clone(),
+            cluster: Some(membership.cluster),
+            member,
+            seeks: String::new(),
+        }
     }
 }
 
@@ -73,7 +78,10 @@ pub struct Greeting {
 impl Greeting {
     /// The same to where the member of this name is expected.
     pub fn seeking(self, name: Option<String>) -> Greeting {
-        Greeting { seeks: name.unwrap_or_default(), ..self }
+        Greeting {
+            seeks: name.unwrap_or_default(),
+            ..self
+        }
     }
 }
 
@@ -124,9 +132,13 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     }
     let handshake = policy.tls.connect(connect().await?);
     if policy.encryption() == Requirement::Yes {
-        return greet(handshake.await.map_err(explain_tls)?, greeting).await.map_err(explain_tls);
+        return greet(handshake.await.map_err(explain_tls)?, greeting)
+            .await
+            .map_err(explain_tls);
     }
-    let Ok(Ok(stream)) = timeout(TLS_PATIENCE, handshake).await else { return plain().await };
+    let Ok(Ok(stream)) = timeout(TLS_PATIENCE, handshake).await else {
+        return plain().await;
+    };
     match greet(stream, greeting).await {
         // In TLS 1.3 the dialler learns only now that its certificate is refused.
         Err(error) if ![DISMISSED, STRANGER].contains(&error.kind()) => plain().await,
@@ -136,10 +148,13 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
 
 /// Makes a refusal of what TLS has against the other side, so that the log names it.
 fn explain_tls(error: Error) -> Error {
-    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(why) => {
-            refusal(&format!("TLS failed ({why}): both sides need tls-cluster, and trust each other's authority"))
-        }
+    match error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+    {
+        Some(why) => refusal(&format!(
+            "TLS failed ({why}): both sides need tls-cluster, and trust each other's authority"
+        )),
         None => error,
     }
 }
@@ -150,13 +165,24 @@ pub async fn refuse_encryption(socket: TcpStream) {
     let mut stream = Stream::Plain(socket);
     refuse(&mut stream, "the two sides differ in 'tls-cluster'").await;
     let _ = stream.shutdown().await;
-    let _ = timeout(LOOK_PATIENCE, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+    let _ = timeout(
+        LOOK_PATIENCE,
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+    )
+    .await;
 }
 
 /// The dialler's side of the handshake.
 async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welcome> {
-    let member = greeting.member.clone().ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is no member"))?;
-    let Introduction { cluster_name, policy, .. } = &greeting.introduction;
+    let member = greeting
+        .member
+        .clone()
+        .ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is no member"))?;
+    let Introduction {
+        cluster_name,
+        policy,
+        ..
+    } = &greeting.introduction;
     let hello = Hello {
         version: VERSION,
         cluster_name: cluster_name.clone(),
@@ -173,16 +199,32 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
         Step::Refused(why) => return Err(refusal(&why)),
         _ => return Err(refusal("an unexpected step")),
     };
-    let proved = policy.secrets().into_iter().find(|secret| secret.accepts(&proof, Side::Acceptor, &said, &nonce));
+    let proved = policy
+        .secrets()
+        .into_iter()
+        .find(|secret| secret.accepts(&proof, Side::Acceptor, &said, &nonce));
     let secret = proved.ok_or_else(|| refusal(OTHER_SECRET))?;
-    send(&mut stream, &Step::Proof(secret.proof(Side::Dialler, &said, &nonce))).await?;
-    let protection = Protection { tls: stream.is_tls(), secret };
+    send(
+        &mut stream,
+        &Step::Proof(secret.proof(Side::Dialler, &said, &nonce)),
+    )
+    .await?;
+    let protection = Protection {
+        tls: stream.is_tls(),
+        secret,
+    };
     let mut users = Vec::new();
     loop {
         match receive(&mut stream, &mut input).await? {
             Step::User(record) => users.push(record),
             Step::Welcome { membership, former } => {
-                return Ok(Welcome { stream, protection, membership, former, users });
+                return Ok(Welcome {
+                    stream,
+                    protection,
+                    membership,
+                    former,
+                    users,
+                });
             }
             Step::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
             Step::Refused(why) => return Err(refusal(&why)),
@@ -204,7 +246,11 @@ pub async fn accept(
     };
     let membership = node.membership();
     let objection = hello.objection(&introduction.cluster_name, membership.cluster);
-    let claims = hello.claims(&introduction.cluster_name, membership.cluster, &introduction.name);
+    let claims = hello.claims(
+        &introduction.cluster_name,
+        membership.cluster,
+        &introduction.name,
+    );
     if let Some(why) = objection.as_ref().filter(|_| !claims) {
         return Err(refuse(stream, why).await);
     }
@@ -223,7 +269,10 @@ pub async fn accept(
         member.host = stream.socket().peer_addr()?.ip().to_canonical().to_string();
     }
     if let Some(clusters) = objection {
-        introduction.claims.make(Claim { at: member.peer_addr(), clusters: clusters.clone() });
+        introduction.claims.make(Claim {
+            at: member.peer_addr(),
+            clusters: clusters.clone(),
+        });
         return Err(refuse(stream, &clusters).await);
     }
     let former = match node.admit(member.clone(), hello.cluster.is_none()).await {
@@ -237,27 +286,52 @@ pub async fn accept(
     };
     let membership = node.membership();
     let is_member = membership.members.contains_key(&member.id);
-    let access = node.coordinator.access().filter(|_| hello.cluster.is_none() && member.features & USERS != 0);
-    for record in access.map(|access| access.all_users().records()).unwrap_or_default() {
+    let access = node
+        .coordinator
+        .access()
+        .filter(|_| hello.cluster.is_none() && member.features & USERS != 0);
+    for record in access
+        .map(|access| access.all_users().records())
+        .unwrap_or_default()
+    {
         send(stream, &Step::User(record)).await?;
     }
     send(stream, &Step::Welcome { membership, former }).await?;
     if is_member {
-        Ok((member, Protection { tls: stream.is_tls(), secret }, input))
+        Ok((
+            member,
+            Protection {
+                tls: stream.is_tls(),
+                secret,
+            },
+            input,
+        ))
     } else {
-        Err(refusal("it will come back under the id of the member of its name"))
+        Err(refusal(
+            "it will come back under the id of the member of its name",
+        ))
     }
 }
 
 /// Joins a cluster through whichever of `seeds` answers; tries for ever, and says so. None if this node `founds` one when nobody
 /// is there.
-pub async fn join(seeds: &[String], introduction: &Introduction, me: &Member, founds: bool) -> Option<Welcome> {
+pub async fn join(
+    seeds: &[String],
+    introduction: &Introduction,
+    me: &Member,
+    founds: bool,
+) -> Option<Welcome> {
     let mut said: Option<String> = None;
     loop {
         let mut nobody = true;
         for seed in seeds {
             let (introduction, member) = (introduction.clone(), Some(me.clone()));
-            let greeting = Greeting { introduction, cluster: None, member, seeks: String::new() };
+            let greeting = Greeting {
+                introduction,
+                cluster: None,
+                member,
+                seeks: String::new(),
+            };
             let why = match timeout(JOIN_PATIENCE, dial(seed, &greeting)).await {
                 Ok(Ok(welcome)) => return Some(welcome),
                 Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
@@ -265,9 +339,9 @@ pub async fn join(seeds: &[String], introduction: &Introduction, me: &Member, fo
                     error.to_string()
                 }
                 Ok(Err(error)) => what_is_at(seed).await.unwrap_or_else(|| error.to_string()),
-                Err(_) => {
-                    what_is_at(seed).await.unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned())
-                }
+                Err(_) => what_is_at(seed)
+                    .await
+                    .unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned()),
             };
             let why = format!("{seed}: {why}");
             if said.as_ref() != Some(&why) {
@@ -310,11 +384,19 @@ pub async fn find_strangers(
 ) -> Option<Claim> {
     for seed in seeds {
         let (introduction, member) = (introduction.clone(), Some(me.clone()));
-        let greeting = Greeting { introduction, cluster: Some(membership.cluster), member, seeks: String::new() };
+        let greeting = Greeting {
+            introduction,
+            cluster: Some(membership.cluster),
+            member,
+            seeks: String::new(),
+        };
         if let Ok(Err(error)) = timeout(LOOK_PATIENCE, dial(seed, &greeting)).await
             && error.kind() == STRANGER
         {
-            return Some(Claim { at: seed.clone(), clusters: error.to_string() });
+            return Some(Claim {
+                at: seed.clone(),
+                clusters: error.to_string(),
+            });
         }
     }
     None
@@ -345,7 +427,8 @@ pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, curr
             announce(&seeds, &introduction, &node).await;
         } else if node.coordinator.view.load().is_alone()
             && let Some(me) = node.member()
-            && let Some(claim) = find_strangers(&seeds, &introduction, &node.membership(), &me).await
+            && let Some(claim) =
+                find_strangers(&seeds, &introduction, &node.membership(), &me).await
         {
             introduction.claims.make(claim);
         }
@@ -387,7 +470,11 @@ async fn refuse(stream: &mut Stream, why: &str) -> Error {
 }
 
 fn refusal(why: &str) -> Error {
-    let kind = if why.ends_with(ELSEWHERE) { STRANGER } else { ErrorKind::PermissionDenied };
+    let kind = if why.ends_with(ELSEWHERE) {
+        STRANGER
+    } else {
+        ErrorKind::PermissionDenied
+    };
     Error::new(kind, why.to_owned())
 }
 

@@ -96,10 +96,23 @@ impl StartError {
 /// Runs a node until it is told to stop.
 pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
     let config = settings.config();
-    tracing::info!("redynamo is starting: version {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id());
-    settings.notes().iter().for_each(|note| tracing::info!("{note}"));
-    config.facts().iter().for_each(|fact| tracing::info!("{fact}"));
-    config.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
+    tracing::info!(
+        "redynamo is starting: version {}, pid {}",
+        env!("CARGO_PKG_VERSION"),
+        std::process::id()
+    );
+    settings
+        .notes()
+        .iter()
+        .for_each(|note| tracing::info!("{note}"));
+    config
+        .facts()
+        .iter()
+        .for_each(|fact| tracing::info!("{fact}"));
+    config
+        .doubts
+        .iter()
+        .for_each(|doubt| tracing::warn!("{doubt}"));
     let renames = Renames::of(settings.renamed_commands()).map_err(StartError)?;
     lower_maxclients(&settings);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -147,14 +160,18 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     watch_for_the_end(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
     // The file with the process id may lie in it.
-    std::fs::create_dir_all(&config.dir).map_err(|error| StartError(format!("{}: {error}", config.dir.display())))?;
+    std::fs::create_dir_all(&config.dir)
+        .map_err(|error| StartError(format!("{}: {error}", config.dir.display())))?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
     let supervisor = Supervisor::find(config.supervised);
     let links = Arc::new(Links::default());
     let env = Arc::new(TokioEnv::new(links.clone()));
     let current = CurrentNode::new(vacant_node(&config, env.clone())?);
     let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
-    server.tls.configure(&config.tls).map_err(|why| StartError(format!("Failed to configure TLS: {why}")))?;
+    server
+        .tls
+        .configure(&config.tls)
+        .map_err(|why| StartError(format!("Failed to configure TLS: {why}")))?;
     tokio::spawn(server.tls.clone().watch_files());
     server.keep_closed();
     listeners.serve(&server);
@@ -164,7 +181,10 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         cluster_name: config.cluster_name.clone(),
         name: config.node_name.clone(),
         claims: Claims::default(),
-        policy: LinkPolicy { settings: settings.clone(), tls: server.tls.clone() },
+        policy: LinkPolicy {
+            settings: settings.clone(),
+            tls: server.tls.clone(),
+        },
     };
     let me = Whoami::take_up(&*store, &config)?;
     let (seeds, founds) = founding::others(&config);
@@ -173,10 +193,26 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         () = stop.notified() => return Ok(()),
         joined = members(&*store, &config, &introduction, me.member, &seeds, founds) => joined?,
     };
-    let Joined { membership, me, last_life, returning, founded } = joined;
-    server.read_users(&*store).map_err(|error| unreadable(&config, &error))?;
-    let replica = Arc::new(open_replica(&config, store.clone(), &membership, returning)?);
-    let life = Life { committing: start_committing(replica.committer())?, store };
+    let Joined {
+        membership,
+        me,
+        last_life,
+        returning,
+        founded,
+    } = joined;
+    server
+        .read_users(&*store)
+        .map_err(|error| unreadable(&config, &error))?;
+    let replica = Arc::new(open_replica(
+        &config,
+        store.clone(),
+        &membership,
+        returning,
+    )?);
+    let life = Life {
+        committing: start_committing(replica.committer())?,
+        store,
+    };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
     node.remembers(last_life);
     node.keep_membership();
@@ -190,9 +226,16 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         claim = introduction.claimed(&current) => return Err(end_claimed(&node, life, &config, claim)?),
         () = look_around(&current, &links, &introduction, &seeds, founded) => {}
     }
-    tokio::spawn(meeting::keep_announced(seeds, introduction.clone(), current.clone()));
+    tokio::spawn(meeting::keep_announced(
+        seeds,
+        introduction.clone(),
+        current.clone(),
+    ));
     tokio::spawn(links.clone().keep(current.clone(), introduction.clone()));
-    server.take_up_users(&*life.store).await.map_err(|error| unreadable(&config, &error))?;
+    server
+        .take_up_users(&*life.store)
+        .await
+        .map_err(|error| unreadable(&config, &error))?;
     server.open();
     tokio::spawn(server.clone().keep_users_equal());
     tokio::spawn(server.clone().sample_loop());
@@ -280,7 +323,9 @@ fn end(node: &Node, life: Life) -> Result<(), StartError> {
     let until = Instant::now() + HANG_PATIENCE;
     while replica.committer().has_failed() && !life.committing.iter().all(JoinHandle::is_finished) {
         if Instant::now() > until {
-            return Err(StartError("not stopped in order: a write to the disk does not return".to_owned()));
+            return Err(StartError(
+                "not stopped in order: a write to the disk does not return".to_owned(),
+            ));
         }
         std::thread::sleep(LOOK);
     }
@@ -341,9 +386,16 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
 }
 
 fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
-    let options = DiskOptions { cache_bytes: system::cache_bytes(config.maxmemory) / 4, ..DiskOptions::default() };
+    let options = DiskOptions {
+        cache_bytes: system::cache_bytes(config.maxmemory) / 4,
+        ..DiskOptions::default()
+    };
     let store = DiskStore::open(&config.dir, options).map_err(StartError::because)?;
-    tracing::info!("Data directory {}: {} bytes on disk", config.dir.display(), store.usage().disk_bytes);
+    tracing::info!(
+        "Data directory {}: {} bytes on disk",
+        config.dir.display(),
+        store.usage().disk_bytes
+    );
     Ok(Arc::new(ClosableStore::new(Box::new(store))))
 }
 
@@ -355,8 +407,14 @@ fn open_replica(
 ) -> Result<Replica, StartError> {
     let began = Instant::now();
     let replica = replica_over(config, store, membership, returning)?;
-    let keys: u64 = replica.regions().map(|region| replica.tally(region).keys).sum();
-    tracing::info!("DB loaded: {keys} keys in {:.3} seconds", began.elapsed().as_secs_f64());
+    let keys: u64 = replica
+        .regions()
+        .map(|region| replica.tally(region).keys)
+        .sum();
+    tracing::info!(
+        "DB loaded: {keys} keys in {:.3} seconds",
+        began.elapsed().as_secs_f64()
+    );
     Ok(replica)
 }
 
@@ -371,8 +429,13 @@ fn replica_over(
         databases: databases(config),
         partitions: membership.partitions,
         cache_bytes: system::row_cache_bytes(config.maxmemory),
-        sealer: Sealer { cluster: membership.cluster, key: ContextKey::derive(&membership.key) },
-        hash_seed: hash_seed.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)),
+        sealer: Sealer {
+            cluster: membership.cluster,
+            key: ContextKey::derive(&membership.key),
+        },
+        hash_seed: hash_seed
+            .first_chunk()
+            .map_or(0, |raw| u64::from_be_bytes(*raw)),
         fresh_actor: ActorId(random()),
         returning,
         max_skew_ms: config.max_clock_skew.as_millis() as u64,
@@ -385,7 +448,9 @@ fn replica_over(
     Replica::open(store, options).map_err(|error| match error {
         replica::StartError::Store(error) => unreadable(config, &error),
         replica::StartError::Damaged(what) => damaged(config, what),
-        error @ replica::StartError::Database(_) => StartError(format!("{}: {error}", config.dir.display())),
+        error @ replica::StartError::Database(_) => {
+            StartError(format!("{}: {error}", config.dir.display()))
+        }
     })
 }
 
@@ -410,7 +475,10 @@ fn start_committing(committer: &Committer) -> Result<Vec<JoinHandle<()>>, StartE
     committer.let_waiters_lead();
     let (commits, syncs) = (committer.clone(), committer.clone());
     let thread = |name: &str, work: Box<dyn FnOnce() + Send>| {
-        std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(StartError::because)
+        std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(work)
+            .map_err(StartError::because)
     };
     Ok(vec![
         thread("redynamo-commit", Box::new(move || commits.run()))?,
@@ -425,12 +493,21 @@ struct Whoami {
 
 impl Whoami {
     fn take_up(store: &dyn Store, config: &Config) -> Result<Whoami, StartError> {
-        let stored = store.get(Space::Node, NODE_ID_KEY).map_err(|error| unreadable(config, &error))?;
+        let stored = store
+            .get(Space::Node, NODE_ID_KEY)
+            .map_err(|error| unreadable(config, &error))?;
         let id = match stored.as_deref().map(<[u8; 8]>::try_from) {
             Some(Ok(raw)) => NodeId(u64::from_be_bytes(raw)),
             Some(Err(_)) => return Err(damaged(config, "the node's id cannot be read")),
-            None if store.mark().map_err(|error| unreadable(config, &error))?.is_some() => {
-                return Err(damaged(config, "all rows are missing, though it was used before"));
+            None if store
+                .mark()
+                .map_err(|error| unreadable(config, &error))?
+                .is_some() =>
+            {
+                return Err(damaged(
+                    config,
+                    "all rows are missing, though it was used before",
+                ));
             }
             None => new_id(store)?,
         };
@@ -442,7 +519,10 @@ impl Whoami {
             host: sockets::announced_host(config),
             port: config.client_port(),
             tls_port: config.tls.port.unwrap_or_default(),
-            cluster_port: config.cluster_port.map(|port| config.announce_port.unwrap_or(port)).unwrap_or_default(),
+            cluster_port: config
+                .cluster_port
+                .map(|port| config.announce_port.unwrap_or(port))
+                .unwrap_or_default(),
             peer_port: config.peer_port,
             zone: config.zone.clone(),
             weight: config.weight,
@@ -461,7 +541,9 @@ fn new_id(store: &dyn Store) -> Result<NodeId, StartError> {
 
 fn keep_id(store: &dyn Store, id: NodeId) -> Result<(), StartError> {
     let change = crate::storage::Change::put(Space::Node, NODE_ID_KEY, id.0.to_be_bytes().to_vec());
-    store.write(vec![change], crate::storage::Durability::Synced).map_err(StartError::because)
+    store
+        .write(vec![change], crate::storage::Durability::Synced)
+        .map_err(StartError::because)
 }
 
 /// The members, and which of them this node is.
@@ -485,25 +567,44 @@ async fn members(
     seeds: &[String],
     founds: bool,
 ) -> Result<Joined, Halt> {
-    let stored = store.get(Space::Node, MEMBERSHIP_KEY).map_err(|error| unreadable(config, &error))?;
+    let stored = store
+        .get(Space::Node, MEMBERSHIP_KEY)
+        .map_err(|error| unreadable(config, &error))?;
     if let Some(raw) = stored {
         let mut reader = crate::base::codec::Reader::new(raw);
-        let mut membership =
-            Membership::read(&mut reader).map_err(|error| damaged(config, format!("the members: {error}")))?;
+        let mut membership = Membership::read(&mut reader)
+            .map_err(|error| damaged(config, format!("the members: {error}")))?;
         note_fixed(config, &membership);
         if membership.present().all(|member| member.id == me.id) {
             check_alone(store, config, introduction, &membership, &me, seeds).await?;
         }
         let id = me.id;
-        let last_life = membership.members.get(&id).map_or(0, |former| former.incarnation);
+        let last_life = membership
+            .members
+            .get(&id)
+            .map_or(0, |former| former.incarnation);
         take_place(&mut membership, me)?;
-        return Ok(Joined { membership, me: id, last_life, returning: false, founded: false });
+        return Ok(Joined {
+            membership,
+            me: id,
+            last_life,
+            returning: false,
+            founded: false,
+        });
     }
     if !config.join.is_empty()
-        && let Some(Welcome { mut membership, former, users, .. }) =
-            meeting::join(seeds, introduction, &me, founds).await
+        && let Some(Welcome {
+            mut membership,
+            former,
+            users,
+            ..
+        }) = meeting::join(seeds, introduction, &me, founds).await
     {
-        tracing::info!("Joined cluster {} with {} members", membership.cluster, membership.members.len());
+        tracing::info!(
+            "Joined cluster {} with {} members",
+            membership.cluster,
+            membership.members.len()
+        );
         note_fixed(config, &membership);
         server::users::store_joined(store, &users).map_err(StartError::because)?;
         let me = adopt(store, &membership, me)?;
@@ -511,12 +612,23 @@ async fn members(
         if former.is_some() {
             take_place(&mut membership, me)?;
         }
-        return Ok(Joined { membership, me: id, last_life: u64::MAX, returning: former.is_some(), founded: false });
+        return Ok(Joined {
+            membership,
+            me: id,
+            last_life: u64::MAX,
+            returning: former.is_some(),
+            founded: false,
+        });
     }
-    let partitions = Partitions::new(config.partitions)
-        .ok_or_else(|| StartError(format!("{} partitions: not a power of two", config.partitions)))?;
+    let partitions = Partitions::new(config.partitions).ok_or_else(|| {
+        StartError(format!(
+            "{} partitions: not a power of two",
+            config.partitions
+        ))
+    })?;
     let mut key = [0; 32];
-    key.chunks_exact_mut(8).for_each(|chunk| chunk.copy_from_slice(&random().to_be_bytes()));
+    key.chunks_exact_mut(8)
+        .for_each(|chunk| chunk.copy_from_slice(&random().to_be_bytes()));
     let cluster = ClusterId(random());
     tracing::info!("Founded cluster {cluster} '{}'", config.cluster_name);
     let id = me.id;
@@ -529,7 +641,13 @@ async fn members(
         layouts: Layouts::default(),
     };
     let founded = config.cluster_secret.is_some();
-    Ok(Joined { membership, me: id, last_life: 0, returning: false, founded })
+    Ok(Joined {
+        membership,
+        me: id,
+        last_life: 0,
+        returning: false,
+        founded,
+    })
 }
 
 /// A member that is by itself may have been told meanwhile to join another cluster, or been claimed by one.
@@ -544,8 +662,14 @@ async fn check_alone(
     let unreadable = |error: StoreError| unreadable(config, &error);
     let rival = founding::rival(store).map_err(unreadable)?;
     let asked: Vec<String> = rival.into_iter().chain(seeds.iter().cloned()).collect();
-    let Some(claim) = meeting::find_strangers(&asked, introduction, membership, me).await else { return Ok(()) };
-    if store.range(Space::Data, b"", b"", 1).map_err(unreadable)?.is_empty() {
+    let Some(claim) = meeting::find_strangers(&asked, introduction, membership, me).await else {
+        return Ok(());
+    };
+    if store
+        .range(Space::Data, b"", b"", 1)
+        .map_err(unreadable)?
+        .is_empty()
+    {
         let join = Some(claim.at).filter(|at| !seeds.contains(at));
         return Err(Halt::BeginAnew(join));
     }
@@ -556,9 +680,15 @@ async fn check_alone(
 fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Member, StartError> {
     match membership.named(&me.name) {
         Some(former) if !membership.members.contains_key(&me.id) => {
-            tracing::info!("This node takes the place of member {} of its name, without its data", former.id);
+            tracing::info!(
+                "This node takes the place of member {} of its name, without its data",
+                former.id
+            );
             keep_id(store, former.id)?;
-            Ok(Member { id: former.id, ..me })
+            Ok(Member {
+                id: former.id,
+                ..me
+            })
         }
         _ => Ok(me),
     }
@@ -574,10 +704,20 @@ fn take_place(membership: &mut Membership, me: Member) -> Result<(), StartError>
             me.id, membership.cluster
         )));
     }
-    let (state, decision) = former.map_or((MemberState::Up, 0), |former| (former.state, former.decision));
+    let (state, decision) = former.map_or((MemberState::Up, 0), |former| {
+        (former.state, former.decision)
+    });
     let later = former.map_or(0, |former| former.incarnation.saturating_add(1));
     let incarnation = me.incarnation.max(later);
-    membership.members.insert(me.id, Member { incarnation, state, decision, ..me });
+    membership.members.insert(
+        me.id,
+        Member {
+            incarnation,
+            state,
+            decision,
+            ..me
+        },
+    );
     Ok(())
 }
 
@@ -585,10 +725,17 @@ fn take_place(membership: &mut Membership, me: Member) -> Result<(), StartError>
 fn note_fixed(config: &Config, membership: &Membership) {
     if membership.partitions.count() != config.partitions {
         let count = membership.partitions.count();
-        tracing::info!("partitions: the cluster was founded with {count}; {} is not used", config.partitions);
+        tracing::info!(
+            "partitions: the cluster was founded with {count}; {} is not used",
+            config.partitions
+        );
     }
     if membership.replicas != config.replicas {
-        tracing::info!("replicas: the cluster has {}; {} is not used", membership.replicas, config.replicas);
+        tracing::info!(
+            "replicas: the cluster has {}; {} is not used",
+            membership.replicas,
+            config.replicas
+        );
     }
 }
 

@@ -58,12 +58,18 @@ impl Answers {
 }
 
 /// Accepts peers for as long as the listener lives.
-pub async fn accept_peers(listener: TcpListener, current: CurrentNode, links: Arc<Links>, introduction: Introduction) {
+pub async fn accept_peers(
+    listener: TcpListener,
+    current: CurrentNode,
+    links: Arc<Links>,
+    introduction: Introduction,
+) {
     let places = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     while let Ok(place) = places.clone().acquire_owned().await {
         match listener.accept().await {
             Ok((stream, addr)) => {
-                let (current, links, introduction) = (current.clone(), links.clone(), introduction.clone());
+                let (current, links, introduction) =
+                    (current.clone(), links.clone(), introduction.clone());
                 tokio::spawn(async move {
                     if let Err(error) = serve(stream, current, &links, introduction, place).await {
                         tracing::debug!(%addr, %error, "a peer's connection ended");
@@ -83,15 +89,23 @@ pub async fn accept_peers(listener: TcpListener, current: CurrentNode, links: Ar
 async fn secure(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Stream> {
     static LOGGED: Mutex<Option<(String, Instant)>> = Mutex::new(None);
     let from = socket.peer_addr()?;
-    let Refused { error, socket } = match policy.tls.accept(socket, Party::Peer, policy.encryption()).await {
+    let Refused { error, socket } = match policy
+        .tls
+        .accept(socket, Party::Peer, policy.encryption())
+        .await
+    {
         Ok(stream) => return Ok(stream),
         Err(refused) => refused,
     };
     let why = error.to_string();
-    let is_known =
-        LOGGED.lock().as_ref().is_some_and(|(last, at)| *last == why && at.elapsed() < Duration::from_secs(60));
+    let is_known = LOGGED
+        .lock()
+        .as_ref()
+        .is_some_and(|(last, at)| *last == why && at.elapsed() < Duration::from_secs(60));
     if !is_known && error.kind() != std::io::ErrorKind::UnexpectedEof {
-        tracing::warn!("A connection from {from} is refused on the port for nodes: {why} (see tls-cluster)");
+        tracing::warn!(
+            "A connection from {from} is refused on the port for nodes: {why} (see tls-cluster)"
+        );
         *LOGGED.lock() = Some((why, Instant::now()));
     }
     if let Some(socket) = socket {
@@ -110,8 +124,11 @@ async fn serve(
     tune(&socket);
     let policy = &introduction.policy;
     let mut stream = timeout(HANDSHAKE_PATIENCE, secure(place_last(socket)?, policy)).await??;
-    let (member, protection, input) =
-        timeout(HANDSHAKE_PATIENCE, accept(&mut stream, &current.get(), &introduction)).await??;
+    let (member, protection, input) = timeout(
+        HANDSHAKE_PATIENCE,
+        accept(&mut stream, &current.get(), &introduction),
+    )
+    .await??;
     let _counted = (!protection.tls).then(|| policy.tls.count_plain_link());
     drop(place);
     links.is_there(member.id);

@@ -46,7 +46,10 @@ mod tests {
         let path = dir.path().join("x.pid");
         fs::write(&path, "1\nand more\n").unwrap();
         let held = PidFile::write(&path).unwrap();
-        assert_eq!(fs::read_to_string(&path).unwrap(), format!("{}\n", std::process::id()));
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            format!("{}\n", std::process::id())
+        );
         drop(held);
         assert!(!path.exists());
     }

@@ -42,13 +42,23 @@ impl LinkPolicy {
 
     /// The secret that this node proves to those that dial it.
     pub fn secret(&self) -> LinkSecret {
-        LinkSecret::derive(self.settings.config().cluster_secret.as_ref().map_or("", Secret::as_str).as_bytes())
+        LinkSecret::derive(
+            self.settings
+                .config()
+                .cluster_secret
+                .as_ref()
+                .map_or("", Secret::as_str)
+                .as_bytes(),
+        )
     }
 
     /// All secrets that count.
     pub fn secrets(&self) -> Vec<LinkSecret> {
         let config = self.settings.config();
-        let alternate = config.alternate_secret.iter().map(|secret| LinkSecret::derive(secret.as_str().as_bytes()));
+        let alternate = config
+            .alternate_secret
+            .iter()
+            .map(|secret| LinkSecret::derive(secret.as_str().as_bytes()));
         alternate.chain([self.secret()]).collect()
     }
 
@@ -59,12 +69,22 @@ impl LinkPolicy {
 
     /// Resolves, with the reason, a while after a link has ceased to count.
     pub async fn revokes(&self, link: &Protection) -> io::Error {
-        let counts = || (link.tls || self.encryption() != Requirement::Yes) && self.secrets().contains(&link.secret);
+        let counts = || {
+            (link.tls || self.encryption() != Requirement::Yes)
+                && self.secrets().contains(&link.secret)
+        };
         let mut overdue = Duration::ZERO;
         while overdue < GRACE {
             sleep(LOOK).await;
-            overdue = if counts() { Duration::ZERO } else { overdue + LOOK };
+            overdue = if counts() {
+                Duration::ZERO
+            } else {
+                overdue + LOOK
+            };
         }
-        io::Error::new(ErrorKind::PermissionDenied, "tls-cluster or cluster-secret has changed")
+        io::Error::new(
+            ErrorKind::PermissionDenied,
+            "tls-cluster or cluster-secret has changed",
+        )
     }
 }

@@ -23,7 +23,13 @@ pub(super) async fn run(server: Arc<Server>) {
     loop {
         sleep(TICK).await;
         let now = wall_ms() / 1000;
-        let Some(due) = server.settings.config().backup.schedule.as_ref().and_then(|times| times.before(now + 1))
+        let Some(due) = server
+            .settings
+            .config()
+            .backup
+            .schedule
+            .as_ref()
+            .and_then(|times| times.before(now + 1))
         else {
             attempts = Attempts::since(now);
             continue;
@@ -34,7 +40,10 @@ pub(super) async fn run(server: Arc<Server>) {
         if !busy && attempts.begin(due, now, node.last_backup().failed) {
             let name = scheduled_name(node.membership().cluster, due);
             if let Err(error) = server.begin_backup(&name) {
-                tracing::warn!("The scheduled backup {name} did not begin: {}", error.trim_start_matches("ERR "));
+                tracing::warn!(
+                    "The scheduled backup {name} did not begin: {}",
+                    error.trim_start_matches("ERR ")
+                );
                 node.note_backup(None);
             }
         }
@@ -51,7 +60,10 @@ struct Attempts {
 
 impl Attempts {
     fn since(now: u64) -> Attempts {
-        Attempts { handled: now, latest: None }
+        Attempts {
+            handled: now,
+            latest: None,
+        }
     }
 
     /// Whether to begin the backup that was last `due`.
@@ -60,10 +72,15 @@ impl Attempts {
             // The clock was far ahead and has been corrected.
             *self = Attempts::since(now);
         }
-        let retry = failed && due == self.handled && self.latest.is_some_and(|at| now >= at + RETRY_SECONDS);
+        let retry = failed
+            && due == self.handled
+            && self.latest.is_some_and(|at| now >= at + RETRY_SECONDS);
         let begin = (due > self.handled || retry) && now <= due + LATEST_SECONDS;
         if begin {
-            *self = Attempts { handled: due, latest: Some(now) };
+            *self = Attempts {
+                handled: due,
+                latest: Some(now),
+            };
         }
         begin
     }
@@ -75,19 +92,28 @@ mod tests {
 
     fn hourly(started: u64, seconds: impl Iterator<Item = u64>, failed: bool) -> Vec<u64> {
         let mut attempts = Attempts::since(started);
-        seconds.filter(|now| attempts.begin(now / 3600 * 3600, *now, failed)).collect()
+        seconds
+            .filter(|now| attempts.begin(now / 3600 * 3600, *now, failed))
+            .collect()
     }
 
     #[test]
     fn a_scheduled_backup_begins_once_and_is_retried_for_five_minutes() {
         assert_eq!(hourly(10, 10..8000, false), [3600, 7200]);
-        assert_eq!(hourly(10, 10..7000, true), [3600, 3660, 3720, 3780, 3840, 3900]);
+        assert_eq!(
+            hourly(10, 10..7000, true),
+            [3600, 3660, 3720, 3780, 3840, 3900]
+        );
     }
 
     #[test]
     fn a_clock_that_jumps_neither_repeats_a_backup_nor_stops_the_schedule() {
         assert_eq!(hourly(10, (10..3610).chain(3590..4000), false), [3600]);
-        assert_eq!(hourly(10, 5000..8000, false), [7200], "too late for the first");
+        assert_eq!(
+            hourly(10, 5000..8000, false),
+            [7200],
+            "too late for the first"
+        );
         assert_eq!(hourly(1_000_000, 10..4000, false), [3600]);
     }
 }

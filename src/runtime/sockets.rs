@@ -48,9 +48,19 @@ impl Listeners {
     }
 
     /// Serves peers.
-    pub fn serve_peers(&mut self, current: &CurrentNode, links: &Arc<Links>, introduction: &Introduction) {
+    pub fn serve_peers(
+        &mut self,
+        current: &CurrentNode,
+        links: &Arc<Links>,
+        introduction: &Introduction,
+    ) {
         for listener in self.peers.drain(..) {
-            tokio::spawn(accept_peers(listener, current.clone(), links.clone(), introduction.clone()));
+            tokio::spawn(accept_peers(
+                listener,
+                current.clone(),
+                links.clone(),
+                introduction.clone(),
+            ));
         }
     }
 
@@ -71,8 +81,14 @@ impl Listeners {
     }
 }
 
-fn bind_all(hosts: &[Bind], port: Option<u16>, backlog: u32) -> Result<Vec<TcpListener>, StartError> {
-    let Some(port) = port else { return Ok(Vec::new()) };
+fn bind_all(
+    hosts: &[Bind],
+    port: Option<u16>,
+    backlog: u32,
+) -> Result<Vec<TcpListener>, StartError> {
+    let Some(port) = port else {
+        return Ok(Vec::new());
+    };
     let mut listeners = Vec::new();
     for bind in hosts {
         match bind_one(&bind.host, port, backlog) {
@@ -82,19 +98,26 @@ fn bind_all(hosts: &[Bind], port: Option<u16>, backlog: u32) -> Result<Vec<TcpLi
                 tracing::debug!("not listening on {}:{port}: {error}", bind.host);
             }
             Err(error) => {
-                return Err(StartError(format!("Could not listen on {}:{port}: {error}", bind.host)));
+                return Err(StartError(format!(
+                    "Could not listen on {}:{port}: {error}",
+                    bind.host
+                )));
             }
         }
     }
     if listeners.is_empty() {
-        return Err(StartError(format!("Could not listen on port {port}: this machine has none of the addresses")));
+        return Err(StartError(format!(
+            "Could not listen on port {port}: this machine has none of the addresses"
+        )));
     }
     Ok(listeners)
 }
 
 fn bind_one(host: &str, port: u16, backlog: u32) -> std::io::Result<TcpListener> {
-    let addr: SocketAddr =
-        (host, port).to_socket_addrs()?.next().ok_or_else(|| std::io::Error::other("no such address"))?;
+    let addr: SocketAddr = (host, port)
+        .to_socket_addrs()?
+        .next()
+        .ok_or_else(|| std::io::Error::other("no such address"))?;
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if addr.is_ipv6() {
@@ -113,7 +136,14 @@ fn is_in_use(error: &std::io::Error) -> bool {
 
 /// The address that others are told: as announced, else the first that is one; empty for "the one you see".
 pub fn announced_host(config: &Config) -> String {
-    let concrete =
-        config.peer_bind.iter().map(|bind| bind.host.as_str()).find(|host| !["0.0.0.0", "::"].contains(host));
-    config.announce_ip.clone().or_else(|| concrete.map(str::to_owned)).unwrap_or_default()
+    let concrete = config
+        .peer_bind
+        .iter()
+        .map(|bind| bind.host.as_str())
+        .find(|host| !["0.0.0.0", "::"].contains(host));
+    config
+        .announce_ip
+        .clone()
+        .or_else(|| concrete.map(str::to_owned))
+        .unwrap_or_default()
 }

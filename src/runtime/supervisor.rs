@@ -32,7 +32,9 @@ impl Supervisor {
     /// The one that the settings ask for and the environment names.
     pub fn find(supervised: Supervised) -> Supervisor {
         match Supervisor::of(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
-            Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => Supervisor::Starter,
+            Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => {
+                Supervisor::Starter
+            }
             found => found,
         }
     }
@@ -92,7 +94,9 @@ fn address(socket: &OsStr) -> Option<SocketAddr> {
         [b'@', name @ ..] => abstract_address(name),
         _ => SocketAddr::from_pathname(socket),
     };
-    address.inspect_err(|error| tracing::warn!("{SOCKET_VARIABLE} cannot be used: {error}")).ok()
+    address
+        .inspect_err(|error| tracing::warn!("{SOCKET_VARIABLE} cannot be used: {error}"))
+        .ok()
 }
 
 #[cfg(target_os = "linux")]
@@ -149,7 +153,10 @@ mod tests {
             (Supervised::Auto, Some(OsStr::new(""))),
         ];
         for (supervised, socket) in cases {
-            assert!(!Supervisor::of(supervised, socket).is_systemd(), "{supervised:?}");
+            assert!(
+                !Supervisor::of(supervised, socket).is_systemd(),
+                "{supervised:?}"
+            );
         }
     }
 

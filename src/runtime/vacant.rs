@@ -17,7 +17,10 @@ const LITTLE: u64 = 1 << 20;
 
 /// The node for the time until there is one.
 pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
-    let config = Config { maxmemory: Some(LITTLE), ..config.clone() };
+    let config = Config {
+        maxmemory: Some(LITTLE),
+        ..config.clone()
+    };
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let Whoami { member } = Whoami::take_up(&*store, &config)?;
     let me = member.id;
@@ -30,5 +33,11 @@ pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, Sta
         layouts: Layouts::default(),
     };
     let replica = Arc::new(replica_over(&config, store, &membership, false)?);
-    Ok(Node::new(env, replica, membership, me, node_options(&config)))
+    Ok(Node::new(
+        env,
+        replica,
+        membership,
+        me,
+        node_options(&config),
+    ))
 }

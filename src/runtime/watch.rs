@@ -25,9 +25,16 @@ impl Watchdog {
     /// A look at `now`, on any clock that only goes forward: for how long there was something to do (`goal` ahead of
     /// `reached`) and nothing was done.
     pub fn look(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
-        let since = self.looked.map_or(Duration::ZERO, |last| now.saturating_sub(last)).min(LONGEST_LOOK);
+        let since = self
+            .looked
+            .map_or(Duration::ZERO, |last| now.saturating_sub(last))
+            .min(LONGEST_LOOK);
         let moved = reached != self.reached || goal <= reached;
-        self.still = if moved { Duration::ZERO } else { self.still + since };
+        self.still = if moved {
+            Duration::ZERO
+        } else {
+            self.still + since
+        };
         (self.reached, self.looked) = (reached, Some(now));
         self.still
     }
@@ -52,15 +59,26 @@ pub struct Needs {
 impl Needs {
     /// Of a store that is used so, on a disk of `size` bytes.
     pub fn of(set: u64, size: u64, usage: &Usage) -> Needs {
-        let least = if set == USUAL_LEAST { set.min(size / 8) } else { set };
-        Needs { set, least, unwritten: usage.memtable_bytes, merging: usage.merge_bytes }
+        let least = if set == USUAL_LEAST {
+            set.min(size / 8)
+        } else {
+            set
+        };
+        Needs {
+            set,
+            least,
+            unwritten: usage.memtable_bytes,
+            merging: usage.merge_bytes,
+        }
     }
 
     /// Bytes below which nothing but deletions is taken in; 0 if that does not matter.
     pub fn all(&self) -> u64 {
         match self.least {
             0 => 0,
-            least => least.saturating_add(self.unwritten).saturating_add(self.merging),
+            least => least
+                .saturating_add(self.unwritten)
+                .saturating_add(self.merging),
         }
     }
 
@@ -90,7 +108,10 @@ impl Needs {
     /// Why less is taken in.
     pub fn complaint(&self, free: u64) -> String {
         let part = if self.least < self.set {
-            format!(", of which an eighth of the disk counts, {}", mb(self.least))
+            format!(
+                ", of which an eighth of the disk counts, {}",
+                mb(self.least)
+            )
         } else {
             String::new()
         };
@@ -122,13 +143,29 @@ mod tests {
     #[test]
     fn a_standstill_is_counted_while_there_is_something_to_do_and_nothing_is_done() {
         let mut dog = Watchdog::default();
-        assert_eq!(dog.look(ms(0), 5, 3), ms(0), "it may have come this far just now");
+        assert_eq!(
+            dog.look(ms(0), 5, 3),
+            ms(0),
+            "it may have come this far just now"
+        );
         assert_eq!(dog.look(ms(200), 5, 3), ms(200));
-        assert_eq!(dog.look(ms(400), 9, 3), ms(400), "more to do is no progress");
-        assert_eq!(dog.look(ms(600), 9, 4), ms(0), "a little progress is enough");
+        assert_eq!(
+            dog.look(ms(400), 9, 3),
+            ms(400),
+            "more to do is no progress"
+        );
+        assert_eq!(
+            dog.look(ms(600), 9, 4),
+            ms(0),
+            "a little progress is enough"
+        );
         assert_eq!(dog.look(ms(800), 9, 4), ms(200));
         assert_eq!(dog.look(ms(1_000), 9, 9), ms(0));
-        assert_eq!(dog.look(ms(9_000), 9, 9), ms(0), "nothing to do is no standstill");
+        assert_eq!(
+            dog.look(ms(9_000), 9, 9),
+            ms(0),
+            "nothing to do is no standstill"
+        );
         assert_eq!(dog.look(ms(9_100), 10, 9), ms(100));
     }
 
@@ -145,7 +182,15 @@ mod tests {
     #[test]
     fn less_room_takes_in_less_and_more_is_taken_in_only_with_some_to_spare() {
         use Intake::{All, Leaving, Nothing, Removals};
-        let needs = Needs::of(800, 1 << 40, &Usage { memtable_bytes: 50, merge_bytes: 150, ..Usage::default() });
+        let needs = Needs::of(
+            800,
+            1 << 40,
+            &Usage {
+                memtable_bytes: 50,
+                merge_bytes: 150,
+                ..Usage::default()
+            },
+        );
         let cases = [
             (1000, All, All),
             (999, All, Removals),
@@ -165,9 +210,20 @@ mod tests {
             (1200, Nothing, All),
         ];
         for (free, before, after) in cases {
-            assert_eq!(needs.intake(free, before), after, "{free} free, {before:?} before");
+            assert_eq!(
+                needs.intake(free, before),
+                after,
+                "{free} free, {before:?} before"
+            );
         }
-        let none = Needs::of(0, 1 << 40, &Usage { merge_bytes: 150, ..Usage::default() });
+        let none = Needs::of(
+            0,
+            1 << 40,
+            &Usage {
+                merge_bytes: 150,
+                ..Usage::default()
+            },
+        );
         for before in [All, Removals, Nothing] {
             assert_eq!(none.intake(0, before), All, "no margin, no limit");
         }
@@ -175,21 +231,50 @@ mod tests {
 
     #[test]
     fn room_is_tight_before_the_reserve_is_touched_and_urgent_when_half_of_it_is_gone() {
-        let needs = Needs::of(12 * MIB, 100 * MIB, &Usage { memtable_bytes: 9 * MIB, ..Usage::default() });
-        let seen = [85, 84, 15, 14].map(|free| (needs.is_tight(free * MIB), needs.is_urgent(free * MIB)));
-        assert_eq!(seen, [(false, false), (true, false), (true, false), (true, true)]);
-        assert!(!Needs::of(0, 100 * MIB, &Usage::default()).is_tight(0), "no margin, no limit");
+        let needs = Needs::of(
+            12 * MIB,
+            100 * MIB,
+            &Usage {
+                memtable_bytes: 9 * MIB,
+                ..Usage::default()
+            },
+        );
+        let seen =
+            [85, 84, 15, 14].map(|free| (needs.is_tight(free * MIB), needs.is_urgent(free * MIB)));
+        assert_eq!(
+            seen,
+            [(false, false), (true, false), (true, false), (true, true)]
+        );
+        assert!(
+            !Needs::of(0, 100 * MIB, &Usage::default()).is_tight(0),
+            "no margin, no limit"
+        );
     }
 
     #[test]
     fn what_is_said_names_what_is_set_and_what_counts() {
-        let usage = Usage { memtable_bytes: MIB, merge_bytes: 2 * MIB, ..Usage::default() };
+        let usage = Usage {
+            memtable_bytes: MIB,
+            merge_bytes: 2 * MIB,
+            ..Usage::default()
+        };
         let said = Needs::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
-        assert!(said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB should be"), "{said}");
-        assert!(said.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"), "{said}");
+        assert!(
+            said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB should be"),
+            "{said}"
+        );
+        assert!(
+            said.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"),
+            "{said}"
+        );
         let small = Needs::of(USUAL_LEAST, 80 * MIB, &usage);
         assert_eq!(small.all(), 13 * MIB);
         let said = small.complaint(MIB);
-        assert!(said.contains("'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 10.0 MB"), "{said}");
+        assert!(
+            said.contains(
+                "'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 10.0 MB"
+            ),
+            "{said}"
+        );
     }
 }

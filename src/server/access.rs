@@ -17,13 +17,23 @@ impl Server {
     ///
     /// # Errors
     /// What it is told instead.
-    pub(super) fn admits(&self, session: &mut Session, call: &Call, db: Db) -> Result<(), CommandError> {
+    pub(super) fn admits(
+        &self,
+        session: &mut Session,
+        call: &Call,
+        db: Db,
+    ) -> Result<(), CommandError> {
         self.refresh(session);
         session.admits(call.spec)?;
         self.admits_while_starting(session, call)?;
         session.may(call, db).map_err(|denial| {
-            let command = if session.executes { "exec".to_owned() } else { call.spec.full_name() };
-            self.deny(session, &command, &denial, session.context()).into()
+            let command = if session.executes {
+                "exec".to_owned()
+            } else {
+                call.spec.full_name()
+            };
+            self.deny(session, &command, &denial, session.context())
+                .into()
         })
     }
 
@@ -40,10 +50,20 @@ impl Server {
     }
 
     fn hears_too_much(&self, session: &Session) -> bool {
-        let Some(user) = session.restricted().filter(|_| session.subscribed.any()) else { return false };
-        [Subscription::Channel, Subscription::Pattern, Subscription::Shard].into_iter().any(|kind| {
+        let Some(user) = session.restricted().filter(|_| session.subscribed.any()) else {
+            return false;
+        };
+        [
+            Subscription::Channel,
+            Subscription::Pattern,
+            Subscription::Shard,
+        ]
+        .into_iter()
+        .any(|kind| {
             let names = self.pubsub.subscriptions(session.id, kind);
-            names.iter().any(|name| !user.has_channel(name, kind == Subscription::Pattern))
+            names
+                .iter()
+                .any(|name| !user.has_channel(name, kind == Subscription::Pattern))
         })
     }
 
@@ -52,7 +72,10 @@ impl Server {
     pub(super) fn enforce(&self, but: Option<u64>) {
         self.users_changed.send_replace(());
         for client in self.clients.all() {
-            let mut session = Session { closing: false, ..client.state.lock().session.clone() };
+            let mut session = Session {
+                closing: false,
+                ..client.state.lock().session.clone()
+            };
             session.catch_up(&self.users);
             if Some(session.id) != but && (session.closing || self.hears_too_much(&session)) {
                 client.kill.notify_one();
@@ -61,14 +84,36 @@ impl Server {
     }
 
     /// Counts a refusal and adds it to `ACL LOG`. `user` is not the session's where a login failed.
-    pub(super) fn log_denial(&self, session: &Session, user: &[u8], command: &str, denial: &Denial, context: Context) {
+    pub(super) fn log_denial(
+        &self,
+        session: &Session,
+        user: &[u8],
+        command: &str,
+        denial: &Denial,
+        context: Context,
+    ) {
         metrics::ACCESS_DENIED.increment(denial.reason.word());
         // The client of a script may be another node's.
-        let known = self.clients.get(session.id).map(|client| client_facts(&client));
-        let known =
-            known.filter(|known| known.session.addr == session.addr).unwrap_or_else(|| ClientFacts::of(session));
-        let client = ClientFacts { session: session.clone(), last_command: command.to_owned(), ..known };
-        self.denials.add(denial, context, user, &client, self.now_ms(), self.settings.config().acl_log_max_len);
+        let known = self
+            .clients
+            .get(session.id)
+            .map(|client| client_facts(&client));
+        let known = known
+            .filter(|known| known.session.addr == session.addr)
+            .unwrap_or_else(|| ClientFacts::of(session));
+        let client = ClientFacts {
+            session: session.clone(),
+            last_command: command.to_owned(),
+            ..known
+        };
+        self.denials.add(
+            denial,
+            context,
+            user,
+            &client,
+            self.now_ms(),
+            self.settings.config().acl_log_max_len,
+        );
     }
 }
 

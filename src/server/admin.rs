@@ -32,7 +32,12 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
                     // Who is slower gets nothing more, and whoever failed is gone.
                     let _ = timeout(PATIENCE, async {
                         let tls = server.settings.config().tls.admin_port;
-                        exchange(server.accept_or_log(stream, Party::Admin, tls).await?, &server).await.ok()
+                        exchange(
+                            server.accept_or_log(stream, Party::Admin, tls).await?,
+                            &server,
+                        )
+                        .await
+                        .ok()
                     })
                     .await;
                     drop(place);
@@ -47,12 +52,17 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
 }
 
 /// One request and its answer.
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, server: &Arc<Server>) -> std::io::Result<()> {
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    server: &Arc<Server>,
+) -> std::io::Result<()> {
     let mut input = Vec::with_capacity(1024);
     let answer = loop {
         match parse(&input) {
             Parsed::Whole(request) => break server.answer(request).await,
-            Parsed::Refused(status) => break response(status, "this is not a request that is served here\n", false),
+            Parsed::Refused(status) => {
+                break response(status, "this is not a request that is served here\n", false);
+            }
             Parsed::Partial => {
                 let room = (MAX_HEAD + 4).saturating_sub(input.len()) as u64;
                 if (&mut stream).take(room).read_buf(&mut input).await? == 0 {
@@ -63,7 +73,9 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, server: &Arc<
     };
     stream.write_all(&answer).await?;
     stream.shutdown().await?;
-    tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink()).await.map(drop)
+    tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink())
+        .await
+        .map(drop)
 }
 
 impl Server {
@@ -74,11 +86,18 @@ impl Server {
         }
         let (status, body) = match path {
             "/metrics" => self.page().await,
-            "/health" => {
-                (Status::Ok, self.health().map_or_else(|why| format!("alive, not ready: {why}\n"), |()| "ok\n".into()))
-            }
+            "/health" => (
+                Status::Ok,
+                self.health().map_or_else(
+                    |why| format!("alive, not ready: {why}\n"),
+                    |()| "ok\n".into(),
+                ),
+            ),
             "/ready" => verdict(self.health()),
-            _ => (Status::NotFound, "/metrics, /health and /ready are served here\n".to_owned()),
+            _ => (
+                Status::NotFound,
+                "/metrics, /health and /ready are served here\n".to_owned(),
+            ),
         };
         response(status, &body, head_only)
     }
@@ -106,10 +125,15 @@ impl Server {
             );
         }
         let node = self.node();
-        node.replica().check_healthy().map_err(|fault| fault.to_string())?;
+        node.replica()
+            .check_healthy()
+            .map_err(|fault| fault.to_string())?;
         match node.is_ready() {
             true => Ok(()),
-            false => Err("this node has not yet taken over what its partitions' other owners have".to_owned()),
+            false => Err(
+                "this node has not yet taken over what its partitions' other owners have"
+                    .to_owned(),
+            ),
         }
     }
 }
@@ -140,7 +164,11 @@ mod tests {
             let _ = writer.shutdown().await;
         };
         let mut answer = String::new();
-        let (_, read, _) = tokio::join!(send, reader.read_to_string(&mut answer), exchange(theirs, server));
+        let (_, read, _) = tokio::join!(
+            send,
+            reader.read_to_string(&mut answer),
+            exchange(theirs, server)
+        );
         read.unwrap();
         answer
     }
@@ -152,7 +180,11 @@ mod tests {
     #[tokio::test]
     async fn a_page_of_metrics_is_served_however_the_request_arrives() {
         let server = server();
-        let answer = ask(&server, &["GET /met", "rics HTTP/1.1\r", "\nHost: x\r\n", "\r\n"]).await;
+        let answer = ask(
+            &server,
+            &["GET /met", "rics HTTP/1.1\r", "\nHost: x\r\n", "\r\n"],
+        )
+        .await;
         assert_eq!(status(&answer), "200");
         assert!(answer.contains("\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n"));
         assert!(answer.contains("\n# TYPE redynamo_command_duration_seconds histogram\n"));
@@ -176,20 +208,32 @@ mod tests {
             let answer = ask(&server, &[request]).await;
             assert_eq!(status(&answer), expected, "{request:.40}");
         }
-        assert!(ask(&server, &["HEAD /health HTTP/1.1\r\n\r\n"]).await.ends_with("\r\n\r\n"), "no body");
+        assert!(
+            ask(&server, &["HEAD /health HTTP/1.1\r\n\r\n"])
+                .await
+                .ends_with("\r\n\r\n"),
+            "no body"
+        );
     }
 
     #[tokio::test]
     async fn a_node_whose_store_has_failed_is_alive_and_not_ready() {
         let (server, store) = server_and_store("");
-        assert!(ask(&server, &["GET /health HTTP/1.0\r\n\r\n"]).await.ends_with("\r\n\r\nok\n"));
+        assert!(
+            ask(&server, &["GET /health HTTP/1.0\r\n\r\n"])
+                .await
+                .ends_with("\r\n\r\nok\n")
+        );
         store.fail_writes("no space left");
         crate::server::testing::run(&server, "set k v");
         server.node().replica().committer().commit_pending();
         for (path, code) in [("/ready", "503"), ("/health", "200")] {
             let answer = ask(&server, &[&format!("GET {path} HTTP/1.0\r\n\r\n")]).await;
             assert_eq!(status(&answer), code);
-            assert!(answer.ends_with("the store takes no more writes: no space left\n"), "{answer}");
+            assert!(
+                answer.ends_with("the store takes no more writes: no space left\n"),
+                "{answer}"
+            );
         }
     }
 
@@ -210,7 +254,10 @@ mod tests {
         let serving = tokio::spawn(serve(listener, server()));
         let mut answer = String::new();
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n").await.unwrap();
+        stream
+            .write_all(b"GET /ready HTTP/1.1\r\n\r\n")
+            .await
+            .unwrap();
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.ends_with("ok\n"));
         serving.abort();

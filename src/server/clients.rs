@@ -68,7 +68,9 @@ impl Unread {
             return over(limit.hard);
         }
         // It has time to catch up from now on, even if that is none: it may be reading at this moment.
-        let since = self.over_since.replace(self.over_since.unwrap_or_else(Instant::now));
+        let since = self
+            .over_since
+            .replace(self.over_since.unwrap_or_else(Instant::now));
         over(limit.hard) || since.is_some_and(|since| since.elapsed() > limit.soft_for)
     }
 }
@@ -125,7 +127,11 @@ impl Clients {
 
     /// All of them, in the order of their ids.
     pub fn all(&self) -> Vec<Arc<Client>> {
-        let mut all: Vec<_> = self.entries.iter().map(|entry| (*entry.key(), entry.value().clone())).collect();
+        let mut all: Vec<_> = self
+            .entries
+            .iter()
+            .map(|entry| (*entry.key(), entry.value().clone()))
+            .collect();
         all.sort_unstable_by_key(|(id, _)| *id);
         all.into_iter().map(|(_, client)| client).collect()
     }

@@ -84,7 +84,12 @@ struct Running {
 impl Running {
     /// One that neither the slow log nor a collector hears of.
     fn unwatched(spec: Option<&'static Spec>, began: Instant) -> Running {
-        Running { spec, began, held: None, trace: None }
+        Running {
+            spec,
+            began,
+            held: None,
+            trace: None,
+        }
     }
 }
 
@@ -146,7 +151,8 @@ impl Server {
         client: Arc<Client>,
     ) {
         let id = session.id;
-        self.logins.set_pending(id, !session.authenticated || tls == Requirement::Yes);
+        self.logins
+            .set_pending(id, !session.authenticated || tls == Requirement::Yes);
         let connection = Connection {
             decoder: Decoder::new(self.limits(session.authenticated)),
             trusted: session.authenticated,
@@ -180,15 +186,25 @@ impl Server {
     }
 
     fn limits(&self, authenticated: bool) -> Limits {
-        let max_bulk = usize::try_from(self.settings.config().proto_max_bulk_len).unwrap_or(usize::MAX);
-        Limits { max_bulk, authenticated, ..Limits::default() }
+        let max_bulk =
+            usize::try_from(self.settings.config().proto_max_bulk_len).unwrap_or(usize::MAX);
+        Limits {
+            max_bulk,
+            authenticated,
+            ..Limits::default()
+        }
     }
 }
 
 impl Connection {
     async fn run(mut self, socket: TcpStream, tls: Requirement) {
-        let Some(mut stream) = Box::pin(self.server.meet(socket, tls, &mut self.session)).await else { return };
-        self.server.logins.set_pending(self.session.id, !self.trusted);
+        let Some(mut stream) = Box::pin(self.server.meet(socket, tls, &mut self.session)).await
+        else {
+            return;
+        };
+        self.server
+            .logins
+            .set_pending(self.session.id, !self.trusted);
         self.follow_login();
         self.client.state.lock().session = self.session.clone();
         loop {
@@ -213,7 +229,11 @@ impl Connection {
             self.publish();
             // Its user may have changed before others could see what this batch did.
             self.refresh();
-            match ended.and(if self.session.closing { Err(End::AfterReply) } else { Ok(()) }) {
+            match ended.and(if self.session.closing {
+                Err(End::AfterReply)
+            } else {
+                Ok(())
+            }) {
                 Ok(()) => {}
                 Err(End::Gone) => return,
                 Err(End::AfterReply) if self.session.follower.command.is_some() => {
@@ -238,7 +258,9 @@ impl Connection {
         self.send_all(stream).await?;
         self.session.closing = false;
         self.client.state.lock().session = self.session.clone();
-        self.server.serve_follower(&self.client, &self.session, stream).await;
+        self.server
+            .serve_follower(&self.client, &self.session, stream)
+            .await;
         Ok(())
     }
 
@@ -254,7 +276,9 @@ impl Connection {
         if self.trusted != self.session.authenticated {
             self.trusted = self.session.authenticated;
             self.decoder.set_limits(self.server.limits(self.trusted));
-            self.server.logins.set_pending(self.session.id, !self.trusted);
+            self.server
+                .logins
+                .set_pending(self.session.id, !self.trusted);
         }
     }
 
@@ -272,7 +296,9 @@ impl Connection {
                 Ok(Some(args)) => {
                     if is_http(&args) {
                         let Session { id, addr, .. } = &self.session;
-                        tracing::warn!("Possible SECURITY ATTACK detected. {SPEAKS_HTTP} id={id} addr={addr}");
+                        tracing::warn!(
+                            "Possible SECURITY ATTACK detected. {SPEAKS_HTTP} id={id} addr={addr}"
+                        );
                         return Err(End::Gone);
                     }
                     if let Some(rest) = self.serve_one(node, args, &mut began) {
@@ -294,7 +320,11 @@ impl Connection {
                 Ok(None) => return self.finish_batch(node, stream).await,
                 Err(error) => {
                     self.drain().await;
-                    encode(&Reply::Error(error.reply()), self.session.protocol, &mut self.output);
+                    encode(
+                        &Reply::Error(error.reply()),
+                        self.session.protocol,
+                        &mut self.output,
+                    );
                     return Err(End::AfterReply);
                 }
             }
@@ -303,11 +333,18 @@ impl Connection {
 
     /// Starts a request. What has to be waited for before it, or after it, is a future of its own: whatever is awaited is
     /// moved in memory first, as large as its largest step, and hardly any request waits here.
-    fn serve_one<'a>(&'a mut self, node: &'a Arc<Node>, mut args: Arguments, began: &'a mut Instant) -> Rest<'a> {
+    fn serve_one<'a>(
+        &'a mut self,
+        node: &'a Arc<Node>,
+        mut args: Arguments,
+        began: &'a mut Instant,
+    ) -> Rest<'a> {
         let called = self.server.lookup(&mut args);
         if self.session.multi.is_some() {
             self.altered = true;
-            return Some(Box::pin(self.serve_in_transaction(node, called, args, began)));
+            return Some(Box::pin(
+                self.serve_in_transaction(node, called, args, began),
+            ));
         }
         let spec = called.as_ref().ok().copied();
         self.altered |= !spec.is_some_and(|spec| matches!(spec.run, Run::Read(_) | Run::Write(_)));
@@ -325,7 +362,13 @@ impl Connection {
     }
 
     /// Waits until a request may be started.
-    async fn serve_in_turn(&mut self, node: &Arc<Node>, called: Called, args: Arguments, began: &mut Instant) {
+    async fn serve_in_turn(
+        &mut self,
+        node: &Arc<Node>,
+        called: Called,
+        args: Arguments,
+        began: &mut Instant,
+    ) {
         let spec = called.as_ref().ok().copied();
         if !self.waiting.is_empty() && !self.may_overlap(spec, &args) {
             self.drain().await;
@@ -333,7 +376,9 @@ impl Connection {
         if let Some(spec) = spec.filter(|spec| spec.allows(args.len()))
             && self.server.is_paused()
         {
-            self.server.wait_out_pause(node, &self.client, &[(spec, &args)]).await;
+            self.server
+                .wait_out_pause(node, &self.client, &[(spec, &args)])
+                .await;
         }
         node.replica().keep_up().await;
         if let Some(rest) = self.start_one(node, called, args, began) {
@@ -350,7 +395,9 @@ impl Connection {
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
         // Hardly anything waits for others where there are none, and what does may well hold up what comes behind it.
-        let keys = spec.filter(|_| !node.coordinator.view.load().is_alone()).and_then(|spec| touched(spec, &args));
+        let keys = spec
+            .filter(|_| !node.coordinator.view.load().is_alone())
+            .and_then(|spec| touched(spec, &args));
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
         let may_wait = self.may_wait(spec, &args);
@@ -358,22 +405,38 @@ impl Connection {
         let exported = self.server.spans.draw();
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
         let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
-        let start = || self.server.start(node, &mut self.session, called, args, self.wrote);
+        let start = || {
+            self.server
+                .start(node, &mut self.session, called, args, self.wrote)
+        };
         let (started, ran) = match &trace {
             Some((trace, _)) => trace.around(start),
             None => start(),
         };
         self.follow_login();
         self.last = ran.or(self.last);
-        let running = Running { spec: ran, began: *began, held, trace };
+        let running = Running {
+            spec: ran,
+            began: *began,
+            held,
+            trace,
+        };
         match may_wait {
-            Some(waiting) => Some(Box::pin(self.wait_if_nothing(started, waiting, running, began))),
+            Some(waiting) => Some(Box::pin(
+                self.wait_if_nothing(started, waiting, running, began),
+            )),
             None => self.take_started(started, keys, running, began),
         }
     }
 
     /// Has the client wait if a command that may do so has found nothing.
-    async fn wait_if_nothing(&mut self, started: Started, waiting: Waiting, running: Running, began: &mut Instant) {
+    async fn wait_if_nothing(
+        &mut self,
+        started: Started,
+        waiting: Waiting,
+        running: Running,
+        began: &mut Instant,
+    ) {
         let (finished, ticket) = finished(started).await;
         match is_nothing(&finished.reply) {
             true => self.waits = Some(waiting.after(finished.reply, running.held)),
@@ -391,9 +454,12 @@ impl Connection {
     ) -> Rest<'a> {
         match started {
             Started::Done(finished) => self.settle(finished, None, running, began),
-            Started::Committed(finished, ticket) => self.settle(finished, Some(ticket), running, began),
+            Started::Committed(finished, ticket) => {
+                self.settle(finished, Some(ticket), running, began)
+            }
             Started::Later(later) => {
-                self.waiting.push_back(Box::pin(async move { (later.await, running) }));
+                self.waiting
+                    .push_back(Box::pin(async move { (later.await, running) }));
                 match keys {
                     Some(keys) => self.touched.extend(keys),
                     None => return Some(Box::pin(self.drain())),
@@ -404,7 +470,13 @@ impl Connection {
     }
 
     /// Takes an answer that is there; behind ones that are not, it waits for its turn.
-    fn settle(&mut self, finished: Finished, ticket: Option<Ticket>, running: Running, began: &mut Instant) {
+    fn settle(
+        &mut self,
+        finished: Finished,
+        ticket: Option<Ticket>,
+        running: Running,
+        began: &mut Instant,
+    ) {
         *began = Instant::now();
         if let Some(ticket) = ticket {
             let at = self.commit.map_or(self.output.len(), |(_, at)| at);
@@ -429,14 +501,23 @@ impl Connection {
             }
             self.server.stats.looked_up(spec, &reply);
         }
-        let steps =
-            || running.trace.as_ref().map_or(Vec::new(), |(trace, _)| self.server.node().coordinator.steps_of(trace));
+        let steps = || {
+            running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
+                self.server.node().coordinator.steps_of(trace)
+            })
+        };
         if let Some(held) = running.held {
             self.server.slow.note(held, took, &self.session, steps);
         }
         if let (Some((_, true)), Some(spec)) = (&running.trace, running.spec) {
             let (name, failed) = (spec.full_name(), reply.is_error());
-            self.server.spans.take(Followed { name, ended: wall(), took, failed, steps: steps() });
+            self.server.spans.take(Followed {
+                name,
+                ended: wall(),
+                took,
+                failed,
+                steps: steps(),
+            });
         }
         if let Reply::Error(text) = &reply {
             self.server.stats.error(text);
@@ -452,7 +533,9 @@ impl Connection {
 
     fn put_one(&mut self, reply: Reply) {
         match reply {
-            Reply::Long(long) => self.long.push((self.output.len(), self.session.protocol, long)),
+            Reply::Long(long) => self
+                .long
+                .push((self.output.len(), self.session.protocol, long)),
             reply => encode(&reply, self.session.protocol, &mut self.output),
         }
     }
@@ -495,13 +578,26 @@ impl Connection {
             return;
         }
         let (seen, own) = (&state.session, &self.session);
-        let changed =
-            (seen.db, seen.protocol, seen.authenticated, seen.no_evict, seen.no_touch, seen.subscribed, seen.multi)
-                != (own.db, own.protocol, own.authenticated, own.no_evict, own.no_touch, own.subscribed, own.multi)
-                || (seen.monitors, seen.notices, seen.login.removals)
-                    != (own.monitors, own.notices, own.login.removals)
-                || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
-                    != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
+        let changed = (
+            seen.db,
+            seen.protocol,
+            seen.authenticated,
+            seen.no_evict,
+            seen.no_touch,
+            seen.subscribed,
+            seen.multi,
+        ) != (
+            own.db,
+            own.protocol,
+            own.authenticated,
+            own.no_evict,
+            own.no_touch,
+            own.subscribed,
+            own.multi,
+        ) || (seen.monitors, seen.notices, seen.login.removals)
+            != (own.monitors, own.notices, own.login.removals)
+            || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
+                != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
         if changed {
             state.session = own.clone();
         }
@@ -511,7 +607,9 @@ impl Connection {
 /// Whether this is a line of HTTP: any web page can have a browser send such requests to this machine, with commands of its own
 /// in what follows. No body comes before one of these lines.
 fn is_http(args: &Arguments) -> bool {
-    args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:"))
+    args.first().is_some_and(|name| {
+        name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
+    })
 }
 
 /// Whether a command asks for what becomes of another.
@@ -521,11 +619,19 @@ fn explains(spec: Option<&Spec>) -> bool {
 
 impl Server {
     fn is_paused(&self) -> bool {
-        self.pause.load().as_ref().is_some_and(|pause| self.now_ms() < pause.until_ms)
+        self.pause
+            .load()
+            .as_ref()
+            .is_some_and(|pause| self.now_ms() < pause.until_ms)
     }
 
     /// Has a client wait while CLIENT PAUSE says so of what it is about to run.
-    async fn wait_out_pause(&self, node: &Node, client: &Client, runs: &[(&'static Spec, &Arguments)]) {
+    async fn wait_out_pause(
+        &self,
+        node: &Node,
+        client: &Client,
+        runs: &[(&'static Spec, &Arguments)],
+    ) {
         let mut writes = false;
         for (spec, args) in runs {
             writes |= self.is_writing_script(node, spec, args).await;

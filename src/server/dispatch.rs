@@ -51,14 +51,24 @@ impl Server {
             Ok(spec) => {
                 self.stats.rejected(spec);
                 let error = miscounted(spec, &args);
-                let error = if spec.name == "EXEC" { aborted(error) } else { error };
+                let error = if spec.name == "EXEC" {
+                    aborted(error)
+                } else {
+                    error
+                };
                 return (uncallable(session, error), None);
             }
             Err(error) => {
                 self.stats.here().unknown_commands.add(1);
                 // To Redis DEBUG is one command: a user without the right to it is told so, whatever follows.
-                let whole = args.first().and_then(|name| find(name)).filter(|spec| spec.internal);
-                let denied = whole.and_then(|spec| self.admits(session, &Call { spec, args: &args }, session.db).err());
+                let whole = args
+                    .first()
+                    .and_then(|name| find(name))
+                    .filter(|spec| spec.internal);
+                let denied = whole.and_then(|spec| {
+                    self.admits(session, &Call { spec, args: &args }, session.db)
+                        .err()
+                });
                 let error = denied.unwrap_or(error);
                 return (uncallable(session, error), None);
             }
@@ -67,7 +77,10 @@ impl Server {
             self.stats.rejected(spec);
             return (done(error.into_reply()), None);
         }
-        (self.start_admitted(node, session, spec, args, session.quorum, wrote), Some(spec))
+        (
+            self.start_admitted(node, session, spec, args, session.quorum, wrote),
+            Some(spec),
+        )
     }
 
     pub(super) fn start_admitted(
@@ -84,16 +97,24 @@ impl Server {
             return done(error.into_reply());
         }
         match spec.run {
-            Run::Read(_) | Run::Write(_) => node.coordinator.start(Task::new(spec, args, session.db, quorum)),
-            Run::Session(run) => self.start_local(spec, session, |session| run(&call, session, &**self)),
-            Run::Node(run) => self.start_local(spec, session, |session| run(&call, session, &**self)),
+            Run::Read(_) | Run::Write(_) => node
+                .coordinator
+                .start(Task::new(spec, args, session.db, quorum)),
+            Run::Session(run) => {
+                self.start_local(spec, session, |session| run(&call, session, &**self))
+            }
+            Run::Node(run) => {
+                self.start_local(spec, session, |session| run(&call, session, &**self))
+            }
             Run::Cluster(run) => match run(&call, session) {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
                 Ok(ClusterCall::Status) => self.start_status(node),
-                Ok(ClusterCall::Migrate(migration)) => {
-                    self.start_migrate(&node.coordinator, Task::new(spec, args, session.db, quorum), *migration)
-                }
+                Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
+                    &node.coordinator,
+                    Task::new(spec, args, session.db, quorum),
+                    *migration,
+                ),
                 Ok(asked) => {
                     let coordinator = node.coordinator.clone();
                     let task = Task::new(spec, args, session.db, quorum);
@@ -103,8 +124,13 @@ impl Server {
                         Face::Plain => Scope::Everywhere,
                         Face::Cluster => Scope::OwnSlots,
                     };
-                    let sweeping = async move { coordinator.sweep_in(scope, asked, task, wrote).await };
-                    Started::Later(if writes { host.detached(sweeping) } else { Box::pin(sweeping) })
+                    let sweeping =
+                        async move { coordinator.sweep_in(scope, asked, task, wrote).await };
+                    Started::Later(if writes {
+                        host.detached(sweeping)
+                    } else {
+                        Box::pin(sweeping)
+                    })
                 }
                 Err(error) => done(error.into_reply()),
             },
@@ -116,9 +142,10 @@ impl Server {
                 Ok(called) => self.start_script(node, session, called, args, quorum),
                 Err(error) => done(error.into_reply()),
             },
-            Run::Container => {
-                done(Reply::error(format!("ERR wrong number of arguments for '{}' command", spec.full_name())))
-            }
+            Run::Container => done(Reply::error(format!(
+                "ERR wrong number of arguments for '{}' command",
+                spec.full_name()
+            ))),
         }
     }
 
@@ -147,7 +174,10 @@ impl Server {
 
     /// Has everybody wait, and answers after it. A pause that somebody else asked for goes on then.
     fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
-        let asleep = Pause { until_ms: self.now_ms().saturating_add(ms), holds: Holds::All };
+        let asleep = Pause {
+            until_ms: self.now_ms().saturating_add(ms),
+            holds: Holds::All,
+        };
         let (before, this) = (self.pause.swap(Some(Arc::new(asleep))), self.clone());
         Started::Later(Box::pin(async move {
             sleep(Duration::from_millis(ms)).await;
@@ -177,9 +207,15 @@ impl Server {
                     return self.start_admitted(node, session, spec, inner, quorum, wrote);
                 }
                 let (trace, coordinator) = (Trace::here(), node.coordinator.clone());
-                let (started, ()) =
-                    trace.around(|| (self.start_admitted(node, session, spec, inner, quorum, wrote), ()));
-                Started::Later(Box::pin(async move { explain(&coordinator, &trace, started).await }))
+                let (started, ()) = trace.around(|| {
+                    (
+                        self.start_admitted(node, session, spec, inner, quorum, wrote),
+                        (),
+                    )
+                });
+                Started::Later(Box::pin(async move {
+                    explain(&coordinator, &trace, started).await
+                }))
             }
             Err(error) => done(error.into_reply()),
         }
@@ -190,7 +226,11 @@ impl Server {
 async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started) -> Finished {
     let (finished, steps) = coordinator.explained(trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
-    let reply = Reply::map([("reply", finished.reply), ("took-us", Reply::Int(took_us)), ("steps", shown(steps))]);
+    let reply = Reply::map([
+        ("reply", finished.reply),
+        ("took-us", Reply::Int(took_us)),
+        ("steps", shown(steps)),
+    ]);
     Finished { reply, ..finished }
 }
 
@@ -199,7 +239,12 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
     let (coordinator, db, quorum) = (node.coordinator.clone(), session.db, session.quorum);
     let watched = session.watched.get_or_insert_default().clone();
     Started::Later(Box::pin(async move {
-        let unseen = |key: &Bytes| !watched.lock().iter().any(|known| known.db == db && known.key == key);
+        let unseen = |key: &Bytes| {
+            !watched
+                .lock()
+                .iter()
+                .any(|known| known.db == db && known.key == key)
+        };
         let keys: Vec<Bytes> = keys.into_iter().filter(unseen).collect();
         match coordinator.seen(db, quorum, &keys).await {
             Ok(seen) => {
@@ -229,7 +274,13 @@ pub fn touched(spec: &Spec, args: &Arguments) -> Option<Touched> {
     if positions.is_empty() {
         return None;
     }
-    Some(positions.into_iter().filter_map(|at| args.get(at)).map(|key| xxhash_rust::xxh3::xxh3_64(key)).collect())
+    Some(
+        positions
+            .into_iter()
+            .filter_map(|at| args.get(at))
+            .map(|key| xxhash_rust::xxh3::xxh3_64(key))
+            .collect(),
+    )
 }
 
 fn done(reply: Reply) -> Started {
@@ -274,22 +325,34 @@ mod tests {
             std::thread::sleep(Duration::from_millis(3));
             let before = EXPIRED_KEYS.get();
             let reply = run(&server, write);
-            assert!(!reply.is_error() && EXPIRED_KEYS.get() > before, "{write}: {reply:?}");
+            assert!(
+                !reply.is_error() && EXPIRED_KEYS.get() > before,
+                "{write}: {reply:?}"
+            );
         }
     }
 
     #[test]
     fn a_node_that_is_told_to_sleep_has_all_clients_wait() {
         let server = server_and_store("enable-debug-command yes").0;
-        let mut args: Arguments = ["DEBUG", "SLEEP", "100"].into_iter().map(Bytes::from).collect();
+        let mut args: Arguments = ["DEBUG", "SLEEP", "100"]
+            .into_iter()
+            .map(Bytes::from)
+            .collect();
         let mut session = Session::new(1, "127.0.0.1:5".into(), String::new(), true);
         let (called, before) = (server.lookup(&mut args), server.now_ms());
         let (started, _) = server.start(&server.node(), &mut session, called, args, None);
-        assert!(matches!(started, Started::Later(_)), "it is answered when that is over");
+        assert!(
+            matches!(started, Started::Later(_)),
+            "it is answered when that is over"
+        );
         let pause = server.pause.load_full().expect("others wait");
         assert!(pause.until_ms >= before + 100_000, "{pause:?}");
         for name in ["PING", "GET", "CLIENT"] {
-            assert!(pause.holds(crate::commands::find(name.as_bytes()).unwrap()), "{name}");
+            assert!(
+                pause.holds(crate::commands::find(name.as_bytes()).unwrap()),
+                "{name}"
+            );
         }
     }
 }

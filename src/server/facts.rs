@@ -8,8 +8,8 @@ use super::system::{self, Process};
 use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::view::Standing;
 use crate::commands::facts::{
-    ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, Facts, Histogram, KeyspaceFacts, MemoryFacts,
-    PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
+    ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, Facts, Histogram, KeyspaceFacts,
+    MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
 };
 use crate::commands::host::Host;
 use crate::commands::info::OWN_VERSION;
@@ -42,15 +42,24 @@ pub fn of(server: &Server) -> Facts {
 fn followers(server: &Server) -> ReplicationFacts {
     let followers = server.clients.all().into_iter().filter_map(|client| {
         let state = client.state.lock();
-        state.progress.as_ref().map(|progress| progress.facts(&state.session))
+        state
+            .progress
+            .as_ref()
+            .map(|progress| progress.facts(&state.session))
     });
-    ReplicationFacts { followers: followers.collect(), migrate_sockets: server.migrate_links.count() }
+    ReplicationFacts {
+        followers: followers.collect(),
+        migrate_sockets: server.migrate_links.count(),
+    }
 }
 
 /// The cluster as its other face shows it.
 pub fn cluster(node: &Node) -> ClusterFacts {
     let view = node.coordinator.view.load();
-    let members = view.nodes.values().filter(|standing| standing.member.cluster_port > 0);
+    let members = view
+        .nodes
+        .values()
+        .filter(|standing| standing.member.cluster_port > 0);
     let nodes: Vec<ClusterNode> = members
         .map(|Standing { member, live, .. }| ClusterNode {
             // A node's own id, filled up to the length that clients know.
@@ -71,8 +80,16 @@ pub fn cluster(node: &Node) -> ClusterFacts {
         .map(|standing| standing.member.id)
         .collect();
     let place = |id: NodeId| ids.iter().position(|known| *known == id);
-    let slots = view.slots.ranges.iter().filter_map(|range| Some((range.first, range.last, place(range.node)?)));
-    ClusterFacts { slots: slots.collect(), nodes, hash: view.slots.hash }
+    let slots = view
+        .slots
+        .ranges
+        .iter()
+        .filter_map(|range| Some((range.first, range.last, place(range.node)?)));
+    ClusterFacts {
+        slots: slots.collect(),
+        nodes,
+        hash: view.slots.hash,
+    }
 }
 
 fn server_facts(server: &Server) -> ServerFacts {
@@ -83,10 +100,17 @@ fn server_facts(server: &Server) -> ServerFacts {
         supervised: supervised(server.settings.config().supervised),
         process_id: std::process::id(),
         run_id: server.run_id.clone(),
-        tcp_port: server.settings.config().port.or(server.settings.config().tls.port).unwrap_or(0),
+        tcp_port: server
+            .settings
+            .config()
+            .port
+            .or(server.settings.config().tls.port)
+            .unwrap_or(0),
         now_us: server.now_us(),
         uptime_s: server.started.elapsed().as_secs(),
-        executable: std::env::current_exe().map(|exe| path(&exe)).unwrap_or_default(),
+        executable: std::env::current_exe()
+            .map(|exe| path(&exe))
+            .unwrap_or_default(),
         config_file: server.settings.file().map(path).unwrap_or_default(),
     }
 }
@@ -102,7 +126,9 @@ fn supervised(by: Supervised) -> &'static str {
 
 fn clients(server: &Server) -> ClientsFacts {
     let all = server.clients();
-    let most = |size: fn(&crate::commands::facts::ClientFacts) -> u64| all.iter().map(size).max().unwrap_or(0);
+    let most = |size: fn(&crate::commands::facts::ClientFacts) -> u64| {
+        all.iter().map(size).max().unwrap_or(0)
+    };
     ClientsFacts {
         connected: server.clients.len() as u64,
         max: server.settings.config().maxclients.into(),
@@ -121,9 +147,14 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
     };
     let total_system = system::total_memory();
     // Where the machine does not say what it has, what is taken is the least that it has.
-    let limit = server.settings.config().maxmemory.unwrap_or(total_system.max(facts.used).max(1));
+    let limit = server
+        .settings
+        .config()
+        .maxmemory
+        .unwrap_or(total_system.max(facts.used).max(1));
     let coordinator = server.node().coordinator.clone();
-    let ((scripts, script_bytes), (libraries, functions)) = (coordinator.scripts.size(), coordinator.libraries.size());
+    let ((scripts, script_bytes), (libraries, functions)) =
+        (coordinator.scripts.size(), coordinator.libraries.size());
     MemoryFacts {
         scripts,
         script_bytes,
@@ -134,7 +165,11 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         rss: process.resident,
         total_system,
         limit,
-        clients: server.clients().iter().map(|client| client.total_memory).sum(),
+        clients: server
+            .clients()
+            .iter()
+            .map(|client| client.total_memory)
+            .sum(),
         dataset: server.node().replica().cache_bytes(),
         ..facts
     }
@@ -158,7 +193,11 @@ fn stats(server: &Server) -> StatsFacts {
     let [channels, patterns, shards] = server.pubsub.counts();
     let (commands_per_s, input_per_s, output_per_s) = {
         let samples = server.samples.lock();
-        (samples.commands_per_s, samples.input_per_s, samples.output_per_s)
+        (
+            samples.commands_per_s,
+            samples.input_per_s,
+            samples.output_per_s,
+        )
     };
     StatsFacts {
         channels,
@@ -185,15 +224,21 @@ fn stats(server: &Server) -> StatsFacts {
 }
 
 fn errors(stats: &Stats) -> Vec<(String, u64)> {
-    let sorted: BTreeMap<String, u64> =
-        stats.errors.iter().map(|entry| (entry.key().clone(), *entry.value())).collect();
+    let sorted: BTreeMap<String, u64> = stats
+        .errors
+        .iter()
+        .map(|entry| (entry.key().clone(), *entry.value()))
+        .collect();
     sorted.into_iter().collect()
 }
 
 fn commands(server: &Server) -> Vec<CommandFacts> {
     let config = server.settings.config();
     let asked = Some(config.latency_percentiles.as_str()).filter(|_| config.latency_tracking);
-    let called = server.stats.commands().filter(|(_, stats)| stats.calls.get() + stats.rejected.get() > 0);
+    let called = server
+        .stats
+        .commands()
+        .filter(|(_, stats)| stats.calls.get() + stats.rejected.get() > 0);
     let mut facts: Vec<CommandFacts> = called
         .map(|(spec, stats)| CommandFacts {
             name: spec.full_name(),
@@ -235,7 +280,9 @@ pub fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
 /// Only where the count grows.
 fn grown(cumulative: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
     let mut before = 0;
-    cumulative.filter(|(_, count)| std::mem::replace(&mut before, *count) < *count).collect()
+    cumulative
+        .filter(|(_, count)| std::mem::replace(&mut before, *count) < *count)
+        .collect()
 }
 
 /// Upper bounds of the buckets in which the percentiles `asked` for lie: never less than the truth, up to the last bound.
@@ -248,16 +295,36 @@ fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> 
     let last = BUCKETS_US.last().copied().unwrap_or_default();
     let usec = |percent: f64| {
         let rank = ((calls as f64 * percent / 100.0).ceil() as u64).max(1);
-        bounds.iter().find(|(_, count)| *count >= rank).map_or(last, |(bound, _)| *bound) as f64
+        bounds
+            .iter()
+            .find(|(_, count)| *count >= rank)
+            .map_or(last, |(bound, _)| *bound) as f64
     };
-    Some(asked.split_whitespace().filter_map(|part| Some((part.to_owned(), usec(part.parse().ok()?)))).collect())
+    Some(
+        asked
+            .split_whitespace()
+            .filter_map(|part| Some((part.to_owned(), usec(part.parse().ok()?))))
+            .collect(),
+    )
 }
 
 /// This store's own section.
-fn own(server: &Server, usage: &Usage, process: &Process, keyspace: &[KeyspaceFacts]) -> Vec<(&'static str, String)> {
+fn own(
+    server: &Server,
+    usage: &Usage,
+    process: &Process,
+    keyspace: &[KeyspaceFacts],
+) -> Vec<(&'static str, String)> {
     let mut facts = identity(server);
     facts.extend(place(server));
-    facts.push(("keys_with_siblings", keyspace.iter().map(|db| db.siblings).sum::<u64>().to_string()));
+    facts.push((
+        "keys_with_siblings",
+        keyspace
+            .iter()
+            .map(|db| db.siblings)
+            .sum::<u64>()
+            .to_string(),
+    ));
     facts.extend(disk(server, usage, process));
     facts.extend(replication());
     facts.extend(health(server));
@@ -268,7 +335,8 @@ fn own(server: &Server, usage: &Usage, process: &Process, keyspace: &[KeyspaceFa
 fn identity(server: &Server) -> Vec<(&'static str, String)> {
     let config = server.settings.config();
     let member = server.node().member();
-    let text = |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
+    let text =
+        |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
     vec![
         ("redynamo_version", OWN_VERSION.to_owned()),
         ("node_id", server.node().me.to_string()),
@@ -294,13 +362,30 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
     let (left, eta) = server.to_take_over();
     vec![
         ("transfer_partitions_left", left.to_string()),
-        ("transfer_eta_seconds", eta.unwrap_or_default().as_secs().to_string()),
-        ("ready", u8::from(server.node().is_ready() && !server.is_starting()).to_string()),
-        ("writes_refused", server.node().replica().check_healthy().err().map_or(String::new(), |why| why.to_string())),
+        (
+            "transfer_eta_seconds",
+            eta.unwrap_or_default().as_secs().to_string(),
+        ),
+        (
+            "ready",
+            u8::from(server.node().is_ready() && !server.is_starting()).to_string(),
+        ),
+        (
+            "writes_refused",
+            server
+                .node()
+                .replica()
+                .check_healthy()
+                .err()
+                .map_or(String::new(), |why| why.to_string()),
+        ),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),
         ("lonely", u8::from(server.node().is_lonely()).to_string()),
-        ("layout_disputes", server.node().disputed().len().to_string()),
+        (
+            "layout_disputes",
+            server.node().disputed().len().to_string(),
+        ),
         ("replicas", layout.layout().replicas().all().to_string()),
         ("database_replicas", layout.layout().replicas().own_text()),
         ("partitions", layout.partitions().count().to_string()),
@@ -332,10 +417,16 @@ fn disk(server: &Server, usage: &Usage, process: &Process) -> Vec<(&'static str,
         ("commit_batches", totals.batches),
         ("commit_rows", totals.changes),
         ("commit_syncs", totals.syncs),
-        ("commit_pending_bytes", replica.committer().bytes_pending() as u64),
+        (
+            "commit_pending_bytes",
+            replica.committer().bytes_pending() as u64,
+        ),
         ("store_recoveries", metrics::STORE_RECOVERIES.get()),
     ];
-    numbers.into_iter().map(|(name, value)| (name, value.to_string())).collect()
+    numbers
+        .into_iter()
+        .map(|(name, value)| (name, value.to_string()))
+        .collect()
 }
 
 fn replication() -> Vec<(&'static str, String)> {
@@ -359,12 +450,24 @@ fn replication() -> Vec<(&'static str, String)> {
         ("transferred_rows", &metrics::TRANSFERRED_ROWS),
         ("regions_given_back", &metrics::REGIONS_GIVEN_BACK),
     ];
-    let names = ["repaired_by_read", "repaired_by_sync", "repaired_by_hint", "repaired_by_gap"];
-    let repaired =
-        names.into_iter().zip(metrics::REPAIRED_ROWS.all()).map(|(name, (_, count))| (name, count.to_string()));
+    let names = [
+        "repaired_by_read",
+        "repaired_by_sync",
+        "repaired_by_hint",
+        "repaired_by_gap",
+    ];
+    let repaired = names
+        .into_iter()
+        .zip(metrics::REPAIRED_ROWS.all())
+        .map(|(name, (_, count))| (name, count.to_string()));
     let siblings: u64 = metrics::SIBLINGS_MADE.all().map(|(_, count)| count).sum();
-    let counts = counts.into_iter().map(|(name, count)| (name, count.get().to_string()));
-    counts.chain([("siblings_made", siblings.to_string())]).chain(repaired).collect()
+    let counts = counts
+        .into_iter()
+        .map(|(name, count)| (name, count.get().to_string()));
+    counts
+        .chain([("siblings_made", siblings.to_string())])
+        .chain(repaired)
+        .collect()
 }
 
 /// What an operator looks at first: what is owed to others, and whether this node is well.
@@ -373,7 +476,11 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
     let sum = |of: fn(&HintStats) -> u64| stats.values().map(of).sum::<u64>().to_string();
     let status = node.sync_status();
     let flag = |yes: bool| u8::from(yes).to_string();
-    let oldest = stats.values().map(|stats| stats.oldest_ms).filter(|ms| *ms > 0).min();
+    let oldest = stats
+        .values()
+        .map(|stats| stats.oldest_ms)
+        .filter(|ms| *ms > 0)
+        .min();
     let age = oldest.map_or(0, |ms| server.now_ms().saturating_sub(ms) / 1000);
     vec![
         ("counted", flag(node.health().counted)),
@@ -382,22 +489,45 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
         ("hints", sum(|stats| stats.count)),
         ("hint_bytes", sum(|stats| stats.bytes)),
         ("hints_oldest_seconds", age.to_string()),
-        ("oldest_unverified_seconds", status.oldest.map_or(0, |pair| pair.age.as_secs()).to_string()),
+        (
+            "oldest_unverified_seconds",
+            status
+                .oldest
+                .map_or(0, |pair| pair.age.as_secs())
+                .to_string(),
+        ),
         ("sync_overdue", status.overdue.to_string()),
-        ("sync_never", node.sync_pairs().iter().filter(|pair| !pair.once).count().to_string()),
+        (
+            "sync_never",
+            node.sync_pairs()
+                .iter()
+                .filter(|pair| !pair.once)
+                .count()
+                .to_string(),
+        ),
     ]
 }
 
 fn background(server: &Server) -> Vec<(&'static str, String)> {
     let slice = server.node().coordinator.admission.slice();
-    let micros = |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
+    let micros =
+        |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
     vec![
         ("background_bytes_per_second", slice.bytes_per_s.to_string()),
         ("background_reason", slice.reason.name().to_owned()),
         ("foreground_p99_us", micros(slice.foreground)),
         ("foreground_calm_p99_us", micros(slice.calm)),
         ("foreground_limit_us", micros(slice.limit)),
-        ("background_waited_ms", server.node().coordinator.admission.throttled().as_millis().to_string()),
+        (
+            "background_waited_ms",
+            server
+                .node()
+                .coordinator
+                .admission
+                .throttled()
+                .as_millis()
+                .to_string(),
+        ),
     ]
 }
 
@@ -426,7 +556,8 @@ impl Census {
         let coordinator = server.node().coordinator.clone();
         let view = coordinator.view.load_full();
         let partitions = || view.ring.partitions().iter();
-        let coordinated = || partitions().filter(|partition| view.coordinator(*partition) == Some(view.me));
+        let coordinated =
+            || partitions().filter(|partition| view.coordinator(*partition) == Some(view.me));
         let owned = || partitions().filter(|partition| view.owns(*partition));
         let with_fewer_than = |least: &dyn Fn(Db) -> usize| {
             let lacks = |region: Region| {
@@ -435,7 +566,8 @@ impl Census {
                 owners.contains(&view.me) && counting < least(region.db).min(owners.len())
             };
             let databases = || (0..coordinator.databases).map(|db| Db(db as u8));
-            let fewer = owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
+            let fewer =
+                owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
             fewer.count() as u64
         };
         Census {
@@ -443,7 +575,9 @@ impl Census {
             live: view.nodes.values().filter(|standing| standing.live).count() as u64,
             owned: owned().count() as u64,
             coordinated: coordinated().count() as u64,
-            unsettled: coordinated().filter(|partition| !coordinator.is_settled(*partition)).count() as u64,
+            unsettled: coordinated()
+                .filter(|partition| !coordinator.is_settled(*partition))
+                .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
             without_quorum: with_fewer_than(&|db| coordinator.quorums.write_of(db).into()),
         }
@@ -460,9 +594,14 @@ mod tests {
 
     fn info(server: &Server) -> BTreeMap<String, String> {
         let text = render(&of(server), &["everything".to_owned()]);
-        let pairs = text.split("\r\n").filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let pairs = text
+            .split("\r\n")
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
         pairs
-            .map(|line| line.split_once(':').unwrap_or_else(|| panic!("{line:?} is no pair")))
+            .map(|line| {
+                line.split_once(':')
+                    .unwrap_or_else(|| panic!("{line:?} is no pair"))
+            })
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect()
     }
@@ -470,20 +609,44 @@ mod tests {
     #[test]
     fn info_is_pairs_and_tells_what_was_done() {
         let server = server();
-        for command in ["set a 1", "set b 2 ex 100", "get a", "get missing", "mget a b missing", "set", "foo"] {
+        for command in [
+            "set a 1",
+            "set b 2 ex 100",
+            "get a",
+            "get missing",
+            "mget a b missing",
+            "set",
+            "foo",
+        ] {
             run(&server, command);
         }
         let info = info(&server);
-        let is = |name: &str, value: &str| assert_eq!(info.get(name).map(String::as_str), Some(value), "{name}");
-        let ttl = info.get("db0").and_then(|db| db.strip_prefix("keys=2,expires=1,avg_ttl=")?.parse::<u64>().ok());
-        assert!(ttl.is_some_and(|ms| (50_000..=100_000).contains(&ms)), "{:?}", info.get("db0"));
+        let is = |name: &str, value: &str| {
+            assert_eq!(info.get(name).map(String::as_str), Some(value), "{name}")
+        };
+        let ttl = info.get("db0").and_then(|db| {
+            db.strip_prefix("keys=2,expires=1,avg_ttl=")?
+                .parse::<u64>()
+                .ok()
+        });
+        assert!(
+            ttl.is_some_and(|ms| (50_000..=100_000).contains(&ms)),
+            "{:?}",
+            info.get("db0")
+        );
         is("keyspace_hits", "3");
         is("keyspace_misses", "2");
         is("total_commands_processed", "5");
         is("total_error_replies", "2");
         is("errorstat_ERR", "count=2");
-        is("cmdstat_set", "calls=2,usec=120,usec_per_call=60.00,rejected_calls=1,failed_calls=0");
-        is("latency_percentiles_usec_get", "p50=100.000,p99=100.000,p99.9=100.000");
+        is(
+            "cmdstat_set",
+            "calls=2,usec=120,usec_per_call=60.00,rejected_calls=1,failed_calls=0",
+        );
+        is(
+            "latency_percentiles_usec_get",
+            "p50=100.000,p99=100.000,p99.9=100.000",
+        );
         is("redynamo_version", OWN_VERSION);
         is("node_name", "node-1");
         is("partitions_owned", "16");
@@ -498,9 +661,15 @@ mod tests {
         let server = server();
         run(&server, "set a 1");
         let shown = || info(&server).remove("latency_percentiles_usec_set");
-        server.settings.set(&[("latency-tracking-info-percentiles", "0.0 100.0")]).unwrap();
+        server
+            .settings
+            .set(&[("latency-tracking-info-percentiles", "0.0 100.0")])
+            .unwrap();
         assert_eq!(shown().as_deref(), Some("p0=100.000,p100=100.000"));
-        server.settings.set(&[("latency-tracking-info-percentiles", "")]).unwrap();
+        server
+            .settings
+            .set(&[("latency-tracking-info-percentiles", "")])
+            .unwrap();
         assert_eq!(shown().as_deref(), Some(""));
         assert_eq!(server.histograms().len(), 1);
         server.settings.set(&[("latency-tracking", "no")]).unwrap();
@@ -532,8 +701,14 @@ mod tests {
     fn a_node_with_a_silent_peer_says_so() {
         let info = info(&server_among(2, "").0);
         let of = |name: &str| info.get(name).cloned().unwrap_or_default();
-        assert_eq!((of("nodes"), of("nodes_live"), of("ready")), ("2".into(), "1".into(), "0".into()));
-        assert_eq!((of("partitions_unsettled"), of("partitions_coordinated")), ("16".into(), "16".into()));
+        assert_eq!(
+            (of("nodes"), of("nodes_live"), of("ready")),
+            ("2".into(), "1".into(), "0".into())
+        );
+        assert_eq!(
+            (of("partitions_unsettled"), of("partitions_coordinated")),
+            ("16".into(), "16".into())
+        );
     }
 
     #[test]
@@ -550,11 +725,21 @@ mod tests {
         for (micros, calls) in [(20, 90), (300, 9), (u64::MAX, 1)] {
             (0..calls).for_each(|_| stats.ran(get, Duration::from_micros(micros), false));
         }
-        let (_, of_get) = stats.commands().find(|(spec, _)| spec.full_name() == "get").unwrap();
+        let (_, of_get) = stats
+            .commands()
+            .find(|(spec, _)| spec.full_name() == "get")
+            .unwrap();
         let shown = percentiles(&of_get, "0 50 99 99.9").unwrap();
-        assert_eq!(shown.iter().map(|(_, usec)| *usec).collect::<Vec<_>>(), [25.0, 25.0, 400.0, 6_553_600.0]);
+        assert_eq!(
+            shown.iter().map(|(_, usec)| *usec).collect::<Vec<_>>(),
+            [25.0, 25.0, 400.0, 6_553_600.0]
+        );
         let histogram = histograms(&stats).pop().unwrap();
         assert_eq!((histogram.command.as_str(), histogram.calls), ("get", 100));
-        assert_eq!(histogram.cumulative, [(25, 90), (400, 99)], "what is above every bound is in the calls alone");
+        assert_eq!(
+            histogram.cumulative,
+            [(25, 90), (400, 99)],
+            "what is above every bound is in the calls alone"
+        );
     }
 }

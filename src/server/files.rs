@@ -13,10 +13,20 @@ pub fn allow(clients: u32) -> u32 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let needed = u64::from(clients) + OWN;
     let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));
-    let Some(before) = current.filter(|current| *current < allowed) else { return room(current, clients) };
-    match setrlimit(Resource::Nofile, Rlimit { current: Some(allowed), maximum }) {
+    let Some(before) = current.filter(|current| *current < allowed) else {
+        return room(current, clients);
+    };
+    match setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(allowed),
+            maximum,
+        },
+    ) {
         Ok(()) => {
-            tracing::info!("Increased maximum number of open files to {allowed} (it was originally set to {before})");
+            tracing::info!(
+                "Increased maximum number of open files to {allowed} (it was originally set to {before})"
+            );
             room(Some(allowed), clients)
         }
         Err(error) => {
@@ -38,8 +48,21 @@ mod tests {
 
     #[test]
     fn clients_leave_files_for_the_store_and_peers() {
-        assert_eq!((room(None, 10_000), room(Some(14_096), 10_000)), (10_000, 10_000));
-        assert_eq!((room(Some(10_000), 10_000), room(Some(4096), 10_000)), (8464, 2560));
-        assert_eq!((room(Some(1024), 10_000), room(Some(1024), 100), room(Some(0), 100)), (512, 100, 1));
+        assert_eq!(
+            (room(None, 10_000), room(Some(14_096), 10_000)),
+            (10_000, 10_000)
+        );
+        assert_eq!(
+            (room(Some(10_000), 10_000), room(Some(4096), 10_000)),
+            (8464, 2560)
+        );
+        assert_eq!(
+            (
+                room(Some(1024), 10_000),
+                room(Some(1024), 100),
+                room(Some(0), 100)
+            ),
+            (512, 100, 1)
+        );
     }
 }

@@ -43,27 +43,48 @@ impl Server {
         if self.hurried.load(Ordering::Relaxed) || patience.is_zero() {
             return;
         }
-        let (gone, left) = join(timeout(patience, self.see_off(&node)), timeout(patience, node.hand_off_hints())).await;
+        let (gone, left) = join(
+            timeout(patience, self.see_off(&node)),
+            timeout(patience, node.hand_off_hints()),
+        )
+        .await;
         if gone.is_err() {
             tracing::info!("Not all clients that were told to go elsewhere have gone");
         }
         match left {
             Ok(0) => {}
-            Ok(left) => tracing::warn!("{left} hints stay here for owners that are away: start this node again"),
-            Err(_) => tracing::warn!("Not all hints could be delivered in time: start this node again"),
+            Ok(left) => tracing::warn!(
+                "{left} hints stay here for owners that are away: start this node again"
+            ),
+            Err(_) => {
+                tracing::warn!("Not all hints could be delivered in time: start this node again")
+            }
         }
     }
 
     /// Waits until clients have gone to others, if there are any.
     async fn see_off(&self, node: &Arc<Node>) {
-        if [false, true].into_iter().all(|tls| self.successor(&Session { tls, ..Session::default() }).is_none()) {
+        if [false, true].into_iter().all(|tls| {
+            self.successor(&Session {
+                tls,
+                ..Session::default()
+            })
+            .is_none()
+        }) {
             return;
         }
         node.resign().await;
         self.last_notice.store(self.now_ms(), Ordering::Relaxed);
         // Some connect again before they know that they are to go.
         let told = async {
-            while self.clients.all().into_iter().filter(|client| self.tell(client)).count() > 0 {
+            while self
+                .clients
+                .all()
+                .into_iter()
+                .filter(|client| self.tell(client))
+                .count()
+                > 0
+            {
                 sleep(LOOK).await;
             }
         };
@@ -75,7 +96,9 @@ impl Server {
     async fn see_unasked_off(&self) {
         let is_expected = |client: &Arc<Client>| {
             let state = client.state.lock();
-            state.session.face == Face::Cluster && state.session.notices == Notices::Off && may_move(&state)
+            state.session.face == Face::Cluster
+                && state.session.notices == Notices::Off
+                && may_move(&state)
         };
         while self.clients.all().iter().any(is_expected) {
             sleep(LOOK).await;
@@ -106,15 +129,30 @@ impl Server {
     /// `host:port` of the node where a client is to go on, if there is any: not all at the same one.
     pub(super) fn successor(&self, client: &Session) -> Option<String> {
         let view = self.node().coordinator.view.load_full();
-        let port = view.nodes.get(&view.me)?.member.for_client(client.tls).map(|own| own.port);
-        let others = view.nodes.values().filter_map(|Standing { member, live, health, .. }| {
-            let member = member.for_client(client.tls)?;
-            // It goes to another host and keeps the port: on one machine it would come back at once.
-            let finds = Some(member.port) == port || !is_redis_py(client);
-            address_for(client, &member).filter(|_| member.id != view.me && *live && health.ready && finds)
-        });
+        let port = view
+            .nodes
+            .get(&view.me)?
+            .member
+            .for_client(client.tls)
+            .map(|own| own.port);
+        let others = view.nodes.values().filter_map(
+            |Standing {
+                 member,
+                 live,
+                 health,
+                 ..
+             }| {
+                let member = member.for_client(client.tls)?;
+                // It goes to another host and keeps the port: on one machine it would come back at once.
+                let finds = Some(member.port) == port || !is_redis_py(client);
+                address_for(client, &member)
+                    .filter(|_| member.id != view.me && *live && health.ready && finds)
+            },
+        );
         let others: Vec<_> = others.collect();
-        others.get((client.id % others.len().max(1) as u64) as usize).cloned()
+        others
+            .get((client.id % others.len().max(1) as u64) as usize)
+            .cloned()
     }
 }
 
@@ -150,14 +188,39 @@ mod tests {
         let mut member = node.membership().members.get(&node.me).unwrap().clone();
         let mut told = |host: &str, library: &'static str| {
             member.host = host.to_owned();
-            address_for(&Session { lib_name: library.into(), ..Session::default() }, &member)
+            address_for(
+                &Session {
+                    lib_name: library.into(),
+                    ..Session::default()
+                },
+                &member,
+            )
         };
-        for library in ["redis-py", "node-redis", "Lettuce", "go-redis(,go1.25.1)", ""] {
-            assert_eq!(told("10.0.0.1", library).as_deref(), Some("10.0.0.1:6379"), "{library}");
+        for library in [
+            "redis-py",
+            "node-redis",
+            "Lettuce",
+            "go-redis(,go1.25.1)",
+            "",
+        ] {
+            assert_eq!(
+                told("10.0.0.1", library).as_deref(),
+                Some("10.0.0.1:6379"),
+                "{library}"
+            );
             assert_eq!(told("", library), None);
         }
-        assert_eq!(told("::1", "redis-py(kombu_v5.6)").as_deref(), Some("::1:6379"));
-        assert_eq!(told("::1", "go-redis(,go1.25.1)").as_deref(), Some("[::1]:6379"));
-        assert_eq!((told("::1", "node-redis"), told("::1", "Lettuce")), (None, None));
+        assert_eq!(
+            told("::1", "redis-py(kombu_v5.6)").as_deref(),
+            Some("::1:6379")
+        );
+        assert_eq!(
+            told("::1", "go-redis(,go1.25.1)").as_deref(),
+            Some("[::1]:6379")
+        );
+        assert_eq!(
+            (told("::1", "node-redis"), told("::1", "Lettuce")),
+            (None, None)
+        );
     }
 }

@@ -10,7 +10,9 @@ use super::system;
 use super::{Server, facts, files, users};
 use crate::commands::acl::{DenialLog, Users};
 use crate::commands::events::Classes;
-use crate::commands::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
+use crate::commands::facts::{
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
+};
 use crate::commands::host::{Host, Pause};
 use crate::commands::operate::Asked;
 use crate::commands::pubsub::News;
@@ -76,33 +78,50 @@ impl Host for Server {
     }
 
     fn clients(&self) -> Vec<ClientFacts> {
-        self.clients.all().iter().map(|client| client_facts(client)).collect()
+        self.clients
+            .all()
+            .iter()
+            .map(|client| client_facts(client))
+            .collect()
     }
 
     fn kill(&self, clients: &[u64]) {
-        clients.iter().filter_map(|id| self.clients.get(*id)).for_each(|client| client.kill.notify_one());
+        clients
+            .iter()
+            .filter_map(|id| self.clients.get(*id))
+            .for_each(|client| client.kill.notify_one());
     }
 
     fn pause(&self, pause: Option<Pause>) {
         let now = self.now_ms();
         // Of two the longer and the stricter counts, as in Redis.
-        self.pause.rcu(|held| match (pause, held.as_ref().filter(|old| now < old.until_ms)) {
-            (Some(new), Some(old)) => {
-                let until_ms = new.until_ms.max(old.until_ms);
-                Some(Arc::new(Pause { until_ms, holds: new.holds.max(old.holds) }))
-            }
-            (pause, _) => pause.map(Arc::new),
-        });
+        self.pause.rcu(
+            |held| match (pause, held.as_ref().filter(|old| now < old.until_ms)) {
+                (Some(new), Some(old)) => {
+                    let until_ms = new.until_ms.max(old.until_ms);
+                    Some(Arc::new(Pause {
+                        until_ms,
+                        holds: new.holds.max(old.holds),
+                    }))
+                }
+                (pause, _) => pause.map(Arc::new),
+            },
+        );
     }
 
     /// WAIT ends by itself, and cannot be woken.
     fn unblock(&self, client: u64, with_error: bool) -> bool {
-        let unblock = self.clients.get(client).and_then(|client| client.state.lock().unblock.take());
+        let unblock = self
+            .clients
+            .get(client)
+            .and_then(|client| client.state.lock().unblock.take());
         unblock.is_some_and(|unblock| unblock.send(with_error).is_ok())
     }
 
     fn subscribe(&self, client: u64, kind: Subscription, name: &Bytes) -> bool {
-        let Some(entry) = self.clients.get(client) else { return false };
+        let Some(entry) = self.clients.get(client) else {
+            return false;
+        };
         self.pubsub.subscribe(client, entry, kind, name)
     }
 
@@ -122,7 +141,9 @@ impl Host for Server {
     }
 
     fn messages(&self, client: u64) -> Vec<Reply> {
-        let Some(inbox) = self.pubsub.inbox(client) else { return Vec::new() };
+        let Some(inbox) = self.pubsub.inbox(client) else {
+            return Vec::new();
+        };
         let messages = inbox.take(usize::MAX);
         inbox.written();
         messages
@@ -140,10 +161,14 @@ impl Host for Server {
         check_files(pairs)?;
         let before = self.settings.config().clone();
         // Setting a file to the name that it has is how Redis is told to read it again.
-        let names_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with(b"tls-"));
+        let names_tls = pairs
+            .iter()
+            .any(|(name, _)| name.to_ascii_lowercase().starts_with(b"tls-"));
         let changed = self.settings.set_if(pairs, |config| {
             if names_tls || config.tls != before.tls {
-                self.tls.configure(&config.tls).map_err(|why| format!("Unable to update TLS configuration: {why}"))?;
+                self.tls
+                    .configure(&config.tls)
+                    .map_err(|why| format!("Unable to update TLS configuration: {why}"))?;
             }
             Ok(())
         })?;
@@ -151,7 +176,9 @@ impl Host for Server {
         if config.requirepass != before.requirepass {
             self.users.set_requirepass(users::requirepass(&config));
         }
-        changed.into_iter().for_each(|name| self.apply(name, &config));
+        changed
+            .into_iter()
+            .for_each(|name| self.apply(name, &config));
         Ok(())
     }
 
@@ -186,7 +213,11 @@ impl Host for Server {
     }
 
     fn histograms(&self) -> Vec<Histogram> {
-        if self.settings.config().latency_tracking { facts::histograms(&self.stats) } else { Vec::new() }
+        if self.settings.config().latency_tracking {
+            facts::histograms(&self.stats)
+        } else {
+            Vec::new()
+        }
     }
 
     fn latency_events(&self) -> Vec<LatencyEvent> {
@@ -207,7 +238,10 @@ impl Host for Server {
 
     fn sync(&self) {
         let node = self.node();
-        let (env, committer) = (node.coordinator.env.clone(), node.replica().committer().clone());
+        let (env, committer) = (
+            node.coordinator.env.clone(),
+            node.replica().committer().clone(),
+        );
         node.coordinator.env.spawn(Box::pin(async move {
             let done = match committer.wait(committer.last()).await {
                 Ok(()) => blocking(&*env, move || committer.sync()).await,
@@ -238,9 +272,14 @@ impl Server {
     /// Has a node follow settings that were changed since it was made.
     pub(super) fn apply_again(&self) {
         let config = self.settings.config();
-        ["appendfsync", "write-quorum", "strict-databases", "maxmemory"]
-            .into_iter()
-            .for_each(|name| self.apply(name, &config));
+        [
+            "appendfsync",
+            "write-quorum",
+            "strict-databases",
+            "maxmemory",
+        ]
+        .into_iter()
+        .for_each(|name| self.apply(name, &config));
     }
 
     /// Has the running parts follow a setting that was changed.
@@ -250,13 +289,19 @@ impl Server {
         match name {
             "appendfsync" => replica.set_sync_policy(sync_policy(config.fsync)),
             "read-quorum" | "write-quorum" | "database-quorum" => {
-                quorums.set(config.read_quorum, config.write_quorum, &config.database_quorums);
+                quorums.set(
+                    config.read_quorum,
+                    config.write_quorum,
+                    &config.database_quorums,
+                );
             }
             "strict-databases" => quorums.set_strict(|db| config.strict_databases.contains(db.0)),
             "maxmemory" => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
             "latency-monitor-threshold" => self.spikes.set_threshold(config.latency_threshold_ms),
             "trace-one-in" => self.spans.configure(config),
-            "slowlog-log-slower-than" | "slowlog-max-len" | "slowlog-trace" => self.slow.configure(config),
+            "slowlog-log-slower-than" | "slowlog-max-len" | "slowlog-trace" => {
+                self.slow.configure(config)
+            }
             // What else changes is in here, or read from the settings where it is needed.
             _ => configure(&node, config),
         }
@@ -265,8 +310,14 @@ impl Server {
 
 /// Refuses more clients than there can be files for.
 fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
-    let wanted = pairs.iter().rev().find(|(name, _)| name.eq_ignore_ascii_case(b"maxclients"));
-    let Some(wanted) = wanted.and_then(|(_, value)| str::from_utf8(value).ok()?.parse().ok()) else { return Ok(()) };
+    let wanted = pairs
+        .iter()
+        .rev()
+        .find(|(name, _)| name.eq_ignore_ascii_case(b"maxclients"));
+    let Some(wanted) = wanted.and_then(|(_, value)| str::from_utf8(value).ok()?.parse().ok())
+    else {
+        return Ok(());
+    };
     let most = files::allow(wanted);
     if most >= wanted {
         return Ok(());
@@ -283,11 +334,19 @@ pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.admission.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
     node.replica().set_hint_limit(config.hint_limit);
-    node.coordinator.scripts.running.set_threshold(config.busy_reply_threshold);
-    node.coordinator.scripts.running.set_timeout(config.script_timeout_ms);
+    node.coordinator
+        .scripts
+        .running
+        .set_threshold(config.busy_reply_threshold);
+    node.coordinator
+        .scripts
+        .running
+        .set_timeout(config.script_timeout_ms);
     node.replica().uses().count(config.counts_uses);
     node.replica().set_stream_block(config.stream_block);
-    node.coordinator.notified.set(Classes::of(&config.keyspace_events));
+    node.coordinator
+        .notified
+        .set(Classes::of(&config.keyspace_events));
 }
 
 /// What is set of background work.
@@ -321,7 +380,9 @@ pub(super) fn client_facts(client: &Client) -> ClientFacts {
         query_buffer,
         output_buffer_peak,
         output_length: state.output as u64,
-        total_memory: CONNECTION_BYTES.saturating_add(query_buffer).saturating_add(output_buffer_peak),
+        total_memory: CONNECTION_BYTES
+            .saturating_add(query_buffer)
+            .saturating_add(output_buffer_peak),
         last_command: state.last.map(|spec| spec.full_name()).unwrap_or_default(),
         blocked: state.unblock.is_some() || client.paused.load(Ordering::Relaxed),
         ..ClientFacts::default()
@@ -337,12 +398,20 @@ mod tests {
     use crate::storage::Ticket;
 
     fn set(server: &Server, name: &'static str, value: &'static str) -> Result<(), String> {
-        server.config_set(&[(Bytes::from_static(name.as_bytes()), Bytes::from_static(value.as_bytes()))])
+        server.config_set(&[(
+            Bytes::from_static(name.as_bytes()),
+            Bytes::from_static(value.as_bytes()),
+        )])
     }
 
     fn accepts(server: &Server, user: &[u8], password: &[u8]) -> bool {
-        let call = Call { spec: find(b"auth").unwrap(), args: &[] };
-        server.authenticate(&call, &mut Session::default(), user, password).is_ok()
+        let call = Call {
+            spec: find(b"auth").unwrap(),
+            args: &[],
+        };
+        server
+            .authenticate(&call, &mut Session::default(), user, password)
+            .is_ok()
     }
 
     #[test]
@@ -373,23 +442,44 @@ mod tests {
         set(&server, "appendfsync", "always").unwrap();
         assert_eq!(coordinator.replica.committer().policy(), SyncPolicy::Always);
         set(&server, "write-quorum", "3").unwrap();
-        assert_eq!((coordinator.quorums.least_write(&[]), server.settings.config().read_quorum), (3, 2));
+        assert_eq!(
+            (
+                coordinator.quorums.least_write(&[]),
+                server.settings.config().read_quorum
+            ),
+            (3, 2)
+        );
         set(&server, "background-throttle", "no").unwrap();
         coordinator.admission.step();
         assert_eq!(coordinator.admission.slice().reason, Reason::Unlimited);
         set(&server, "slowlog-max-len", "0").unwrap();
         let args = [Bytes::from_static(b"get")].into_iter().collect();
         let held = server.slow.hold(find(b"get"), &args).unwrap();
-        server.slow.note(held, std::time::Duration::from_secs(1), &Session::default(), Vec::new);
+        server.slow.note(
+            held,
+            std::time::Duration::from_secs(1),
+            &Session::default(),
+            Vec::new,
+        );
         assert_eq!(server.slow_commands_len(), 0);
         assert!(set(&server, "write-quorum", "4").is_err());
-        assert_eq!(coordinator.quorums.least_write(&[]), 3, "what is refused changes nothing");
+        assert_eq!(
+            coordinator.quorums.least_write(&[]),
+            3,
+            "what is refused changes nothing"
+        );
     }
 
     #[test]
     fn a_database_keeps_its_own_quorums_when_those_of_all_change() {
         let server = server();
-        let write_of = |db: u8| server.node().coordinator.quorums.write_of(crate::base::id::Db(db));
+        let write_of = |db: u8| {
+            server
+                .node()
+                .coordinator
+                .quorums
+                .write_of(crate::base::id::Db(db))
+        };
         set(&server, "database-quorum", "3 1 3").unwrap();
         assert_eq!((write_of(3), write_of(2)), (3, 2));
         set(&server, "write-quorum", "1").unwrap();
@@ -413,7 +503,10 @@ mod tests {
         }
         let all = server.clients();
         let facts = all.first().unwrap();
-        assert_eq!((all.len(), facts.session.id, facts.last_command.as_str()), (1, 1, "get"));
+        assert_eq!(
+            (all.len(), facts.session.id, facts.last_command.as_str()),
+            (1, 1, "get")
+        );
         assert_eq!((facts.query_buffer, facts.output_buffer_peak), (100, 1000));
         assert_eq!(facts.total_memory, CONNECTION_BYTES + 1100);
         server.kill(&[1, 77]);
@@ -432,10 +525,19 @@ mod tests {
         let server = server();
         run(&server, "get k");
         run(&server, "nonsense");
-        assert_eq!((server.stats.total_calls(), server.stats.total(|all| &all.unknown_commands)), (1, 1));
+        assert_eq!(
+            (
+                server.stats.total_calls(),
+                server.stats.total(|all| &all.unknown_commands)
+            ),
+            (1, 1)
+        );
         server.reset_stats();
         let stats = server.facts().stats;
-        assert_eq!((stats.commands, stats.keyspace_misses, stats.error_replies), (0, 0, 0));
+        assert_eq!(
+            (stats.commands, stats.keyspace_misses, stats.error_replies),
+            (0, 0, 0)
+        );
         assert!(server.histograms().is_empty());
     }
 

@@ -49,12 +49,19 @@ impl HotKeys {
             return;
         }
         // Spread over the numbers, so that no rhythm of a client keeps step with it.
-        let number = self.commands.mine().fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let number = self
+            .commands
+            .mine()
+            .fetch_add(1, Ordering::Relaxed)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         if number >> (u64::BITS - ONE_IN.trailing_zeros()) == 0
             && let Some(spec) = spec.filter(|spec| matches!(spec.run, Run::Read(_) | Run::Write(_)))
         {
             let positions = spec.keys.positions(args);
-            self.note(positions.into_iter().filter_map(|at| args.get(at)), Instant::now());
+            self.note(
+                positions.into_iter().filter_map(|at| args.get(at)),
+                Instant::now(),
+            );
         }
     }
 
@@ -69,7 +76,12 @@ impl HotKeys {
         let mut kept = self.kept.lock();
         kept.fade(now);
         let each = ONE_IN as f64 * std::f64::consts::LN_2 / HALF_LIFE.as_secs_f64();
-        let mut keys: Vec<_> = kept.keys.iter().cloned().zip(kept.seen.iter().map(|seen| seen * each)).collect();
+        let mut keys: Vec<_> = kept
+            .keys
+            .iter()
+            .cloned()
+            .zip(kept.seen.iter().map(|seen| seen * each))
+            .collect();
         keys.sort_by(|a, b| b.1.total_cmp(&a.1));
         keys
     }
@@ -77,7 +89,10 @@ impl HotKeys {
 
 impl Kept {
     fn fade(&mut self, now: Instant) {
-        let since = self.at.replace(now).map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        let since = self
+            .at
+            .replace(now)
+            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         let left = 0.5f64.powf(since.as_secs_f64() / HALF_LIFE.as_secs_f64());
         self.seen.iter_mut().for_each(|seen| *seen *= left);
     }
@@ -113,8 +128,15 @@ mod tests {
     fn a_key_with_a_part_of_the_load_is_found_among_thousands_and_forgotten_when_it_cools() {
         let (hot, start) = (HotKeys::default(), Instant::now());
         for round in 0..6_000u32 {
-            let key = if round % 10 == 0 { "hot".to_owned() } else { format!("cold:{round}") };
-            hot.note([&Bytes::from(key)].into_iter(), start + Duration::from_millis(u64::from(round) * 10));
+            let key = if round % 10 == 0 {
+                "hot".to_owned()
+            } else {
+                format!("cold:{round}")
+            };
+            hot.note(
+                [&Bytes::from(key)].into_iter(),
+                start + Duration::from_millis(u64::from(round) * 10),
+            );
         }
         // 100 looks a second are 6,400 commands, a tenth of them for one key.
         let end = start + Duration::from_secs(60);
@@ -127,17 +149,28 @@ mod tests {
     #[test]
     fn one_command_in_64_is_looked_at_whatever_their_rhythm() {
         let hot = HotKeys::default();
-        let commands = ["get a", "mset b 1 c 2", "ping"]
-            .map(|line| -> Arguments { line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect() });
+        let commands = ["get a", "mset b 1 c 2", "ping"].map(|line| -> Arguments {
+            line.split(' ')
+                .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+                .collect()
+        });
         for round in 0..64_000 {
             let args = &commands[round % 3];
             hot.see(lookup(args).ok(), args);
         }
         let seen = |key: &str| {
             let kept = hot.kept.lock();
-            kept.keys.iter().position(|known| known == key).map_or(0.0, |at| kept.seen[at])
+            kept.keys
+                .iter()
+                .position(|known| known == key)
+                .map_or(0.0, |at| kept.seen[at])
         };
-        assert!([seen("a"), seen("b"), seen("c")].iter().all(|seen| (250.0..420.0).contains(seen)), "{hot:?}");
+        assert!(
+            [seen("a"), seen("b"), seen("c")]
+                .iter()
+                .all(|seen| (250.0..420.0).contains(seen)),
+            "{hot:?}"
+        );
         assert_eq!(hot.kept.lock().keys.len(), 3);
     }
 }

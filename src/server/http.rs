@@ -58,16 +58,25 @@ impl Status {
 /// Reads the head of a request from the front of what has come so far.
 pub fn parse(bytes: &[u8]) -> Parsed<'_> {
     let Some(end) = end_of_head(bytes).filter(|end| *end <= MAX_HEAD) else {
-        return if bytes.len() >= MAX_HEAD { Parsed::Refused(Status::TooLarge) } else { hopeless_or_partial(bytes) };
+        return if bytes.len() >= MAX_HEAD {
+            Parsed::Refused(Status::TooLarge)
+        } else {
+            hopeless_or_partial(bytes)
+        };
     };
     let head = bytes.get(..end).and_then(|head| str::from_utf8(head).ok());
-    let line = head.and_then(|head| head.lines().next()).unwrap_or_default();
+    let line = head
+        .and_then(|head| head.lines().next())
+        .unwrap_or_default();
     request(line).map_or(Parsed::Refused(Status::BadRequest), Parsed::Whole)
 }
 
 /// What does not begin as a request is refused without waiting for its end.
 fn hopeless_or_partial(bytes: &[u8]) -> Parsed<'_> {
-    let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let line = bytes
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
     let line_is_whole = line.len() < bytes.len();
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let hopeful = match str::from_utf8(line) {
@@ -75,14 +84,21 @@ fn hopeless_or_partial(bytes: &[u8]) -> Parsed<'_> {
         Ok(line) => is_printable(line),
         Err(_) => false,
     };
-    if hopeful { Parsed::Partial } else { Parsed::Refused(Status::BadRequest) }
+    if hopeful {
+        Parsed::Partial
+    } else {
+        Parsed::Refused(Status::BadRequest)
+    }
 }
 
 /// The first line: method, target, version.
 fn request(line: &str) -> Option<Request<'_>> {
     let mut words = line.split(' ');
     let (method, target, version) = (words.next()?, words.next()?, words.next()?);
-    let path = target.split('?').next().filter(|path| path.starts_with('/'))?;
+    let path = target
+        .split('?')
+        .next()
+        .filter(|path| path.starts_with('/'))?;
     let fits = words.next().is_none()
         && matches!(version, "HTTP/1.1" | "HTTP/1.0")
         && !method.is_empty()
@@ -104,7 +120,11 @@ fn end_of_head(bytes: &[u8]) -> Option<usize> {
 
 /// A response; to HEAD without its body.
 pub fn response(status: Status, body: &str, head_only: bool) -> Vec<u8> {
-    let allow = if status == Status::NotAllowed { "Allow: GET, HEAD\r\n" } else { "" };
+    let allow = if status == Status::NotAllowed {
+        "Allow: GET, HEAD\r\n"
+    } else {
+        ""
+    };
     let mut out = format!(
         "HTTP/1.1 {}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
          Cache-Control: no-store\r\n{allow}Connection: close\r\n\r\n",
@@ -129,10 +149,19 @@ mod tests {
         for end in 0..SCRAPE.len() {
             assert_eq!(parse(&SCRAPE.as_bytes()[..end]), Parsed::Partial, "{end}");
         }
-        let whole = Parsed::Whole(Request { method: "GET", path: "/metrics" });
+        let whole = Parsed::Whole(Request {
+            method: "GET",
+            path: "/metrics",
+        });
         assert_eq!(parse(SCRAPE.as_bytes()), whole);
         assert_eq!(parse(format!("{SCRAPE}and more").as_bytes()), whole);
-        assert_eq!(parse(b"HEAD / HTTP/1.0\n\n"), Parsed::Whole(Request { method: "HEAD", path: "/" }));
+        assert_eq!(
+            parse(b"HEAD / HTTP/1.0\n\n"),
+            Parsed::Whole(Request {
+                method: "HEAD",
+                path: "/"
+            })
+        );
     }
 
     #[test]
@@ -148,16 +177,25 @@ mod tests {
             b"GET http://x/ HTTP/1.1\r\n\r\n",
         ];
         for bytes in garbage {
-            assert_eq!(parse(bytes), Parsed::Refused(Status::BadRequest), "{}", String::from_utf8_lossy(bytes));
+            assert_eq!(
+                parse(bytes),
+                Parsed::Refused(Status::BadRequest),
+                "{}",
+                String::from_utf8_lossy(bytes)
+            );
         }
     }
 
     #[test]
     fn a_head_may_have_so_many_bytes_and_no_more() {
-        let request = |fields: usize| format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(fields));
+        let request =
+            |fields: usize| format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(fields));
         let room = MAX_HEAD - "GET / HTTP/1.1\r\nX: ".len();
         assert!(matches!(parse(request(room).as_bytes()), Parsed::Whole(_)));
-        assert_eq!(parse(request(room + 1).as_bytes()), Parsed::Refused(Status::TooLarge));
+        assert_eq!(
+            parse(request(room + 1).as_bytes()),
+            Parsed::Refused(Status::TooLarge)
+        );
         assert_eq!(parse(&[b'A'; MAX_HEAD]), Parsed::Refused(Status::TooLarge));
         assert_eq!(parse(&[b'A'; MAX_HEAD - 1]), Parsed::Partial);
     }
@@ -178,11 +216,16 @@ mod tests {
     #[test]
     fn a_response_says_how_long_it_is_and_that_it_is_the_last() {
         let text = String::from_utf8(response(Status::Ok, "ok\n", false)).unwrap();
-        assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.ends_with("\r\nConnection: close\r\n\r\nok\n"));
+        assert!(
+            text.starts_with("HTTP/1.1 200 OK\r\n")
+                && text.ends_with("\r\nConnection: close\r\n\r\nok\n")
+        );
         assert!(text.contains("\r\nContent-Length: 3\r\n"));
         let head = String::from_utf8(response(Status::NotAllowed, "no", true)).unwrap();
         assert!(
-            head.ends_with("\r\n\r\n") && head.contains("Content-Length: 2\r\n") && head.contains("Allow: GET, HEAD")
+            head.ends_with("\r\n\r\n")
+                && head.contains("Content-Length: 2\r\n")
+                && head.contains("Allow: GET, HEAD")
         );
     }
 }

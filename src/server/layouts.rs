@@ -23,9 +23,10 @@ impl Server {
             OfLayout::Show => Ok(self.layout()),
             OfLayout::Plan(change) => self.plan(change.as_ref()),
             OfLayout::Transfers => Ok(self.transfers()),
-            OfLayout::Change(change, commits) => {
-                node.wish(&self.wish(change)?, *commits).map(|()| Reply::ok()).map_err(error)
-            }
+            OfLayout::Change(change, commits) => node
+                .wish(&self.wish(change)?, *commits)
+                .map(|()| Reply::ok())
+                .map_err(error),
             OfLayout::Commit => node.commit(&[]).map(|()| Reply::ok()).map_err(error),
             OfLayout::Revert => node.revert().map(|()| Reply::ok()).map_err(error),
         }
@@ -36,26 +37,48 @@ impl Server {
         let members = self.node().membership();
         let id = |called: &String| {
             let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
-            let found = members.present().find(|member| is(&member.id, &member.name));
-            found.map(|member| member.id).ok_or_else(|| format!("ERR there is no node {called}"))
+            let found = members
+                .present()
+                .find(|member| is(&member.id, &member.name));
+            found
+                .map(|member| member.id)
+                .ok_or_else(|| format!("ERR there is no node {called}"))
         };
         Ok(match change {
-            Change::Join { node, weight, zone } => Wish::Join { node: id(node)?, weight: *weight, zone: zone.clone() },
-            Change::Zone { node, zone } => Wish::Zone { node: id(node)?, zone: zone.clone() },
+            Change::Join { node, weight, zone } => Wish::Join {
+                node: id(node)?,
+                weight: *weight,
+                zone: zone.clone(),
+            },
+            Change::Zone { node, zone } => Wish::Zone {
+                node: id(node)?,
+                zone: zone.clone(),
+            },
             Change::Leave(node) => Wish::Leave(id(node)?),
             Change::Remove(node) => Wish::Remove(id(node)?),
-            Change::Replace { gone, by } => Wish::Replace { gone: id(gone)?, by: id(by)? },
+            Change::Replace { gone, by } => Wish::Replace {
+                gone: id(gone)?,
+                by: id(by)?,
+            },
             Change::Replicas { replicas, db: None } => Wish::Replicas(replicas.unwrap_or_default()),
-            Change::Replicas { db: Some(db), .. } if u16::from(db.0) >= self.node().options().databases => {
+            Change::Replicas { db: Some(db), .. }
+                if u16::from(db.0) >= self.node().options().databases =>
+            {
                 return Err(DB_OUT_OF_RANGE.into());
             }
-            Change::Replicas { replicas, db: Some(db) } => Wish::ReplicasOf(*db, *replicas),
+            Change::Replicas {
+                replicas,
+                db: Some(db),
+            } => Wish::ReplicasOf(*db, *replicas),
         })
     }
 
     /// The layout in force, that on its way, and what is staged.
     fn layout(&self) -> Reply {
-        let (members, view) = (self.node().membership(), self.node().coordinator.view.load_full());
+        let (members, view) = (
+            self.node().membership(),
+            self.node().coordinator.view.load_full(),
+        );
         let settled = members.settled();
         let nodes = members.present().map(|member| {
             let (place, share) = (settled.member(member.id), settled.share(member.id));
@@ -63,8 +86,14 @@ impl Server {
                 ("node", node_or_nil(&view, Some(member.id))),
                 ("state", Reply::bulk_static(members.state_of(member).word())),
                 ("live", Reply::Bool(view.is_live(member.id))),
-                ("zone", place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone()))),
-                ("weight", place.map_or(Reply::Nil, |place| int(place.weight.into()))),
+                (
+                    "zone",
+                    place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone())),
+                ),
+                (
+                    "weight",
+                    place.map_or(Reply::Nil, |place| int(place.weight.into())),
+                ),
                 ("owned", int(share.owned)),
                 ("coordinated", int(share.coordinated)),
             ])
@@ -73,10 +102,21 @@ impl Server {
             ("version", int(settled.version())),
             ("hash", Reply::bulk(format!("{:032x}", settled.hash()))),
             ("replicas", int(settled.replicas().all().into())),
-            ("database-replicas", Reply::bulk(settled.replicas().own_text())),
+            (
+                "database-replicas",
+                Reply::bulk(settled.replicas().own_text()),
+            ),
             ("partitions", int(settled.partitions().count().into())),
             ("nodes", Reply::array(nodes)),
-            ("staged", Reply::array(members.staged().into_iter().map(|subject| staged(&members, &view, subject)))),
+            (
+                "staged",
+                Reply::array(
+                    members
+                        .staged()
+                        .into_iter()
+                        .map(|subject| staged(&members, &view, subject)),
+                ),
+            ),
             ("change", self.change(&members, &view)),
         ])
     }
@@ -87,7 +127,10 @@ impl Server {
             return Reply::Nil;
         }
         let (next, changing) = (members.latest(), members.changing().len());
-        let waits = members.waits_for().into_iter().map(|id| node_or_nil(view, Some(id)));
+        let waits = members
+            .waits_for()
+            .into_iter()
+            .map(|id| node_or_nil(view, Some(id)));
         Reply::map([
             ("version", int(next.version())),
             ("hash", Reply::bulk(format!("{:032x}", next.hash()))),
@@ -101,7 +144,10 @@ impl Server {
     fn plan(&self, change: Option<&Change>) -> Result<Reply, String> {
         let view = self.node().coordinator.view.load_full();
         let (members, subjects) = match change {
-            Some(change) => self.node().suppose(&self.wish(change)?).map_err(|why| format!("ERR {why}"))?,
+            Some(change) => self
+                .node()
+                .suppose(&self.wish(change)?)
+                .map_err(|why| format!("ERR {why}"))?,
             None => {
                 let members = self.node().membership();
                 let staged = members.staged();
@@ -113,9 +159,22 @@ impl Server {
             _ => members.planned(&subjects).into(),
         };
         // Before what is only supposed comes what is on its way.
-        let settled = if change.is_some() { members.latest() } else { members.settled() };
-        let (moves, least, bytes) = (settled.moves(&next), next.least_moves(&settled), self.bytes_of(&settled, &next));
-        let ids: BTreeSet<NodeId> = settled.members().iter().chain(next.members()).map(|member| member.id).collect();
+        let settled = if change.is_some() {
+            members.latest()
+        } else {
+            members.settled()
+        };
+        let (moves, least, bytes) = (
+            settled.moves(&next),
+            next.least_moves(&settled),
+            self.bytes_of(&settled, &next),
+        );
+        let ids: BTreeSet<NodeId> = settled
+            .members()
+            .iter()
+            .chain(next.members())
+            .map(|member| member.id)
+            .collect();
         let nodes = ids.into_iter().map(|id| {
             let owned = |layout: &Layout| layout.share(id).owned;
             Reply::map([
@@ -139,7 +198,9 @@ impl Server {
                 ("bytes", int(size)),
             ])
         });
-        let changes = subjects.into_iter().map(|subject| staged(&members, &view, subject));
+        let changes = subjects
+            .into_iter()
+            .map(|subject| staged(&members, &view, subject));
         Ok(Reply::map([
             ("version", int(next.version())),
             ("changes", Reply::array(changes)),
@@ -147,28 +208,54 @@ impl Server {
             ("moves", Reply::array(ways)),
             ("partitions-moved", int(moves.len() as u64)),
             ("least-possible", int(least)),
-            ("bytes-moved", int(moves.iter().map(|one| bytes.of(one.db)).sum())),
+            (
+                "bytes-moved",
+                int(moves.iter().map(|one| bytes.of(one.db)).sum()),
+            ),
         ]))
     }
 
     /// How far each node has come that is to own something, and what this one has pulled.
     fn transfers(&self) -> Reply {
         let node = self.node();
-        let (members, view, own) = (node.membership(), node.coordinator.view.load_full(), node.transfer());
-        let took = node.pulling_for().unwrap_or_default().as_secs_f64().max(0.001);
+        let (members, view, own) = (
+            node.membership(),
+            node.coordinator.view.load_full(),
+            node.transfer(),
+        );
+        let took = node
+            .pulling_for()
+            .unwrap_or_default()
+            .as_secs_f64()
+            .max(0.001);
         let (gains, settled, latest) = (members.gains(), members.settled(), members.latest());
         let bytes = self.bytes_of(&settled, &latest);
         let moves = settled.moves(&latest);
         let (mut sum, mut longest) = (0, Some(Duration::ZERO));
         let nodes = gains.iter().map(|(id, (due, held))| {
-            let all: u64 = moves.iter().filter(|one| one.to == *id).map(|one| bytes.of(one.db)).sum();
+            let all: u64 = moves
+                .iter()
+                .filter(|one| one.to == *id)
+                .map(|one| bytes.of(one.db))
+                .sum();
             let left = all * (due - held) as u64 / (*due).max(1) as u64;
             // Of itself this node knows it exactly.
-            let pulled = if *id == node.me { own.brought.bytes } else { all - left };
-            let (rate, eta) =
-                if held < due { (pulled as f64 / took, node.time_left((*due, *held))) } else { (0.0, None) };
+            let pulled = if *id == node.me {
+                own.brought.bytes
+            } else {
+                all - left
+            };
+            let (rate, eta) = if held < due {
+                (pulled as f64 / took, node.time_left((*due, *held)))
+            } else {
+                (0.0, None)
+            };
             sum += rate as u64;
-            longest = if held < due { longest.and_then(|longest| Some(longest.max(eta?))) } else { longest };
+            longest = if held < due {
+                longest.and_then(|longest| Some(longest.max(eta?)))
+            } else {
+                longest
+            };
             Reply::map([
                 ("node", node_or_nil(&view, Some(*id))),
                 ("partitions", int(*due as u64)),
@@ -187,14 +274,24 @@ impl Server {
             ("pulled-rows", int(own.brought.rows)),
             ("pulled-bytes", int(own.brought.bytes)),
             ("bytes-per-second", int(sum)),
-            ("eta-ms", longest.filter(|longest| !longest.is_zero()).map_or(Reply::Nil, millis)),
+            (
+                "eta-ms",
+                longest
+                    .filter(|longest| !longest.is_zero())
+                    .map_or(Reply::Nil, millis),
+            ),
         ])
     }
 
     /// Partitions that this node has still to pull, and how long that will take if it goes on as it did.
     pub(super) fn to_take_over(&self) -> (u64, Option<Duration>) {
         let node = self.node();
-        let (due, held) = node.membership().gains().get(&node.me).copied().unwrap_or_default();
+        let (due, held) = node
+            .membership()
+            .gains()
+            .get(&node.me)
+            .copied()
+            .unwrap_or_default();
         ((due - held) as u64, node.time_left((due, held)))
     }
 
@@ -209,12 +306,19 @@ impl Server {
             partitions.insert(region.partition);
             *keys += node.replica().tally(region).keys;
         }
-        let (all, stored) =
-            (held.values().map(|(_, keys)| keys).sum::<u64>(), node.replica().store().usage().disk_bytes);
+        let (all, stored) = (
+            held.values().map(|(_, keys)| keys).sum::<u64>(),
+            node.replica().store().usage().disk_bytes,
+        );
         let each = |partitions: &BTreeSet<Partition>, keys: u64| {
-            (u128::from(stored) * u128::from(keys) / u128::from(all.max(1))) as u64 / partitions.len().max(1) as u64
+            (u128::from(stored) * u128::from(keys) / u128::from(all.max(1))) as u64
+                / partitions.len().max(1) as u64
         };
-        Bytes(held.iter().map(|(db, (partitions, keys))| (*db, each(partitions, *keys))).collect())
+        Bytes(
+            held.iter()
+                .map(|(db, (partitions, keys))| (*db, each(partitions, *keys)))
+                .collect(),
+        )
     }
 }
 
@@ -228,7 +332,10 @@ impl Bytes {
 
     /// What a node owns.
     fn owned(&self, layout: &Layout, node: NodeId) -> u64 {
-        self.0.iter().map(|(db, bytes)| layout.owned_of(node, *db) * bytes).sum()
+        self.0
+            .iter()
+            .map(|(db, bytes)| layout.owned_of(node, *db) * bytes)
+            .sum()
     }
 }
 
@@ -238,16 +345,27 @@ fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
         Subject::Member(id) => id,
         Subject::Replicas => return Reply::bulk(format!("REPLICAS {}", members.wished_replicas())),
         Subject::ReplicasOf(Db(db)) => {
-            let own = members.wished_replicas_of(Db(db)).map_or("-".into(), |replicas| replicas.to_string());
+            let own = members
+                .wished_replicas_of(Db(db))
+                .map_or("-".into(), |replicas| replicas.to_string());
             return Reply::bulk(format!("REPLICAS {own} DB {db}"));
         }
     };
-    let name = view.nodes.get(&id).map_or_else(|| id.to_string(), |standing| standing.member.name.clone());
-    if members.members.get(&id).is_none_or(|member| !member.is_present()) {
+    let name = view
+        .nodes
+        .get(&id)
+        .map_or_else(|| id.to_string(), |standing| standing.member.name.clone());
+    if members
+        .members
+        .get(&id)
+        .is_none_or(|member| !member.is_present())
+    {
         return Reply::bulk(format!("REMOVE {name}"));
     }
     Reply::bulk(match members.wished_place(id) {
-        Some(place) if members.place_of(id).is_none() => format!("JOIN {name} WEIGHT {}", place.weight),
+        Some(place) if members.place_of(id).is_none() => {
+            format!("JOIN {name} WEIGHT {}", place.weight)
+        }
         Some(place) => format!("JOIN {name} WEIGHT {} ZONE {}", place.weight, place.zone),
         None => format!("LEAVE {name}"),
     })

@@ -81,7 +81,9 @@ impl Server {
 
     /// Whether protected mode keeps a client out.
     pub(super) fn is_protected_from(&self, peer: SocketAddr) -> bool {
-        !peer.ip().to_canonical().is_loopback() && self.settings.config().protected_mode && self.users.is_open()
+        !peer.ip().to_canonical().is_loopback()
+            && self.settings.config().protected_mode
+            && self.users.is_open()
     }
 
     fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
@@ -99,8 +101,15 @@ impl Server {
         if let Some(interval) = config.tcp_keepalive {
             let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive(interval));
         }
-        let laddr = stream.local_addr().map_or_else(|_| String::new(), |addr| addr.to_string());
-        let mut session = Session::new(self.clients.next_id(), peer.to_string(), laddr, self.users.is_open());
+        let laddr = stream
+            .local_addr()
+            .map_or_else(|_| String::new(), |addr| addr.to_string());
+        let mut session = Session::new(
+            self.clients.next_id(),
+            peer.to_string(),
+            laddr,
+            self.users.is_open(),
+        );
         session.early = is_early.then(|| (session.user.clone(), Credential::Nothing));
         session.face = face;
         session.slots_seen = Some(self.node().coordinator.view.load().slots.hash);
@@ -112,7 +121,12 @@ impl Server {
     }
 
     /// The handshake of a client, where its port has one. Its certificate may log it in.
-    pub(super) async fn meet(&self, socket: TcpStream, tls: Requirement, session: &mut Session) -> Option<Stream> {
+    pub(super) async fn meet(
+        &self,
+        socket: TcpStream,
+        tls: Requirement,
+        session: &mut Session,
+    ) -> Option<Stream> {
         let stream = self.handshake(socket, tls).await?;
         session.tls = stream.is_tls();
         if self.settings.config().tls.user_by_name
@@ -132,10 +146,23 @@ impl Server {
     }
 
     /// A connection after its handshake; the log says why there is none.
-    pub(super) async fn accept_or_log(&self, socket: TcpStream, party: Party, tls: Requirement) -> Option<Stream> {
+    pub(super) async fn accept_or_log(
+        &self,
+        socket: TcpStream,
+        party: Party,
+        tls: Requirement,
+    ) -> Option<Stream> {
         let (from, port) = (socket.peer_addr().ok()?, socket.local_addr().ok()?.port());
-        let met = self.tls.accept(socket, party, tls).await.map_err(|refused| refused.error);
-        if let Some(error) = met.as_ref().err().filter(|error| error.kind() != ErrorKind::UnexpectedEof) {
+        let met = self
+            .tls
+            .accept(socket, party, tls)
+            .await
+            .map_err(|refused| refused.error);
+        if let Some(error) = met
+            .as_ref()
+            .err()
+            .filter(|error| error.kind() != ErrorKind::UnexpectedEof)
+        {
             tracing::warn!("A client from {from} is refused on port {port}: {error}");
         }
         met.ok()
@@ -152,7 +179,9 @@ impl Server {
             return;
         };
         tokio::spawn(async move {
-            let Ok(Some(mut stream)) = timeout(MOMENT, self.handshake(stream, tls)).await else { return };
+            let Ok(Some(mut stream)) = timeout(MOMENT, self.handshake(stream, tls)).await else {
+                return;
+            };
             let _ = stream.write_all(&why).await;
             let _ = timeout(MOMENT, see_out(&mut stream)).await;
             drop(place);
@@ -181,7 +210,10 @@ pub(super) async fn see_out(stream: &mut Stream) {
 /// `interval`: as in Redis.
 fn keepalive(interval: Duration) -> TcpKeepalive {
     let between = (interval / 3).max(Duration::from_secs(1));
-    TcpKeepalive::new().with_time(interval).with_interval(between).with_retries(3)
+    TcpKeepalive::new()
+        .with_time(interval)
+        .with_interval(between)
+        .with_retries(3)
 }
 
 #[cfg(test)]
@@ -191,7 +223,11 @@ mod tests {
     #[test]
     fn a_client_that_has_vanished_is_gone_after_twice_the_time() {
         let asked = format!("{:?}", keepalive(Duration::from_secs(300)));
-        for part in ["time: Some(300s)", "interval: Some(100s)", "retries: Some(3)"] {
+        for part in [
+            "time: Some(300s)",
+            "interval: Some(100s)",
+            "retries: Some(3)",
+        ] {
             assert!(asked.contains(part), "{asked}");
         }
     }

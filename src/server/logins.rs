@@ -45,7 +45,11 @@ pub(super) struct Logins {
 
 impl Logins {
     pub fn new() -> Logins {
-        Logins { failures: Mutex::new(Cache::new(MAX_GUESSERS)), logged: Mutex::default(), pending: Mutex::default() }
+        Logins {
+            failures: Mutex::new(Cache::new(MAX_GUESSERS)),
+            logged: Mutex::default(),
+            pending: Mutex::default(),
+        }
     }
 
     /// Notes whether a connection has yet to log in.
@@ -63,7 +67,9 @@ impl Logins {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let guesser = xxh3_128(&[host.as_bytes(), b" ", user].concat());
         let mut failures = self.failures.lock();
-        let recent = failures.get(&guesser).filter(|(_, last)| last.elapsed() < FORGOTTEN_AFTER);
+        let recent = failures
+            .get(&guesser)
+            .filter(|(_, last)| last.elapsed() < FORGOTTEN_AFTER);
         let before = recent.map_or(0, |(count, _)| *count);
         if failed {
             failures.insert(guesser, (before.saturating_add(1), Instant::now()));
@@ -76,7 +82,9 @@ impl Logins {
         let (last, count) = &mut *self.logged.lock();
         *count += 1;
         if last.is_none_or(|last| last.elapsed() >= LOGGED_EVERY) {
-            tracing::warn!("Failed login from {address} ({count} since the last such line): see ACL LOG");
+            tracing::warn!(
+                "Failed login from {address} ({count} since the last such line): see ACL LOG"
+            );
             (*last, *count) = (Some(Instant::now()), 0);
         }
     }
@@ -89,7 +97,12 @@ impl Logins {
             let allowed = if *at < surplus { Some(GRACE) } else { timeout };
             allowed.is_some_and(|allowed| since.elapsed() >= allowed)
         };
-        pending.iter().enumerate().filter(is_overdue).map(|(_, (id, _))| *id).collect()
+        pending
+            .iter()
+            .enumerate()
+            .filter(is_overdue)
+            .map(|(_, (id, _))| *id)
+            .collect()
     }
 }
 
@@ -112,7 +125,13 @@ impl Server {
             (false, Some(_)) => return Err(LOADING.into()),
             (false, None) => {
                 let denial = Denial::of(Reason::Auth, call.arg(0));
-                self.log_denial(session, user, &call.spec.full_name(), &denial, session.context());
+                self.log_denial(
+                    session,
+                    user,
+                    &call.spec.full_name(),
+                    &denial,
+                    session.context(),
+                );
                 self.logins.log_failure(&session.addr);
                 return Err(WRONG_PASSWORD.into());
             }
@@ -126,7 +145,13 @@ impl Server {
         if let Some(early) = &mut session.early {
             *early = (Bytes::copy_from_slice(name), Credential::Certificate);
         } else if !accepted {
-            self.log_denial(session, name, "", &Denial::of(Reason::Certificate, b""), session.context());
+            self.log_denial(
+                session,
+                name,
+                "",
+                &Denial::of(Reason::Certificate, b""),
+                session.context(),
+            );
         }
     }
 
@@ -135,10 +160,14 @@ impl Server {
         loop {
             sleep(LOOK).await;
             let config = self.settings.config();
-            let overdue = self.logins.overdue(config.login_timeout, config.maxclients_unauthenticated);
+            let overdue = self
+                .logins
+                .overdue(config.login_timeout, config.maxclients_unauthenticated);
             if !overdue.is_empty() {
                 let count = overdue.len();
-                tracing::info!("{count} connections closed without a login: login-timeout, maxclients-unauthenticated");
+                tracing::info!(
+                    "{count} connections closed without a login: login-timeout, maxclients-unauthenticated"
+                );
                 self.kill(&overdue);
             }
         }
@@ -154,11 +183,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn guessing_slows_down_one_host_for_one_user_until_it_stops() {
         let logins = Logins::new();
-        let delays: Vec<_> = (0..100).map(|port| logins.note(&format!("10.0.0.1:{port}"), b"app", true)).collect();
-        assert_eq!([delays[10], delays[11], delays[99]], [Duration::ZERO, DELAY_STEP, MAX_DELAY]);
-        assert_eq!(logins.note("10.0.0.1:1", b"app", false), MAX_DELAY, "the time does not tell a right password");
+        let delays: Vec<_> = (0..100)
+            .map(|port| logins.note(&format!("10.0.0.1:{port}"), b"app", true))
+            .collect();
+        assert_eq!(
+            [delays[10], delays[11], delays[99]],
+            [Duration::ZERO, DELAY_STEP, MAX_DELAY]
+        );
+        assert_eq!(
+            logins.note("10.0.0.1:1", b"app", false),
+            MAX_DELAY,
+            "the time does not tell a right password"
+        );
         assert!(
-            logins.note("10.0.0.2:1", b"app", false).is_zero() && logins.note("10.0.0.1:1", b"ops", false).is_zero()
+            logins.note("10.0.0.2:1", b"app", false).is_zero()
+                && logins.note("10.0.0.1:1", b"ops", false).is_zero()
         );
         advance(FORGOTTEN_AFTER).await;
         assert!(logins.note("10.0.0.1:1", b"app", false).is_zero());
@@ -173,6 +212,9 @@ mod tests {
         advance(GRACE).await;
         assert_eq!(logins.overdue(timeout, 2), [1, 3]);
         advance(Duration::from_secs(60)).await;
-        assert_eq!((logins.overdue(timeout, 9), logins.overdue(None, 9)), (vec![1, 3, 4, 5], vec![]));
+        assert_eq!(
+            (logins.overdue(timeout, 9), logins.overdue(None, 9)),
+            (vec![1, 3, 4, 5], vec![])
+        );
     }
 }

@@ -156,7 +156,10 @@ impl Server {
         let spikes = Spikes::default();
         spikes.set_threshold(settings.config().latency_threshold_ms);
         let server = Arc::new(Server {
-            users: Users::new(current.load().coordinator.env.random(), users::requirepass(&settings.config())),
+            users: Users::new(
+                current.load().coordinator.env.random(),
+                users::requirepass(&settings.config()),
+            ),
             users_changed: watch::Sender::new(()),
             spreading: tokio::sync::Mutex::new(()),
             denials: DenialLog::default(),

@@ -21,7 +21,11 @@ impl Server {
         if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
             return;
         }
-        let from = if session.addr.is_empty() { "unknown" } else { &session.addr };
+        let from = if session.addr.is_empty() {
+            "unknown"
+        } else {
+            &session.addr
+        };
         self.pubsub.show(&line(self.now_us(), db, from, spec, args));
     }
 }
@@ -35,7 +39,12 @@ pub(super) fn line_of_script(db: Db, call: &Call) -> Bytes {
 /// `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.
 fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) -> Bytes {
     let secret = slow::secrets(spec, args);
-    let mut line = format!("{}.{:06} [{} {from}]", now_us / 1_000_000, now_us % 1_000_000, db.0);
+    let mut line = format!(
+        "{}.{:06} [{} {from}]",
+        now_us / 1_000_000,
+        now_us % 1_000_000,
+        db.0
+    );
     for (at, arg) in args.iter().enumerate() {
         line.push(' ');
         match secret(at) {
@@ -74,7 +83,13 @@ mod tests {
     fn a_line_is_that_of_redis() {
         let args = ["set", "k", "a\"\\\n\r\t\u{7}\u{8}\u{1}ä"].map(Bytes::from);
         assert_eq!(
-            line(1_339_518_083_000_412, Db(3), "127.0.0.1:60866", find(b"set").unwrap(), &args),
+            line(
+                1_339_518_083_000_412,
+                Db(3),
+                "127.0.0.1:60866",
+                find(b"set").unwrap(),
+                &args
+            ),
             r#"1339518083.000412 [3 127.0.0.1:60866] "set" "k" "a\"\\\n\r\t\a\b\x01\xc3\xa4""#
         );
     }

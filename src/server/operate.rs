@@ -39,24 +39,43 @@ impl Server {
             Asked::Backups => Ok(self.backups()),
             Asked::Backup(name) => self.begin_backup(name).map(|()| Reply::ok()),
             Asked::BackupList { refresh } => Ok(self.backup_list(*refresh)),
-            Asked::Restore(restore) => {
-                self.node().begin_restore(restore.clone(), self.settings.config().backup.clone()).map(|()| Reply::ok())
-            }
+            Asked::Restore(restore) => self
+                .node()
+                .begin_restore(restore.clone(), self.settings.config().backup.clone())
+                .map(|()| Reply::ok()),
             Asked::Layout(asked) => self.answer_of_layout(asked),
         }
     }
 
     pub(super) fn nodes(&self) -> Reply {
-        let (view, members) = (self.node().coordinator.view.load_full(), self.node().membership());
+        let (view, members) = (
+            self.node().coordinator.view.load_full(),
+            self.node().membership(),
+        );
         let opinions = self.node().opinions();
-        let opinion = |id| opinions.iter().find(|(of, _)| *of == id).map(|(_, opinion)| opinion);
+        let opinion = |id| {
+            opinions
+                .iter()
+                .find(|(of, _)| *of == id)
+                .map(|(_, opinion)| opinion)
+        };
         Reply::array(view.nodes.values().map(|standing| {
             let id = standing.member.id;
             let described = described(&view, &members, standing);
             let believed = believed(&view, standing, opinion(id));
             let own = self.known_of_itself(id == view.me);
-            let tls = standing.member.for_client(true).map(|member| ("tls-address", Reply::bulk(member.client_addr())));
-            Reply::map(described.into_iter().chain(believed).chain(self.round_trip(id)).chain(own).chain(tls))
+            let tls = standing
+                .member
+                .for_client(true)
+                .map(|member| ("tls-address", Reply::bulk(member.client_addr())));
+            Reply::map(
+                described
+                    .into_iter()
+                    .chain(believed)
+                    .chain(self.round_trip(id))
+                    .chain(own)
+                    .chain(tls),
+            )
         }))
     }
 
@@ -70,14 +89,25 @@ impl Server {
             ("amnesiac", bool_if(myself, replica.is_amnesiac())),
             ("sick", bool_if(myself, replica.check_healthy().is_err())),
             ("alone", bool_if(myself, self.node().is_lonely())),
-            ("layout-hash", if myself { Reply::bulk(hash) } else { Reply::Nil }),
+            (
+                "layout-hash",
+                if myself {
+                    Reply::bulk(hash)
+                } else {
+                    Reply::Nil
+                },
+            ),
         ]
     }
 
     fn round_trip(&self, id: NodeId) -> [(&'static str, Reply); 3] {
         let pace = self.node().coordinator.paces.of(id);
         let same = !self.node().disputed().contains(&id);
-        [("mean-us", micros(pace.mean())), ("p99-us", micros(pace.p99())), ("same-layout", Reply::Bool(same))]
+        [
+            ("mean-us", micros(pace.mean())),
+            ("p99-us", micros(pace.p99())),
+            ("same-layout", Reply::Bool(same)),
+        ]
     }
 
     /// What is kept for whom.
@@ -96,7 +126,12 @@ impl Server {
                 ("skipped", int(stats.skipped)),
             ])
         });
-        let oldest = stats.values().map(|stats| stats.oldest_ms).filter(|ms| *ms > 0).min().unwrap_or(0);
+        let oldest = stats
+            .values()
+            .map(|stats| stats.oldest_ms)
+            .filter(|ms| *ms > 0)
+            .min()
+            .unwrap_or(0);
         Reply::map([
             ("count", sum(|stats| stats.count)),
             ("bytes", sum(|stats| stats.bytes)),
@@ -111,7 +146,10 @@ impl Server {
         let (status, pairs) = (self.node().sync_status(), self.node().sync_pairs());
         let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
         let running = status.running.map(|(peer, partitions)| {
-            Reply::map([("node", node_or_nil(&view, Some(peer))), ("partitions", int(partitions as u64))])
+            Reply::map([
+                ("node", node_or_nil(&view, Some(peer))),
+                ("partitions", int(partitions as u64)),
+            ])
         });
         let repaired = REPAIRED_ROWS.all().map(|(cause, rows)| (cause, int(rows)));
         Reply::map([
@@ -122,7 +160,14 @@ impl Server {
             ("oldest", pair_or_nil(&view, status.oldest)),
             ("oldest-live", pair_or_nil(&view, status.oldest_live)),
             ("running", running.unwrap_or(Reply::Nil)),
-            ("nodes", Reply::array(peers.into_iter().map(|peer| verified_with(&view, peer, &pairs)))),
+            (
+                "nodes",
+                Reply::array(
+                    peers
+                        .into_iter()
+                        .map(|peer| verified_with(&view, peer, &pairs)),
+                ),
+            ),
             ("repaired", Reply::map(repaired)),
             ("background", self.background_reply()),
         ])
@@ -134,8 +179,14 @@ impl Server {
         if !view.owns(partition) {
             return Err(format!("ERR this node owns no partition {}", partition.0));
         }
-        let pairs = self.node().sync_pairs().into_iter().filter(|pair| pair.partition == partition);
-        Ok(Reply::array(pairs.map(|pair| pair_or_nil(&view, Some(pair)))))
+        let pairs = self
+            .node()
+            .sync_pairs()
+            .into_iter()
+            .filter(|pair| pair.partition == partition);
+        Ok(Reply::array(
+            pairs.map(|pair| pair_or_nil(&view, Some(pair))),
+        ))
     }
 
     /// Answers how many pairs of a partition and another owner are to be compared now.
@@ -143,13 +194,25 @@ impl Server {
         let view = self.node().coordinator.view.load_full();
         let pairs = match scope {
             Scope::All => self.node().sync_now(None, None),
-            Scope::Partition(partition) if view.owns(*partition) => self.node().sync_now(Some(*partition), None),
-            Scope::Partition(partition) => return Err(format!("ERR this node owns no partition {}", partition.0)),
+            Scope::Partition(partition) if view.owns(*partition) => {
+                self.node().sync_now(Some(*partition), None)
+            }
+            Scope::Partition(partition) => {
+                return Err(format!("ERR this node owns no partition {}", partition.0));
+            }
             Scope::Node(called) => {
-                let is =
-                    |standing: &&Standing| standing.member.name == *called || standing.member.id.to_string() == *called;
-                let found = view.nodes.values().find(is).map(|standing| standing.member.id);
-                self.node().sync_now(None, Some(found.ok_or_else(|| format!("ERR there is no node {called}"))?))
+                let is = |standing: &&Standing| {
+                    standing.member.name == *called || standing.member.id.to_string() == *called
+                };
+                let found = view
+                    .nodes
+                    .values()
+                    .find(is)
+                    .map(|standing| standing.member.id);
+                self.node().sync_now(
+                    None,
+                    Some(found.ok_or_else(|| format!("ERR there is no node {called}"))?),
+                )
             }
         };
         Ok(int(pairs as u64))
@@ -157,21 +220,55 @@ impl Server {
 
     /// What is being done with backups, or was done last.
     fn backups(&self) -> Reply {
-        let BackupStatus { stage, name, began_ms, ended_ms, regions, rows, error, skipped } =
-            self.node().backup_status();
-        let text = |text: String| if text.is_empty() { Reply::Nil } else { Reply::bulk(text) };
-        let end = if ended_ms > 0 { ended_ms } else { self.now_ms() };
+        let BackupStatus {
+            stage,
+            name,
+            began_ms,
+            ended_ms,
+            regions,
+            rows,
+            error,
+            skipped,
+        } = self.node().backup_status();
+        let text = |text: String| {
+            if text.is_empty() {
+                Reply::Nil
+            } else {
+                Reply::bulk(text)
+            }
+        };
+        let end = if ended_ms > 0 {
+            ended_ms
+        } else {
+            self.now_ms()
+        };
         Reply::map([
             ("stage", Reply::bulk_static(stage.name())),
             ("name", text(name)),
             ("running", Reply::Bool(began_ms > 0 && ended_ms == 0)),
-            ("took-ms", if began_ms > 0 { int(end.saturating_sub(began_ms)) } else { Reply::Nil }),
+            (
+                "took-ms",
+                if began_ms > 0 {
+                    int(end.saturating_sub(began_ms))
+                } else {
+                    Reply::Nil
+                },
+            ),
             ("regions", int(regions)),
             ("rows", int(rows)),
             ("error", text(error.unwrap_or_default())),
-            ("skipped", Reply::array(skipped.into_iter().map(Reply::bulk))),
-            ("shared", Reply::Bool(self.settings.config().backup.location.is_some())),
-            ("last-good-ms", self.node().last_backup().good_ms.map_or(Reply::Nil, int)),
+            (
+                "skipped",
+                Reply::array(skipped.into_iter().map(Reply::bulk)),
+            ),
+            (
+                "shared",
+                Reply::Bool(self.settings.config().backup.location.is_some()),
+            ),
+            (
+                "last-good-ms",
+                self.node().last_backup().good_ms.map_or(Reply::Nil, int),
+            ),
         ])
     }
 
@@ -182,7 +279,11 @@ impl Server {
     pub fn begin_backup(&self, name: &str) -> Result<(), String> {
         // The margin makes the backup fail before writes of clients do.
         let least = self.disk.lock().least;
-        self.node().begin_backup(name, self.settings.config().backup.clone(), least.saturating_add(least / 4))
+        self.node().begin_backup(
+            name,
+            self.settings.config().backup.clone(),
+            least.saturating_add(least / 4),
+        )
     }
 
     fn backup_list(&self, refresh: bool) -> Reply {
@@ -190,19 +291,46 @@ impl Server {
         if refresh {
             self.node().list_backups(config.clone());
         }
-        let Listing { running, entries, error } = self.node().backup_listing();
+        let Listing {
+            running,
+            entries,
+            error,
+        } = self.node().backup_listing();
         let backups = entries.iter().map(|entry| {
-            let began = entry.manifests.iter().map(|manifest| manifest.began_ms / 1000).min();
+            let began = entry
+                .manifests
+                .iter()
+                .map(|manifest| manifest.began_ms / 1000)
+                .min();
             let began = began.and_then(|second| Timestamp::from_second(second.cast_signed()).ok());
-            let bytes = entry.manifests.iter().map(|manifest| manifest.summary.bytes).fold(0, u64::saturating_add);
+            let bytes = entry
+                .manifests
+                .iter()
+                .map(|manifest| manifest.summary.bytes)
+                .fold(0, u64::saturating_add);
             Reply::map([
                 ("name", Reply::bulk(entry.name.clone())),
-                ("began", began.map_or(Reply::Nil, |time| Reply::bulk(time.to_string()))),
-                ("nodes", entry.newest().map_or(Reply::Nil, |newest| int(newest.owners.len() as u64))),
+                (
+                    "began",
+                    began.map_or(Reply::Nil, |time| Reply::bulk(time.to_string())),
+                ),
+                (
+                    "nodes",
+                    entry
+                        .newest()
+                        .map_or(Reply::Nil, |newest| int(newest.owners.len() as u64)),
+                ),
                 ("verified", int(entry.manifests.len() as u64)),
                 ("bytes", int(bytes)),
                 // In its own directory a node does not see the files of the others.
-                ("complete", if config.location.is_some() { Reply::Bool(entry.is_complete()) } else { Reply::Nil }),
+                (
+                    "complete",
+                    if config.location.is_some() {
+                        Reply::Bool(entry.is_complete())
+                    } else {
+                        Reply::Nil
+                    },
+                ),
             ])
         });
         Reply::map([
@@ -215,7 +343,13 @@ impl Server {
     /// What background work may take, and what for.
     fn background_reply(&self) -> Reply {
         let admission = &self.node().coordinator.admission;
-        let Slice { bytes_per_s, reason, foreground, calm, limit } = admission.slice();
+        let Slice {
+            bytes_per_s,
+            reason,
+            foreground,
+            calm,
+            limit,
+        } = admission.slice();
         Reply::map([
             ("bytes-per-second", int(bytes_per_s)),
             ("reason", Reply::bulk_static(reason.name())),
@@ -230,7 +364,9 @@ impl Server {
     fn hot_keys(&self) -> Reply {
         let hottest = self.hot.hottest(std::time::Instant::now());
         Reply::array(
-            hottest.into_iter().map(|(key, rate)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())])),
+            hottest
+                .into_iter()
+                .map(|(key, rate)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())])),
         )
     }
 
@@ -241,7 +377,10 @@ impl Server {
                 ("id", int(entry.id)),
                 ("at", int(entry.at_s)),
                 ("took-us", int(entry.took_us)),
-                ("command", Reply::array(entry.args.into_iter().map(Reply::Bulk))),
+                (
+                    "command",
+                    Reply::array(entry.args.into_iter().map(Reply::Bulk)),
+                ),
                 ("client", Reply::bulk(entry.addr)),
                 ("client-name", Reply::Bulk(entry.name)),
                 ("steps", shown(entry.steps)),
@@ -253,20 +392,36 @@ impl Server {
         let view = self.node().coordinator.view.load_full();
         let partitions = view.ring.partitions();
         if let Some(unknown) = which.filter(|at| at.0 >= partitions.count()) {
-            return Err(format!("ERR there is no partition {}: there are {}", unknown.0, partitions.count()));
+            return Err(format!(
+                "ERR there is no partition {}: there are {}",
+                unknown.0,
+                partitions.count()
+            ));
         }
-        let wanted = partitions.iter().filter(|at| which.map_or(view.owns(*at), |which| which == *at));
+        let wanted = partitions
+            .iter()
+            .filter(|at| which.map_or(view.owns(*at), |which| which == *at));
         Ok(Reply::array(wanted.map(|at| self.term_reply(&view, at))))
     }
 
     fn term_reply(&self, view: &ClusterView, partition: Partition) -> Reply {
         let term = Some(self.node().replica().term(partition)).filter(|term| *term != Term::NONE);
-        let owners = view.ring.owners(partition).iter().map(|owner| node_or_nil(view, Some(*owner)));
+        let owners = view
+            .ring
+            .owners(partition)
+            .iter()
+            .map(|owner| node_or_nil(view, Some(*owner)));
         Reply::map([
             ("partition", Reply::Int(partition.0.into())),
             ("owners", Reply::array(owners)),
-            ("coordinator", node_or_nil(view, view.coordinator(partition))),
-            ("settled", Reply::Bool(self.node().coordinator.is_settled(partition))),
+            (
+                "coordinator",
+                node_or_nil(view, view.coordinator(partition)),
+            ),
+            (
+                "settled",
+                Reply::Bool(self.node().coordinator.is_settled(partition)),
+            ),
             ("term", int(term.map_or(0, |term| term.number))),
             ("claimed-by", node_or_nil(view, term.map(|term| term.node))),
         ])
@@ -274,10 +429,22 @@ impl Server {
 }
 
 /// A member as it describes itself, and what was decided about it.
-fn described(view: &ClusterView, members: &Membership, standing: &Standing) -> [(&'static str, Reply); 11] {
+fn described(
+    view: &ClusterView,
+    members: &Membership,
+    standing: &Standing,
+) -> [(&'static str, Reply); 11] {
     let (member, id) = (&standing.member, standing.member.id);
-    let place = members.place_of(id).unwrap_or(Place { weight: member.weight, zone: member.zone.clone() });
-    let coordinated = view.ring.partitions().iter().filter(|at| view.coordinator(*at) == Some(id)).count();
+    let place = members.place_of(id).unwrap_or(Place {
+        weight: member.weight,
+        zone: member.zone.clone(),
+    });
+    let coordinated = view
+        .ring
+        .partitions()
+        .iter()
+        .filter(|at| view.coordinator(*at) == Some(id))
+        .count();
     [
         ("id", Reply::bulk(id.to_string())),
         ("name", Reply::bulk(member.name.clone())),
@@ -294,42 +461,77 @@ fn described(view: &ClusterView, members: &Membership, standing: &Standing) -> [
 }
 
 /// What is believed of a member, and why. There is no opinion on oneself.
-fn believed(view: &ClusterView, standing: &Standing, opinion: Option<&Opinion>) -> [(&'static str, Reply); 10] {
-    let names = |nodes: &[NodeId]| Reply::array(nodes.iter().map(|id| node_or_nil(view, Some(*id))));
+fn believed(
+    view: &ClusterView,
+    standing: &Standing,
+    opinion: Option<&Opinion>,
+) -> [(&'static str, Reply); 10] {
+    let names =
+        |nodes: &[NodeId]| Reply::array(nodes.iter().map(|id| node_or_nil(view, Some(*id))));
     let silence = opinion.and_then(|opinion| opinion.silence);
     [
         ("myself", Reply::Bool(standing.member.id == view.me)),
         ("live", Reply::Bool(standing.live)),
         ("ready", Reply::Bool(standing.health.ready)),
         ("counted", Reply::Bool(standing.health.counted)),
-        ("opinion", opinion.map_or(Reply::Nil, |opinion| Reply::bulk_static(opinion.verdict.word()))),
-        ("phi", Reply::Double(opinion.map_or(0.0, |opinion| (opinion.phi * 100.0).round() / 100.0))),
+        (
+            "opinion",
+            opinion.map_or(Reply::Nil, |opinion| {
+                Reply::bulk_static(opinion.verdict.word())
+            }),
+        ),
+        (
+            "phi",
+            Reply::Double(opinion.map_or(0.0, |opinion| (opinion.phi * 100.0).round() / 100.0)),
+        ),
         ("silent-ms", silence.map_or(Reply::Nil, millis)),
-        ("clock-ahead-ms", opinion.and_then(|opinion| opinion.ahead_ms).map_or(Reply::Nil, Reply::Int)),
-        ("reached-by", names(opinion.map_or(&[], |opinion| &opinion.reached_by))),
-        ("missed-by", names(opinion.map_or(&[], |opinion| &opinion.missed_by))),
+        (
+            "clock-ahead-ms",
+            opinion
+                .and_then(|opinion| opinion.ahead_ms)
+                .map_or(Reply::Nil, Reply::Int),
+        ),
+        (
+            "reached-by",
+            names(opinion.map_or(&[], |opinion| &opinion.reached_by)),
+        ),
+        (
+            "missed-by",
+            names(opinion.map_or(&[], |opinion| &opinion.missed_by)),
+        ),
     ]
 }
 
 /// How a node is called in answers: its name, or its id where that is not known.
 pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
     node.map_or(Reply::Nil, |id| {
-        let name = view.nodes.get(&id).map(|standing| standing.member.name.clone());
+        let name = view
+            .nodes
+            .get(&id)
+            .map(|standing| standing.member.name.clone());
         Reply::bulk(name.unwrap_or_else(|| id.to_string()))
     })
 }
 
 /// A pair of a partition and another owner, and how long ago it was compared: since this node started, if never.
 fn pair_or_nil(view: &ClusterView, pair: Option<Unverified>) -> Reply {
-    pair.map_or(Reply::Nil, |Unverified { partition, peer, age, once }| {
-        Reply::map([
-            ("partition", Reply::Int(partition.0.into())),
-            ("node", node_or_nil(view, Some(peer))),
-            ("live", Reply::Bool(view.is_live(peer))),
-            ("age-ms", millis(age)),
-            ("verified", Reply::Bool(once)),
-        ])
-    })
+    pair.map_or(
+        Reply::Nil,
+        |Unverified {
+             partition,
+             peer,
+             age,
+             once,
+         }| {
+            Reply::map([
+                ("partition", Reply::Int(partition.0.into())),
+                ("node", node_or_nil(view, Some(peer))),
+                ("live", Reply::Bool(view.is_live(peer))),
+                ("age-ms", millis(age)),
+                ("verified", Reply::Bool(once)),
+            ])
+        },
+    )
 }
 
 /// What was compared with one other node.
@@ -340,7 +542,10 @@ fn verified_with(view: &ClusterView, peer: NodeId, pairs: &[Unverified]) -> Repl
         ("node", node_or_nil(view, Some(peer))),
         ("live", Reply::Bool(view.is_live(peer))),
         ("partitions", int(shared().count() as u64)),
-        ("verified", int(shared().filter(|pair| pair.once).count() as u64)),
+        (
+            "verified",
+            int(shared().filter(|pair| pair.once).count() as u64),
+        ),
         ("oldest-ms", millis(oldest)),
     ])
 }
@@ -359,7 +564,11 @@ pub(super) fn millis(time: Duration) -> Reply {
 
 /// Milliseconds since a moment; nil since none.
 fn age(since_ms: u64, now_ms: u64) -> Reply {
-    if since_ms == 0 { Reply::Nil } else { int(now_ms.saturating_sub(since_ms)) }
+    if since_ms == 0 {
+        Reply::Nil
+    } else {
+        int(now_ms.saturating_sub(since_ms))
+    }
 }
 
 #[cfg(test)]
@@ -370,19 +579,30 @@ mod tests {
 
     /// A field of a map.
     fn field(map: &Reply, name: &str) -> Reply {
-        let Reply::Map(pairs) = map else { panic!("{map:?} is no map") };
-        let found = pairs.iter().find(|(key, _)| *key == Reply::bulk(name.to_owned()));
-        found.unwrap_or_else(|| panic!("no {name} in {map:?}")).1.clone()
+        let Reply::Map(pairs) = map else {
+            panic!("{map:?} is no map")
+        };
+        let found = pairs
+            .iter()
+            .find(|(key, _)| *key == Reply::bulk(name.to_owned()));
+        found
+            .unwrap_or_else(|| panic!("no {name} in {map:?}"))
+            .1
+            .clone()
     }
 
     fn array(reply: Reply) -> Vec<Reply> {
-        let Reply::Array(items) = reply else { panic!("{reply:?} is no array") };
+        let Reply::Array(items) = reply else {
+            panic!("{reply:?} is no array")
+        };
         items
     }
 
     /// Names of the fields of a map, in order.
     fn shape(map: &Reply) -> Vec<Reply> {
-        let Reply::Map(pairs) = map else { panic!("{map:?} is no map") };
+        let Reply::Map(pairs) = map else {
+            panic!("{map:?} is no map")
+        };
         pairs.iter().map(|(name, _)| name.clone()).collect()
     }
 
@@ -392,37 +612,85 @@ mod tests {
         assert_eq!(nodes.len(), 2);
         let (own, other) = (&nodes[0], &nodes[1]);
         assert_eq!(shape(own), shape(other));
-        assert_eq!((field(own, "myself"), field(own, "live"), field(own, "owned")), (Bool(true), Bool(true), Int(16)));
         assert_eq!(
-            (field(other, "myself"), field(other, "live"), field(other, "coordinated")),
+            (
+                field(own, "myself"),
+                field(own, "live"),
+                field(own, "owned")
+            ),
+            (Bool(true), Bool(true), Int(16))
+        );
+        assert_eq!(
+            (
+                field(other, "myself"),
+                field(other, "live"),
+                field(other, "coordinated")
+            ),
             (Bool(false), Bool(false), Int(0))
         );
-        assert_eq!(field(other, "peer-address"), Reply::bulk_static("127.0.0.1:16379"));
-        assert_eq!(field(own, "coordinated"), Int(16), "nobody else is there to do it");
-        assert_eq!((field(own, "amnesiac"), field(other, "amnesiac")), (Bool(false), Reply::Nil));
-        assert_eq!((field(own, "opinion"), field(other, "opinion")), (Reply::Nil, Reply::bulk_static("away")));
-        assert_eq!((field(own, "phi"), field(other, "phi")), (Reply::Double(0.0), Reply::Double(99.0)));
-        assert_eq!((field(own, "state"), field(other, "same-layout")), (Reply::bulk_static("up"), Bool(true)));
+        assert_eq!(
+            field(other, "peer-address"),
+            Reply::bulk_static("127.0.0.1:16379")
+        );
+        assert_eq!(
+            field(own, "coordinated"),
+            Int(16),
+            "nobody else is there to do it"
+        );
+        assert_eq!(
+            (field(own, "amnesiac"), field(other, "amnesiac")),
+            (Bool(false), Reply::Nil)
+        );
+        assert_eq!(
+            (field(own, "opinion"), field(other, "opinion")),
+            (Reply::Nil, Reply::bulk_static("away"))
+        );
+        assert_eq!(
+            (field(own, "phi"), field(other, "phi")),
+            (Reply::Double(0.0), Reply::Double(99.0))
+        );
+        assert_eq!(
+            (field(own, "state"), field(other, "same-layout")),
+            (Reply::bulk_static("up"), Bool(true))
+        );
     }
 
     #[test]
     fn hints_are_told_by_owner_and_in_sum() {
         let server = server_among(2, "").0;
         let none = run(&server, "DYNAMO.HINTS");
-        assert_eq!((field(&none, "count"), field(&none, "oldest-ms")), (Int(0), Reply::Nil));
+        assert_eq!(
+            (field(&none, "count"), field(&none, "oldest-ms")),
+            (Int(0), Reply::Nil)
+        );
         assert_eq!(field(&none, "owners"), Reply::Array(vec![]));
-        let region = server.node().coordinator.region_of(crate::base::id::Db(0), b"k");
+        let region = server
+            .node()
+            .coordinator
+            .region_of(crate::base::id::Db(0), b"k");
         let kept = crate::model::Delta::new(region);
         for at in [1_000, 2_000] {
-            server.node().replica().keep_own(NodeId(2), &kept, at).unwrap();
+            server
+                .node()
+                .replica()
+                .keep_own(NodeId(2), &kept, at)
+                .unwrap();
         }
         let some = run(&server, "DYNAMO HINTS");
         assert_eq!(shape(&some), shape(&none));
         assert_eq!(field(&some, "count"), Int(2));
         let owners = array(field(&some, "owners"));
-        assert_eq!((owners.len(), field(&owners[0], "node")), (1, Reply::bulk_static("node-2")));
-        let Int(age) = field(&owners[0], "oldest-ms") else { panic!("an age") };
-        assert!(age > 1_600_000_000_000, "{age} milliseconds since the first second of 1970");
+        assert_eq!(
+            (owners.len(), field(&owners[0], "node")),
+            (1, Reply::bulk_static("node-2"))
+        );
+        let Int(age) = field(&owners[0], "oldest-ms") else {
+            panic!("an age")
+        };
+        assert!(
+            age > 1_600_000_000_000,
+            "{age} milliseconds since the first second of 1970"
+        );
     }
 
     #[test]
@@ -430,13 +698,23 @@ mod tests {
         let server = server();
         assert_eq!(array(run(&server, "DYNAMO TERMS")).len(), 16);
         let node = server.node().me;
-        server.node().replica().grant(&[(Partition(3), Term { number: 7, node })]).unwrap();
+        server
+            .node()
+            .replica()
+            .grant(&[(Partition(3), Term { number: 7, node })])
+            .unwrap();
         let of_three = array(run(&server, "DYNAMO.TERMS 3"));
         let [term] = &of_three[..] else { panic!("one") };
-        assert_eq!((field(term, "partition"), field(term, "term")), (Int(3), Int(7)));
+        assert_eq!(
+            (field(term, "partition"), field(term, "term")),
+            (Int(3), Int(7))
+        );
         assert_eq!(field(term, "claimed-by"), Reply::bulk_static("node-1"));
         let of_four = array(run(&server, "DYNAMO.TERMS 4"));
-        assert_eq!((field(&of_four[0], "term"), field(&of_four[0], "claimed-by")), (Int(0), Reply::Nil));
+        assert_eq!(
+            (field(&of_four[0], "term"), field(&of_four[0], "claimed-by")),
+            (Int(0), Reply::Nil)
+        );
         assert_eq!(shape(term), shape(&of_four[0]));
         assert!(run(&server, "DYNAMO TERMS 16").is_error());
     }
@@ -447,20 +725,42 @@ mod tests {
         let status = run(&node, "DYNAMO SYNC");
         let nodes = array(field(&status, "nodes"));
         assert_eq!((nodes.len(), field(&nodes[0], "partitions")), (1, Int(16)));
-        assert_eq!((field(&nodes[0], "node"), field(&nodes[0], "verified")), (Reply::bulk_static("node-2"), Int(0)));
-        assert_eq!((field(&status, "pairs"), field(&status, "wanted")), (Int(16), Int(0)));
-        assert_eq!((field(&status, "running"), field(&status, "oldest-live")), (Reply::Nil, Reply::Nil));
+        assert_eq!(
+            (field(&nodes[0], "node"), field(&nodes[0], "verified")),
+            (Reply::bulk_static("node-2"), Int(0))
+        );
+        assert_eq!(
+            (field(&status, "pairs"), field(&status, "wanted")),
+            (Int(16), Int(0))
+        );
+        assert_eq!(
+            (field(&status, "running"), field(&status, "oldest-live")),
+            (Reply::Nil, Reply::Nil)
+        );
         assert_eq!(field(&field(&status, "oldest"), "live"), Bool(false));
-        let [one] = &array(run(&node, "DYNAMO.SYNC PARTITION 3"))[..] else { panic!("one pair") };
-        assert_eq!((field(one, "partition"), field(one, "verified")), (Int(3), Bool(false)));
+        let [one] = &array(run(&node, "DYNAMO.SYNC PARTITION 3"))[..] else {
+            panic!("one pair")
+        };
+        assert_eq!(
+            (field(one, "partition"), field(one, "verified")),
+            (Int(3), Bool(false))
+        );
         assert_eq!(run(&node, "DYNAMO SYNC NOW 3"), Int(1));
         assert_eq!(run(&node, "DYNAMO SYNC NOW node-2"), Int(16));
         assert_eq!(run(&node, "DYNAMO SYNC NOW 0000000000000002"), Int(16));
         assert_eq!(field(&run(&node, "DYNAMO SYNC"), "wanted"), Int(16));
-        for wrong in ["DYNAMO SYNC NOW nobody", "DYNAMO SYNC NOW 16", "DYNAMO SYNC PARTITION 16"] {
+        for wrong in [
+            "DYNAMO SYNC NOW nobody",
+            "DYNAMO SYNC NOW 16",
+            "DYNAMO SYNC PARTITION 16",
+        ] {
             assert!(run(&node, wrong).is_error(), "{wrong}");
         }
-        assert_eq!(shape(&status), shape(&run(&server(), "DYNAMO.SYNC")), "alone, too");
+        assert_eq!(
+            shape(&status),
+            shape(&run(&server(), "DYNAMO.SYNC")),
+            "alone, too"
+        );
     }
 
     #[test]
@@ -469,6 +769,9 @@ mod tests {
         let background = field(&status, "background");
         assert_eq!(field(&background, "reason"), Reply::bulk_static("idle"));
         assert_eq!(field(&background, "calm-p99-us"), Reply::Nil);
-        assert_eq!(shape(&field(&status, "repaired")), ["read", "sync", "hint", "gap"].map(Reply::bulk_static));
+        assert_eq!(
+            shape(&field(&status, "repaired")),
+            ["read", "sync", "hint", "gap"].map(Reply::bulk_static)
+        );
     }
 }

@@ -74,14 +74,27 @@ struct Waiting {
 impl PubSub {
     /// Nobody listens yet; limits are those of `settings`.
     pub fn new(settings: Arc<Settings>) -> PubSub {
-        PubSub { register: RwLock::default(), monitored: AtomicBool::new(false), settings }
+        PubSub {
+            register: RwLock::default(),
+            monitored: AtomicBool::new(false),
+            settings,
+        }
     }
 
     /// Has a client hear what is published under a name; false if it does already.
-    pub fn subscribe(&self, id: u64, client: Arc<Client>, kind: Subscription, name: &Bytes) -> bool {
+    pub fn subscribe(
+        &self,
+        id: u64,
+        client: Arc<Client>,
+        kind: Subscription,
+        name: &Bytes,
+    ) -> bool {
         let mut register = self.register.write();
         let subscriber = register.subscriber(id, client);
-        let (inbox, added) = (subscriber.inbox.clone(), subscriber.names.insert((kind, name.clone())));
+        let (inbox, added) = (
+            subscriber.inbox.clone(),
+            subscriber.names.insert((kind, name.clone())),
+        );
         if added {
             register.listeners(kind, name).insert(id, inbox);
         }
@@ -91,7 +104,9 @@ impl PubSub {
     /// Ends that; false if it did not. A client without subscriptions keeps its inbox until it is [`PubSub::forget`]ten.
     pub fn unsubscribe(&self, id: u64, kind: Subscription, name: &Bytes) -> bool {
         let mut register = self.register.write();
-        let Some(subscriber) = register.clients.get_mut(&id) else { return false };
+        let Some(subscriber) = register.clients.get_mut(&id) else {
+            return false;
+        };
         let removed = subscriber.names.remove(&(kind, name.clone()));
         if removed {
             register.take_out(id, kind, name);
@@ -111,7 +126,8 @@ impl PubSub {
     pub fn stop_monitoring(&self, id: u64) {
         let mut register = self.register.write();
         register.monitors.remove(&id);
-        self.monitored.store(!register.monitors.is_empty(), Ordering::Relaxed);
+        self.monitored
+            .store(!register.monitors.is_empty(), Ordering::Relaxed);
     }
 
     /// Whether anybody sees what this node is asked.
@@ -122,19 +138,34 @@ impl PubSub {
     /// Shows monitors a line.
     pub fn show(&self, line: &Bytes) {
         let limit = self.limit();
-        self.register.read().monitors.values().for_each(|inbox| inbox.put(Reply::Simple(line.clone()), &limit));
+        self.register
+            .read()
+            .monitors
+            .values()
+            .for_each(|inbox| inbox.put(Reply::Simple(line.clone()), &limit));
     }
 
     /// What a client is subscribed to.
     pub fn subscriptions(&self, id: u64, kind: Subscription) -> Vec<Bytes> {
         let register = self.register.read();
-        let names = register.clients.get(&id).into_iter().flat_map(|subscriber| &subscriber.names);
-        names.filter(|(of, _)| *of == kind).map(|(_, name)| name.clone()).collect()
+        let names = register
+            .clients
+            .get(&id)
+            .into_iter()
+            .flat_map(|subscriber| &subscriber.names);
+        names
+            .filter(|(of, _)| *of == kind)
+            .map(|(_, name)| name.clone())
+            .collect()
     }
 
     /// The inbox of a client that has ever subscribed.
     pub fn inbox(&self, id: u64) -> Option<Arc<Inbox>> {
-        self.register.read().clients.get(&id).map(|subscriber| subscriber.inbox.clone())
+        self.register
+            .read()
+            .clients
+            .get(&id)
+            .map(|subscriber| subscriber.inbox.clone())
     }
 
     /// A client has left.
@@ -145,14 +176,22 @@ impl PubSub {
         self.stop_monitoring(id);
         let mut register = self.register.write();
         if let Some(subscriber) = register.clients.remove(&id) {
-            subscriber.names.iter().for_each(|(kind, name)| register.take_out(id, *kind, name));
+            subscriber
+                .names
+                .iter()
+                .for_each(|(kind, name)| register.take_out(id, *kind, name));
         }
     }
 
     /// How many channels, patterns and shard channels somebody listens to.
     pub fn counts(&self) -> [u64; 3] {
         let register = self.register.read();
-        [register.channels.len(), register.patterns.len(), register.shards.len()].map(|count| count as u64)
+        [
+            register.channels.len(),
+            register.patterns.len(),
+            register.shards.len(),
+        ]
+        .map(|count| count as u64)
     }
 
     /// Disconnects whoever has been over the soft limit for too long. To be called about once a second: somebody to whom
@@ -160,7 +199,9 @@ impl PubSub {
     pub fn check_limits(&self) {
         let limit = self.limit();
         for subscriber in self.register.read().clients.values() {
-            subscriber.inbox.check(&mut subscriber.inbox.waiting.lock(), &limit);
+            subscriber
+                .inbox
+                .check(&mut subscriber.inbox.waiting.lock(), &limit);
         }
     }
 
@@ -182,20 +223,42 @@ impl Audience for PubSub {
             return 0;
         }
         let limit = self.limit();
-        let News { shard, channel, message } = news;
-        let (names, word) = if *shard { (&register.shards, "smessage") } else { (&register.channels, "message") };
-        let said = [Reply::bulk_static(word), Reply::Bulk(channel.clone()), Reply::Bulk(message.clone())];
+        let News {
+            shard,
+            channel,
+            message,
+        } = news;
+        let (names, word) = if *shard {
+            (&register.shards, "smessage")
+        } else {
+            (&register.channels, "message")
+        };
+        let said = [
+            Reply::bulk_static(word),
+            Reply::Bulk(channel.clone()),
+            Reply::Bulk(message.clone()),
+        ];
         let mut heard = 0;
         for inbox in names.get(channel).into_iter().flat_map(BTreeMap::values) {
             inbox.put(Reply::Push(said.to_vec()), &limit);
             heard += 1;
         }
-        let fitting = register.patterns.iter().filter(|(pattern, _)| !shard && glob::matches(pattern, channel));
+        let fitting = register
+            .patterns
+            .iter()
+            .filter(|(pattern, _)| !shard && glob::matches(pattern, channel));
         for (pattern, listeners) in fitting {
             let [_, channel, message] = &said;
             let pattern = Reply::Bulk(pattern.clone());
-            let said = [Reply::bulk_static("pmessage"), pattern, channel.clone(), message.clone()];
-            listeners.values().for_each(|inbox| inbox.put(Reply::Push(said.to_vec()), &limit));
+            let said = [
+                Reply::bulk_static("pmessage"),
+                pattern,
+                channel.clone(),
+                message.clone(),
+            ];
+            listeners
+                .values()
+                .for_each(|inbox| inbox.put(Reply::Push(said.to_vec()), &limit));
             heard += listeners.len();
         }
         heard
@@ -203,10 +266,20 @@ impl Audience for PubSub {
 
     fn listening(&self, asked: &Listening) -> Reply {
         let register = self.register.read();
-        let names = |shard: bool| if shard { &register.shards } else { &register.channels };
+        let names = |shard: bool| {
+            if shard {
+                &register.shards
+            } else {
+                &register.channels
+            }
+        };
         match asked {
             Listening::Channels { shard, pattern } => {
-                let fits = |name: &&Bytes| pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, name));
+                let fits = |name: &&Bytes| {
+                    pattern
+                        .as_ref()
+                        .is_none_or(|pattern| glob::matches(pattern, name))
+                };
                 Reply::array(names(*shard).keys().filter(fits).cloned().map(Reply::Bulk))
             }
             Listening::Numbers { shard, channels } => {
@@ -220,7 +293,10 @@ impl Audience for PubSub {
 
 impl Register {
     fn subscriber(&mut self, id: u64, client: Arc<Client>) -> &mut Subscriber {
-        let new = || Subscriber { inbox: Arc::new(Inbox::of(client)), names: BTreeSet::new() };
+        let new = || Subscriber {
+            inbox: Arc::new(Inbox::of(client)),
+            names: BTreeSet::new(),
+        };
         self.clients.entry(id).or_insert_with(new)
     }
 
@@ -247,7 +323,11 @@ impl Register {
 
 impl Inbox {
     fn of(client: Arc<Client>) -> Inbox {
-        Inbox { client, waiting: Mutex::default(), bell: Notify::new() }
+        Inbox {
+            client,
+            waiting: Mutex::default(),
+            bell: Notify::new(),
+        }
     }
 
     fn put(&self, message: Reply, limit: &OutputLimit) {
@@ -269,7 +349,9 @@ impl Inbox {
             waiting.bytes = 0;
             let state = self.client.state.lock();
             let Session { id, addr, .. } = &state.session;
-            tracing::info!("Client id={id} addr={addr} closed for overcoming of output buffer limits.");
+            tracing::info!(
+                "Client id={id} addr={addr} closed for overcoming of output buffer limits."
+            );
             drop(state);
             self.client.kill.notify_one();
         }
@@ -285,7 +367,9 @@ impl Inbox {
         let mut waiting = self.waiting.lock();
         let mut taken = Vec::new();
         while waiting.writing < most {
-            let Some(message) = waiting.messages.pop_front() else { break };
+            let Some(message) = waiting.messages.pop_front() else {
+                break;
+            };
             let weight = weight(&message);
             waiting.bytes = waiting.bytes.saturating_sub(weight);
             waiting.writing = waiting.writing.saturating_add(weight);
@@ -302,7 +386,16 @@ impl Inbox {
 
 fn weight(message: &Reply) -> usize {
     let text = match message {
-        Reply::Push(said) => said.iter().map(|part| if let Reply::Bulk(text) = part { text.len() } else { 0 }).sum(),
+        Reply::Push(said) => said
+            .iter()
+            .map(|part| {
+                if let Reply::Bulk(text) = part {
+                    text.len()
+                } else {
+                    0
+                }
+            })
+            .sum(),
         Reply::Simple(line) => line.len(),
         _ => 0,
     };
@@ -322,12 +415,23 @@ mod tests {
 
     impl Stage {
         fn new(config: &str) -> Stage {
-            let settings = Sources { stdin: Some(config.to_owned()), ..Sources::default() }.load().unwrap();
-            Stage { pubsub: PubSub::new(Arc::new(settings)), clients: Clients::default() }
+            let settings = Sources {
+                stdin: Some(config.to_owned()),
+                ..Sources::default()
+            }
+            .load()
+            .unwrap();
+            Stage {
+                pubsub: PubSub::new(Arc::new(settings)),
+                clients: Clients::default(),
+            }
         }
 
         fn enter(&self, id: u64) -> Arc<Client> {
-            self.clients.add(Session { id, ..Session::default() })
+            self.clients.add(Session {
+                id,
+                ..Session::default()
+            })
         }
 
         fn subscribe(&self, id: u64, kind: Subscription, name: &'static str) -> bool {
@@ -336,7 +440,11 @@ mod tests {
         }
 
         fn say(&self, channel: &'static str, message: &'static str) -> usize {
-            self.pubsub.hear(&News { shard: false, channel: channel.into(), message: message.into() })
+            self.pubsub.hear(&News {
+                shard: false,
+                channel: channel.into(),
+                message: message.into(),
+            })
         }
 
         /// Last words of what a client has heard.
@@ -356,7 +464,13 @@ mod tests {
 
         fn is_killed(&self, id: u64) -> bool {
             use futures_util::FutureExt;
-            self.clients.get(id).unwrap().kill.notified().now_or_never().is_some()
+            self.clients
+                .get(id)
+                .unwrap()
+                .kill
+                .notified()
+                .now_or_never()
+                .is_some()
         }
     }
 
@@ -367,10 +481,25 @@ mod tests {
         assert!(!stage.subscribe(1, Subscription::Channel, "a"));
         assert!(stage.subscribe(2, Subscription::Pattern, "a*"));
         assert!(stage.subscribe(1, Subscription::Pattern, "*"));
-        assert_eq!((stage.say("a", "1"), stage.say("ab", "2"), stage.say("b", "3")), (3, 2, 1));
-        assert_eq!(stage.heard(1), ["1", "1", "2", "3"], "once for each of its subscriptions that fit");
+        assert_eq!(
+            (
+                stage.say("a", "1"),
+                stage.say("ab", "2"),
+                stage.say("b", "3")
+            ),
+            (3, 2, 1)
+        );
+        assert_eq!(
+            stage.heard(1),
+            ["1", "1", "2", "3"],
+            "once for each of its subscriptions that fit"
+        );
         assert_eq!(stage.heard(2), ["1", "2"]);
-        assert!(stage.pubsub.unsubscribe(1, Subscription::Channel, &"a".into()));
+        assert!(
+            stage
+                .pubsub
+                .unsubscribe(1, Subscription::Channel, &"a".into())
+        );
         stage.pubsub.forget(2);
         assert_eq!(stage.say("a", "4"), 1);
         assert_eq!(stage.pubsub.counts(), [0, 1, 0]);
@@ -384,16 +513,24 @@ mod tests {
         stage.subscribe(1, Subscription::Shard, "a");
         stage.subscribe(2, Subscription::Channel, "a");
         stage.subscribe(3, Subscription::Pattern, "*");
-        let news = News { shard: true, channel: "a".into(), message: "m".into() };
+        let news = News {
+            shard: true,
+            channel: "a".into(),
+            message: "m".into(),
+        };
         assert_eq!(stage.pubsub.hear(&news), 1);
-        assert_eq!((stage.heard(1), stage.heard(2).len(), stage.heard(3).len()), (vec!["m".to_owned()], 0, 0));
+        assert_eq!(
+            (stage.heard(1), stage.heard(2).len(), stage.heard(3).len()),
+            (vec!["m".to_owned()], 0, 0)
+        );
     }
 
     #[test]
     fn who_leaves_more_unread_than_the_hard_limit_is_disconnected() {
         let stage = Stage::new("client-output-buffer-limit pubsub 1000 0 0");
         stage.subscribe(1, Subscription::Channel, "a");
-        let long: &'static str = "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx";
+        let long: &'static str =
+            "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx";
         for _ in 0..5 {
             stage.say("a", long);
         }

@@ -22,7 +22,9 @@ impl Renames {
     pub fn of(pairs: &[(String, String)]) -> Result<Option<Renames>, String> {
         let mut renames = Renames::default();
         for (from, to) in pairs {
-            renames.rename(from, to).map_err(|why| format!("rename-command {from} \"{to}\": {why}"))?;
+            renames
+                .rename(from, to)
+                .map_err(|why| format!("rename-command {from} \"{to}\": {why}"))?;
         }
         Ok((!pairs.is_empty()).then_some(renames))
     }
@@ -85,7 +87,10 @@ mod tests {
     use crate::server::testing::{run, server_and_store};
 
     fn of(pairs: &[(&str, &str)]) -> Result<Option<Renames>, String> {
-        let pairs: Vec<_> = pairs.iter().map(|(from, to)| ((*from).to_owned(), (*to).to_owned())).collect();
+        let pairs: Vec<_> = pairs
+            .iter()
+            .map(|(from, to)| ((*from).to_owned(), (*to).to_owned()))
+            .collect();
         Renames::of(&pairs)
     }
 
@@ -98,9 +103,18 @@ mod tests {
         let server = server_and_store("rename-command get fetch\nrename-command FLUSHALL \"\"").0;
         run(&server, "set k v");
         assert_eq!(run(&server, "FETCH k"), Reply::bulk_static("v"));
-        assert_eq!(run(&server, "Get k"), error("ERR unknown command 'Get', with args beginning with: 'k' "));
-        assert_eq!(run(&server, "flushall"), error("ERR unknown command 'flushall', with args beginning with: "));
-        assert_eq!(run(&server, "fetch"), error("ERR wrong number of arguments for 'get' command"));
+        assert_eq!(
+            run(&server, "Get k"),
+            error("ERR unknown command 'Get', with args beginning with: 'k' ")
+        );
+        assert_eq!(
+            run(&server, "flushall"),
+            error("ERR unknown command 'flushall', with args beginning with: ")
+        );
+        assert_eq!(
+            run(&server, "fetch"),
+            error("ERR wrong number of arguments for 'get' command")
+        );
         assert_eq!(server.stats.total(|all| &all.unknown_commands), 2);
     }
 
@@ -124,9 +138,14 @@ mod tests {
 
     #[test]
     fn names_may_be_swapped_one_after_the_other() {
-        let renames = of(&[("get", "x"), ("set", "get"), ("x", "set")]).unwrap().unwrap();
+        let renames = of(&[("get", "x"), ("set", "get"), ("x", "set")])
+            .unwrap()
+            .unwrap();
         let meant = |name: &'static str| {
-            renames.lookup(&mut [Bytes::from_static(name.as_bytes())].into_iter().collect()).map(|spec| spec.name).ok()
+            renames
+                .lookup(&mut [Bytes::from_static(name.as_bytes())].into_iter().collect())
+                .map(|spec| spec.name)
+                .ok()
         };
         assert_eq!(
             (meant("GET"), meant("SET"), meant("x"), meant("del")),
@@ -137,8 +156,18 @@ mod tests {
     #[test]
     fn renames_that_cannot_be_are_refused() {
         assert_eq!(of(&[]), Ok(None));
-        assert_eq!(of(&[("gat", "x")]).unwrap_err(), "rename-command gat \"x\": there is no such command");
-        assert!(of(&[("get", "SET")]).unwrap_err().ends_with("a command of the new name exists"));
-        assert!(of(&[("get", "x"), ("get", "y")]).is_err(), "it is gone by then");
+        assert_eq!(
+            of(&[("gat", "x")]).unwrap_err(),
+            "rename-command gat \"x\": there is no such command"
+        );
+        assert!(
+            of(&[("get", "SET")])
+                .unwrap_err()
+                .ends_with("a command of the new name exists")
+        );
+        assert!(
+            of(&[("get", "x"), ("get", "y")]).is_err(),
+            "it is gone by then"
+        );
     }
 }

@@ -54,7 +54,10 @@ pub struct Roaming {
 
 impl Default for Roaming {
     fn default() -> Self {
-        Roaming { places: Semaphore::new(WAITING), warned: AtomicBool::new(false) }
+        Roaming {
+            places: Semaphore::new(WAITING),
+            warned: AtomicBool::new(false),
+        }
     }
 }
 
@@ -97,18 +100,28 @@ impl Calling {
     }
 
     fn roam(self, session: Session, begun: Option<Begun>) -> (Finished, Option<Ticket>) {
-        let session = Session { multi: None, watched: None, ..session };
+        let session = Session {
+            multi: None,
+            watched: None,
+            ..session
+        };
         let run = self.begin();
         let coordinator = &self.node.coordinator;
         let has_none = begun.is_some() || coordinator.view.load().is_alone();
-        let heir = if has_none { Heir::None } else { Heir::Unasked(session.db) };
+        let heir = if has_none {
+            Heir::None
+        } else {
+            Heir::Unasked(session.db)
+        };
         let mut host = Roams {
             calling: &self,
             running: &run.0,
             session,
             ticket: None,
             wrote: None,
-            number: begun.as_ref().map_or_else(|| coordinator.env.random(), |begun| begun.number),
+            number: begun
+                .as_ref()
+                .map_or_else(|| coordinator.env.random(), |begun| begun.number),
             doubtful: begun.is_some(),
             last: Instant::now(),
             replies: begun.map(|begun| begun.replies).unwrap_or_default(),
@@ -126,9 +139,18 @@ impl Calling {
         let mut args = self.args.to_vec();
         if self.found.function.is_none() {
             // Its text may be known here only.
-            args.splice(..2, [Bytes::from_static(b"EVAL"), self.found.program.text.clone()]);
+            args.splice(
+                ..2,
+                [Bytes::from_static(b"EVAL"), self.found.program.text.clone()],
+            );
         }
-        Will { number, db, quorum: self.quorum, args, caller: session.caller(self.command()) }
+        Will {
+            number,
+            db,
+            quorum: self.quorum,
+            args,
+            caller: session.caller(self.command()),
+        }
     }
 }
 
@@ -146,11 +168,19 @@ impl Server {
     }
 
     async fn finish(self: Arc<Self>, node: Arc<Node>, will: Will, replies: VecDeque<Reply>) {
-        let Will { number, db, quorum, args, caller } = will;
+        let Will {
+            number,
+            db,
+            quorum,
+            args,
+            caller,
+        } = will;
         let args: Arguments = args.into_iter().collect();
         let Ok(spec) = resolve(&args) else { return };
         let Run::Script(run) = spec.run else { return };
-        let Ok(called) = run(&Call { spec, args: &args }) else { return };
+        let Ok(called) = run(&Call { spec, args: &args }) else {
+            return;
+        };
         let found = match node.coordinator.find_script(&called.script).await {
             Ok(found) => found,
             Err(error) => return tracing::warn!(?error, "a script stays unfinished"),
@@ -161,10 +191,22 @@ impl Server {
             Some(None) => return,
         };
         let session = Session { db, ..session };
-        let calling = Calling { server: self, node, found, args, called, quorum };
-        let finished = calling.roam_among_others(session, Some(Begun { number, replies })).await;
+        let calling = Calling {
+            server: self,
+            node,
+            found,
+            args,
+            called,
+            quorum,
+        };
+        let finished = calling
+            .roam_among_others(session, Some(Begun { number, replies }))
+            .await;
         if let Reply::Error(error) = finished.reply {
-            tracing::info!("the script that was finished here failed: {}", String::from_utf8_lossy(&error));
+            tracing::info!(
+                "the script that was finished here failed: {}",
+                String::from_utf8_lossy(&error)
+            );
         }
     }
 }
@@ -209,9 +251,13 @@ impl Roams<'_> {
             Heir::None => {}
             Heir::Told(testament) => testament.add(untold),
             Heir::Unasked(db) => {
-                let (will, coordinator) =
-                    (self.calling.will(self.number, *db, &self.session), &self.calling.node.coordinator);
-                let made = block_in_place(|| Handle::current().block_on(coordinator.make_will(will, untold)));
+                let (will, coordinator) = (
+                    self.calling.will(self.number, *db, &self.session),
+                    &self.calling.node.coordinator,
+                );
+                let made = block_in_place(|| {
+                    Handle::current().block_on(coordinator.make_will(will, untold))
+                });
                 self.heir = made.map_or(Heir::None, Heir::Told);
             }
         }
@@ -251,13 +297,27 @@ impl Roams<'_> {
     }
 
     fn perform_once(&mut self, spec: &'static Spec, args: Arguments) -> Finished {
-        let Calling { server, node, quorum, .. } = self.calling;
-        let quorum = Quorum { insists: true, ..*quorum };
+        let Calling {
+            server,
+            node,
+            quorum,
+            ..
+        } = self.calling;
+        let quorum = Quorum {
+            insists: true,
+            ..*quorum
+        };
         let started = match spec.run {
             Run::Write(_) => {
                 let has_number = self.doubtful || matches!(self.heir, Heir::Told(_));
-                let errand = has_number.then_some(Errand { number: self.number, again: self.doubtful });
-                node.coordinator.start(Task { errand, ..Task::new(spec, args, self.session.db, quorum) })
+                let errand = has_number.then_some(Errand {
+                    number: self.number,
+                    again: self.doubtful,
+                });
+                node.coordinator.start(Task {
+                    errand,
+                    ..Task::new(spec, args, self.session.db, quorum)
+                })
             }
             _ => server.start_admitted(node, &mut self.session, spec, args, quorum, self.wrote),
         };
@@ -268,9 +328,9 @@ impl Roams<'_> {
                 finished
             }
             // Others go on with what this thread has to do.
-            Started::Later(later) => {
-                block_in_place(|| Handle::current().block_on(async { later.await.gathered().await }))
-            }
+            Started::Later(later) => block_in_place(|| {
+                Handle::current().block_on(async { later.await.gathered().await })
+            }),
         }
     }
 }
@@ -281,7 +341,9 @@ impl Host for Roams<'_> {
             Ok(spec) => spec,
             Err(refused) => return Called::Answered(refused),
         };
-        let permitted = self.session.may(&Call { spec, args: &args }, self.session.db);
+        let permitted = self
+            .session
+            .may(&Call { spec, args: &args }, self.session.db);
         if let Some(reply) = unwaited(spec).filter(|_| permitted.is_ok()) {
             return Called::Answered(reply);
         }
@@ -298,11 +360,19 @@ impl Host for Roams<'_> {
         // A refusal is a reply like any other, so that an heir keeps in step though rights have changed.
         if let Err(denial) = permitted {
             let command = String::from_utf8_lossy(self.calling.command()).to_lowercase();
-            let refused = Reply::error(self.calling.server.deny(&self.session, &command, &denial, Context::Script));
+            let refused = Reply::error(self.calling.server.deny(
+                &self.session,
+                &command,
+                &denial,
+                Context::Script,
+            ));
             self.note(&refused);
             return Called::Answered(refused);
         }
-        self.calling.server.pubsub.watch(self.session.db, &Call { spec, args: &args });
+        self.calling
+            .server
+            .pubsub
+            .watch(self.session.db, &Call { spec, args: &args });
         let finished = self.perform(spec, &args);
         self.wrote = finished.wrote.or(self.wrote);
         self.note(&finished.reply);

@@ -58,7 +58,12 @@ impl Samples {
             startup: allocated,
             synced_s: system::wall().as_secs(),
             keyspace: BTreeMap::new(),
-            last: Sums { at: Instant::now(), commands: 0, input: 0, output: 0 },
+            last: Sums {
+                at: Instant::now(),
+                commands: 0,
+                input: 0,
+                output: 0,
+            },
             turn: 0,
         }
     }
@@ -72,11 +77,20 @@ impl Samples {
     /// Begins anew with what goes on lately (CONFIG RESETSTAT).
     pub fn restart_peaks(&mut self) {
         self.peak = system::allocated();
-        self.last = Sums { at: Instant::now(), commands: 0, input: 0, output: 0 };
+        self.last = Sums {
+            at: Instant::now(),
+            commands: 0,
+            input: 0,
+            output: 0,
+        };
     }
 
     fn note_sums(&mut self, now: Sums) {
-        let seconds = now.at.saturating_duration_since(self.last.at).as_secs_f64().max(1e-3);
+        let seconds = now
+            .at
+            .saturating_duration_since(self.last.at)
+            .as_secs_f64()
+            .max(1e-3);
         // Sums that were reset meanwhile begin at 0 again.
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         self.commands_per_s = rate(now.commands, self.last.commands).round() as u64;
@@ -124,13 +138,21 @@ impl Server {
     /// When all that had been written was last known to be on disk: now, if it is, else `before`.
     pub(super) fn synced_s(&self, before: u64) -> u64 {
         let committer = self.node().replica().committer().clone();
-        if committer.synced() >= committer.last() { system::wall().as_secs() } else { before }
+        if committer.synced() >= committer.last() {
+            system::wall().as_secs()
+        } else {
+            before
+        }
     }
 
     /// Databases with keys: this node's own word while it is alone, else what all said when they were last asked.
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
         let alone = self.node().coordinator.view.load().is_alone();
-        let tallies = if alone { self.local_keyspace() } else { self.samples.lock().keyspace.clone() };
+        let tallies = if alone {
+            self.local_keyspace()
+        } else {
+            self.samples.lock().keyspace.clone()
+        };
         let ttls = self.mean_ttls_ms();
         let facts = |(db, tally): (Db, Tally)| KeyspaceFacts {
             db,
@@ -139,7 +161,11 @@ impl Server {
             siblings: tally.siblings,
             avg_ttl_ms: ttls.get(&db).copied().unwrap_or(0),
         };
-        tallies.into_iter().filter(|(_, tally)| tally.keys > 0).map(facts).collect()
+        tallies
+            .into_iter()
+            .filter(|(_, tally)| tally.keys > 0)
+            .map(facts)
+            .collect()
     }
 
     /// Databases with keys that this node coordinates: those of all nodes add up to the cluster's.
@@ -155,8 +181,15 @@ impl Server {
     fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, Tally> {
         let replica = self.node().replica().clone();
         let mut tallies: BTreeMap<Db, Tally> = BTreeMap::new();
-        let regions = replica.regions().filter(|region| region.db != Db::OWN && counts(*region));
-        regions.for_each(|region| tallies.entry(region.db).or_default().add(&replica.tally(region)));
+        let regions = replica
+            .regions()
+            .filter(|region| region.db != Db::OWN && counts(*region));
+        regions.for_each(|region| {
+            tallies
+                .entry(region.db)
+                .or_default()
+                .add(&replica.tally(region))
+        });
         tallies
     }
 
@@ -169,7 +202,8 @@ impl Server {
             let (ends, (keys, ms)) = (replica.ends(region), sums.entry(region.db).or_default());
             (*keys, *ms) = (*keys + u128::from(ends.keys), *ms + ends.ms);
         }
-        let mean = |(keys, ms): (u128, u128)| ms.checked_div(keys).unwrap_or(0).saturating_sub(now) as u64;
+        let mean =
+            |(keys, ms): (u128, u128)| ms.checked_div(keys).unwrap_or(0).saturating_sub(now) as u64;
         sums.into_iter().map(|(db, sum)| (db, mean(sum))).collect()
     }
 
@@ -184,12 +218,25 @@ impl Server {
 
     /// Databases that are known to have something, and one more.
     fn dbs_to_ask(&self) -> BTreeSet<Db> {
-        let mut local: BTreeSet<Db> = self.node().replica().regions().map(|region| region.db).collect();
+        let mut local: BTreeSet<Db> = self
+            .node()
+            .replica()
+            .regions()
+            .map(|region| region.db)
+            .collect();
         local.remove(&Db::OWN);
         let mut samples = self.samples.lock();
         let next = u16::from(samples.turn) + 1;
-        samples.turn = if next < self.node().options().databases { next as u8 } else { 0 };
-        let known = samples.keyspace.iter().filter(|(_, tally)| tally.keys > 0).map(|(db, _)| *db);
+        samples.turn = if next < self.node().options().databases {
+            next as u8
+        } else {
+            0
+        };
+        let known = samples
+            .keyspace
+            .iter()
+            .filter(|(_, tally)| tally.keys > 0)
+            .map(|(db, _)| *db);
         known.chain(local).chain([Db(samples.turn)]).collect()
     }
 }
@@ -210,7 +257,14 @@ mod tests {
         };
         samples.note_sums(sums(1_000, 100));
         samples.note_sums(sums(3_000, 500));
-        assert_eq!((samples.commands_per_s, samples.input_per_s, samples.output_per_s), (200, 200.0, 400.0));
+        assert_eq!(
+            (
+                samples.commands_per_s,
+                samples.input_per_s,
+                samples.output_per_s
+            ),
+            (200, 200.0, 400.0)
+        );
         samples.note_sums(sums(4_000, 0));
         assert_eq!(samples.commands_per_s, 0, "the sums were reset");
     }

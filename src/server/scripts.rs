@@ -44,7 +44,14 @@ impl Server {
         let known = node.coordinator.known_script(&called.script);
         let (script, coordinator) = (called.script.clone(), node.coordinator.clone());
         let (server, node) = (self.clone(), node.clone());
-        let calling = move |found| Calling { server, node, found, args, called, quorum };
+        let calling = move |found| Calling {
+            server,
+            node,
+            found,
+            args,
+            called,
+            quorum,
+        };
         match known {
             Ok(found) => calling(found).start(session),
             Err(Some(refused)) => Started::Done(refused.into()),
@@ -63,9 +70,23 @@ impl Server {
 
 impl Server {
     /// Whether a command is a script that may write.
-    pub(super) async fn is_writing_script(&self, node: &Node, spec: &'static Spec, args: &Arguments) -> bool {
-        let Run::Script(run) = spec.run else { return false };
-        let Ok(called @ ScriptCall { read_only: false, .. }) = run(&Call { spec, args }) else { return false };
+    pub(super) async fn is_writing_script(
+        &self,
+        node: &Node,
+        spec: &'static Spec,
+        args: &Arguments,
+    ) -> bool {
+        let Run::Script(run) = spec.run else {
+            return false;
+        };
+        let Ok(
+            called @ ScriptCall {
+                read_only: false, ..
+            },
+        ) = run(&Call { spec, args })
+        else {
+            return false;
+        };
         let found = node.coordinator.find_script(&called.script).await.ok();
         !found.is_some_and(|found| found.permissions.no_writes)
     }
@@ -78,12 +99,24 @@ impl Server {
         spec: &'static Spec,
         args: &Arguments,
     ) -> Option<Arguments> {
-        let Run::Script(run) = spec.run else { return None };
+        let Run::Script(run) = spec.run else {
+            return None;
+        };
         let called = run(&Call { spec, args }).ok()?;
         let found = node.coordinator.find_script(&called.script).await.ok()?;
         let (server, node, args) = (self.clone(), node.clone(), args.clone());
-        let calling = Calling { server, node, found, args, called, quorum: session.quorum };
-        let place = calling.keys().first().filter(|_| calling.refusal(session).is_none())?;
+        let calling = Calling {
+            server,
+            node,
+            found,
+            args,
+            called,
+            quorum: session.quorum,
+        };
+        let place = calling
+            .keys()
+            .first()
+            .filter(|_| calling.refusal(session).is_none())?;
         Some(calling.task(session, place).args)
     }
 }
@@ -108,15 +141,21 @@ impl Calling {
 
     /// What the first line of the script forbids; or that not every node could hold it to its user's rights.
     fn refusal(&self, session: &Session) -> Option<Reply> {
-        forbidden(self.found.permissions, self.called.read_only, session.face)
-            .or_else(|| session.restricted().and_then(|_| self.server.all_know_users().err()).map(Reply::error))
+        forbidden(self.found.permissions, self.called.read_only, session.face).or_else(|| {
+            session
+                .restricted()
+                .and_then(|_| self.server.all_know_users().err())
+                .map(Reply::error)
+        })
     }
 
     async fn run(self, session: Session) -> Finished {
         let node = self.node.clone();
         match self.start(&session) {
             Started::Done(finished) => finished,
-            Started::Committed(finished, ticket) => node.coordinator.committed(finished, ticket).await,
+            Started::Committed(finished, ticket) => {
+                node.coordinator.committed(finished, ticket).await
+            }
             Started::Later(later) => later.await,
         }
     }
@@ -126,7 +165,9 @@ impl Calling {
             return Started::Done(refused.into());
         }
         if self.keys().iter().any(|key| key.len() > MAX_KEY_BYTES) {
-            return Started::Done(Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into());
+            return Started::Done(
+                Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into(),
+            );
         }
         let place = match self.keys() {
             [] => match self.first_key(session) {
@@ -135,7 +176,10 @@ impl Calling {
             },
             [first, ..] => {
                 let keys = self.keys().iter().map(|key| (session.db, key));
-                self.node.coordinator.one_region(keys).map(|_| first.clone())
+                self.node
+                    .coordinator
+                    .one_region(keys)
+                    .map(|_| first.clone())
             }
         };
         match place {
@@ -147,23 +191,46 @@ impl Calling {
     /// The first key that a script uses which names none; nothing if its first command is about no key. One that calls no
     /// command at all has its answer already.
     fn first_key(&self, session: &Session) -> Result<Option<Bytes>, Reply> {
-        let mut looking = Looking { session, read_only: self.read_only(), found: None };
+        let mut looking = Looking {
+            session,
+            read_only: self.read_only(),
+            found: None,
+        };
         let reply = self.run_with(&mut looking, self.begin().0.clone());
         looking.found.ok_or(reply)
     }
 
     pub(super) fn run_with(&self, host: &mut dyn Host, overseer: Arc<dyn Overseer>) -> Reply {
-        let Found { program, function, .. } = &self.found;
+        let Found {
+            program, function, ..
+        } = &self.found;
         let (keys, args) = (self.keys(), self.rest());
-        lua::run(&lua::Run { program, function: function.as_ref(), keys, args, overseer }, host)
+        lua::run(
+            &lua::Run {
+                program,
+                function: function.as_ref(),
+                keys,
+                args,
+                overseer,
+            },
+            host,
+        )
     }
 
     /// Notes that it runs now, and holds no region.
     pub(super) fn begin(&self) -> running::Run {
-        let Found { program, function, .. } = &self.found;
-        let (name, coordinator) = (function.as_ref().unwrap_or(&program.sha).clone(), &self.node.coordinator);
+        let Found {
+            program, function, ..
+        } = &self.found;
+        let (name, coordinator) = (
+            function.as_ref().unwrap_or(&program.sha).clone(),
+            &self.node.coordinator,
+        );
         let given = self.args.get(2..).unwrap_or_default();
-        coordinator.scripts.running.begin(&coordinator.env, name, given, function.is_some(), None)
+        coordinator
+            .scripts
+            .running
+            .begin(&coordinator.env, name, given, function.is_some(), None)
     }
 
     /// What runs it where a key lies.
@@ -191,7 +258,9 @@ impl Calling {
                     match later.await {
                         finished if wants_more(&finished) => match self.start_roaming(session) {
                             Started::Later(later) => later.await,
-                            Started::Committed(finished, ticket) => coordinator.committed(finished, ticket).await,
+                            Started::Committed(finished, ticket) => {
+                                coordinator.committed(finished, ticket).await
+                            }
                             Started::Done(finished) => finished,
                         },
                         finished => finished,

@@ -34,7 +34,10 @@ impl Slots {
     /// Looks at who answers for what now, and says whether that is another one.
     pub fn note(&self, node: &Node) -> bool {
         let mut kept = self.0.lock();
-        if kept.back().is_some_and(|latest| latest.hash == node.coordinator.view.load().slots.hash) {
+        if kept
+            .back()
+            .is_some_and(|latest| latest.hash == node.coordinator.view.load().slots.hash)
+        {
             return false;
         }
         kept.push_back(Arc::new(facts::cluster(node)));
@@ -59,8 +62,14 @@ impl Server {
             let moved = self.node().coordinator.slots_moved.clone();
             let _ = timeout(LOOK, moved.notified()).await;
             if self.slots.note(&self.node()) {
-                let hears = |session: &Session| session.face == Face::Cluster && session.notices != Notices::Off;
-                let clients = self.clients.all().into_iter().filter(|client| hears(&client.state.lock().session));
+                let hears = |session: &Session| {
+                    session.face == Face::Cluster && session.notices != Notices::Off
+                };
+                let clients = self
+                    .clients
+                    .all()
+                    .into_iter()
+                    .filter(|client| hears(&client.state.lock().session));
                 clients.for_each(|client| client.moving.notify_one());
             }
         }

@@ -62,7 +62,10 @@ impl SlowLog {
     /// Takes over the bounds of `config`.
     pub fn configure(&self, config: &Config) {
         let micros = |slow: Duration| u64::try_from(slow.as_micros()).unwrap_or(u64::MAX);
-        self.threshold.store(config.slowlog_slower_than.map_or(u64::MAX, micros), Ordering::Relaxed);
+        self.threshold.store(
+            config.slowlog_slower_than.map_or(u64::MAX, micros),
+            Ordering::Relaxed,
+        );
         self.limit.store(config.slowlog_max_len, Ordering::Relaxed);
         self.traces.store(config.slowlog_trace, Ordering::Relaxed);
         self.kept.lock().entries.truncate(config.slowlog_max_len);
@@ -75,7 +78,11 @@ impl SlowLog {
             return None;
         }
         let args_held = args.iter().take(MAX_ARGUMENTS).cloned().collect();
-        Some(Held { spec, args: args_held, count: args.len() })
+        Some(Held {
+            spec,
+            args: args_held,
+            count: args.len(),
+        })
     }
 
     /// Whether what becomes of commands is to be kept with them.
@@ -84,7 +91,13 @@ impl SlowLog {
     }
 
     /// Keeps a command that has run, if it was slow, with what became of it if that is known.
-    pub fn note(&self, held: Held, took: Duration, session: &Session, steps: impl FnOnce() -> Vec<TracedStep>) {
+    pub fn note(
+        &self,
+        held: Held,
+        took: Duration,
+        session: &Session,
+        steps: impl FnOnce() -> Vec<TracedStep>,
+    ) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if took_us >= self.threshold.load(Ordering::Relaxed) {
             self.keep(SlowEntry {
@@ -101,7 +114,13 @@ impl SlowLog {
 
     /// The latest `count`, latest first.
     pub fn latest(&self, count: usize) -> Vec<SlowEntry> {
-        self.kept.lock().entries.iter().take(count).cloned().collect()
+        self.kept
+            .lock()
+            .entries
+            .iter()
+            .take(count)
+            .cloned()
+            .collect()
     }
 
     /// How many are kept.
@@ -137,7 +156,12 @@ impl Held {
             return self.args.iter().enumerate().map(shown).collect();
         }
         let more = format!("... ({} more arguments)", self.count - (MAX_ARGUMENTS - 1));
-        let first = self.args.iter().enumerate().take(MAX_ARGUMENTS - 1).map(shown);
+        let first = self
+            .args
+            .iter()
+            .enumerate()
+            .take(MAX_ARGUMENTS - 1)
+            .map(shown);
         first.chain([Bytes::from(more)]).collect()
     }
 }
@@ -145,15 +169,25 @@ impl Held {
 /// The argument in memory of its own: a slice would keep the whole request alive.
 fn shortened(arg: &Bytes) -> Bytes {
     match arg.get(..MAX_BYTES).filter(|_| arg.len() > MAX_BYTES) {
-        Some(first) => [first, format!("... ({} more bytes)", arg.len() - MAX_BYTES).as_bytes()].concat().into(),
+        Some(first) => [
+            first,
+            format!("... ({} more bytes)", arg.len() - MAX_BYTES).as_bytes(),
+        ]
+        .concat()
+        .into(),
         None => Bytes::copy_from_slice(arg),
     }
 }
 
 /// Which arguments nobody may read afterwards.
-pub(super) fn secrets<'a>(spec: &'static Spec, args: &'a [Bytes]) -> Box<dyn Fn(usize) -> bool + 'a> {
+pub(super) fn secrets<'a>(
+    spec: &'static Spec,
+    args: &'a [Bytes],
+) -> Box<dyn Fn(usize) -> bool + 'a> {
     let named = |at: usize| {
-        let directive = args.get(at).and_then(|name| config::find(str::from_utf8(name).ok()?));
+        let directive = args
+            .get(at)
+            .and_then(|name| config::find(str::from_utf8(name).ok()?));
         directive.is_some_and(|directive| directive.concealed || directive.name == "masteruser")
     };
     if let Some(inner) = (Call { spec, args }).behind_prefix() {
@@ -173,7 +207,10 @@ pub(super) fn secrets<'a>(spec: &'static Spec, args: &'a [Bytes]) -> Box<dyn Fn(
             Box::new(move |at| secrets.binary_search(&at).is_ok())
         }
         (_, "HELLO") => {
-            let is_auth = |at: usize| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"));
+            let is_auth = |at: usize| {
+                args.get(at)
+                    .is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"))
+            };
             Box::new(move |at| (at.saturating_sub(2)..at).any(is_auth))
         }
         _ => Box::new(|_| false),
@@ -188,18 +225,34 @@ mod tests {
 
     fn log(slower_than: &str, max_len: &str) -> SlowLog {
         let settings = Sources::default().load().unwrap();
-        settings.set(&[("slowlog-log-slower-than", slower_than), ("slowlog-max-len", max_len)]).unwrap();
+        settings
+            .set(&[
+                ("slowlog-log-slower-than", slower_than),
+                ("slowlog-max-len", max_len),
+            ])
+            .unwrap();
         SlowLog::new(&settings.config())
     }
 
     fn run(log: &SlowLog, command: &str, took_us: u64) -> Vec<String> {
-        let args: Arguments = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+        let args: Arguments = command
+            .split(' ')
+            .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+            .collect();
         let held = log.hold(lookup(&args).ok(), &args);
         if let Some(held) = held {
-            log.note(held, Duration::from_micros(took_us), &Session::default(), Vec::new);
+            log.note(
+                held,
+                Duration::from_micros(took_us),
+                &Session::default(),
+                Vec::new,
+            );
         }
         let text = |arg: &Bytes| String::from_utf8_lossy(arg).into_owned();
-        log.latest(1).first().map(|entry| entry.args.iter().map(text).collect()).unwrap_or_default()
+        log.latest(1)
+            .first()
+            .map(|entry| entry.args.iter().map(text).collect())
+            .unwrap_or_default()
     }
 
     #[test]
@@ -208,7 +261,11 @@ mod tests {
         for took in [99, 100, 101, 102] {
             run(&log, "get k", took);
         }
-        let kept: Vec<_> = log.latest(9).iter().map(|entry| (entry.id, entry.took_us)).collect();
+        let kept: Vec<_> = log
+            .latest(9)
+            .iter()
+            .map(|entry| (entry.id, entry.took_us))
+            .collect();
         assert_eq!(kept, [(2, 102), (1, 101)]);
         log.reset();
         assert!(log.is_empty());
@@ -228,7 +285,10 @@ mod tests {
         let log = log("0", "9");
         let many = format!("mget{}", " k".repeat(40));
         let shown = run(&log, &many, 1);
-        assert_eq!((shown.len(), shown[31].as_str()), (32, "... (10 more arguments)"));
+        assert_eq!(
+            (shown.len(), shown[31].as_str()),
+            (32, "... (10 more arguments)")
+        );
         assert_eq!(run(&log, &format!("mget{}", " k".repeat(31)), 1).len(), 32);
         let shown = run(&log, &format!("set k {}", "x".repeat(130)), 1);
         assert_eq!(shown[2], format!("{}... (2 more bytes)", "x".repeat(128)));
@@ -239,11 +299,23 @@ mod tests {
         let log = log("0", "9");
         let cases = [
             ("auth me hush", "auth (redacted) (redacted)"),
-            ("hello 3 auth me hush setname x", "hello 3 auth (redacted) (redacted) setname x"),
-            ("config set timeout 5 requirepass hush", "config set timeout 5 requirepass (redacted)"),
+            (
+                "hello 3 auth me hush setname x",
+                "hello 3 auth (redacted) (redacted) setname x",
+            ),
+            (
+                "config set timeout 5 requirepass hush",
+                "config set timeout 5 requirepass (redacted)",
+            ),
             ("acl setuser me >hush", "acl setuser (redacted) (redacted)"),
-            ("dynamo.with r 1 auth hush", "dynamo.with r 1 auth (redacted)"),
-            ("config set cluster-secret-alternate hush", "config set cluster-secret-alternate (redacted)"),
+            (
+                "dynamo.with r 1 auth hush",
+                "dynamo.with r 1 auth (redacted)",
+            ),
+            (
+                "config set cluster-secret-alternate hush",
+                "config set cluster-secret-alternate (redacted)",
+            ),
             (
                 "migrate h 1 k 0 1 auth keys auth2 me hush",
                 "migrate h 1 k 0 1 auth (redacted) auth2 (redacted) (redacted)",

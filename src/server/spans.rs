@@ -68,14 +68,22 @@ impl Spans {
 
     /// Takes over how many are followed.
     pub fn configure(&self, config: &Config) {
-        let one_in = if config.trace_collector.is_some() { config.trace_one_in } else { 0 };
+        let one_in = if config.trace_collector.is_some() {
+            config.trace_one_in
+        } else {
+            0
+        };
         self.one_in.store(one_in, Ordering::Relaxed);
     }
 
     /// Whether the next command is to be followed.
     pub fn draw(&self) -> bool {
         let one_in = self.one_in.load(Ordering::Relaxed);
-        one_in > 0 && self.commands.fetch_add(1, Ordering::Relaxed).is_multiple_of(one_in)
+        one_in > 0
+            && self
+                .commands
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(one_in)
     }
 
     /// Takes a command for the next letter.
@@ -97,14 +105,20 @@ impl Server {
             if followed.is_empty() {
                 continue;
             }
-            let name = self.node().member().map(|member| member.name).unwrap_or_default();
+            let name = self
+                .node()
+                .member()
+                .map(|member| member.name)
+                .unwrap_or_default();
             let letter = letter(&followed, &name);
             let sent = timeout(PATIENCE, post(&collector, &letter.to_string())).await;
             let sent = sent.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
             if let Err(error) = &sent
                 && well
             {
-                tracing::info!("The collector of traces at {collector} does not take them: {error}");
+                tracing::info!(
+                    "The collector of traces at {collector} does not take them: {error}"
+                );
             }
             well = sent.is_ok();
         }
@@ -121,7 +135,11 @@ async fn post(collector: &str, body: &str) -> io::Result<()> {
     stream.write_all(body.as_bytes()).await?;
     let mut answer = Vec::new();
     stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
-    let line = String::from_utf8_lossy(&answer).lines().next().unwrap_or_default().to_owned();
+    let line = String::from_utf8_lossy(&answer)
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_owned();
     match line.split(' ').nth(1) {
         Some(status) if status.starts_with('2') => Ok(()),
         _ => Err(io::Error::other(format!("it answers '{line}'"))),
@@ -137,7 +155,10 @@ fn letter(all: &[Followed], here: &str) -> Value {
         }
     }
     let nodes = by_node.into_iter().map(|(node, spans)| {
-        let said = [said("service.name", "redynamo"), said("service.instance.id", &node)];
+        let said = [
+            said("service.name", "redynamo"),
+            said("service.instance.id", &node),
+        ];
         json!({
             "resource": {"attributes": said},
             "scopeSpans": [{"scope": {"name": "redynamo", "version": OWN_VERSION}, "spans": spans}],
@@ -152,14 +173,23 @@ fn spans_of(followed: &Followed, here: &str, at: usize) -> Vec<(String, Value)> 
     let nanos = |us: u64| (began + Duration::from_micros(us)).as_nanos().to_string();
     let took_us = u64::try_from(followed.took.as_micros()).unwrap_or(u64::MAX);
     let mut steps: BTreeMap<&str, Vec<&TracedStep>> = BTreeMap::from([(here, Vec::new())]);
-    followed.steps.iter().for_each(|step| steps.entry(&step.node).or_default().push(step));
+    followed
+        .steps
+        .iter()
+        .for_each(|step| steps.entry(&step.node).or_default().push(step));
     let (trace, root) = (id::<16>(ended, at), id::<8>(ended, at));
     let span = |(node, steps): (&str, Vec<&TracedStep>)| {
         let mine = node == here;
         let last = steps.last().map_or(0, |step| step.at_us);
-        let (first, last) = if mine { (0, took_us) } else { (steps.first().map_or(0, |step| step.at_us), last) };
-        let events: Vec<Value> =
-            steps.iter().map(|step| json!({"timeUnixNano": nanos(step.at_us), "name": step.what})).collect();
+        let (first, last) = if mine {
+            (0, took_us)
+        } else {
+            (steps.first().map_or(0, |step| step.at_us), last)
+        };
+        let events: Vec<Value> = steps
+            .iter()
+            .map(|step| json!({"timeUnixNano": nanos(step.at_us), "name": step.what}))
+            .collect();
         let span = json!({
             "traceId": trace,
             "spanId": if mine { root.clone() } else { id::<8>(ended, at) },
@@ -184,8 +214,13 @@ fn said(key: &str, value: &str) -> Value {
 fn id<const BYTES: usize>(now: Duration, at: usize) -> String {
     let mut bytes = [0; BYTES];
     if getrandom::fill(&mut bytes).is_err() {
-        let mark = (now.as_nanos() as u64).wrapping_add(at as u64).to_be_bytes();
-        bytes.iter_mut().zip(mark).for_each(|(byte, mark)| *byte = mark);
+        let mark = (now.as_nanos() as u64)
+            .wrapping_add(at as u64)
+            .to_be_bytes();
+        bytes
+            .iter_mut()
+            .zip(mark)
+            .for_each(|(byte, mark)| *byte = mark);
     }
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -197,11 +232,24 @@ mod tests {
     use tokio::net::TcpListener;
 
     fn followed() -> Followed {
-        let step = |at_us, node: &str, what: &str| TracedStep { at_us, node: node.into(), what: what.into() };
-        let steps =
-            vec![step(5, "a", "sends it on to b"), step(20, "b", "has evaluated it"), step(90, "b", "c has it")];
+        let step = |at_us, node: &str, what: &str| TracedStep {
+            at_us,
+            node: node.into(),
+            what: what.into(),
+        };
+        let steps = vec![
+            step(5, "a", "sends it on to b"),
+            step(20, "b", "has evaluated it"),
+            step(90, "b", "c has it"),
+        ];
         let (ended, took) = (Duration::from_secs(1), Duration::from_micros(120));
-        Followed { name: "SET".into(), ended, took, failed: false, steps }
+        Followed {
+            name: "SET".into(),
+            ended,
+            took,
+            failed: false,
+            steps,
+        }
     }
 
     #[test]
@@ -209,15 +257,30 @@ mod tests {
         let letter = letter(&[followed()], "a");
         let span = |node: usize| &letter["resourceSpans"][node]["scopeSpans"][0]["spans"][0];
         let (here, there) = (span(0), span(1));
-        assert_eq!(letter["resourceSpans"][1]["resource"]["attributes"][1], said("service.instance.id", "b"));
-        assert_eq!((&here["name"], &here["parentSpanId"]), (&json!("SET"), &json!("")));
-        assert_eq!((&there["traceId"], &there["parentSpanId"]), (&here["traceId"], &here["spanId"]));
-        assert_eq!((&here["startTimeUnixNano"], &here["endTimeUnixNano"]), (&json!("999880000"), &json!("1000000000")));
+        assert_eq!(
+            letter["resourceSpans"][1]["resource"]["attributes"][1],
+            said("service.instance.id", "b")
+        );
+        assert_eq!(
+            (&here["name"], &here["parentSpanId"]),
+            (&json!("SET"), &json!(""))
+        );
+        assert_eq!(
+            (&there["traceId"], &there["parentSpanId"]),
+            (&here["traceId"], &here["spanId"])
+        );
+        assert_eq!(
+            (&here["startTimeUnixNano"], &here["endTimeUnixNano"]),
+            (&json!("999880000"), &json!("1000000000"))
+        );
         assert_eq!(
             (&there["startTimeUnixNano"], &there["endTimeUnixNano"]),
             (&json!("999900000"), &json!("999970000"))
         );
-        assert_eq!(there["events"][0], json!({"timeUnixNano": "999900000", "name": "has evaluated it"}));
+        assert_eq!(
+            there["events"][0],
+            json!({"timeUnixNano": "999900000", "name": "has evaluated it"})
+        );
         assert_eq!(here["traceId"].as_str().map(str::len), Some(32));
     }
 
@@ -225,8 +288,15 @@ mod tests {
     fn one_in_so_many_is_followed_and_none_without_a_collector() {
         let settings = crate::config::Sources::default().load().unwrap();
         assert!(!Spans::new(&settings.config()).draw());
-        let flags = ["--trace-collector", "127.0.0.1:1", "--trace-one-in", "10"].map(str::to_owned).to_vec();
-        let settings = crate::config::Sources { flags, ..Default::default() }.load().unwrap();
+        let flags = ["--trace-collector", "127.0.0.1:1", "--trace-one-in", "10"]
+            .map(str::to_owned)
+            .to_vec();
+        let settings = crate::config::Sources {
+            flags,
+            ..Default::default()
+        }
+        .load()
+        .unwrap();
         let spans = Spans::new(&settings.config());
         assert_eq!((0..100).filter(|_| spans.draw()).count(), 10);
         (0..2 * MOST).for_each(|_| spans.take(followed()));
@@ -245,10 +315,21 @@ mod tests {
             assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
         }
         let request = String::from_utf8(request).unwrap();
-        assert!(request.starts_with("POST /v1/traces HTTP/1.1\r\n"), "{request}");
+        assert!(
+            request.starts_with("POST /v1/traces HTTP/1.1\r\n"),
+            "{request}"
+        );
         let (_, body) = request.split_once("\r\n\r\n").unwrap();
         let body: Value = body.parse().unwrap();
-        assert_eq!(body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().map(Vec::len), Some(3));
-        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
+        assert_eq!(
+            body["resourceSpans"][0]["scopeSpans"][0]["spans"]
+                .as_array()
+                .map(Vec::len),
+            Some(3)
+        );
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+            .await
+            .unwrap();
     }
 }

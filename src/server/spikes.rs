@@ -41,13 +41,23 @@ impl Spikes {
     /// A command took so long. What waits because it was asked to tells nothing.
     pub fn ran(&self, spec: &Spec, took: Duration) {
         if !spec.flags.has(Flags::BLOCKING) {
-            self.note(if spec.flags.has(Flags::FAST) { "fast-command" } else { "command" }, took);
+            self.note(
+                if spec.flags.has(Flags::FAST) {
+                    "fast-command"
+                } else {
+                    "command"
+                },
+                took,
+            );
         }
     }
 
     /// Something took so long.
     pub fn note(&self, event: &'static str, took: Duration) {
-        let (ms, threshold) = (took.as_millis() as u64, self.threshold.load(Ordering::Relaxed));
+        let (ms, threshold) = (
+            took.as_millis() as u64,
+            self.threshold.load(Ordering::Relaxed),
+        );
         if threshold > 0 && ms >= threshold {
             self.keep(event, system::wall().as_secs(), ms);
         }
@@ -82,7 +92,10 @@ impl Spikes {
         let mut events = self.events.lock();
         let before = events.len();
         events.retain(|name, _| {
-            !names.is_empty() && !names.iter().any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
+            !names.is_empty()
+                && !names
+                    .iter()
+                    .any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
         });
         before - events.len()
     }
@@ -103,7 +116,14 @@ mod tests {
         spikes.ran(find(b"keys").unwrap(), Duration::from_millis(100));
         spikes.ran(find(b"get").unwrap(), Duration::from_millis(100));
         spikes.ran(find(b"wait").unwrap(), Duration::from_secs(1));
-        assert_eq!(spikes.events().iter().map(|event| event.name).collect::<Vec<_>>(), ["command", "fast-command"]);
+        assert_eq!(
+            spikes
+                .events()
+                .iter()
+                .map(|event| event.name)
+                .collect::<Vec<_>>(),
+            ["command", "fast-command"]
+        );
     }
 
     #[test]
@@ -115,14 +135,25 @@ mod tests {
         assert_eq!(spikes.events()[0].samples, [(1, 900), (2, 7)]);
         (3..200).for_each(|at| spikes.keep("command", at, 1));
         let event = spikes.events().remove(0);
-        assert_eq!((event.samples.len(), event.samples[0].0, event.max_ms), (160, 40, 900));
+        assert_eq!(
+            (event.samples.len(), event.samples[0].0, event.max_ms),
+            (160, 40, 900)
+        );
     }
 
     #[test]
     fn a_reset_forgets_what_it_names_or_everything() {
         let spikes = Spikes::default();
-        ["a", "b", "c"].into_iter().for_each(|event| spikes.keep(event, 1, 1));
-        assert_eq!((spikes.reset(&["B".into(), "x".into()]), spikes.events().len()), (1, 2));
+        ["a", "b", "c"]
+            .into_iter()
+            .for_each(|event| spikes.keep(event, 1, 1));
+        assert_eq!(
+            (
+                spikes.reset(&["B".into(), "x".into()]),
+                spikes.events().len()
+            ),
+            (1, 2)
+        );
         assert_eq!((spikes.reset(&[]), spikes.events().len()), (2, 0));
     }
 }

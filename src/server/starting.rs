@@ -44,10 +44,16 @@ impl Server {
     }
 
     /// Refuses a call that has to wait for the node.
-    pub(super) fn admits_while_starting(&self, session: &Session, call: &Call) -> Result<(), CommandError> {
+    pub(super) fn admits_while_starting(
+        &self,
+        session: &Session,
+        call: &Call,
+    ) -> Result<(), CommandError> {
         // It would be told that there is no password, and there may be one.
         let is_misled = || call.spec.name == "AUTH" && call.args.len() == 2 && self.users.is_open();
-        if (self.is_starting() || session.early.is_some()) && (!needs_no_node(call.spec) || is_misled()) {
+        if (self.is_starting() || session.early.is_some())
+            && (!needs_no_node(call.spec) || is_misled())
+        {
             return Err(LOADING.into());
         }
         Ok(())
@@ -56,13 +62,21 @@ impl Server {
     /// Once the node is there, decides anew who a connection is that came before.
     #[cold]
     pub(super) fn confirm_early_login(&self, session: &mut Session) {
-        let Some((user, credential)) = session.early.take_if(|_| !self.is_starting()) else { return };
+        let Some((user, credential)) = session.early.take_if(|_| !self.is_starting()) else {
+            return;
+        };
         session.authenticated = false;
         session.user = DEFAULT_USER.into();
         session.login = Login::default();
-        if session.addr.parse().is_ok_and(|peer| self.is_protected_from(peer)) {
+        if session
+            .addr
+            .parse()
+            .is_ok_and(|peer| self.is_protected_from(peer))
+        {
             session.closing = true;
-        } else if !session.log_in(&self.users, &user, credential) && credential == Credential::Certificate {
+        } else if !session.log_in(&self.users, &user, credential)
+            && credential == Credential::Certificate
+        {
             session.log_in(&self.users, DEFAULT_USER.as_bytes(), Credential::Nothing);
         }
     }
@@ -77,9 +91,13 @@ impl Server {
 
 /// Whether it is about the client's own connection, or asks what the server is.
 fn needs_no_node(spec: &Spec) -> bool {
-    let command = if spec.container.is_empty() { spec.name } else { spec.container };
-    let is_harmless =
-        matches!(spec.group, Group::Connection | Group::Transactions) || matches!(command, "INFO" | "COMMAND" | "TIME");
+    let command = if spec.container.is_empty() {
+        spec.name
+    } else {
+        spec.container
+    };
+    let is_harmless = matches!(spec.group, Group::Connection | Group::Transactions)
+        || matches!(command, "INFO" | "COMMAND" | "TIME");
     let is_own = matches!(spec.run, Run::Session(_) | Run::Node(_));
     is_own && is_harmless && spec.flags.has(Flags::LOADING) && !spec.flags.has(Flags::ADMIN)
 }
@@ -104,15 +122,31 @@ mod tests {
             "DYNAMO NODES",
             "CONFIG GET port",
         ] {
-            assert_eq!(run(&server, command), Reply::error(super::LOADING), "{command}");
+            assert_eq!(
+                run(&server, command),
+                Reply::error(super::LOADING),
+                "{command}"
+            );
         }
-        for command in ["HELLO 3", "CLIENT SETNAME a", "SELECT 1", "MULTI", "TIME", "COMMAND COUNT"] {
+        for command in [
+            "HELLO 3",
+            "CLIENT SETNAME a",
+            "SELECT 1",
+            "MULTI",
+            "TIME",
+            "COMMAND COUNT",
+        ] {
             assert!(!run(&server, command).is_error(), "{command}");
         }
-        let Reply::Verbatim { text, .. } = run(&server, "INFO persistence") else { panic!("a text") };
+        let Reply::Verbatim { text, .. } = run(&server, "INFO persistence") else {
+            panic!("a text")
+        };
         assert!(String::from_utf8_lossy(&text).contains("\r\nloading:1\r\n"));
         assert!(server.health().is_err());
         server.open();
-        assert_eq!((run(&server, "PING"), server.health()), (Reply::status("PONG"), Ok(())));
+        assert_eq!(
+            (run(&server, "PING"), server.health()),
+            (Reply::status("PONG"), Ok(()))
+        );
     }
 }

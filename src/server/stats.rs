@@ -113,16 +113,25 @@ impl Default for Counts {
 
 impl CommandStats {
     fn sums(&self) -> impl Iterator<Item = &Sum> {
-        [&self.calls, &self.usec, &self.failed, &self.rejected].into_iter().chain(&self.buckets)
+        [&self.calls, &self.usec, &self.failed, &self.rejected]
+            .into_iter()
+            .chain(&self.buckets)
     }
 }
 
 impl Stats {
     /// Nothing counted yet.
-    #[expect(clippy::new_without_default, reason = "it is built from the command tables, which is worth saying")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "it is built from the command tables, which is worth saying"
+    )]
     pub fn new() -> Self {
         let specs: Vec<&'static Spec> = everything().collect();
-        Stats { specs, counts: Lanes::default(), errors: dashmap::DashMap::new() }
+        Stats {
+            specs,
+            counts: Lanes::default(),
+            errors: dashmap::DashMap::new(),
+        }
     }
 
     /// Where this thread counts.
@@ -141,7 +150,9 @@ impl Stats {
 
     /// Counts a call that ran.
     pub fn ran(&self, spec: &'static Spec, took: Duration, failed: bool) {
-        let Some(stats) = self.of(spec).filter(|_| COUNTS_ANYTHING) else { return };
+        let Some(stats) = self.of(spec).filter(|_| COUNTS_ANYTHING) else {
+            return;
+        };
         let micros = took.as_micros() as u64;
         stats.calls.add(1);
         stats.usec.add(micros);
@@ -178,17 +189,27 @@ impl Stats {
     /// Counts an error reply by its code: the first word.
     pub fn error(&self, text: &[u8]) {
         let code = text.split(|byte| *byte == b' ').next().unwrap_or_default();
-        let code = str::from_utf8(code).ok().filter(|code| code.len() <= CODE_BYTES).unwrap_or(OTHER);
+        let code = str::from_utf8(code)
+            .ok()
+            .filter(|code| code.len() <= CODE_BYTES)
+            .unwrap_or(OTHER);
         let is_ours = CODES.split(' ').any(|ours| ours == code);
-        let is_told_apart = is_ours || self.errors.contains_key(code) || self.errors.len() < MOST_CODES;
-        *self.errors.entry(if is_told_apart { code } else { OTHER }.to_owned()).or_default() += 1;
+        let is_told_apart =
+            is_ours || self.errors.contains_key(code) || self.errors.len() < MOST_CODES;
+        *self
+            .errors
+            .entry(if is_told_apart { code } else { OTHER }.to_owned())
+            .or_default() += 1;
     }
 
     /// The same by codes that no client can make up.
     pub fn known_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut known = BTreeMap::new();
         for error in &self.errors {
-            let code = CODES.split(' ').find(|code| code == error.key()).unwrap_or(OTHER);
+            let code = CODES
+                .split(' ')
+                .find(|code| code == error.key())
+                .unwrap_or(OTHER);
             *known.entry(code).or_default() += *error.value();
         }
         known
@@ -198,8 +219,14 @@ impl Stats {
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, CommandStats)> {
         self.specs.iter().enumerate().map(|(at, spec)| {
             let all = CommandStats::default();
-            for stats in self.counts.all().filter_map(|counts| counts.commands.get(at)) {
-                all.sums().zip(stats.sums()).for_each(|(sum, more)| sum.add(more.get()));
+            for stats in self
+                .counts
+                .all()
+                .filter_map(|counts| counts.commands.get(at))
+            {
+                all.sums()
+                    .zip(stats.sums())
+                    .for_each(|(sum, more)| sum.add(more.get()));
             }
             (*spec, all)
         })
@@ -207,13 +234,21 @@ impl Stats {
 
     /// Calls of all commands that ran.
     pub fn total_calls(&self) -> u64 {
-        self.counts.all().flat_map(|counts| &counts.commands).map(|stats| stats.calls.get()).sum()
+        self.counts
+            .all()
+            .flat_map(|counts| &counts.commands)
+            .map(|stats| stats.calls.get())
+            .sum()
     }
 
     /// Starts again (CONFIG RESETSTAT).
     pub fn reset(&self) {
         for counts in self.counts.all() {
-            counts.commands.iter().flat_map(CommandStats::sums).for_each(Sum::reset);
+            counts
+                .commands
+                .iter()
+                .flat_map(CommandStats::sums)
+                .for_each(Sum::reset);
             let sums = [
                 &counts.connections,
                 &counts.rejected_connections,

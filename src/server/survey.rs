@@ -75,7 +75,9 @@ pub struct Peer {
 impl Survey {
     /// Those that answered, with what they said.
     pub fn answered(&self) -> impl Iterator<Item = (&Node, &Own)> {
-        self.nodes.iter().filter_map(|node| Some((node, node.own.as_ref().ok()?)))
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((node, node.own.as_ref().ok()?)))
     }
 }
 
@@ -84,7 +86,11 @@ impl Node {
     pub fn of(reply: &Reply) -> Node {
         let said = |name| text(field(reply, name));
         let number = |name| int(field(reply, name)).unwrap_or(0);
-        let opinion = if said("myself") == "true" { "live".to_owned() } else { said("opinion") };
+        let opinion = if said("myself") == "true" {
+            "live".to_owned()
+        } else {
+            said("opinion")
+        };
         Node {
             name: said("name"),
             address: said("address"),
@@ -101,19 +107,32 @@ impl Node {
 impl Own {
     /// What a node answers to `INFO everything`, `CONFIG GET` and `DYNAMO.NODES`.
     pub fn of(info: &Reply, settings: &Reply, members: &Reply) -> Own {
-        let pair = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let pair = |line: &str| {
+            line.split_once(':')
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        };
         let settings = match settings {
-            Reply::Map(pairs) => pairs.iter().map(|(name, value)| (text(name), text(value))).collect(),
+            Reply::Map(pairs) => pairs
+                .iter()
+                .map(|(name, value)| (text(name), text(value)))
+                .collect(),
             _ => BTreeMap::new(),
         };
-        let others = items(members).iter().filter(|node| text(field(node, "myself")) != "true");
+        let others = items(members)
+            .iter()
+            .filter(|node| text(field(node, "myself")) != "true");
         let peers = others.map(|node| Peer {
             name: text(field(node, "name")),
             live: text(field(node, "live")) == "true",
             ahead_ms: int(field(node, "clock-ahead-ms")),
         });
         let info = text(info).lines().filter_map(pair).collect();
-        Own { info, settings, peers: peers.collect(), hot_keys: Vec::new() }
+        Own {
+            info,
+            settings,
+            peers: peers.collect(),
+            hot_keys: Vec::new(),
+        }
     }
 
     /// A line of INFO; empty if there is none.
@@ -135,11 +154,20 @@ impl Own {
 /// The three answers of which [`Own::of`] is made. Of its settings a node tells others only what doctors compare.
 impl Describes for Server {
     fn describe(&self) -> Reply {
-        let compared: Vec<Bytes> = doctor::ALIKE.iter().map(|name| Bytes::from_static(name.as_bytes())).collect();
-        let settings =
-            self.config_get(&compared).into_iter().map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)));
+        let compared: Vec<Bytes> = doctor::ALIKE
+            .iter()
+            .map(|name| Bytes::from_static(name.as_bytes()))
+            .collect();
+        let settings = self
+            .config_get(&compared)
+            .into_iter()
+            .map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)));
         let info = render(&self.facts(), &["everything".to_owned()]);
-        Reply::Array(vec![Reply::bulk(info), Reply::Map(settings.collect()), self.nodes()])
+        Reply::Array(vec![
+            Reply::bulk(info),
+            Reply::Map(settings.collect()),
+            self.nodes(),
+        ])
     }
 }
 
@@ -169,12 +197,17 @@ impl Server {
         let mut nodes: Vec<Node> = items(&members)
             .iter()
             .map(|member| {
-                let own = said.remove(&text(field(member, "id"))).unwrap_or_else(|| Err("it has just come".into()));
+                let own = said
+                    .remove(&text(field(member, "id")))
+                    .unwrap_or_else(|| Err("it has just come".into()));
                 let own = own.map(|own| match items(&own) {
                     [info, settings, members] => Own::of(info, settings, members),
                     _ => Own::default(),
                 });
-                Node { own, ..Node::of(member) }
+                Node {
+                    own,
+                    ..Node::of(member)
+                }
             })
             .collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));

@@ -37,12 +37,17 @@ pub struct Process {
 impl Process {
     /// This process now.
     pub fn read() -> Process {
-        let (page, tick_us) = (auxiliary(AT_PAGESZ, 4096), 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1));
+        let (page, tick_us) = (
+            auxiliary(AT_PAGESZ, 4096),
+            1_000_000 / auxiliary(AT_CLKTCK, 100).max(1),
+        );
         let stat = text("/proc/self/stat");
         let [user, system, started] = stat_fields(&stat);
         let statm = text("/proc/self/statm");
         let mut pages = statm.split_whitespace().map(number);
-        let booted_s = text("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ").map(number));
+        let booted_s = text("/proc/stat")
+            .lines()
+            .find_map(|line| line.strip_prefix("btime ").map(number));
         Process {
             user_us: user.saturating_mul(tick_us),
             system_us: system.saturating_mul(tick_us),
@@ -50,13 +55,18 @@ impl Process {
             resident: pages.next().unwrap_or_default().saturating_mul(page),
             open_fds: fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64),
             max_fds: max_fds(&text("/proc/self/limits")),
-            started_s: booted_s.map_or(0.0, |booted| booted as f64 + (started * tick_us) as f64 / 1e6),
+            started_s: booted_s.map_or(0.0, |booted| {
+                booted as f64 + (started * tick_us) as f64 / 1e6
+            }),
         }
     }
 
     /// Processor time for INFO.
     pub fn cpu(&self) -> CpuFacts {
-        CpuFacts { system_us: self.system_us, user_us: self.user_us }
+        CpuFacts {
+            system_us: self.system_us,
+            user_us: self.user_us,
+        }
     }
 }
 
@@ -71,17 +81,32 @@ pub fn total_memory() -> u64 {
 /// above them, which bind as well. They are mounted at `root`. See cgroups(7).
 fn group_memory(root: &Path, groups: &str) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
-        let (kinds, group) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')).unwrap_or_default();
+        let (kinds, group) = line
+            .split_once(':')
+            .and_then(|(_, rest)| rest.split_once(':'))
+            .unwrap_or_default();
         // The second version has one tree for everything, the first one for each kind of limit. A container that sees
         // only its own group has it at the root, whatever its name is outside.
         let (tree, names): (&str, &[&str]) = match kinds {
             "" => ("", &["memory.max", "memory.high"]),
-            kinds if kinds.split(',').any(|kind| kind == "memory") => ("memory", &["memory.limit_in_bytes"]),
+            kinds if kinds.split(',').any(|kind| kind == "memory") => {
+                ("memory", &["memory.limit_in_bytes"])
+            }
             _ => ("", &[]),
         };
         let above = Path::new(group.trim_start_matches('/')).ancestors();
-        let files = above.flat_map(move |group| names.iter().map(move |name| Path::new(tree).join(group).join(name)));
-        files.filter_map(|file| fs::read_to_string(root.join(file)).ok()?.trim().parse::<u64>().ok())
+        let files = above.flat_map(move |group| {
+            names
+                .iter()
+                .map(move |name| Path::new(tree).join(group).join(name))
+        });
+        files.filter_map(|file| {
+            fs::read_to_string(root.join(file))
+                .ok()?
+                .trim()
+                .parse::<u64>()
+                .ok()
+        })
     });
     limits.filter(|limit| *limit > 0).min()
 }
@@ -100,13 +125,23 @@ pub fn row_cache_bytes(maxmemory: Option<u64>) -> u64 {
 /// Kernel, release and architecture: `Linux 6.1.0 x86_64`.
 pub fn os() -> String {
     let kind = text("/proc/sys/kernel/ostype");
-    let kind = if kind.is_empty() { std::env::consts::OS } else { kind.trim() };
-    format!("{kind} {} {}", text("/proc/sys/kernel/osrelease").trim(), std::env::consts::ARCH)
+    let kind = if kind.is_empty() {
+        std::env::consts::OS
+    } else {
+        kind.trim()
+    };
+    format!(
+        "{kind} {} {}",
+        text("/proc/sys/kernel/osrelease").trim(),
+        std::env::consts::ARCH
+    )
 }
 
 /// Wall time since the epoch; a clock set before it counts as the epoch.
 pub fn wall() -> std::time::Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 /// Bytes that the program has allocated.
@@ -180,18 +215,27 @@ fn number(word: &str) -> u64 {
 
 /// User time, system time and start time in ticks: fields 14, 15 and 22, counted behind the name, which may hold anything.
 fn stat_fields(stat: &str) -> [u64; 3] {
-    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit_once(')')
+        .map_or("", |(_, rest)| rest)
+        .split_whitespace()
+        .collect();
     [11, 12, 19].map(|at| fields.get(at).map_or(0, |word| number(word)))
 }
 
 fn max_fds(limits: &str) -> u64 {
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    line.and_then(|rest| rest.split_whitespace().next()).map_or(0, number)
+    let line = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"));
+    line.and_then(|rest| rest.split_whitespace().next())
+        .map_or(0, number)
 }
 
 fn meminfo(text: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kilobytes = line.and_then(|rest| rest.split_whitespace().next()).map_or(0, number);
+    let kilobytes = line
+        .and_then(|rest| rest.split_whitespace().next())
+        .map_or(0, number);
     kilobytes.saturating_mul(1024)
 }
 
@@ -201,10 +245,17 @@ fn auxiliary(wanted: u64, otherwise: u64) -> u64 {
     let raw = fs::read("/proc/self/auxv").unwrap_or_default();
     let words: Vec<u64> = raw
         .chunks_exact(WORD)
-        .map(|word| word.try_into().map_or(0, |word| usize::from_ne_bytes(word) as u64))
+        .map(|word| {
+            word.try_into()
+                .map_or(0, |word| usize::from_ne_bytes(word) as u64)
+        })
         .collect();
-    let found = words.chunks_exact(2).find(|pair| pair.first() == Some(&wanted));
-    found.and_then(|pair| pair.get(1).copied()).unwrap_or(otherwise)
+    let found = words
+        .chunks_exact(2)
+        .find(|pair| pair.first() == Some(&wanted));
+    found
+        .and_then(|pair| pair.get(1).copied())
+        .unwrap_or(otherwise)
 }
 
 #[cfg(test)]
@@ -220,8 +271,14 @@ mod tests {
 
     #[test]
     fn limits_and_memory_are_read_and_odd_texts_count_as_nothing() {
-        assert_eq!(max_fds("Limit Soft Hard\nMax open files            1024    4096    files\n"), 1024);
-        assert_eq!(meminfo("MemTotal:       16384 kB\nMemFree: 1 kB\n"), 16 * 1024 * 1024);
+        assert_eq!(
+            max_fds("Limit Soft Hard\nMax open files            1024    4096    files\n"),
+            1024
+        );
+        assert_eq!(
+            meminfo("MemTotal:       16384 kB\nMemFree: 1 kB\n"),
+            16 * 1024 * 1024
+        );
         assert_eq!((max_fds(""), meminfo("MemTotal: lots")), (0, 0));
     }
 
@@ -248,7 +305,10 @@ mod tests {
             Some(500),
             "the first version, in a container"
         );
-        assert_eq!((found(""), found("garbage"), found("0::/../x\n")), (None, None, None));
+        assert_eq!(
+            (found(""), found("garbage"), found("0::/../x\n")),
+            (None, None, None)
+        );
     }
 
     #[test]
@@ -266,7 +326,11 @@ mod tests {
     fn the_allocator_answers_and_can_be_asked_to_purge() {
         let facts = allocator();
         assert!(facts.used > 0 && facts.active >= facts.used);
-        assert!(facts.allocator.starts_with("jemalloc-5"), "{}", facts.allocator);
+        assert!(
+            facts.allocator.starts_with("jemalloc-5"),
+            "{}",
+            facts.allocator
+        );
         let dirty = || -> isize { "arena.0.dirty_decay_ms\0".name().read().unwrap() };
         let before = dirty();
         purge();

@@ -61,14 +61,22 @@ pub fn server_and_store(config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
 
 /// A server of one node of a cluster of `members`, of which no other can be reached.
 pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
-    let settings = Sources { stdin: Some(config.to_owned()), ..Sources::default() }.load().unwrap();
+    let settings = Sources {
+        stdin: Some(config.to_owned()),
+        ..Sources::default()
+    }
+    .load()
+    .unwrap();
     let store = Arc::new(MemoryStore::new());
     let partitions = Partitions::new(16).unwrap();
     let options = Options {
         databases: 16,
         partitions,
         cache_bytes: 1 << 20,
-        sealer: Sealer { cluster: ClusterId(7), key: ContextKey::derive(b"secret") },
+        sealer: Sealer {
+            cluster: ClusterId(7),
+            key: ContextKey::derive(b"secret"),
+        },
         hash_seed: 1,
         fresh_actor: ActorId(9),
         returning: false,
@@ -91,7 +99,8 @@ pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore
         state: MemberState::Up,
         decision: 0,
     };
-    let members: BTreeMap<NodeId, Member> = (1..=members).map(|id| (NodeId(id), member(id))).collect();
+    let members: BTreeMap<NodeId, Member> =
+        (1..=members).map(|id| (NodeId(id), member(id))).collect();
     let membership = Membership {
         cluster: ClusterId(7),
         key: [1; 32],
@@ -100,9 +109,23 @@ pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore
         members,
         layouts: Layouts::default(),
     };
-    let node = Node::new(Arc::new(Nowhere), replica, membership, NodeId(1), NodeOptions::default());
+    let node = Node::new(
+        Arc::new(Nowhere),
+        replica,
+        membership,
+        NodeId(1),
+        NodeOptions::default(),
+    );
     let renames = Renames::of(settings.renamed_commands()).unwrap();
-    (Server::new(CurrentNode::new(node), Arc::new(settings), Arc::new(Notify::new()), renames), store)
+    (
+        Server::new(
+            CurrentNode::new(node),
+            Arc::new(settings),
+            Arc::new(Notify::new()),
+            renames,
+        ),
+        store,
+    )
 }
 
 /// A server with the default settings.
@@ -112,8 +135,10 @@ pub fn server() -> Arc<Server> {
 
 /// Runs a command that this node can evaluate, as a connection would: started, counted, not waited for.
 pub fn run(server: &Arc<Server>, command: &str) -> Reply {
-    let mut args: crate::resp::Arguments =
-        command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+    let mut args: crate::resp::Arguments = command
+        .split(' ')
+        .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+        .collect();
     let mut session = Session::new(1, "127.0.0.1:5".into(), String::new(), true);
     let called = server.lookup(&mut args);
     let (started, spec) = server.start(&server.node(), &mut session, called, args, None);
@@ -122,7 +147,9 @@ pub fn run(server: &Arc<Server>, command: &str) -> Reply {
         Started::Later(_) => panic!("{command} needs others"),
     };
     if let Some(spec) = spec {
-        server.stats.ran(spec, std::time::Duration::from_micros(60), reply.is_error());
+        server
+            .stats
+            .ran(spec, std::time::Duration::from_micros(60), reply.is_error());
         server.stats.looked_up(spec, &reply);
     }
     if let Reply::Error(text) = &reply {

@@ -42,16 +42,27 @@ const COMPARE_EVERY: Duration = Duration::from_millis(250);
 
 /// The hash of `requirepass`.
 pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
-    config.requirepass.as_ref().map(|password| PasswordHash::of(password.as_str().as_bytes()))
+    config
+        .requirepass
+        .as_ref()
+        .map(|password| PasswordHash::of(password.as_str().as_bytes()))
 }
 
 /// Stores the users of the cluster that a node has just joined.
 pub fn store_joined(store: &dyn Store, records: &[Record]) -> Result<(), StoreError> {
-    if records.is_empty() { Ok(()) } else { store.write(records.iter().map(row).collect(), Durability::Synced) }
+    if records.is_empty() {
+        Ok(())
+    } else {
+        store.write(records.iter().map(row).collect(), Durability::Synced)
+    }
 }
 
 fn row(record: &Record) -> Change {
-    Change::put(Space::Node, [RECORDS.0, blake3::hash(&record.name).as_bytes()].concat(), record.encode())
+    Change::put(
+        Space::Node,
+        [RECORDS.0, blake3::hash(&record.name).as_bytes()].concat(),
+        record.encode(),
+    )
 }
 
 fn damaged(error: impl std::fmt::Display) -> StoreError {
@@ -62,7 +73,10 @@ impl Server {
     /// Reads the users that this node has stored.
     pub fn read_users(&self, store: &dyn Store) -> Result<(), StoreError> {
         let rows = store.range(Space::Node, RECORDS.0, RECORDS.1, usize::MAX)?;
-        let records: Decoded<Vec<_>> = rows.into_iter().map(|(_, raw)| Record::read(&mut Reader::new(raw))).collect();
+        let records: Decoded<Vec<_>> = rows
+            .into_iter()
+            .map(|(_, raw)| Record::read(&mut Reader::new(raw)))
+            .collect();
         self.users.merge(&records.map_err(damaged)?);
         Ok(())
     }
@@ -70,8 +84,14 @@ impl Server {
     /// Submits the records that changed, or `all`, to the store.
     pub(super) fn store_users(&self, all: bool) -> Result<Option<Ticket>, StoreError> {
         let node = self.node();
-        let submit = |records: Vec<&Record>| node.replica().committer().submit(records.into_iter().map(row), &[]);
-        self.users.store(all, |records| (!records.is_empty()).then(|| submit(records)).transpose())
+        let submit = |records: Vec<&Record>| {
+            node.replica()
+                .committer()
+                .submit(records.into_iter().map(row), &[])
+        };
+        self.users.store(all, |records| {
+            (!records.is_empty()).then(|| submit(records)).transpose()
+        })
     }
 
     /// Takes in what a peer knows.
@@ -79,7 +99,9 @@ impl Server {
         let changed = self.users.merge(records);
         for record in changed.iter().filter(|record| record.is_in_conflict()) {
             let name = record.name.escape_ascii();
-            tracing::warn!("User '{name}' was changed on two nodes at once: it keeps only what both changes allow");
+            tracing::warn!(
+                "User '{name}' was changed on two nodes at once: it keeps only what both changes allow"
+            );
         }
         if !changed.is_empty() {
             self.enforce(None);
@@ -90,11 +112,12 @@ impl Server {
     /// Holds back the reply to a command that changed users until the change is on this disk and at all live nodes.
     pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> Started {
         let server = self.clone();
-        Started::Later(
-            self.node()
-                .coordinator
-                .detached(async move { server.spread_users().await.map_or_else(Finished::unknown, |()| reply.into()) }),
-        )
+        Started::Later(self.node().coordinator.detached(async move {
+            server
+                .spread_users()
+                .await
+                .map_or_else(Finished::unknown, |()| reply.into())
+        }))
     }
 
     async fn spread_users(&self) -> Result<(), StoreError> {
@@ -105,34 +128,64 @@ impl Server {
         if records.is_empty() {
             return stored.map(drop);
         }
-        let request = Request::Users { records, digest: None };
-        join_all(self.peers_with_users().into_iter().map(|peer| self.ask_about_users(peer, &request))).await;
+        let request = Request::Users {
+            records,
+            digest: None,
+        };
+        join_all(
+            self.peers_with_users()
+                .into_iter()
+                .map(|peer| self.ask_about_users(peer, &request)),
+        )
+        .await;
         stored?;
         let node = self.node();
         let committer = node.replica().committer().clone();
         committer.wait(committer.last()).await?;
-        blocking(&*node.coordinator.env, move || committer.sync()).await.unwrap_or(Ok(()))
+        blocking(&*node.coordinator.env, move || committer.sync())
+            .await
+            .unwrap_or(Ok(()))
     }
 
     fn peers_with_users(&self) -> Vec<NodeId> {
         let view = self.node().coordinator.view.load_full();
-        view.nodes.keys().copied().filter(|id| *id != view.me && view.is_live(*id) && view.can(*id, USERS)).collect()
+        view.nodes
+            .keys()
+            .copied()
+            .filter(|id| *id != view.me && view.is_live(*id) && view.can(*id, USERS))
+            .collect()
     }
 
     /// Takes in what the peer answers, and returns its digest.
     async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
         let patience = self.node().options().peer_timeout;
         let call = self.node().coordinator.env.call(peer, request);
-        let Ok(Ok(Response::Users { records, digest })) = timeout(patience, call).await else { return None };
+        let Ok(Ok(Response::Users { records, digest })) = timeout(patience, call).await else {
+            return None;
+        };
         // A store that has failed gets all records when it is opened again.
         let _ = self.merge_users(&records);
         Some(digest)
     }
 
     async fn compare_users(self: Arc<Self>, peer: NodeId) {
-        let request = Request::Users { records: Vec::new(), digest: Some(self.users.digest()) };
-        if self.ask_about_users(peer, &request).await.is_some_and(|theirs| theirs != self.users.digest()) {
-            self.ask_about_users(peer, &Request::Users { records: self.users.records(), digest: None }).await;
+        let request = Request::Users {
+            records: Vec::new(),
+            digest: Some(self.users.digest()),
+        };
+        if self
+            .ask_about_users(peer, &request)
+            .await
+            .is_some_and(|theirs| theirs != self.users.digest())
+        {
+            self.ask_about_users(
+                peer,
+                &Request::Users {
+                    records: self.users.records(),
+                    digest: None,
+                },
+            )
+            .await;
         }
     }
 
@@ -152,32 +205,57 @@ impl Server {
     pub(super) fn all_know_users(&self) -> Result<(), String> {
         let view = self.node().coordinator.view.load_full();
         match view.nodes.iter().find(|(id, _)| !view.can(**id, USERS)) {
-            Some((_, old)) => Err(format!("ERR node {} has no ACL users: upgrade it first", old.member.name)),
+            Some((_, old)) => Err(format!(
+                "ERR node {} has no ACL users: upgrade it first",
+                old.member.name
+            )),
             None => Ok(()),
         }
     }
 
     /// Before the node serves: hears the others, then applies what was edited in its files.
     pub async fn take_up_users(self: &Arc<Self>, store: &dyn Store) -> Result<(), StoreError> {
-        join_all(self.peers_with_users().into_iter().map(|peer| self.clone().compare_users(peer))).await;
+        join_all(
+            self.peers_with_users()
+                .into_iter()
+                .map(|peer| self.clone().compare_users(peer)),
+        )
+        .await;
         let declared = self.settings.users();
-        let before = store.get(Space::Node, DECLARED)?.map(read_digests).transpose().map_err(damaged)?;
+        let before = store
+            .get(Space::Node, DECLARED)?
+            .map(read_digests)
+            .transpose()
+            .map_err(damaged)?;
         for (name, user) in declared {
-            let edited = before.as_ref().is_some_and(|before| before.get(name) != Some(&digest(user)));
+            let edited = before
+                .as_ref()
+                .is_some_and(|before| before.get(name) != Some(&digest(user)));
             if edited || !self.users.has_record(name) {
                 self.users.put(name, user);
-            } else if self.users.get(name).is_none_or(|(known, _)| digest(&known) != digest(user)) {
+            } else if self
+                .users
+                .get(name)
+                .is_none_or(|(known, _)| digest(&known) != digest(user))
+            {
                 let name = name.escape_ascii();
-                tracing::warn!("User '{name}' differs from its line in this node's files: the cluster's version holds");
+                tracing::warn!(
+                    "User '{name}' differs from its line in this node's files: the cluster's version holds"
+                );
             }
         }
-        for name in before.iter().flat_map(BTreeMap::keys).filter(|name| !declared.contains_key(*name)) {
+        for name in before
+            .iter()
+            .flat_map(BTreeMap::keys)
+            .filter(|name| !declared.contains_key(*name))
+        {
             self.users.remove(name);
         }
         // A password that is taken out of one node's file must not open all nodes.
         let password = requirepass(&self.settings.config());
-        let edited =
-            store.get(Space::Node, DECLARED_PASSWORD)?.is_some_and(|before| before != password_digest(password));
+        let edited = store
+            .get(Space::Node, DECLARED_PASSWORD)?
+            .is_some_and(|before| before != password_digest(password));
         if edited && password.is_some() && !declared.contains_key(DEFAULT_USER.as_bytes()) {
             self.users.set_requirepass(password);
         }
@@ -200,12 +278,20 @@ impl Server {
     }
 
     fn note_declared_password(&self) {
-        self.note(DECLARED_PASSWORD, password_digest(requirepass(&self.settings.config())));
+        self.note(
+            DECLARED_PASSWORD,
+            password_digest(requirepass(&self.settings.config())),
+        );
     }
 
     /// The records go first: an edit must not count as applied when they are lost.
     fn note(&self, key: &'static [u8], value: Vec<u8>) {
-        let submit = |_| self.node().replica().committer().submit([Change::put(Space::Node, key, value)], &[]);
+        let submit = |_| {
+            self.node()
+                .replica()
+                .committer()
+                .submit([Change::put(Space::Node, key, value)], &[])
+        };
         if let Err(error) = self.store_users(false).and_then(submit) {
             tracing::warn!("what the files say of users could not be stored: {error}");
         }
@@ -214,11 +300,21 @@ impl Server {
     /// `ACL LOAD`.
     pub(super) fn load_acl_file(&self) -> Result<(), String> {
         let config = self.settings.config();
-        let declared = config::users::read_file(config.acl_file.as_ref().ok_or(NO_FILE)?, config.acl_all_channels)
-            .map_err(|why| format!("ERR {why}"))?;
+        let declared = config::users::read_file(
+            config.acl_file.as_ref().ok_or(NO_FILE)?,
+            config.acl_all_channels,
+        )
+        .map_err(|why| format!("ERR {why}"))?;
         self.all_know_users()?;
-        declared.iter().for_each(|(name, user)| self.users.put(name, user));
-        for (name, _) in self.users.all().iter().filter(|(name, _)| !declared.contains_key(name)) {
+        declared
+            .iter()
+            .for_each(|(name, user)| self.users.put(name, user));
+        for (name, _) in self
+            .users
+            .all()
+            .iter()
+            .filter(|(name, _)| !declared.contains_key(name))
+        {
             self.users.remove(name);
         }
         self.note_declared(&declared);
@@ -239,7 +335,10 @@ impl Server {
     /// `CONFIG REWRITE`, which writes the users too unless they have a file of their own.
     pub(super) fn rewrite_with_users(&self) -> Result<(), String> {
         let has_file = self.settings.config().acl_file.is_some();
-        let users = self.users_to_write().filter(|(name, _)| !has_file && self.users.has_record(name)).collect();
+        let users = self
+            .users_to_write()
+            .filter(|(name, _)| !has_file && self.users.has_record(name))
+            .collect();
         self.settings.rewrite(&users)?;
         if !has_file {
             self.note_declared(&users);
@@ -249,7 +348,10 @@ impl Server {
     }
 
     fn users_to_write(&self) -> impl Iterator<Item = (Bytes, User)> {
-        self.users.all().into_iter().map(|(name, user)| (name, Arc::unwrap_or_clone(user)))
+        self.users
+            .all()
+            .into_iter()
+            .map(|(name, user)| (name, Arc::unwrap_or_clone(user)))
     }
 }
 
@@ -258,7 +360,9 @@ fn digest(user: &User) -> u128 {
 }
 
 fn password_digest(password: Option<PasswordHash>) -> Vec<u8> {
-    password.map(|hash| hash.as_bytes().to_vec()).unwrap_or_default()
+    password
+        .map(|hash| hash.as_bytes().to_vec())
+        .unwrap_or_default()
 }
 
 fn read_digests(raw: Bytes) -> Decoded<BTreeMap<Bytes, u128>> {

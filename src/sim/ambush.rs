@@ -23,7 +23,9 @@ impl Source {
     pub(super) async fn ambushes(mut self) {
         loop {
             self.pause(200, 1_500).await;
-            let partition = self.rng.below(u64::from(self.world.config.partitions.count()));
+            let partition = self
+                .rng
+                .below(u64::from(self.world.config.partitions.count()));
             let owners = self.world.owners(Partition(partition as u16));
             let kind = self.rng.below(10);
             if owners.is_empty() || !self.acts() {
@@ -43,14 +45,22 @@ impl Source {
     async fn relay(&mut self, mut owners: Vec<usize>) {
         let write = self.world.config.write_quorum();
         let enough = self.rng.chance(0.7);
-        let know = if enough { write } else { 1 + self.rng.below(write as u64) as usize };
+        let know = if enough {
+            write
+        } else {
+            1 + self.rng.below(write as u64) as usize
+        };
         if self.rng.chance(0.4) {
             self.rng.shuffle(&mut owners);
         }
         let ignorant = owners.split_off(know.min(owners.len().saturating_sub(1)).max(1));
         let sick = self.world.config.faults.sick_disks && self.rng.chance(0.5);
         // Who coordinates the others must be able to write.
-        let last = if sick { owners.len() as u64 - 1 } else { self.rng.below(owners.len() as u64) };
+        let last = if sick {
+            owners.len() as u64 - 1
+        } else {
+            self.rng.below(owners.len() as u64)
+        };
         let forgetful = owners.remove(last as usize);
         let keepers = owners;
         self.world.count("ambush of those who know");
@@ -73,14 +83,29 @@ impl Source {
     /// The same while owners change: some of the old ones have not heard what the others acknowledged, and these are away as
     /// soon as they have handed it over. Whoever took it over in word only, or was passed over by writes, is asked then.
     pub(super) async fn hand_over(&mut self) {
-        let partition = Partition(self.rng.below(u64::from(self.world.config.partitions.count())) as u16);
-        let region = Region { db: Db(u8::from(self.rng.chance(0.3))), partition };
+        let partition = Partition(
+            self.rng
+                .below(u64::from(self.world.config.partitions.count())) as u16,
+        );
+        let region = Region {
+            db: Db(u8::from(self.rng.chance(0.3))),
+            partition,
+        };
         // The first one coordinates, and so is among those who know.
         let mut owners = self.world.owners_of(region);
         let (_, _, write) = self.world.config.quorums_of(region.db);
-        let ignorant = owners.split_off(write.min(owners.len().saturating_sub(1)).max(1).min(owners.len()));
-        let Some(leaver) = self.rng.pick(&owners).copied() else { return };
-        let strangers = (0..self.world.len()).filter(|at| !owners.contains(at)).collect::<Vec<_>>();
+        let ignorant = owners.split_off(
+            write
+                .min(owners.len().saturating_sub(1))
+                .max(1)
+                .min(owners.len()),
+        );
+        let Some(leaver) = self.rng.pick(&owners).copied() else {
+            return;
+        };
+        let strangers = (0..self.world.len())
+            .filter(|at| !owners.contains(at))
+            .collect::<Vec<_>>();
         self.world.count("ambush of those who hand over");
         // Others see both, so that a change can go on.
         let before = self.cut(self.ways_between(&owners, &ignorant));
@@ -109,14 +134,23 @@ impl Source {
 
     /// The owners of a region as each of these nodes knows them.
     fn seen_by(&self, nodes: &[usize], region: Region) -> Vec<Vec<NodeId>> {
-        let views =
-            nodes.iter().filter_map(|at| self.world.node(*at)).map(|(node, _)| node.coordinator.view.load_full());
-        views.map(|view| view.ring.owners_of(region).to_vec()).collect()
+        let views = nodes
+            .iter()
+            .filter_map(|at| self.world.node(*at))
+            .map(|(node, _)| node.coordinator.view.load_full());
+        views
+            .map(|view| view.ring.owners_of(region).to_vec())
+            .collect()
     }
 
     /// A way to end that forgets something, if nodes may.
     fn forgetting(&mut self) -> Crash {
-        let Faults { power_cuts, wipes, rollbacks, .. } = self.world.config.faults;
+        let Faults {
+            power_cuts,
+            wipes,
+            rollbacks,
+            ..
+        } = self.world.config.faults;
         let with_mark = self.rng.chance(0.5);
         let ways = [
             (power_cuts, Crash::PowerCut),
@@ -124,7 +158,11 @@ impl Source {
             (wipes, Crash::Wipe),
             (rollbacks, Crash::RollBack { with_mark }),
         ];
-        let ways: Vec<Crash> = ways.into_iter().filter(|(may, _)| *may).map(|(_, way)| way).collect();
+        let ways: Vec<Crash> = ways
+            .into_iter()
+            .filter(|(may, _)| *may)
+            .map(|(_, way)| way)
+            .collect();
         let at = self.rng.below(ways.len() as u64 + 1) as usize;
         ways.get(at).copied().unwrap_or(Crash::Kill)
     }
@@ -139,13 +177,21 @@ impl Source {
         let between = owners.split_off(2);
         let (mut one, mut other) = (vec![owners[0]], vec![owners[1]]);
         for at in (0..self.world.len()).filter(|at| !owners.contains(at) && !between.contains(at)) {
-            if self.rng.chance(0.5) { one.push(at) } else { other.push(at) }
+            if self.rng.chance(0.5) {
+                one.push(at)
+            } else {
+                other.push(at)
+            }
         }
         self.world.count("ambush on a bridge");
         let cut = self.cut(self.ways_between(&one, &other));
         for at in between.iter().cycle().take(2 * between.len()) {
             self.pause(200, 1_200).await;
-            let crash = if self.rng.chance(0.5) { Crash::Kill } else { Crash::Stop };
+            let crash = if self.rng.chance(0.5) {
+                Crash::Kill
+            } else {
+                Crash::Stop
+            };
             if self.rng.chance(0.7) {
                 self.world.crash(*at, crash);
                 self.pause(1, 60).await;
@@ -173,37 +219,57 @@ impl Source {
     async fn vacate(&mut self, owners: &[usize]) {
         self.world.count("ambush on all owners");
         let ends = self.rng.chance(0.5);
-        let cut = if ends { Ways::new() } else { self.cut_off(owners) };
+        let cut = if ends {
+            Ways::new()
+        } else {
+            self.cut_off(owners)
+        };
         if ends {
-            owners.iter().for_each(|at| self.world.crash(*at, Crash::Kill));
+            owners
+                .iter()
+                .for_each(|at| self.world.crash(*at, Crash::Kill));
         }
         self.pause(500, 3_000).await;
         for at in owners {
             self.world.start(*at);
             let id = self.world.id(*at);
-            self.heal(cut.iter().copied().filter(|(from, to)| *from == id || *to == id));
+            self.heal(
+                cut.iter()
+                    .copied()
+                    .filter(|(from, to)| *from == id || *to == id),
+            );
             self.pause(1, 500).await;
         }
     }
 
     /// Cuts nodes off from all others, not from each other.
     fn cut_off(&mut self, nodes: &[usize]) -> Ways {
-        let others: Vec<usize> = (0..self.world.len()).filter(|at| !nodes.contains(at)).collect();
+        let others: Vec<usize> = (0..self.world.len())
+            .filter(|at| !nodes.contains(at))
+            .collect();
         self.cut(self.ways_between(nodes, &others))
     }
 
     fn cut(&mut self, ways: Ways) -> Ways {
         let cut = [Cut::Refuse, Cut::Swallow, Cut::Stall][self.rng.below(3) as usize];
-        ways.iter().for_each(|(from, to)| self.world.net.add_cut(self.name(), *from, *to, cut));
+        ways.iter()
+            .for_each(|(from, to)| self.world.net.add_cut(self.name(), *from, *to, cut));
         ways
     }
 
     fn heal(&self, ways: impl IntoIterator<Item = (NodeId, NodeId)>) {
-        ways.into_iter().for_each(|(from, to)| self.world.net.heal_cut(self.name(), from, to));
+        ways.into_iter()
+            .for_each(|(from, to)| self.world.net.heal_cut(self.name(), from, to));
     }
 
     fn ways_between(&self, some: &[usize], others: &[usize]) -> Ways {
-        let pairs = some.iter().flat_map(|one| others.iter().flat_map(move |other| [(*one, *other), (*other, *one)]));
-        pairs.map(|(from, to)| (self.world.id(from), self.world.id(to))).collect()
+        let pairs = some.iter().flat_map(|one| {
+            others
+                .iter()
+                .flat_map(move |other| [(*one, *other), (*other, *one)])
+        });
+        pairs
+            .map(|(from, to)| (self.world.id(from), self.world.id(to)))
+            .collect()
     }
 }

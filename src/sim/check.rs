@@ -38,13 +38,28 @@ type Owned = (Region, Vec<Arc<Node>>);
 
 /// Every region with its owners.
 fn regions(world: &World) -> Result<Vec<Owned>, String> {
-    let nodes: BTreeMap<NodeId, Arc<Node>> =
-        (0..world.len()).filter_map(|at| world.node(at)).map(|(node, _)| (node.me, node)).collect();
-    let view = nodes.values().next().ok_or("no node is up")?.coordinator.view.load_full();
+    let nodes: BTreeMap<NodeId, Arc<Node>> = (0..world.len())
+        .filter_map(|at| world.node(at))
+        .map(|(node, _)| (node.me, node))
+        .collect();
+    let view = nodes
+        .values()
+        .next()
+        .ok_or("no node is up")?
+        .coordinator
+        .view
+        .load_full();
     let mut all = Vec::new();
     for partition in view.ring.partitions().iter() {
-        for region in (0..world.config.options.databases).map(|db| Region { db: Db(db as u8), partition }) {
-            let owners = view.ring.owners_of(region).iter().filter_map(|id| nodes.get(id).cloned());
+        for region in (0..world.config.options.databases).map(|db| Region {
+            db: Db(db as u8),
+            partition,
+        }) {
+            let owners = view
+                .ring
+                .owners_of(region)
+                .iter()
+                .filter_map(|id| nodes.get(id).cloned());
             all.push((region, owners.collect()));
         }
     }
@@ -69,20 +84,37 @@ pub fn converged(world: &World) -> Result<(), String> {
 pub fn given_back(world: &World) -> Result<(), String> {
     for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
         let (me, replica, view) = (node.me, node.replica(), node.coordinator.view.load_full());
-        let stored = |space| replica.store().range(space, &[], &[], usize::MAX).map_err(|error| error.to_string());
+        let stored = |space| {
+            replica
+                .store()
+                .range(space, &[], &[], usize::MAX)
+                .map_err(|error| error.to_string())
+        };
         let hints = stored(Space::Hints)?.len();
         if hints > 0 || replica.hint_stats().values().any(|kept| kept.count > 0) {
-            return Err(format!("{me} still keeps {hints} hints: {:?}", replica.hint_stats()));
+            return Err(format!(
+                "{me} still keeps {hints} hints: {:?}",
+                replica.hint_stats()
+            ));
         }
-        if let Some(region) = replica.regions_outside(|region| view.owns_region(region)).first() {
+        if let Some(region) = replica
+            .regions_outside(|region| view.owns_region(region))
+            .first()
+        {
             return Err(format!("{me} still stands in for the owners of {region}"));
         }
         let region_of = |row: &Bytes| {
             let partition = world.config.partitions.of_token(RowKey::token_of(row)?);
-            Some(Region { db: Db(*row.first()?), partition })
+            Some(Region {
+                db: Db(*row.first()?),
+                partition,
+            })
         };
         let strange = |row: &Bytes| region_of(row).is_none_or(|region| !view.owns_region(region));
-        if let Some((row, _)) = stored(Space::Data)?.into_iter().find(|(row, _)| strange(row)) {
+        if let Some((row, _)) = stored(Space::Data)?
+            .into_iter()
+            .find(|(row, _)| strange(row))
+        {
             return Err(format!("{me} has row {row:?}, which it does not own"));
         }
     }
@@ -91,29 +123,50 @@ pub fn given_back(world: &World) -> Result<(), String> {
 
 /// Whether all nodes agree on who coordinates what, and whoever coordinates does so in a term of its own.
 pub fn agree(world: &World) -> Result<(), String> {
-    let nodes: Vec<Arc<Node>> = (0..world.len()).filter_map(|at| world.node(at)).map(|(node, _)| node).collect();
+    let nodes: Vec<Arc<Node>> = (0..world.len())
+        .filter_map(|at| world.node(at))
+        .map(|(node, _)| node)
+        .collect();
     for partition in world.config.partitions.iter() {
-        let coordinators: BTreeSet<Option<NodeId>> =
-            nodes.iter().map(|node| node.coordinator.view.load().coordinator(partition)).collect();
+        let coordinators: BTreeSet<Option<NodeId>> = nodes
+            .iter()
+            .map(|node| node.coordinator.view.load().coordinator(partition))
+            .collect();
         if coordinators.len() != 1 {
-            return Err(format!("several coordinate {partition:?}: {coordinators:?}"));
+            return Err(format!(
+                "several coordinate {partition:?}: {coordinators:?}"
+            ));
         }
-        if let Some(node) = nodes.iter().find(|node| coordinators.contains(&Some(node.me))).filter(|_| nodes.len() > 1)
+        if let Some(node) = nodes
+            .iter()
+            .find(|node| coordinators.contains(&Some(node.me)))
+            .filter(|_| nodes.len() > 1)
             && !node.coordinator.is_settled(partition)
         {
-            return Err(format!("{} coordinates {partition:?} and never settles in it", node.me));
+            return Err(format!(
+                "{} coordinates {partition:?} and never settles in it",
+                node.me
+            ));
         }
         // What its founder has coordinated since it was alone needs no term, until somebody claims it.
-        if nodes.iter().all(|node| node.replica().term(partition) == Term::NONE) {
+        if nodes
+            .iter()
+            .all(|node| node.replica().term(partition) == Term::NONE)
+        {
             continue;
         }
-        let settled = nodes.iter().filter(|node| coordinators.contains(&Some(node.me)));
+        let settled = nodes
+            .iter()
+            .filter(|node| coordinators.contains(&Some(node.me)));
         let foreign = |node: &&Arc<Node>| {
             node.coordinator.is_settled(partition) && node.replica().term(partition).node != node.me
         };
         if let Some(node) = settled.filter(|_| nodes.len() > 1).find(foreign) {
             let term = node.replica().term(partition);
-            return Err(format!("{} is settled in {partition:?} in another's term {term:?}", node.me));
+            return Err(format!(
+                "{} is settled in {partition:?} in another's term {term:?}",
+                node.me
+            ));
         }
     }
     Ok(())
@@ -123,10 +176,16 @@ pub fn agree(world: &World) -> Result<(), String> {
 pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
     // Each by up to a thousandth.
     let drifted = 2 * world.net.now_ms().div_ceil(1_000);
-    for (node, _) in (0..world.len()).filter_map(|at| world.node(at)).filter(|_| world.config.faults.skew_ms == 0) {
+    for (node, _) in (0..world.len())
+        .filter_map(|at| world.node(at))
+        .filter(|_| world.config.faults.skew_ms == 0)
+    {
         for (peer, opinion) in node.opinions() {
             if let Some(ahead_ms) = opinion.ahead_ms.filter(|ms| ms.unsigned_abs() > drifted) {
-                return Err(format!("{} takes the clock of {peer} to be off by {ahead_ms} ms", node.me));
+                return Err(format!(
+                    "{} takes the clock of {peer} to be off by {ahead_ms} ms",
+                    node.me
+                ));
             }
         }
     }
@@ -137,7 +196,8 @@ pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
 pub fn sound(world: &World) -> Result<(), String> {
     for (region, owners) in regions(world)? {
         for owner in owners {
-            every_dot_is_in_the_clock(owner.replica(), region).map_err(|why| format!("{}: {why}", owner.me))?;
+            every_dot_is_in_the_clock(owner.replica(), region)
+                .map_err(|why| format!("{}: {why}", owner.me))?;
         }
     }
     Ok(())
@@ -147,8 +207,12 @@ pub fn sound(world: &World) -> Result<(), String> {
 pub fn survives_a_restart(world: &World) -> Result<(), String> {
     let regions = regions(world)?;
     for at in world.members() {
-        let Some((node, _)) = world.node(at) else { continue };
-        let owned = regions.iter().filter(|(_, owners)| owners.iter().any(|owner| owner.me == node.me));
+        let Some((node, _)) = world.node(at) else {
+            continue;
+        };
+        let owned = regions
+            .iter()
+            .filter(|(_, owners)| owners.iter().any(|owner| owner.me == node.me));
         let owned: Vec<Region> = owned.map(|(region, _)| *region).collect();
         let mut before = Vec::new();
         for region in &owned {
@@ -159,7 +223,10 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
         for (region, before) in owned.iter().zip(before) {
             let after = held_by(&again, *region)?;
             if before != after {
-                return Err(format!("{region} of {} was {before:?} and opens as {after:?}", node.me));
+                return Err(format!(
+                    "{region} of {} was {before:?} and opens as {after:?}",
+                    node.me
+                ));
             }
         }
     }
@@ -170,8 +237,9 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     let until = EPOCH_MS + world.net.now_ms() + time.as_millis() as u64;
     let owned = regions(world)?;
-    let mut tallies =
-        owned.iter().flat_map(|(region, owners)| owners.iter().map(|owner| owner.replica().tally(*region)));
+    let mut tallies = owned
+        .iter()
+        .flat_map(|(region, owners)| owners.iter().map(|owner| owner.replica().tally(*region)));
     Ok(tallies.any(|tally| (1..=until).contains(&tally.next_deadline)))
 }
 
@@ -187,9 +255,14 @@ pub async fn listed(world: &World) -> Result<(), String> {
             let counted = ask(world, at, db, &[b"DBSIZE"]).await.reply;
             let listed = list(world, at, db).await?;
             if counted != Reply::Int(there as i64) || listed.len() as u64 != there {
-                let what =
-                    format!("{there} keys of {db:?} are there, node {at} counts {counted:?}, lists {}", listed.len());
-                return Err(format!("{what}; not listed: {:?}", not_listed(world, db, &listed)?));
+                let what = format!(
+                    "{there} keys of {db:?} are there, node {at} counts {counted:?}, lists {}",
+                    listed.len()
+                );
+                return Err(format!(
+                    "{what}; not listed: {:?}",
+                    not_listed(world, db, &listed)?
+                ));
             }
         }
     }
@@ -197,14 +270,31 @@ pub async fn listed(world: &World) -> Result<(), String> {
 }
 
 /// Rows of a database that are stored at first owners and that nobody lists.
-fn not_listed(world: &World, db: Db, listed: &BTreeSet<Bytes>) -> Result<Vec<(Bytes, Arc<Cell>)>, String> {
+fn not_listed(
+    world: &World,
+    db: Db,
+    listed: &BTreeSet<Bytes>,
+) -> Result<Vec<(Bytes, Arc<Cell>)>, String> {
     let mut missing = Vec::new();
-    for (region, owners) in regions(world)?.into_iter().filter(|(region, _)| region.db == db) {
-        let Some(owner) = owners.first() else { continue };
+    for (region, owners) in regions(world)?
+        .into_iter()
+        .filter(|(region, _)| region.db == db)
+    {
+        let Some(owner) = owners.first() else {
+            continue;
+        };
         for row in rows_of(owner.replica(), region)?.into_keys() {
-            let key = RowKey::decode(row.clone()).map_err(|error| error.to_string())?.key;
+            let key = RowKey::decode(row.clone())
+                .map_err(|error| error.to_string())?
+                .key;
             if !listed.contains(&key) {
-                missing.push((key, owner.replica().cell(region, &row).map_err(|fault| fault.to_string())?));
+                missing.push((
+                    key,
+                    owner
+                        .replica()
+                        .cell(region, &row)
+                        .map_err(|fault| fault.to_string())?,
+                ));
             }
         }
     }
@@ -215,10 +305,22 @@ fn not_listed(world: &World, db: Db, listed: &BTreeSet<Bytes>) -> Result<Vec<(By
 async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, String> {
     let (mut cursor, mut found) = (Bytes::from_static(b"0"), BTreeSet::new());
     loop {
-        let told = ask(world, at, db, &[b"SCAN", &cursor, b"COUNT", b"7"]).await.reply;
-        let Reply::Array(parts) = &told else { return Err(format!("node {at} does not scan: {told:?}")) };
-        let [Reply::Bulk(next), Reply::Array(keys)] = &parts[..] else { return Err(format!("a scan: {told:?}")) };
-        found.extend(keys.iter().filter_map(|key| if let Reply::Bulk(key) = key { Some(key.clone()) } else { None }));
+        let told = ask(world, at, db, &[b"SCAN", &cursor, b"COUNT", b"7"])
+            .await
+            .reply;
+        let Reply::Array(parts) = &told else {
+            return Err(format!("node {at} does not scan: {told:?}"));
+        };
+        let [Reply::Bulk(next), Reply::Array(keys)] = &parts[..] else {
+            return Err(format!("a scan: {told:?}"));
+        };
+        found.extend(keys.iter().filter_map(|key| {
+            if let Reply::Bulk(key) = key {
+                Some(key.clone())
+            } else {
+                None
+            }
+        }));
         if next == "0" {
             return Ok(found);
         }
@@ -230,18 +332,39 @@ async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, Strin
 pub fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, String> {
     let partition = world.config.partitions.of_key(key);
     let region = Region { db, partition };
-    let found =
-        regions(world)?.into_iter().find(|(at, _)| *at == region).and_then(|(_, owners)| owners.first().cloned());
+    let found = regions(world)?
+        .into_iter()
+        .find(|(at, _)| *at == region)
+        .and_then(|(_, owners)| owners.first().cloned());
     let owner = found.ok_or("a region without an owner")?;
-    owner.replica().cell(region, &RowKey::head(db, key)).map_err(|fault| fault.to_string())
+    owner
+        .replica()
+        .cell(region, &RowKey::head(db, key))
+        .map_err(|fault| fault.to_string())
 }
 
 fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
-    let Tally { keys, expiring, voids, siblings, .. } = replica.tally(region);
+    let Tally {
+        keys,
+        expiring,
+        voids,
+        siblings,
+        ..
+    } = replica.tally(region);
     let digests = replica.digests(u16::from(region.db.0) + 1, region.partition);
-    let (root, clock) =
-        digests.iter().find(|(at, ..)| *at == region).map_or((0, empty_clock()), |(_, root, clock)| (*root, *clock));
-    Ok(Held { rows: rows_of(replica, region)?, root, clock, keys, expiring, voids, siblings })
+    let (root, clock) = digests
+        .iter()
+        .find(|(at, ..)| *at == region)
+        .map_or((0, empty_clock()), |(_, root, clock)| (*root, *clock));
+    Ok(Held {
+        rows: rows_of(replica, region)?,
+        root,
+        clock,
+        keys,
+        expiring,
+        voids,
+        siblings,
+    })
 }
 
 /// The hash of a clock that has seen nothing, as digests have it.
@@ -252,14 +375,32 @@ fn empty_clock() -> u64 {
 }
 
 fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, String> {
-    let Region { db, partition: Partition(at) } = region;
-    let tokens = replica.partitions().tokens(Partition(at)).ok_or("no such partition")?;
-    let (from, to) = (RowKey::bound(db, tokens.start().raw()), RowKey::bound(db, tokens.end().raw() + 1));
-    let rows = replica.store().range(Space::Data, &from, &to, usize::MAX).map_err(|error| error.to_string())?;
+    let Region {
+        db,
+        partition: Partition(at),
+    } = region;
+    let tokens = replica
+        .partitions()
+        .tokens(Partition(at))
+        .ok_or("no such partition")?;
+    let (from, to) = (
+        RowKey::bound(db, tokens.start().raw()),
+        RowKey::bound(db, tokens.end().raw() + 1),
+    );
+    let rows = replica
+        .store()
+        .range(Space::Data, &from, &to, usize::MAX)
+        .map_err(|error| error.to_string())?;
     let index = |row: &Bytes| RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index);
-    let rows = rows.into_iter().filter(|(row, _)| !index(row)).map(|(row, raw)| Ok((row, said_to_others(raw)?)));
+    let rows = rows
+        .into_iter()
+        .filter(|(row, _)| !index(row))
+        .map(|(row, raw)| Ok((row, said_to_others(raw)?)));
     let rows: Result<BTreeMap<Bytes, Bytes>, String> = rows.collect();
-    Ok(rows?.into_iter().filter(|(_, raw)| !raw.is_empty()).collect())
+    Ok(rows?
+        .into_iter()
+        .filter(|(_, raw)| !raw.is_empty())
+        .collect())
 }
 
 /// A stored row without what its replica knows for itself; nothing if there is nothing else.
@@ -276,7 +417,9 @@ fn every_dot_is_in_the_clock(replica: &Replica, region: Region) -> Result<(), St
     for (row, raw) in rows_of(replica, region)? {
         let cell = Cell::read(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
         if let Some(dot) = cell.dots().find(|dot| !replica.has(region, *dot)) {
-            return Err(format!("{dot} is in row {row:?} of {region} and not in the clock"));
+            return Err(format!(
+                "{dot} is in row {row:?} of {region} and not in the clock"
+            ));
         }
     }
     Ok(())

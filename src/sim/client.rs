@@ -78,13 +78,21 @@ impl Client {
     pub async fn run_until(mut self, end: Instant) {
         while Instant::now() < end {
             self.step().await;
-            let think = self.rng.below(self.world.config.think.as_millis() as u64 + 1);
+            let think = self
+                .rng
+                .below(self.world.config.think.as_millis() as u64 + 1);
             sleep(Duration::from_millis(think)).await;
         }
     }
 
     /// Sends a command and writes down what came of it; `deed` says what it did, given the reply.
-    pub(super) async fn send(&mut self, db: Db, args: &[&[u8]], key: &Key, deed: impl FnOnce(&Reply) -> Deed) {
+    pub(super) async fn send(
+        &mut self,
+        db: Db,
+        args: &[&[u8]],
+        key: &Key,
+        deed: impl FnOnce(&Reply) -> Deed,
+    ) {
         let began = self.history.lock().moment();
         let told = self.ask(db, args).await;
         let deed = deed(&told.reply);
@@ -95,7 +103,17 @@ impl Client {
         let mut history = self.history.lock();
         let ended = history.moment();
         let (outcome, wrote) = (told.outcome, told.wrote);
-        history.note(key, Op { client: self.number, began, ended, deed, outcome, wrote });
+        history.note(
+            key,
+            Op {
+                client: self.number,
+                began,
+                ended,
+                deed,
+                outcome,
+                wrote,
+            },
+        );
     }
 
     pub(super) async fn ask(&mut self, db: Db, args: &[&[u8]]) -> Told {
@@ -104,23 +122,45 @@ impl Client {
         let tried = (0..self.world.len()).map(|step| (first + step) % self.world.len());
         let serves = |at: &usize| self.world.serves(*at);
         let at = tried.into_iter().find(serves).unwrap_or(first);
-        let told = ask_as(&self.world, at, Asking { db, quorum: self.quorum, wrote: self.wrote }, args).await;
+        let told = ask_as(
+            &self.world,
+            at,
+            Asking {
+                db,
+                quorum: self.quorum,
+                wrote: self.wrote,
+            },
+            args,
+        )
+        .await;
         self.wrote = told.wrote.or(self.wrote);
         match &told.reply {
             Reply::Error(why) => self.history.lock().note_refusal(why),
             Reply::NilArray => self.history.lock().note_refusal(b"no answer"),
             _ => {}
         }
-        let words = || args.iter().map(|arg| String::from_utf8_lossy(arg)).collect::<Vec<_>>();
+        let words = || {
+            args.iter()
+                .map(|arg| String::from_utf8_lossy(arg))
+                .collect::<Vec<_>>()
+        };
         let (number, now) = (self.number, self.world.net.now_ms());
-        tracing::trace!("{now} ms: client {number} at node {at}, {db:?}: {:?}: {told:?}", words());
-        if let ([b"SET", _, value, ..], Outcome::Unknown, Reply::Error(_)) = (args, told.outcome, &told.reply) {
+        tracing::trace!(
+            "{now} ms: client {number} at node {at}, {db:?}: {:?}: {told:?}",
+            words()
+        );
+        if let ([b"SET", _, value, ..], Outcome::Unknown, Reply::Error(_)) =
+            (args, told.outcome, &told.reply)
+        {
             self.world.oracle.lock().sees_given_up(now, value);
         }
         let mut event = format!("{} {:?} ", self.number, told.outcome).into_bytes();
         args.iter().for_each(|arg| event.extend_from_slice(arg));
         event.extend_from_slice(format!("{:?}", told.reply).as_bytes());
-        self.world.oracle.lock().trace(self.world.net.now_ms(), &event);
+        self.world
+            .oracle
+            .lock()
+            .trace(self.world.net.now_ms(), &event);
         told
     }
 
@@ -143,7 +183,17 @@ pub struct Asking {
 
 /// Sends a command to a node as a new connection.
 pub async fn ask(world: &World, at: usize, db: Db, args: &[&[u8]]) -> Told {
-    ask_as(world, at, Asking { db, quorum: Quorum::default(), wrote: None }, args).await
+    ask_as(
+        world,
+        at,
+        Asking {
+            db,
+            quorum: Quorum::default(),
+            wrote: None,
+        },
+        args,
+    )
+    .await
 }
 
 /// Sends a command to a node as one of its connections.
@@ -152,8 +202,14 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
         asking.quorum.strict = Some(false);
     }
     // No command replies so: nobody takes it for an answer.
-    let refused = |outcome| Told { outcome, reply: Reply::NilArray, wrote: None };
-    let Some((node, env)) = world.node(at) else { return refused(Outcome::NotDone) };
+    let refused = |outcome| Told {
+        outcome,
+        reply: Reply::NilArray,
+        wrote: None,
+    };
+    let Some((node, env)) = world.node(at) else {
+        return refused(Outcome::NotDone);
+    };
     let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
     let (tell, told) = oneshot::channel();
     env.spawn(Box::pin(async move {
@@ -161,7 +217,11 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
         let _ = tell.send(execute(&node.coordinator, asking, args).await);
     }));
     match timeout(PATIENCE, told).await {
-        Ok(Ok(finished)) => Told { outcome: outcome_of(&finished.reply), reply: finished.reply, wrote: finished.wrote },
+        Ok(Ok(finished)) => Told {
+            outcome: outcome_of(&finished.reply),
+            reply: finished.reply,
+            wrote: finished.wrote,
+        },
         _ => refused(Outcome::Unknown),
     }
 }
@@ -178,11 +238,22 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
         Run::Prefix(run) => match run(&call) {
             Ok((own, at)) => {
                 let quorum = own.or(quorum);
-                Box::pin(execute(coordinator, Asking { quorum, ..asking }, args[at..].to_vec())).await
+                Box::pin(execute(
+                    coordinator,
+                    Asking { quorum, ..asking },
+                    args[at..].to_vec(),
+                ))
+                .await
             }
             Err(error) => error.into_reply().into(),
         },
-        Run::Cluster(run) => match run(&call, &Session { db, ..Session::default() }) {
+        Run::Cluster(run) => match run(
+            &call,
+            &Session {
+                db,
+                ..Session::default()
+            },
+        ) {
             Ok(asked) => {
                 let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
                 coordinator.sweep(asked, task, wrote).await
@@ -190,7 +261,9 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             Err(error) => error.into_reply().into(),
         },
         _ => {
-            let patience = spec.waits.and_then(|waits| (waits.patience)(&call).ok().flatten());
+            let patience = spec
+                .waits
+                .and_then(|waits| (waits.patience)(&call).ok().flatten());
             let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
             let finished = coordinator.run(task.clone()).await;
             match patience {

@@ -55,15 +55,21 @@ impl Client {
         match self.rng.below(20) {
             0..=8 => {
                 let member = self.value();
-                self.send(db, &[b"SADD", &key, &member], &key, |_| Deed::Join(member.clone())).await;
+                self.send(db, &[b"SADD", &key, &member], &key, |_| {
+                    Deed::Join(member.clone())
+                })
+                .await;
             }
             9..=13 => {
-                let Some(member) = self.member_of(&key).await else { return };
+                let Some(member) = self.member_of(&key).await else {
+                    return;
+                };
                 let removed = |reply: &Reply| match reply {
                     Reply::Int(0) => Deed::Leave(BTreeSet::new()),
                     _ => Deed::Leave([member.clone()].into()),
                 };
-                self.send(db, &[b"SREM", &key, &member], &key, removed).await;
+                self.send(db, &[b"SREM", &key, &member], &key, removed)
+                    .await;
             }
             14..=15 => {
                 let popped = |reply: &Reply| match reply {
@@ -77,7 +83,10 @@ impl Client {
             17 => drop(self.ask(db, &[b"SCARD", &key]).await),
             18 => drop(self.ask(db, &[b"SRANDMEMBER", &key, b"3"]).await),
             // Its result is nobody's promise; that it is one everywhere is.
-            _ => drop(self.ask(db, &[b"SUNIONSTORE", b"w-union", &key, b"k0"]).await),
+            _ => drop(
+                self.ask(db, &[b"SUNIONSTORE", b"w-union", &key, b"k0"])
+                    .await,
+            ),
         }
     }
 
@@ -97,8 +106,18 @@ impl Client {
         match self.rng.below(4) {
             0 => drop(self.ask(Db(0), &[b"HGET", &key, field]).await),
             1 => drop(self.ask(Db(0), &[b"HLEN", &key]).await),
-            2 => self.send(Db(0), &[b"HINCRBY", &key, field, b"-3"], &name, |_| Deed::Add(-3)).await,
-            _ => self.send(Db(0), &[b"HINCRBY", &key, field, b"10"], &name, |_| Deed::Add(10)).await,
+            2 => {
+                self.send(Db(0), &[b"HINCRBY", &key, field, b"-3"], &name, |_| {
+                    Deed::Add(-3)
+                })
+                .await
+            }
+            _ => {
+                self.send(Db(0), &[b"HINCRBY", &key, field, b"10"], &name, |_| {
+                    Deed::Add(10)
+                })
+                .await
+            }
         }
     }
 
@@ -122,22 +141,47 @@ pub fn check(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
             let there = elements(world, key, Kind::Set)?;
             check_set(ops, &there.iter().map(member_of).collect())
         }
-        Some(b'g') => check_set(ops, &elements(world, key, Kind::Hash)?.iter().map(member_of).collect()),
+        Some(b'g') => check_set(
+            ops,
+            &elements(world, key, Kind::Hash)?
+                .iter()
+                .map(member_of)
+                .collect(),
+        ),
         Some(b'x') => {
-            let there: Vec<Bytes> = elements(world, key, Kind::Stream)?.iter().flat_map(values_of).collect();
+            let there: Vec<Bytes> = elements(world, key, Kind::Stream)?
+                .iter()
+                .flat_map(values_of)
+                .collect();
             check_set(ops, &there.iter().cloned().collect())?;
-            check_stream(ops, &there, world.config.all_follow(), world.config.is_calm())
+            check_stream(
+                ops,
+                &there,
+                world.config.all_follow(),
+                world.config.is_calm(),
+            )
         }
         Some(b'y') => {
-            let there: Vec<Bytes> = elements(world, key, Kind::List)?.iter().map(|element| element.text(0)).collect();
-            check_list(ops, &there, world.config.is_calm() || (world.config.all_follow() && world.config.reads_meet(0)))
+            let there: Vec<Bytes> = elements(world, key, Kind::List)?
+                .iter()
+                .map(|element| element.text(0))
+                .collect();
+            check_list(
+                ops,
+                &there,
+                world.config.is_calm() || (world.config.all_follow() && world.config.reads_meet(0)),
+            )
         }
         Some(b'h') => {
             let (hash, field) = key.split_at(key.len().saturating_sub(2));
             let there = elements(world, hash, Kind::Hash)?;
-            let found = there.iter().find(|element| member_of(element) == field[1..]);
+            let found = there
+                .iter()
+                .find(|element| member_of(element) == field[1..]);
             let text = found.map_or(Bytes::from_static(b"0"), |element| element.text(0));
-            let sum = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok());
+            let sum = std::str::from_utf8(&text)
+                .ok()
+                .and_then(|text| text.parse().ok());
             check_counter(ops, sum.ok_or(format!("{text:?} is no number"))?)
         }
         Some(b'z') => check_score(world, key, ops),
@@ -148,10 +192,19 @@ pub fn check(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
 
 /// The value of each entry of an id.
 fn values_of(entry: &Element) -> Vec<Bytes> {
-    let values =
-        Visible::of(entry.cell.versions(), 0).into_iter().flat_map(|visible| visible.values().collect::<Vec<_>>());
+    let values = Visible::of(entry.cell.versions(), 0)
+        .into_iter()
+        .flat_map(|visible| visible.values().collect::<Vec<_>>());
     let values = values.filter_map(|(_, value)| fields(&value.data).into_iter().nth(1));
-    values.filter_map(|value| if let Reply::Bulk(value) = value { Some(value) } else { None }).collect()
+    values
+        .filter_map(|value| {
+            if let Reply::Bulk(value) = value {
+                Some(value)
+            } else {
+                None
+            }
+        })
+        .collect()
 }
 
 /// Members that are there were added; those that were acknowledged and not removed are there; those that were removed by
@@ -161,21 +214,33 @@ pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
     let takes = |op: &&Op| matches!(op.deed, Deed::Leave(_) | Deed::Delete);
     let all_removals: Vec<&Op> = ops.iter().filter(takes).collect();
     for op in ops {
-        let Deed::Join(member) = &op.deed else { continue };
+        let Deed::Join(member) = &op.deed else {
+            continue;
+        };
         joined.insert(member.clone());
         let after = |other: &&Op| other.happened() && !other.was_over(op.began);
-        let mut removals = all_removals.iter().copied().filter(after).filter(|other| match &other.deed {
-            Deed::Leave(gone) => gone.contains(member),
-            Deed::Delete => true,
-            _ => false,
-        });
+        let mut removals = all_removals
+            .iter()
+            .copied()
+            .filter(after)
+            .filter(|other| match &other.deed {
+                Deed::Leave(gone) => gone.contains(member),
+                Deed::Delete => true,
+                _ => false,
+            });
         if op.is_acknowledged() && !there.contains(member) && removals.clone().next().is_none() {
-            return Err(format!("{member:?} was added, never removed, and is not there"));
+            return Err(format!(
+                "{member:?} was added, never removed, and is not there"
+            ));
         }
-        let told = |other: &Op| other.is_acknowledged() && op.is_acknowledged() && op.was_over(other.began);
+        let told = |other: &Op| {
+            other.is_acknowledged() && op.is_acknowledged() && op.was_over(other.began)
+        };
         let removed = removals.find(|other| matches!(other.deed, Deed::Leave(_)) && told(other));
         if let Some(removed) = removed.filter(|_| there.contains(member)) {
-            return Err(format!("{member:?} was removed by {removed:?} and is there"));
+            return Err(format!(
+                "{member:?} was removed by {removed:?} and is there"
+            ));
         }
     }
     match there.iter().find(|member| !joined.contains(*member)) {
@@ -190,24 +255,58 @@ pub(super) fn elements(world: &World, key: &[u8], kind: Kind) -> Result<Vec<Elem
 }
 
 /// The same of other rows of which there is one for each element.
-pub(super) fn elements_of(world: &World, key: &[u8], kind: Kind, tag: Tag) -> Result<Vec<Element>, String> {
-    let region = Region { db: Db(0), partition: world.config.partitions.of_key(key) };
-    let nodes = || (0..world.len()).filter_map(|at| world.node(at)).map(|(node, _)| node);
-    let view = nodes().next().ok_or("no node is up")?.coordinator.view.load_full();
+pub(super) fn elements_of(
+    world: &World,
+    key: &[u8],
+    kind: Kind,
+    tag: Tag,
+) -> Result<Vec<Element>, String> {
+    let region = Region {
+        db: Db(0),
+        partition: world.config.partitions.of_key(key),
+    };
+    let nodes = || {
+        (0..world.len())
+            .filter_map(|at| world.node(at))
+            .map(|(node, _)| node)
+    };
+    let view = nodes()
+        .next()
+        .ok_or("no node is up")?
+        .coordinator
+        .view
+        .load_full();
     let owners = view.ring.owners(region.partition);
-    let owner = nodes().find(|node: &std::sync::Arc<Node>| owners.first() == Some(&node.me)).ok_or("no owner")?;
+    let owner = nodes()
+        .find(|node: &std::sync::Arc<Node>| owners.first() == Some(&node.me))
+        .ok_or("no owner")?;
     let mut found = Vec::new();
     let read = owner.replica().view(region, 0, |view| {
-        let Some(held) = view.holds(key)?.part(kind) else { return Ok(()) };
+        let Some(held) = view.holds(key)?.part(kind) else {
+            return Ok(());
+        };
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (page, next) = view.page_of(key, held, tag, Span { from: &first, to: None }, PAGE)?;
+            let (page, next) = view.page_of(
+                key,
+                held,
+                tag,
+                Span {
+                    from: &first,
+                    to: None,
+                },
+                PAGE,
+            )?;
             found.extend(page);
             from = next;
         }
         match held.count == found.len() as u64 {
             true => Ok(()),
-            false => Err(Fault::Store(format!("{} elements are counted and {} are there", held.count, found.len()))),
+            false => Err(Fault::Store(format!(
+                "{} elements are counted and {} are there",
+                held.count,
+                found.len()
+            ))),
         }
     });
     read.map(|()| found).map_err(|fault| fault.to_string())
@@ -219,7 +318,14 @@ mod tests {
     use super::*;
 
     fn op(at: u64, deed: Deed, outcome: Outcome) -> Op {
-        Op { client: 0, began: 2 * at, ended: 2 * at + 1, deed, outcome, wrote: None }
+        Op {
+            client: 0,
+            began: 2 * at,
+            ended: 2 * at + 1,
+            deed,
+            outcome,
+            wrote: None,
+        }
     }
 
     fn join(at: u64, member: &'static str) -> Op {
@@ -245,11 +351,22 @@ mod tests {
 
     #[test]
     fn what_is_unknown_may_have_happened_or_not() {
-        let ops = [join(1, "a"), leave(2, "a", Outcome::Unknown), op(3, Deed::Join("b".into()), Outcome::Unknown)];
+        let ops = [
+            join(1, "a"),
+            leave(2, "a", Outcome::Unknown),
+            op(3, Deed::Join("b".into()), Outcome::Unknown),
+        ];
         for there in [set(&[]), set(&["a"]), set(&["b"]), set(&["a", "b"])] {
             assert_eq!(check_set(&ops, &there), Ok(()));
         }
-        let ops = [op(1, Deed::Delete, Outcome::Done), join(2, "a"), op(3, Deed::Delete, Outcome::NotDone)];
-        assert!(check_set(&ops, &set(&[])).is_err(), "what was over before does not excuse it");
+        let ops = [
+            op(1, Deed::Delete, Outcome::Done),
+            join(2, "a"),
+            op(3, Deed::Delete, Outcome::NotDone),
+        ];
+        assert!(
+            check_set(&ops, &set(&[])).is_err(),
+            "what was over before does not excuse it"
+        );
     }
 }

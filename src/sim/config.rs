@@ -139,9 +139,17 @@ impl Config {
         let pick = |rng: &mut Rng| 1 + rng.below(owners) as u8;
         // Majorities, as most clusters have them.
         let majority = (owners / 2 + 1) as u8;
-        let (read, write) = if rng.chance(0.7) { (majority, majority) } else { (pick(rng), pick(rng)) };
+        let (read, write) = if rng.chance(0.7) {
+            (majority, majority)
+        } else {
+            (pick(rng), pick(rng))
+        };
         let clients = 2 + rng.below(4) as usize;
-        let faults = if rng.chance(0.1) { Faults::default() } else { Faults::draw(rng) };
+        let faults = if rng.chance(0.1) {
+            Faults::default()
+        } else {
+            Faults::draw(rng)
+        };
         let longer = if faults.ambushes > 0 { 3_000 } else { 0 };
         let strict_clients = match rng.below(5) {
             0 => 0,
@@ -153,8 +161,13 @@ impl Config {
             replicas,
             earlier: 0,
             second: None,
-            zones: if rng.chance(0.7) { 0 } else { 1 + rng.below(4) as usize },
-            partitions: Partitions::new([1, 1, 2, 2, 4, 4, 8][rng.below(7) as usize]).expect("a power of two"),
+            zones: if rng.chance(0.7) {
+                0
+            } else {
+                1 + rng.below(4) as usize
+            },
+            partitions: Partitions::new([1, 1, 2, 2, 4, 4, 8][rng.below(7) as usize])
+                .expect("a power of two"),
             options: options(rng, read, write, strict_clients == clients),
             sync: [SyncPolicy::Always, SyncPolicy::EverySec, SyncPolicy::No][rng.below(3) as usize],
             cache_bytes: if rng.chance(0.5) { 1 << 12 } else { 1 << 22 },
@@ -172,7 +185,13 @@ impl Config {
             page: Rules::default().page,
             operators: Operators::default(),
         };
-        Config { operators: Operators::draw(&config, rng), ..config }.with_second(rng).with_earlier(rng).with_old(rng)
+        Config {
+            operators: Operators::draw(&config, rng),
+            ..config
+        }
+        .with_second(rng)
+        .with_earlier(rng)
+        .with_old(rng)
     }
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
@@ -183,22 +202,43 @@ impl Config {
             return self;
         }
         let replicas = 1 + rng.below(self.nodes.min(5) as u64) as u8;
-        let pairs = (1..=replicas).flat_map(|read| (1..=replicas).map(move |write| Second { replicas, read, write }));
+        let pairs = (1..=replicas).flat_map(|read| {
+            (1..=replicas).map(move |write| Second {
+                replicas,
+                read,
+                write,
+            })
+        });
         let pairs: Vec<Second> = pairs.filter(|second| self.suits(second)).collect();
-        let Some(second) = rng.pick(&pairs).copied() else { return self };
+        let Some(second) = rng.pick(&pairs).copied() else {
+            return self;
+        };
         let others = (1..=5).map(|replicas| Second { replicas, ..second });
-        let fits = |other: &Second| other.read.max(other.write) <= other.replicas && self.suits(other);
+        let fits =
+            |other: &Second| other.read.max(other.write) <= other.replicas && self.suits(other);
         if self.operators.count > 0 {
-            let others = others.filter(|other| usize::from(other.replicas) <= self.nodes && fits(other));
+            let others =
+                others.filter(|other| usize::from(other.replicas) <= self.nodes && fits(other));
             self.operators.second = others.map(|other| other.replicas).collect();
         }
         self.options.database_quorums = vec![(1, second.read, second.write)];
-        Config { second: Some(second), ..self }
+        Config {
+            second: Some(second),
+            ..self
+        }
     }
 
     /// Whether quorums of the second database meet where those of the first do.
-    fn suits(&self, Second { replicas, read, write }: &Second) -> bool {
-        (read + write > *replicas) == self.quorums_meet() && (2 * write > *replicas) == self.writes_meet()
+    fn suits(
+        &self,
+        Second {
+            replicas,
+            read,
+            write,
+        }: &Second,
+    ) -> bool {
+        (read + write > *replicas) == self.quorums_meet()
+            && (2 * write > *replicas) == self.writes_meet()
     }
 
     /// Some clusters are being upgraded. Programs of before know one N for all databases.
@@ -220,7 +260,9 @@ impl Config {
         self.old = old::draw(&mut rng);
         self.page = 2 << (10 + rng.below(5));
         // No collection takes more than some thousand pages.
-        self.page = self.page.max(self.old.iter().sum::<u64>() / 100_000 * 32_768);
+        self.page = self
+            .page
+            .max(self.old.iter().sum::<u64>() / 100_000 * 32_768);
         if rng.chance(0.3) && self.faults.cuts + self.faults.pauses > 0 {
             self.faults.longest = Duration::from_secs(60);
             self.chaos += Duration::from_secs(30 + rng.below(60));
@@ -233,7 +275,10 @@ impl Config {
     pub fn alike(mut self) -> Config {
         self.options.database_quorums.clear();
         self.operators.second.clear();
-        Config { second: None, ..self }
+        Config {
+            second: None,
+            ..self
+        }
     }
 
     /// Majorities of owners, strict clients, and only links, clocks, pauses and the weather go wrong.
@@ -241,16 +286,35 @@ impl Config {
         let majority = (self.owners() / 2 + 1) as u8;
         (self.options.read_quorum, self.options.write_quorum) = (majority, majority);
         self.options.strict = StrictDatabases::These(vec![1]);
-        (self.strict_clients, self.earlier, self.operators) = (self.clients, 0, Operators::default());
-        let Faults { cuts, pauses, longest, weather, skew_ms, slow_disks, .. } = self.faults;
-        self.faults = Faults { cuts: cuts.max(1), pauses, longest, weather, skew_ms, slow_disks, ..Faults::default() };
+        (self.strict_clients, self.earlier, self.operators) =
+            (self.clients, 0, Operators::default());
+        let Faults {
+            cuts,
+            pauses,
+            longest,
+            weather,
+            skew_ms,
+            slow_disks,
+            ..
+        } = self.faults;
+        self.faults = Faults {
+            cuts: cuts.max(1),
+            pauses,
+            longest,
+            weather,
+            skew_ms,
+            slow_disks,
+            ..Faults::default()
+        };
         self.alike()
     }
 
     /// N by database.
     pub fn all_replicas(&self) -> Replicas {
         let mut replicas = Replicas::from(self.replicas);
-        self.second.iter().for_each(|second| replicas.set_own(Db(1), Some(second.replicas)));
+        self.second
+            .iter()
+            .for_each(|second| replicas.set_own(Db(1), Some(second.replicas)));
         replicas
     }
 
@@ -261,16 +325,26 @@ impl Config {
 
     /// How many the one has that has most.
     pub fn most_owners(&self) -> usize {
-        self.second.map_or(0, |second| second.replicas.into()).max(self.owners())
+        self.second
+            .map_or(0, |second| second.replicas.into())
+            .max(self.owners())
     }
 
     /// N, R and W of a database, as far as there are nodes.
     pub fn quorums_of(&self, db: Db) -> (usize, usize, usize) {
         match self.second.filter(|_| db == Db(1)) {
-            Some(Second { replicas, read, write }) => (replicas.into(), read.into(), write.into()),
+            Some(Second {
+                replicas,
+                read,
+                write,
+            }) => (replicas.into(), read.into(), write.into()),
             None => {
                 let owners = self.owners();
-                (owners, usize::from(self.options.read_quorum).clamp(1, owners), self.write_quorum())
+                (
+                    owners,
+                    usize::from(self.options.read_quorum).clamp(1, owners),
+                    self.write_quorum(),
+                )
             }
         }
     }
@@ -282,7 +356,12 @@ impl Config {
 
     /// How many replicas may have forgotten something at a time, without that anything acknowledged is lost.
     pub fn may_forget(&self) -> usize {
-        [Db(0), Db(1)].map(|db| self.quorums_of(db).2).into_iter().min().unwrap_or(1) - 1
+        [Db(0), Db(1)]
+            .map(|db| self.quorums_of(db).2)
+            .into_iter()
+            .min()
+            .unwrap_or(1)
+            - 1
     }
 
     /// R and W meet in at least one owner.
@@ -297,7 +376,14 @@ impl Config {
 
     /// Nodes may forget what they had acknowledged.
     pub fn forgets(&self) -> bool {
-        let Faults { crashes, ambushes, power_cuts, wipes, rollbacks, .. } = &self.faults;
+        let Faults {
+            crashes,
+            ambushes,
+            power_cuts,
+            wipes,
+            rollbacks,
+            ..
+        } = &self.faults;
         let cuts = *power_cuts && self.sync != SyncPolicy::Always;
         self.may_forget() > 0 && crashes + ambushes > 0 && (cuts || *wipes || *rollbacks)
     }
@@ -336,11 +422,27 @@ impl Config {
 
     /// Nothing goes wrong.
     pub fn is_calm(&self) -> bool {
-        let Faults { crashes, blackouts, cuts, pauses, ambushes, skew_ms, slow_disks, sick_disks, .. } = &self.faults;
+        let Faults {
+            crashes,
+            blackouts,
+            cuts,
+            pauses,
+            ambushes,
+            skew_ms,
+            slow_disks,
+            sick_disks,
+            ..
+        } = &self.faults;
         let (sources, weather) = (crashes + cuts + pauses + ambushes, &self.faults.weather);
         // Disks take up to 100 ms now and then, and half of the patience is for hearing others.
         let patient = self.options.peer_timeout >= Duration::from_millis(250);
-        patient && sources == 0 && !blackouts && *skew_ms == 0 && !slow_disks && !sick_disks && weather.delay_ms == 0
+        patient
+            && sources == 0
+            && !blackouts
+            && *skew_ms == 0
+            && !slow_disks
+            && !sick_disks
+            && weather.delay_ms == 0
     }
 }
 
@@ -350,15 +452,30 @@ impl Faults {
         match rng.below(3) {
             // Nothing else keeps them from taking effect.
             0 => faults.only_ambushes(rng),
-            1 => Faults { ambushes: 1, ..faults },
+            1 => Faults {
+                ambushes: 1,
+                ..faults
+            },
             _ => faults,
         }
     }
 
     fn only_ambushes(self, rng: &mut Rng) -> Faults {
-        let weather = Weather { delay_ms: self.weather.delay_ms, ..Weather::default() };
+        let weather = Weather {
+            delay_ms: self.weather.delay_ms,
+            ..Weather::default()
+        };
         let ambushes = 1 + rng.below(2) as usize;
-        Faults { ambushes, crashes: 0, cuts: 0, pauses: 0, blackouts: false, slow_disks: false, weather, ..self }
+        Faults {
+            ambushes,
+            crashes: 0,
+            cuts: 0,
+            pauses: 0,
+            blackouts: false,
+            slow_disks: false,
+            weather,
+            ..self
+        }
     }
 
     fn of_all_kinds(rng: &mut Rng) -> Faults {
@@ -394,7 +511,11 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// A chance below `most` in half of the runs, none in the others.
 fn sometimes(rng: &mut Rng, most: f64) -> f64 {
-    if rng.chance(0.5) { most * rng.below(1000) as f64 / 1000.0 } else { 0.0 }
+    if rng.chance(0.5) {
+        most * rng.below(1000) as f64 / 1000.0
+    } else {
+        0.0
+    }
 }
 
 /// With `strict` only owners count in the database that is flushed: a flush goes by its database alone.
@@ -410,7 +531,9 @@ fn options(rng: &mut Rng, read_quorum: u8, write_quorum: u8, strict: bool) -> No
             200 + [800, 800, 2_000].map(|most| rng.below(most))[rng.below(3) as usize],
         ),
         max_skew: Duration::from_millis(100 + rng.below(500)),
-        sync_interval: Duration::from_millis(if rng.chance(0.3) { 100 } else { 500 } + rng.below(2_000)),
+        sync_interval: Duration::from_millis(
+            if rng.chance(0.3) { 100 } else { 500 } + rng.below(2_000),
+        ),
         joins_staged: false,
         backups: std::path::PathBuf::new(),
     }

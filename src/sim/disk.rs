@@ -16,7 +16,8 @@ use crate::base::rng::Rng;
 use crate::env::Env;
 use crate::storage::memory::Snapshot;
 use crate::storage::{
-    Batch, Committer, Durability, Fingerprint, MemoryStore, Space, Store, StoreError, SyncPolicy, Usage, Visitor,
+    Batch, Committer, Durability, Fingerprint, MemoryStore, Space, Store, StoreError, SyncPolicy,
+    Usage, Visitor,
 };
 
 /// How many of its former states a disk can return to.
@@ -54,7 +55,8 @@ impl Disk {
 
     /// The power fails: of what was not synced only a beginning is left.
     pub fn cut_power(&self) {
-        self.rows.crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
+        self.rows
+            .crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
     }
 
     /// Remembers its state, to return to it, and whether its mark says that its machine's end loses nothing.
@@ -80,8 +82,13 @@ impl Disk {
         past.truncate(at + 1);
         if let Some((state, promised_synced)) = past.back() {
             self.rows.restore(state, with_mark);
-            if if with_mark { *promised_synced } else { promises_synced } {
-                self.rows.set_fingerprint(Fingerprint(self.rng.lock().next_u64().into()));
+            if if with_mark {
+                *promised_synced
+            } else {
+                promises_synced
+            } {
+                self.rows
+                    .set_fingerprint(Fingerprint(self.rng.lock().next_u64().into()));
             }
         }
         self.rows.reboot();
@@ -112,21 +119,41 @@ impl Disk {
     }
 
     fn check_writable(&self) -> Result<(), StoreError> {
-        if self.is_broken() { Err(StoreError::Failed("no space is left".into())) } else { Ok(()) }
+        if self.is_broken() {
+            Err(StoreError::Failed("no space is left".into()))
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Store for Disk {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let planted = self.first_mark.lock().as_ref().and_then(|mark| end_of(space, key, mark));
+        let planted = self
+            .first_mark
+            .lock()
+            .as_ref()
+            .and_then(|mark| end_of(space, key, mark));
         planted.map_or_else(|| self.rows.get(space, key), |row| Ok(Some(row)))
     }
 
-    fn visit(&self, space: Space, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
         self.rows.visit(space, from, to, visit)
     }
 
-    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.rows.range(space, from, to, limit)
     }
 
@@ -160,17 +187,26 @@ impl Store for Disk {
 
     fn sync(&self) -> Result<(), StoreError> {
         self.check_writable()?;
-        if self.plant == Some(Plant::DiskLies) { Ok(()) } else { self.rows.sync() }
+        if self.plant == Some(Plant::DiskLies) {
+            Ok(())
+        } else {
+            self.rows.sync()
+        }
     }
 
     fn mark(&self) -> Result<Option<Bytes>, StoreError> {
-        self.first_mark.lock().clone().map_or_else(|| self.rows.mark(), |mark| Ok(Some(mark)))
+        self.first_mark
+            .lock()
+            .clone()
+            .map_or_else(|| self.rows.mark(), |mark| Ok(Some(mark)))
     }
 
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
         self.check_writable()?;
         if self.plant == Some(Plant::DotsReused) {
-            self.first_mark.lock().get_or_insert_with(|| forget_counting(value));
+            self.first_mark
+                .lock()
+                .get_or_insert_with(|| forget_counting(value));
         }
         self.rows.set_mark(value)
     }
@@ -180,7 +216,11 @@ impl Store for Disk {
     }
 
     fn boot_id(&self) -> u128 {
-        if self.plant == Some(Plant::BootUnnoticed) { 1 } else { self.rows.boot_id() }
+        if self.plant == Some(Plant::BootUnnoticed) {
+            1
+        } else {
+            self.rows.boot_id()
+        }
     }
 
     fn usage(&self) -> Usage {

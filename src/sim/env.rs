@@ -36,7 +36,11 @@ pub struct WallClock {
 impl WallClock {
     /// A clock that is `offset_ms` ahead now.
     pub fn new(offset_ms: i64, drift: i64) -> WallClock {
-        WallClock { began: Instant::now(), offset_ms: AtomicI64::new(offset_ms), drift }
+        WallClock {
+            began: Instant::now(),
+            offset_ms: AtomicI64::new(offset_ms),
+            drift,
+        }
     }
 
     /// Sets it `offset_ms` ahead of the truth.
@@ -100,14 +104,22 @@ impl Gate {
     fn set_closed(&self, closed: bool) {
         self.closed.store(closed, Ordering::Relaxed);
         if !closed {
-            std::mem::take(&mut *self.waiting.lock()).into_iter().for_each(Waker::wake);
+            std::mem::take(&mut *self.waiting.lock())
+                .into_iter()
+                .for_each(Waker::wake);
         }
     }
 }
 
 impl SimEnv {
     /// The world of life number `life` of `me`.
-    pub fn new(me: NodeId, life: u64, net: Arc<Net>, clock: Arc<WallClock>, rng: Rng) -> Arc<SimEnv> {
+    pub fn new(
+        me: NodeId,
+        life: u64,
+        net: Arc<Net>,
+        clock: Arc<WallClock>,
+        rng: Rng,
+    ) -> Arc<SimEnv> {
         Arc::new(SimEnv {
             me,
             life,
@@ -151,7 +163,10 @@ impl SimEnv {
             if let Err(error) = ended
                 && error.is_panic()
             {
-                self.net.oracle.lock().violate(format!("a task of node {} panicked: {error}", self.me));
+                self.net
+                    .oracle
+                    .lock()
+                    .violate(format!("a task of node {} panicked: {error}", self.me));
             }
         }
     }
@@ -173,7 +188,10 @@ impl Env for SimEnv {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         self.note_panics();
-        self.tasks.lock().spawn(Gated { gate: self.gate.clone(), task });
+        self.tasks.lock().spawn(Gated {
+            gate: self.gate.clone(),
+            task,
+        });
     }
 
     fn block(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
@@ -191,7 +209,11 @@ impl Env for SimEnv {
     /// There is one thread, and no time passes while it works.
     fn step_aside(&self) {}
 
-    fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Result<Response, CallError>> {
+    fn call(
+        &self,
+        to: NodeId,
+        request: &Request,
+    ) -> BoxFuture<'static, Result<Response, CallError>> {
         self.net.call((self.me, self.life), to, request)
     }
 }

@@ -18,11 +18,23 @@ impl Client {
         let (field, ms) = (self.value(), 20 + self.rng.below(400));
         match self.rng.below(16) {
             0..=6 => {
-                self.send(Db(0), &[b"HSET", &key, &field, b"1"], &key, |_| Deed::Join(field.clone())).await;
+                self.send(Db(0), &[b"HSET", &key, &field, b"1"], &key, |_| {
+                    Deed::Join(field.clone())
+                })
+                .await;
             }
             7..=8 => {
                 let (began, ms) = (self.history.lock().moment(), ms.to_string());
-                let set: [&[u8]; 8] = [b"HSETEX", &key, b"PX", ms.as_bytes(), b"FIELDS", b"1", &field, b"1"];
+                let set: [&[u8]; 8] = [
+                    b"HSETEX",
+                    &key,
+                    b"PX",
+                    ms.as_bytes(),
+                    b"FIELDS",
+                    b"1",
+                    &field,
+                    b"1",
+                ];
                 let told = self.ask(Db(0), &set).await;
                 self.note(&key, began, Deed::Join(field.clone()), &told);
                 // Its end is as good as a removal.
@@ -30,7 +42,10 @@ impl Client {
                 self.note(&key, later, Deed::Leave([field].into()), &told);
             }
             9..=12 => self.remove_field(key, ms).await,
-            13 => self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete).await,
+            13 => {
+                self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete)
+                    .await
+            }
             14 => self.end_hash(key, ms).await,
             _ => drop(self.ask(Db(0), &[b"HGETALL", &key]).await),
         }
@@ -38,7 +53,9 @@ impl Client {
 
     /// Removes a field that is there, as far as somebody says, or has it end.
     async fn remove_field(&mut self, key: Key, ms: u64) {
-        let Reply::Bulk(field) = self.ask(Db(0), &[b"HRANDFIELD", &key]).await.reply else { return };
+        let Reply::Bulk(field) = self.ask(Db(0), &[b"HRANDFIELD", &key]).await.reply else {
+            return;
+        };
         let ms = ms.to_string();
         let args: &[&[u8]] = match self.rng.below(3) {
             0 => &[b"HDEL", &key, &field],
@@ -46,8 +63,16 @@ impl Client {
             _ => &[b"HPEXPIRE", &key, ms.as_bytes(), b"FIELDS", b"1", &field],
         };
         let removed = |reply: &Reply| {
-            let nothing = [Reply::Int(0), Reply::array([Reply::Nil]), Reply::array([Reply::Int(-2)])];
-            Deed::Leave(if nothing.contains(reply) { BTreeSet::new() } else { [field.clone()].into() })
+            let nothing = [
+                Reply::Int(0),
+                Reply::array([Reply::Nil]),
+                Reply::array([Reply::Int(-2)]),
+            ];
+            Deed::Leave(if nothing.contains(reply) {
+                BTreeSet::new()
+            } else {
+                [field.clone()].into()
+            })
         };
         self.send(Db(0), args, &key, removed).await;
     }
@@ -55,11 +80,17 @@ impl Client {
     /// Has all of a hash end, and waits for that: whatever is written until then ends with it.
     async fn end_hash(&mut self, key: Key, ms: u64) {
         let began = self.history.lock().moment();
-        let told = self.ask(Db(0), &[b"PEXPIRE", &key, ms.to_string().as_bytes()]).await;
+        let told = self
+            .ask(Db(0), &[b"PEXPIRE", &key, ms.to_string().as_bytes()])
+            .await;
         sleep(Duration::from_millis(ms + 1)).await;
         // Where clocks differ nobody can say when it was over.
         let unsure = told.outcome == Outcome::Done && self.world.config.faults.skew_ms > 0;
-        let outcome = if unsure { Outcome::Unknown } else { told.outcome };
+        let outcome = if unsure {
+            Outcome::Unknown
+        } else {
+            told.outcome
+        };
         self.note(&key, began, Deed::Delete, &Told { outcome, ..told });
     }
 }

@@ -146,7 +146,10 @@ impl History {
     pub fn note_refusal(&mut self, why: &[u8]) {
         let mut words = String::from_utf8_lossy(why).into_owned();
         words.retain(|letter| !letter.is_ascii_digit());
-        *self.refusals.entry(words.chars().take(80).collect()).or_default() += 1;
+        *self
+            .refusals
+            .entry(words.chars().take(80).collect())
+            .or_default() += 1;
     }
 
     /// Why commands were not done, and how often.
@@ -163,7 +166,10 @@ impl History {
     pub fn counts(&self) -> (usize, [usize; 3]) {
         let all = self.ops.values().flatten();
         let of = |outcome| all.clone().filter(|op| op.outcome == outcome).count();
-        (all.clone().count(), [Outcome::Done, Outcome::NotDone, Outcome::Unknown].map(of))
+        (
+            all.clone().count(),
+            [Outcome::Done, Outcome::NotDone, Outcome::Unknown].map(of),
+        )
     }
 }
 
@@ -172,9 +178,14 @@ pub fn check_contexts(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> 
     only_what_was_written(ops, last, true)?;
     for op in ops {
         let Some(value) = op.value() else { continue };
-        let named: Vec<&Op> = ops.iter().filter(|by| by.happened() && by.names(value)).collect();
+        let named: Vec<&Op> = ops
+            .iter()
+            .filter(|by| by.happened() && by.names(value))
+            .collect();
         if op.is_acknowledged() && !last.contains(value) && named.is_empty() {
-            return Err(format!("{value:?} was acknowledged, is gone, and nobody who had seen it wrote since"));
+            return Err(format!(
+                "{value:?} was acknowledged, is gone, and nobody who had seen it wrote since"
+            ));
         }
         if last.contains(value) && named.iter().any(|by| by.is_acknowledged()) {
             return Err(format!("{value:?} was replaced or deleted and is there"));
@@ -185,20 +196,38 @@ pub fn check_contexts(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> 
 
 /// Reads at a quorum that meets every write's: what was acknowledged before is seen, and what was replaced is not.
 pub fn check_reads(ops: &[Op]) -> Result<(), String> {
-    for (read, seen) in ops.iter().filter(|op| op.is_acknowledged()).filter_map(|op| match &op.deed {
-        Deed::Read(seen) => Some((op, seen)),
-        _ => None,
-    }) {
-        for write in ops.iter().filter(|op| op.is_acknowledged() && op.ended < read.began) {
+    for (read, seen) in ops
+        .iter()
+        .filter(|op| op.is_acknowledged())
+        .filter_map(|op| match &op.deed {
+            Deed::Read(seen) => Some((op, seen)),
+            _ => None,
+        })
+    {
+        for write in ops
+            .iter()
+            .filter(|op| op.is_acknowledged() && op.ended < read.began)
+        {
             let Some(value) = write.value() else { continue };
             let gone = |by: &&Op| by.happened() && by.began < read.ended && by.names(value);
             if !seen.contains(value) && !ops.iter().any(|by| gone(&by)) {
-                return Err(format!("client {} read {seen:?} and missed {value:?}, acknowledged before", read.client));
+                return Err(format!(
+                    "client {} read {seen:?} and missed {value:?}, acknowledged before",
+                    read.client
+                ));
             }
         }
-        let gone_before = |by: &Op, value: &Bytes| by.is_acknowledged() && by.ended < read.began && by.names(value);
-        if let Some(value) = seen.iter().find(|value| ops.iter().any(|by| gone_before(by, value))) {
-            return Err(format!("client {} read {value:?}, which was gone before", read.client));
+        let gone_before = |by: &Op, value: &Bytes| {
+            by.is_acknowledged() && by.ended < read.began && by.names(value)
+        };
+        if let Some(value) = seen
+            .iter()
+            .find(|value| ops.iter().any(|by| gone_before(by, value)))
+        {
+            return Err(format!(
+                "client {} read {value:?}, which was gone before",
+                read.client
+            ));
         }
     }
     Ok(())
@@ -206,12 +235,22 @@ pub fn check_reads(ops: &[Op]) -> Result<(), String> {
 
 /// Plain registers: what was acknowledged is there, or a command that may have seen it replaced or deleted it. `meet`: reads
 /// find what was acknowledged before.
-pub fn check_plain(ops: &[Op], last: &BTreeSet<Bytes>, oracle: &Oracle, meet: bool) -> Result<(), String> {
+pub fn check_plain(
+    ops: &[Op],
+    last: &BTreeSet<Bytes>,
+    oracle: &Oracle,
+    meet: bool,
+) -> Result<(), String> {
     only_what_was_written(ops, last, meet)?;
     for op in ops {
         let Some(value) = op.value() else { continue };
-        if op.is_acknowledged() && !last.contains(value) && !ops.iter().any(|by| may_replace(by, op, oracle)) {
-            return Err(format!("{value:?} was acknowledged, is gone, and nobody who may have seen it wrote since"));
+        if op.is_acknowledged()
+            && !last.contains(value)
+            && !ops.iter().any(|by| may_replace(by, op, oracle))
+        {
+            return Err(format!(
+                "{value:?} was acknowledged, is gone, and nobody who may have seen it wrote since"
+            ));
         }
         if last.contains(value) && has_been_replaced(op, ops, oracle) {
             return Err(format!("{value:?} was replaced and is there"));
@@ -230,9 +269,9 @@ fn may_replace(by: &Op, op: &Op, oracle: &Oracle) -> bool {
         Deed::Set(value) if Some(value) != op.value() => {
             let places = op.value().map_or(&[][..], |value| oracle.places_of(value));
             // Where no delta told it for certain, it may have been anything.
-            oracle
-                .all_replaced_by(value)
-                .is_none_or(|replaced| places.is_empty() || places.iter().any(|(_, dot)| replaced.contains(dot)))
+            oracle.all_replaced_by(value).is_none_or(|replaced| {
+                places.is_empty() || places.iter().any(|(_, dot)| replaced.contains(dot))
+            })
         }
         _ => false,
     }
@@ -241,22 +280,32 @@ fn may_replace(by: &Op, op: &Op, oracle: &Oracle) -> bool {
 /// Whether all that `op` wrote was replaced by acknowledged commands.
 fn has_been_replaced(op: &Op, ops: &[Op], oracle: &Oracle) -> bool {
     let places = op.value().map_or(&[][..], |value| oracle.places_of(value));
-    let by_others = ops.iter().filter(|by| by.is_acknowledged() && by.value() != op.value());
-    let sets = by_others.filter(|by| matches!(by.deed, Deed::Set(_))).filter_map(Op::value);
+    let by_others = ops
+        .iter()
+        .filter(|by| by.is_acknowledged() && by.value() != op.value());
+    let sets = by_others
+        .filter(|by| matches!(by.deed, Deed::Set(_)))
+        .filter_map(Op::value);
     let replaced: BTreeSet<Dot> = sets.flat_map(|value| oracle.replaced_by(value)).collect();
     !places.is_empty() && places.iter().all(|(_, dot)| replaced.contains(dot))
 }
 
 /// What a command wrote that then was told that it did nothing may be read until it is, and where reads do `meet` no longer.
 fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Result<(), String> {
-    let written = |value: &Bytes| ops.iter().any(|op| op.happened() && op.value() == Some(value));
+    let written = |value: &Bytes| {
+        ops.iter()
+            .any(|op| op.happened() && op.value() == Some(value))
+    };
     if let Some(value) = last.iter().find(|value| !written(value)) {
         return Err(format!("{value:?} is there and was never written"));
     }
     for read in ops.iter().filter(|op| op.is_acknowledged()) {
         let tried = |op: &Op| op.began < read.ended && (read.began < op.ended || !meet);
         let may_be_read = |value: &Bytes| {
-            written(value) || ops.iter().any(|op| matches!(&op.deed, Deed::Try(it) if it == value) && tried(op))
+            written(value)
+                || ops
+                    .iter()
+                    .any(|op| matches!(&op.deed, Deed::Try(it) if it == value) && tried(op))
         };
         let mut seen: Box<dyn Iterator<Item = &Bytes>> = match &read.deed {
             Deed::Read(seen) => Box::new(seen.iter()),
@@ -264,7 +313,10 @@ fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Resu
             _ => continue,
         };
         if let Some(value) = seen.find(|value| !may_be_read(value)) {
-            return Err(format!("{value:?} was read by client {} and was never written", read.client));
+            return Err(format!(
+                "{value:?} was read by client {} and was never written",
+                read.client
+            ));
         }
     }
     Ok(())
@@ -285,12 +337,19 @@ pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
             return Err(format!("{} was given twice", pair[0].0));
         }
         if pair[1].2 < latest {
-            return Err(format!("{} was given before a lower number was asked for", pair[1].0));
+            return Err(format!(
+                "{} was given before a lower number was asked for",
+                pair[1].0
+            ));
         }
     }
     let most = ops.iter().filter(|op| op.happened()).count() as i64;
     let highest = given.last().map_or(0, |(number, ..)| *number);
-    if highest <= last && last <= most { Ok(()) } else { Err(format!("it stands at {last} after {given:?}")) }
+    if highest <= last && last <= most {
+        Ok(())
+    } else {
+        Err(format!("it stands at {last} after {given:?}"))
+    }
 }
 
 /// Appends that follow each other: every acknowledged word is in what a plain read shows.
@@ -320,7 +379,9 @@ pub fn check_appends(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<
         all.extend(own);
     }
     for op in ops {
-        let Deed::Append(word) = &op.deed else { continue };
+        let Deed::Append(word) = &op.deed else {
+            continue;
+        };
         let later = |by: &Op| by.happened() && !by.was_over(op.began) && by.deed != op.deed;
         if op.is_acknowledged() && !all.contains(word) && (exact || !ops.iter().any(later)) {
             return Err(format!("{word:?} was appended and is gone"));
@@ -348,7 +409,11 @@ pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
             _ => {}
         }
     }
-    if least <= last && last <= most { Ok(()) } else { Err(format!("{last} is not between {least} and {most}")) }
+    if least <= last && last <= most {
+        Ok(())
+    } else {
+        Err(format!("{last} is not between {least} and {most}"))
+    }
 }
 
 #[cfg(test)]
@@ -356,18 +421,41 @@ mod tests {
     use super::*;
 
     fn op(began: u64, ended: u64, deed: Deed) -> Op {
-        Op { client: 0, began, ended, deed, outcome: Outcome::Done, wrote: None }
+        Op {
+            client: 0,
+            began,
+            ended,
+            deed,
+            outcome: Outcome::Done,
+            wrote: None,
+        }
     }
 
     #[test]
     fn what_a_command_tried_may_be_read_until_it_was_told_that_it_did_nothing() {
         let (value, nothing) = (Bytes::from_static(b"a"), BTreeSet::new());
-        let with =
-            |read: (u64, u64)| [op(2, 5, Deed::Try(value.clone())), op(read.0, read.1, Deed::Get(Some(value.clone())))];
+        let with = |read: (u64, u64)| {
+            [
+                op(2, 5, Deed::Try(value.clone())),
+                op(read.0, read.1, Deed::Get(Some(value.clone()))),
+            ]
+        };
         assert_eq!(only_what_was_written(&with((3, 4)), &nothing, true), Ok(()));
-        assert_eq!(only_what_was_written(&with((6, 7)), &nothing, false), Ok(()));
-        assert!(only_what_was_written(&with((6, 7)), &nothing, true).is_err(), "later");
-        assert!(only_what_was_written(&with((0, 1)), &nothing, false).is_err(), "before it was sent");
-        assert!(only_what_was_written(&with((3, 4)), &[value.clone()].into(), false).is_err(), "it stays");
+        assert_eq!(
+            only_what_was_written(&with((6, 7)), &nothing, false),
+            Ok(())
+        );
+        assert!(
+            only_what_was_written(&with((6, 7)), &nothing, true).is_err(),
+            "later"
+        );
+        assert!(
+            only_what_was_written(&with((0, 1)), &nothing, false).is_err(),
+            "before it was sent"
+        );
+        assert!(
+            only_what_was_written(&with((3, 4)), &[value.clone()].into(), false).is_err(),
+            "it stays"
+        );
     }
 }

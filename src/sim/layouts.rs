@@ -36,24 +36,41 @@ impl Operators {
         if rng.chance(0.4) {
             return Operators::default();
         }
-        let (read, write) = (usize::from(config.options.read_quorum), usize::from(config.options.write_quorum));
+        let (read, write) = (
+            usize::from(config.options.read_quorum),
+            usize::from(config.options.write_quorum),
+        );
         let fits = |owners: usize| {
             let meets = |sum: usize| (sum > owners) == (sum > config.owners());
             owners >= read.max(write) && meets(read + write) && meets(2 * write)
         };
         let spares = (1 + rng.below(3)) as usize;
         let most = config.nodes + spares;
-        let spares = if fits(most.min(config.replicas.into())) { spares } else { 0 };
-        let replicas = (1..=5u8).filter(|n| fits(usize::from(*n).min(config.nodes)) && fits(usize::from(*n).min(most)));
-        Operators { count: 1 + rng.below(2) as usize, spares, replicas: replicas.collect(), second: Vec::new() }
+        let spares = if fits(most.min(config.replicas.into())) {
+            spares
+        } else {
+            0
+        };
+        let replicas = (1..=5u8)
+            .filter(|n| fits(usize::from(*n).min(config.nodes)) && fits(usize::from(*n).min(most)));
+        Operators {
+            count: 1 + rng.below(2) as usize,
+            spares,
+            replicas: replicas.collect(),
+            second: Vec::new(),
+        }
     }
 }
 
 impl World {
     /// A machine that was never used joins through a node that is up.
     pub async fn join(&self, at: usize) {
-        let sponsor = (0..self.len()).filter(|other| *other != at).find_map(|other| self.node(other));
-        let Some((sponsor, _)) = sponsor.filter(|_| self.part(at) == Part::Spare) else { return };
+        let sponsor = (0..self.len())
+            .filter(|other| *other != at)
+            .find_map(|other| self.node(other));
+        let Some((sponsor, _)) = sponsor.filter(|_| self.part(at) == Part::Spare) else {
+            return;
+        };
         if sponsor.admit(self.member(at, 1), true).await == Ok(Entry::New) {
             self.set_part(at, Part::Member);
             self.tell(at, sponsor.membership());
@@ -64,8 +81,12 @@ impl World {
 
     /// Whether a node takes clients: not if it is about to end, nor, if it is new, before it has looked around.
     pub fn serves(&self, at: usize) -> bool {
-        let Some((node, _)) = self.node(at) else { return false };
-        let is_new = at >= self.config.nodes && !self.has_served(at) && (!node.is_ready() || node.sees_nobody());
+        let Some((node, _)) = self.node(at) else {
+            return false;
+        };
+        let is_new = at >= self.config.nodes
+            && !self.has_served(at)
+            && (!node.is_ready() || node.sees_nobody());
         let serves = node.why_dismissed().is_none() && !is_new;
         if serves {
             self.note_serving(at);
@@ -76,7 +97,9 @@ impl World {
     /// Ends nodes that are no members any more.
     pub fn bury(&self) {
         for at in 0..self.len() {
-            let is_dismissed = self.node(at).is_some_and(|(node, _)| node.why_dismissed().is_some());
+            let is_dismissed = self
+                .node(at)
+                .is_some_and(|(node, _)| node.why_dismissed().is_some());
             if is_dismissed && self.takes_along(at) {
                 self.crash(at, Crash::Stop);
                 self.set_part(at, Part::Gone);
@@ -86,9 +109,15 @@ impl World {
 
     /// Whether somebody knows that a machine's node was removed.
     pub fn is_removed(&self, at: usize) -> bool {
-        let knows =
-            |node: &Node| node.membership().members.get(&self.id(at)).is_some_and(|member| !member.is_present());
-        (0..self.len()).filter_map(|other| self.node(other)).any(|(node, _)| knows(&node))
+        let knows = |node: &Node| {
+            node.membership()
+                .members
+                .get(&self.id(at))
+                .is_some_and(|member| !member.is_present())
+        };
+        (0..self.len())
+            .filter_map(|other| self.node(other))
+            .any(|(node, _)| knows(&node))
     }
 
     /// Waits until no layout is on its way, all members have their places in the latest, and all that was broken for good is
@@ -98,19 +127,35 @@ impl World {
         loop {
             self.bury();
             self.remove_the_gone();
-            let nodes: Vec<Arc<Node>> = (0..self.len()).filter_map(|at| self.node(at)).map(|(node, _)| node).collect();
+            let nodes: Vec<Arc<Node>> = (0..self.len())
+                .filter_map(|at| self.node(at))
+                .map(|(node, _)| node)
+                .collect();
             // What operators had staged while another change was on its way; refused as long as one is.
-            let leaving = nodes.iter().filter(|node| node.is_leaving()).map(|node| Subject::Member(node.me));
+            let leaving = nodes
+                .iter()
+                .filter(|node| node.is_leaving())
+                .map(|node| Subject::Member(node.me));
             let leaving: Vec<Subject> = leaving.collect();
             // Where all others were to own nothing until now, that must change with it.
-            let commit = |node: &Arc<Node>| drop(node.commit(&leaving).or_else(|_| node.commit(&[])));
-            nodes.iter().filter(|_| !leaving.is_empty()).for_each(commit);
-            let restless: Vec<String> = nodes.iter().filter_map(|node| self.keeps_from_rest(node, &nodes[0])).collect();
+            let commit =
+                |node: &Arc<Node>| drop(node.commit(&leaving).or_else(|_| node.commit(&[])));
+            nodes
+                .iter()
+                .filter(|_| !leaving.is_empty())
+                .for_each(commit);
+            let restless: Vec<String> = nodes
+                .iter()
+                .filter_map(|node| self.keeps_from_rest(node, &nodes[0]))
+                .collect();
             if restless.is_empty() {
                 return Ok(());
             }
             if Instant::now() >= end {
-                return Err(format!("a change of layout does not end:\n    {}", restless.join("\n    ")));
+                return Err(format!(
+                    "a change of layout does not end:\n    {}",
+                    restless.join("\n    ")
+                ));
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -119,10 +164,17 @@ impl World {
     /// Checks that a join which names no weight would give every drained member a share again.
     pub fn drained_nodes_can_join(&self) -> Result<(), String> {
         for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
-            let is_drained =
-                |members: &Membership| members.wished_place(node.me).is_some_and(|place| place.weight == 0);
+            let is_drained = |members: &Membership| {
+                members
+                    .wished_place(node.me)
+                    .is_some_and(|place| place.weight == 0)
+            };
             let weight = (self.plant() == Some(Plant::JoinKeepsWeight)).then_some(0);
-            let join = Wish::Join { node: node.me, weight, zone: None };
+            let join = Wish::Join {
+                node: node.me,
+                weight,
+                zone: None,
+            };
             if is_drained(&node.membership()) && is_drained(&node.suppose(&join)?.0) {
                 return Err(format!("{} joins and stays drained", node.me));
             }
@@ -133,12 +185,28 @@ impl World {
     /// What a node knows, or does not, that must not be so when layouts rest.
     fn keeps_from_rest(&self, node: &Node, other: &Node) -> Option<String> {
         let (members, latest) = (node.membership(), node.membership().latest());
-        let is_there = |id: &NodeId| members.members.get(id).is_some_and(|member| member.is_present());
-        let gone = latest.members().iter().map(|member| member.id).filter(|id| !is_there(id));
+        let is_there = |id: &NodeId| {
+            members
+                .members
+                .get(id)
+                .is_some_and(|member| member.is_present())
+        };
+        let gone = latest
+            .members()
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| !is_there(id));
         // One that broke before it had a place is to be removed as well.
-        let broken = (0..self.len()).filter(|at| self.part(*at) == Part::Gone).map(|at| self.id(at)).filter(is_there);
+        let broken = (0..self.len())
+            .filter(|at| self.part(*at) == Part::Gone)
+            .map(|at| self.id(at))
+            .filter(is_there);
         let gone: Vec<NodeId> = gone.chain(broken).collect();
-        let placeless = self.members().into_iter().map(|at| self.id(at)).filter(|id| latest.member(*id).is_none());
+        let placeless = self
+            .members()
+            .into_iter()
+            .map(|at| self.id(at))
+            .filter(|id| latest.member(*id).is_none());
         let placeless: Vec<NodeId> = placeless.collect();
         let agrees = latest.hash() == other.membership().latest().hash();
         let (changes, leaves) = (members.layouts.change().is_some(), node.is_leaving());
@@ -156,25 +224,46 @@ impl World {
     fn remove_the_gone(&self) {
         for gone in (0..self.len()).filter(|at| self.part(*at) == Part::Gone) {
             let there = |node: &Arc<Node>| {
-                node.membership().members.get(&self.id(gone)).is_some_and(|member| member.is_present())
+                node.membership()
+                    .members
+                    .get(&self.id(gone))
+                    .is_some_and(|member| member.is_present())
             };
-            let nodes = (0..self.len()).filter_map(|at| self.node(at)).map(|(node, _)| node);
+            let nodes = (0..self.len())
+                .filter_map(|at| self.node(at))
+                .map(|(node, _)| node);
             // It may still look alive: the next time.
-            let _ = nodes.filter(there).find(|node| node.wish(&Wish::Remove(self.id(gone)), true).is_ok());
+            let _ = nodes
+                .filter(there)
+                .find(|node| node.wish(&Wish::Remove(self.id(gone)), true).is_ok());
         }
     }
 
     /// Members that are not on their way out and own something, or will, as far as anybody knows.
     fn staying(&self) -> Vec<usize> {
-        let known: Vec<Membership> =
-            (0..self.len()).filter_map(|at| self.node(at)).map(|(node, _)| node.membership()).collect();
-        let owns = |members: &Membership, id| members.wished_place(id).is_none_or(|place| place.weight > 0);
+        let known: Vec<Membership> = (0..self.len())
+            .filter_map(|at| self.node(at))
+            .map(|(node, _)| node.membership())
+            .collect();
+        let owns = |members: &Membership, id| {
+            members
+                .wished_place(id)
+                .is_none_or(|place| place.weight > 0)
+        };
         let stays = |members: &Membership, member: &Member| {
             members.state_of(member) == MemberState::Up && owns(members, member.id)
         };
-        let says = |members: &Membership, id| members.members.get(&id).is_none_or(|member| stays(members, member));
+        let says = |members: &Membership, id| {
+            members
+                .members
+                .get(&id)
+                .is_none_or(|member| stays(members, member))
+        };
         let all_say = |id: NodeId| known.iter().all(|members| says(members, id));
-        self.members().into_iter().filter(|at| all_say(self.id(*at))).collect()
+        self.members()
+            .into_iter()
+            .filter(|at| all_say(self.id(*at)))
+            .collect()
     }
 }
 
@@ -187,7 +276,10 @@ impl Source {
             let acts = self.acts();
             let (spares, replicas) = {
                 let spares = (0..self.world.len()).filter(|at| self.world.part(*at) == Part::Spare);
-                (spares.collect::<Vec<_>>(), self.world.config.operators.replicas.clone())
+                (
+                    spares.collect::<Vec<_>>(),
+                    self.world.config.operators.replicas.clone(),
+                )
             };
             if self.world.config.faults.ambushes > 0 && self.rng.chance(0.3) {
                 if acts {
@@ -198,7 +290,9 @@ impl Source {
             let staying = self.world.staying();
             let (one, what) = (self.rng.pick(&staying).copied(), self.rng.below(10));
             let (weight, other) = (self.rng.below(4) as u32, self.rng.pick(&replicas).copied());
-            let (Some(one), true) = (one, acts) else { continue };
+            let (Some(one), true) = (one, acts) else {
+                continue;
+            };
             let id = self.world.id(one);
             // Never fewer than there were owners at first: quorums are sized for them.
             let may_shrink = staying.len() > self.world.config.most_owners();
@@ -213,7 +307,9 @@ impl Source {
                 0..=3 if !spares.is_empty() => self.world.join(spares[0]).await,
                 4 | 5 if may_shrink => self.tell("leave", &Wish::Leave(id)),
                 6 if may_break => self.lose(one).await,
-                7 => other.into_iter().for_each(|n| self.tell("other N", &Wish::Replicas(n))),
+                7 => other
+                    .into_iter()
+                    .for_each(|n| self.tell("other N", &Wish::Replicas(n))),
                 8 if may_break => self.forsake(one),
                 _ => self.weigh(id, weight.max(1)),
             }
@@ -232,7 +328,14 @@ impl Source {
     }
 
     pub(super) fn weigh(&mut self, node: NodeId, weight: u32) {
-        self.tell("other weight", &Wish::Join { node, weight: Some(weight), zone: None });
+        self.tell(
+            "other weight",
+            &Wish::Join {
+                node,
+                weight: Some(weight),
+                zone: None,
+            },
+        );
     }
 
     /// Tells some node; if it can, it begins.
@@ -250,9 +353,17 @@ impl Source {
 
     /// A member that may only be cut off is removed, if enough others stay: it lives on for a while, and takes writes.
     pub(super) fn forsake(&mut self, at: usize) {
-        let others = self.world.staying().into_iter().filter(|other| *other != at).count();
+        let others = self
+            .world
+            .staying()
+            .into_iter()
+            .filter(|other| *other != at)
+            .count();
         if others >= self.world.config.most_owners() && self.world.forgets(at) {
-            self.tell("removal of one that is silent", &Wish::Remove(self.world.id(at)));
+            self.tell(
+                "removal of one that is silent",
+                &Wish::Remove(self.world.id(at)),
+            );
         }
     }
 

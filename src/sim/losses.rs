@@ -35,11 +35,17 @@ struct Known {
 impl World {
     /// Whether node `at` may forget what it knows now. If so it is taken note of, and must forget at once.
     pub fn forgets(&self, at: usize) -> bool {
-        let Some(lost) = self.knowledge(at) else { return false };
+        let Some(lost) = self.knowledge(at) else {
+            return false;
+        };
         self.heal_losses();
         let mut losses = self.losses.lock();
         let others = losses.0.keys().filter(|other| **other != at).count();
-        let may = others < self.config.may_forget().min(self.least_owners().saturating_sub(1));
+        let may = others
+            < self
+                .config
+                .may_forget()
+                .min(self.least_owners().saturating_sub(1));
         if may {
             losses.0.entry(at).or_default().push(lost);
         }
@@ -51,7 +57,12 @@ impl World {
         let nodes = (0..self.len()).filter_map(|at| self.node(at));
         let least = nodes.filter_map(|(node, _)| {
             let ring = node.coordinator.view.load().ring.clone();
-            let regions = ring.partitions().iter().flat_map(|at| [0, 1].map(|db| Region { db: Db(db), partition: at }));
+            let regions = ring.partitions().iter().flat_map(|at| {
+                [0, 1].map(|db| Region {
+                    db: Db(db),
+                    partition: at,
+                })
+            });
             regions.map(|region| ring.owner_count(region)).min()
         });
         least.min().unwrap_or_default()
@@ -59,7 +70,9 @@ impl World {
 
     /// A node that is up ends for good, and what it knows goes with it. False if it cannot be said now what that is.
     pub(super) fn takes_along(&self, at: usize) -> bool {
-        let Some(lost) = self.knowledge(at) else { return false };
+        let Some(lost) = self.knowledge(at) else {
+            return false;
+        };
         self.losses.lock().0.entry(at).or_default().push(lost);
         true
     }
@@ -70,13 +83,21 @@ impl World {
             return;
         }
         // Of one that is down, or in the middle of a write, nobody can say what it knows.
-        let all: Option<Vec<Knowledge>> = self.members().into_iter().map(|at| self.knowledge(at)).collect();
+        let all: Option<Vec<Knowledge>> = self
+            .members()
+            .into_iter()
+            .map(|at| self.knowledge(at))
+            .collect();
         let Some(all) = all else { return };
         let need = |db| self.config.quorums_of(db).2;
         // Whoever was removed and lives on goes on to acknowledge.
-        let stays = |at: usize| !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().counted);
+        let stays = |at: usize| {
+            !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().counted)
+        };
         let counts = |at: &usize| self.part(*at) == Part::Gone || stays(*at);
-        self.losses.lock().0.retain(|at, lost| !counts(at) || !lost.iter().all(|lost| is_healed(lost, &all, &need)));
+        self.losses.lock().0.retain(|at, lost| {
+            !counts(at) || !lost.iter().all(|lost| is_healed(lost, &all, &need))
+        });
     }
 
     /// What a node that is up knows, if all of that is in its store.
@@ -87,7 +108,10 @@ impl World {
         if committer.committed() != committer.last() {
             return None;
         }
-        replica.regions().map(|region| Some((region, Known::of(replica, region)?))).collect()
+        replica
+            .regions()
+            .map(|region| Some((region, Known::of(replica, region)?)))
+            .collect()
     }
 }
 
@@ -97,10 +121,21 @@ impl Known {
         let (mut seen, clear) = (snapshot.clock, snapshot.clear.unwrap_or_default());
         let Partition(at) = region.partition;
         let tokens = replica.partitions().tokens(Partition(at))?;
-        let bounds = (RowKey::bound(region.db, tokens.start().raw()), RowKey::bound(region.db, tokens.end().raw() + 1));
-        let rows = replica.store().range(Space::Data, &bounds.0, &bounds.1, usize::MAX).ok()?;
-        let cells = rows.into_iter().filter_map(|(row, _)| replica.cell(region, &row).ok());
-        let live = cells.flat_map(|cell| cell.dots().collect::<Vec<_>>()).filter(|dot| !clear.contains(*dot)).collect();
+        let bounds = (
+            RowKey::bound(region.db, tokens.start().raw()),
+            RowKey::bound(region.db, tokens.end().raw() + 1),
+        );
+        let rows = replica
+            .store()
+            .range(Space::Data, &bounds.0, &bounds.1, usize::MAX)
+            .ok()?;
+        let cells = rows
+            .into_iter()
+            .filter_map(|(row, _)| replica.cell(region, &row).ok());
+        let live = cells
+            .flat_map(|cell| cell.dots().collect::<Vec<_>>())
+            .filter(|dot| !clear.contains(*dot))
+            .collect();
         seen.join(&clear);
         Some(Known { seen, live })
     }
@@ -119,7 +154,8 @@ fn is_healed(lost: &Knowledge, all: &[Knowledge], need: &dyn Fn(Db) -> usize) ->
             // That it is gone is known where it was seen and is not.
             false => {
                 let gone = |known: &&&Known| known.seen.contains(dot) && !known.live.contains(&dot);
-                !now.iter().any(|known| known.live.contains(&dot)) || now.iter().filter(gone).count() >= need
+                !now.iter().any(|known| known.live.contains(&dot))
+                    || now.iter().filter(gone).count() >= need
             }
         })
     })
@@ -127,6 +163,8 @@ fn is_healed(lost: &Knowledge, all: &[Knowledge], need: &dyn Fn(Db) -> usize) ->
 
 fn dots(clock: &Clock) -> impl Iterator<Item = Dot> + '_ {
     clock.iter().flat_map(|(actor, spans)| {
-        spans.iter().flat_map(move |(low, high)| (*low..=*high).map(move |counter| Dot::new(actor, counter)))
+        spans.iter().flat_map(move |(low, high)| {
+            (*low..=*high).map(move |counter| Dot::new(actor, counter))
+        })
     })
 }

@@ -28,14 +28,29 @@ pub(super) struct Source {
 
 /// Lets things go wrong until the returned set is dropped.
 pub fn unleash(world: &Arc<World>) -> JoinSet<()> {
-    let Faults { crashes, cuts, pauses, ambushes, rollbacks, blackouts, slow_disks, sick_disks, skew_ms, .. } =
-        &world.config.faults;
+    let Faults {
+        crashes,
+        cuts,
+        pauses,
+        ambushes,
+        rollbacks,
+        blackouts,
+        slow_disks,
+        sick_disks,
+        skew_ms,
+        ..
+    } = &world.config.faults;
     let weather = &world.config.faults.weather;
     let mut sources = JoinSet::new();
     let mut number = 0;
     let mut source = || {
         number += 1;
-        Source { world: world.clone(), rng: world.fork(), number, faults: 0 }
+        Source {
+            world: world.clone(),
+            rng: world.fork(),
+            number,
+            faults: 0,
+        }
     };
     (0..*crashes).for_each(|_| drop(sources.spawn(source().crashes())));
     (0..*cuts).for_each(|_| drop(sources.spawn(source().cuts())));
@@ -86,7 +101,12 @@ impl Source {
     }
 
     pub(super) fn crash(&mut self) -> Crash {
-        let Faults { power_cuts, wipes, rollbacks, .. } = self.world.config.faults;
+        let Faults {
+            power_cuts,
+            wipes,
+            rollbacks,
+            ..
+        } = self.world.config.faults;
         match self.rng.below(8) {
             0 | 1 if power_cuts => Crash::PowerCut,
             2 if wipes => Crash::Wipe,
@@ -111,9 +131,14 @@ impl Source {
     async fn blackouts(mut self) {
         loop {
             self.pause(1_000, 6_000).await;
-            let power_fails = self.world.config.faults.power_cuts && self.is_harmless(Crash::PowerCut);
+            let power_fails =
+                self.world.config.faults.power_cuts && self.is_harmless(Crash::PowerCut);
             if self.acts() {
-                let crash = if power_fails { Crash::PowerCut } else { Crash::Kill };
+                let crash = if power_fails {
+                    Crash::PowerCut
+                } else {
+                    Crash::Kill
+                };
                 (0..self.world.len()).for_each(|at| self.world.crash(at, crash));
                 self.world.count("blackout");
             }
@@ -144,7 +169,9 @@ impl Source {
             self.pause(30, self.at_most(longest)).await;
             let number = self.name();
             for (from, to) in &ways {
-                self.world.net.heal_cut(number, self.world.id(*from), self.world.id(*to));
+                self.world
+                    .net
+                    .heal_cut(number, self.world.id(*from), self.world.id(*to));
             }
         }
     }
@@ -159,10 +186,18 @@ impl Source {
         let mut order: Vec<usize> = (0..self.world.len()).collect();
         self.rng.shuffle(&mut order);
         let nodes = order.len();
-        let place = |at: usize| order.iter().position(|other| *other == at).unwrap_or_default();
-        let all = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))).filter(|(from, to)| from != to);
+        let place = |at: usize| {
+            order
+                .iter()
+                .position(|other| *other == at)
+                .unwrap_or_default()
+        };
+        let all = (0..nodes)
+            .flat_map(|from| (0..nodes).map(move |to| (from, to)))
+            .filter(|(from, to)| from != to);
         let where_ = |cut: &dyn Fn(usize, usize) -> bool| -> Vec<(usize, usize)> {
-            all.filter(|(from, to)| cut(place(*from), place(*to))).collect()
+            all.filter(|(from, to)| cut(place(*from), place(*to)))
+                .collect()
         };
         let minority = 1 + self.rng.below((nodes as u64 / 2).max(1)) as usize;
         match self.rng.below(9) {
@@ -171,13 +206,22 @@ impl Source {
             2 => ("cut of one node", where_(&|from, to| from == 0 || to == 0)),
             3 => ("cut of what reaches one node", where_(&|_, to| to == 0)),
             4 => ("cut of what leaves one node", where_(&|from, _| from == 0)),
-            5 => ("cut in halves", where_(&|from, to| (from < nodes / 2) != (to < nodes / 2))),
-            6 => ("cut off minority", where_(&|from, to| (from < minority) != (to < minority))),
+            5 => (
+                "cut in halves",
+                where_(&|from, to| (from < nodes / 2) != (to < nodes / 2)),
+            ),
+            6 => (
+                "cut off minority",
+                where_(&|from, to| (from < minority) != (to < minority)),
+            ),
             7 => (
                 "cut with a bridge",
                 where_(&|from, to| from != 0 && to != 0 && (from > nodes / 2) != (to > nodes / 2)),
             ),
-            _ => ("cut to a ring", where_(&|from, to| (from + 1) % nodes != to && (to + 1) % nodes != from)),
+            _ => (
+                "cut to a ring",
+                where_(&|from, to| (from + 1) % nodes != to && (to + 1) % nodes != from),
+            ),
         }
     }
 
@@ -195,13 +239,23 @@ impl Source {
     }
 
     async fn weather(mut self) {
-        let Weather { loss, duplication, reordering, delay_ms } = self.world.config.faults.weather;
+        let Weather {
+            loss,
+            duplication,
+            reordering,
+            delay_ms,
+        } = self.world.config.faults.weather;
         loop {
             let mut part = |worst: f64| worst * self.rng.below(101) as f64 / 100.0;
             let (loss, duplication, reordering) = (part(loss), part(duplication), part(reordering));
             let delay_ms = 1 + self.rng.below(delay_ms);
             if self.acts() {
-                self.world.net.set_weather(Weather { loss, duplication, reordering, delay_ms });
+                self.world.net.set_weather(Weather {
+                    loss,
+                    duplication,
+                    reordering,
+                    delay_ms,
+                });
                 self.world.count("change of weather");
             }
             self.pause(200, 2_000).await;
@@ -213,7 +267,8 @@ impl Source {
             self.pause(300, 3_000).await;
             let at = self.node();
             if self.acts() {
-                self.world.disturb_clock(at, self.world.config.faults.skew_ms);
+                self.world
+                    .disturb_clock(at, self.world.config.faults.skew_ms);
             }
         }
     }
@@ -247,7 +302,8 @@ impl Source {
     async fn snapshots(mut self) {
         loop {
             self.pause(100, 1_500).await;
-            self.world.remember_disk(self.rng.below(self.world.len() as u64) as usize);
+            self.world
+                .remember_disk(self.rng.below(self.world.len() as u64) as usize);
         }
     }
 
@@ -267,6 +323,9 @@ impl Source {
     }
 
     pub(super) async fn pause(&mut self, least_ms: u64, most_ms: u64) {
-        sleep(Duration::from_millis(least_ms + self.rng.below(most_ms - least_ms))).await;
+        sleep(Duration::from_millis(
+            least_ms + self.rng.below(most_ms - least_ms),
+        ))
+        .await;
     }
 }

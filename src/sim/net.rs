@@ -97,14 +97,32 @@ struct Call {
 }
 
 enum Event {
-    Request { call: u64, from: Life, to: Life, wire: BytesMut },
-    Response { call: u64, from: Life, to: Life, wire: BytesMut },
-    Failure { call: u64, error: CallError },
+    Request {
+        call: u64,
+        from: Life,
+        to: Life,
+        wire: BytesMut,
+    },
+    Response {
+        call: u64,
+        from: Life,
+        to: Life,
+        wire: BytesMut,
+    },
+    Failure {
+        call: u64,
+        error: CallError,
+    },
 }
 
 impl Net {
     /// A network without nodes.
-    pub fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, weather: Weather, plant: Option<Plant>) -> Arc<Net> {
+    pub fn new(
+        oracle: Arc<Mutex<Oracle>>,
+        rng: Rng,
+        weather: Weather,
+        plant: Option<Plant>,
+    ) -> Arc<Net> {
         let state = State {
             rng,
             weather,
@@ -139,7 +157,12 @@ impl Net {
     /// Delivers messages for ever.
     pub async fn run(self: Arc<Self>) {
         loop {
-            let next = self.state.lock().events.first_key_value().map(|((at, _), _)| *at);
+            let next = self
+                .state
+                .lock()
+                .events
+                .first_key_value()
+                .map(|((at, _), _)| *at);
             match next {
                 Some(at) if at <= Instant::now() => self.deliver_next(),
                 Some(at) => drop(timeout_at(at, self.rung.notified()).await),
@@ -162,7 +185,12 @@ impl Net {
             (host.up, host.paused) = (None, None);
         }
         state.calls.retain(|_, call| call.from.0 != id);
-        let asked: Vec<u64> = state.calls.iter().filter(|(_, call)| call.to.0 == id).map(|(id, _)| *id).collect();
+        let asked: Vec<u64> = state
+            .calls
+            .iter()
+            .filter(|(_, call)| call.to.0 == id)
+            .map(|(id, _)| *id)
+            .collect();
         asked.into_iter().for_each(|call| state.fail(call, 1, 20));
         drop(state);
         self.rung.notify_one();
@@ -175,7 +203,13 @@ impl Net {
 
     /// Cuts the way from one node to another: cut `number`.
     pub fn add_cut(&self, number: u64, from: NodeId, to: NodeId, cut: Cut) {
-        self.state.lock().links.entry((from, to)).or_default().cuts.insert(number, cut);
+        self.state
+            .lock()
+            .links
+            .entry((from, to))
+            .or_default()
+            .cuts
+            .insert(number, cut);
     }
 
     /// Heals cut `number` of that way; what waited goes on when no other is left.
@@ -183,7 +217,11 @@ impl Net {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
         link.cuts.remove(&number);
-        let stalled = if link.cuts.is_empty() { std::mem::take(&mut link.stalled) } else { Vec::new() };
+        let stalled = if link.cuts.is_empty() {
+            std::mem::take(&mut link.stalled)
+        } else {
+            Vec::new()
+        };
         for event in stalled {
             let at = state.arrival(from, to);
             state.push(at, event);
@@ -196,19 +234,28 @@ impl Net {
     pub fn heal_all(&self) {
         let cut = |state: &State| -> Vec<_> {
             let cuts = |(ends, link): (&(NodeId, NodeId), &Link)| {
-                link.cuts.keys().map(|number| (*number, *ends)).collect::<Vec<_>>()
+                link.cuts
+                    .keys()
+                    .map(|number| (*number, *ends))
+                    .collect::<Vec<_>>()
             };
             state.links.iter().flat_map(cuts).collect()
         };
         let cut = cut(&self.state.lock());
-        cut.into_iter().for_each(|(number, (from, to))| self.heal_cut(number, from, to));
+        cut.into_iter()
+            .for_each(|(number, (from, to))| self.heal_cut(number, from, to));
     }
 
     /// Breaks the connections between two nodes: what is under way may or may not have arrived.
     pub fn break_link(&self, a: NodeId, b: NodeId) {
         let mut state = self.state.lock();
         let ends = |call: &Call| [(a, b), (b, a)].contains(&(call.from.0, call.to.0));
-        let broken: Vec<u64> = state.calls.iter().filter(|(_, call)| ends(call)).map(|(id, _)| *id).collect();
+        let broken: Vec<u64> = state
+            .calls
+            .iter()
+            .filter(|(_, call)| ends(call))
+            .map(|(id, _)| *id)
+            .collect();
         broken.into_iter().for_each(|call| state.fail(call, 1, 5));
         drop(state);
         self.rung.notify_one();
@@ -217,7 +264,9 @@ impl Net {
     /// Holds all that comes to and leaves a node, or lets go of it.
     pub fn set_paused(&self, id: NodeId, paused: bool) {
         let mut state = self.state.lock();
-        let Some(host) = state.hosts.get_mut(&id) else { return };
+        let Some(host) = state.hosts.get_mut(&id) else {
+            return;
+        };
         let held = match paused {
             true => {
                 host.paused.get_or_insert_default();
@@ -235,21 +284,50 @@ impl Net {
     /// Sends a request: see [`Env::call`].
     pub fn call(&self, from: Life, to: NodeId, request: &Request) -> BoxFuture<'static, Answered> {
         let mut state = self.state.lock();
-        let Some(to_life) = state.both_up(from, to) else { return ready(Err(CallError::NotSent)).boxed() };
+        let Some(to_life) = state.both_up(from, to) else {
+            return ready(Err(CallError::NotSent)).boxed();
+        };
         let sender = state.hosts.get(&from.0).and_then(|host| host.up.as_ref());
-        let features = sender.map_or(FEATURES, |(node, _)| features(node, from.0) & features(node, to));
-        if let (Request::Apply { delta, .. } | Request::Keep { delta, .. }, Some((node, _))) = (request, sender) {
-            self.oracle.lock().sees_delta(self.now_ms(), node.replica().actor(), delta);
+        let features = sender.map_or(FEATURES, |(node, _)| {
+            features(node, from.0) & features(node, to)
+        });
+        if let (Request::Apply { delta, .. } | Request::Keep { delta, .. }, Some((node, _))) =
+            (request, sender)
+        {
+            self.oracle
+                .lock()
+                .sees_delta(self.now_ms(), node.replica().actor(), delta);
         }
         let (answer, answered) = oneshot::channel();
         let (to, asked) = ((to, to_life), self.plant.map(|_| request.clone()));
-        let call = state.open(Call { from, to, asked, answer });
+        let call = state.open(Call {
+            from,
+            to,
+            asked,
+            answer,
+        });
         let mut wire = BytesMut::new();
         put_frame(&mut wire, call, |out| request.put(features, out));
         if self.repeats(&mut state, request) {
-            state.send(Event::Request { call, from, to, wire: wire.clone() }, true);
+            state.send(
+                Event::Request {
+                    call,
+                    from,
+                    to,
+                    wire: wire.clone(),
+                },
+                true,
+            );
         }
-        state.send(Event::Request { call, from, to, wire }, false);
+        state.send(
+            Event::Request {
+                call,
+                from,
+                to,
+                wire,
+            },
+            false,
+        );
         if self.plant.is_some_and(|plant| plant.is_impatient(request)) {
             state.fail(call, 40, 80);
         }
@@ -261,15 +339,27 @@ impl Net {
     fn deliver_next(self: &Arc<Self>) {
         let event = {
             let mut state = self.state.lock();
-            let Some((_, event)) = state.events.pop_first() else { return };
+            let Some((_, event)) = state.events.pop_first() else {
+                return;
+            };
             match state.held(event) {
                 Some(event) => event,
                 None => return,
             }
         };
         match event {
-            Event::Request { call, from, to, wire } => self.deliver_request(call, from, to, wire),
-            Event::Response { call, from, to, wire } => self.deliver_response(call, from, to, wire),
+            Event::Request {
+                call,
+                from,
+                to,
+                wire,
+            } => self.deliver_request(call, from, to, wire),
+            Event::Response {
+                call,
+                from,
+                to,
+                wire,
+            } => self.deliver_response(call, from, to, wire),
             Event::Failure { call, error } => self.finish(call, Err(error)),
         }
     }
@@ -277,13 +367,24 @@ impl Net {
     fn deliver_request(self: &Arc<Self>, call: u64, from: Life, to: Life, mut wire: BytesMut) {
         self.trace("request", from, to, &wire);
         let sent = wire.len();
-        let Some((node, env)) = self.alive(to) else { return self.finish(call, Err(CallError::NoAnswer)) };
-        let decoded = take_frame(&mut wire).ok().flatten().map(|frame| Request::read(frame.body));
+        let Some((node, env)) = self.alive(to) else {
+            return self.finish(call, Err(CallError::NoAnswer));
+        };
+        let decoded = take_frame(&mut wire)
+            .ok()
+            .flatten()
+            .map(|frame| Request::read(frame.body));
         let Some(Ok(mut request)) = decoded else {
-            return self.oracle.lock().violate("a request did not survive its encoding".into());
+            return self
+                .oracle
+                .lock()
+                .violate("a request did not survive its encoding".into());
         };
         if !is_understood(&node, &request, sent) {
-            return self.oracle.lock().violate(format!("{} was sent what its program cannot read", to.0));
+            return self
+                .oracle
+                .lock()
+                .violate(format!("{} was sent what its program cannot read", to.0));
         }
         if !self.link(from, to, &node) {
             return self.finish(call, Err(CallError::NotSent));
@@ -291,9 +392,16 @@ impl Net {
         if let Some(plant) = self.plant {
             plant.on_request(&mut request);
         }
-        let planted = self.plant.and_then(|plant| plant.answer(&node, &request, self.below(100)));
-        let asker = self.plant.map_or(from.0, |plant| plant.asker(&node, from.0));
-        let answer = planted.map_or_else(|| node.answer(asker, request), |response| ready(response).boxed());
+        let planted = self
+            .plant
+            .and_then(|plant| plant.answer(&node, &request, self.below(100)));
+        let asker = self
+            .plant
+            .map_or(from.0, |plant| plant.asker(&node, from.0));
+        let answer = planted.map_or_else(
+            || node.answer(asker, request),
+            |response| ready(response).boxed(),
+        );
         let net = self.clone();
         env.spawn(Box::pin(async move {
             let response = answer.await;
@@ -307,7 +415,9 @@ impl Net {
         if !self.state.lock().linked.insert((from, to)) {
             return true;
         }
-        let Some((asker, _)) = self.alive(from) else { return true };
+        let Some((asker, _)) = self.alive(from) else {
+            return true;
+        };
         let theirs = node.membership();
         let before = asker.membership().layouts;
         if theirs.layouts != before {
@@ -319,17 +429,41 @@ impl Net {
     fn respond(&self, call: u64, from: Life, to: Life, response: Response) {
         let mut wire = BytesMut::new();
         put_frame(&mut wire, call, |out| response.put(out));
-        self.state.lock().send(Event::Response { call, from, to, wire }, false);
+        self.state.lock().send(
+            Event::Response {
+                call,
+                from,
+                to,
+                wire,
+            },
+            false,
+        );
         self.rung.notify_one();
     }
 
     fn deliver_response(&self, call: u64, from: Life, to: Life, mut wire: BytesMut) {
         self.trace("response", from, to, &wire);
-        let Some((node, _)) = self.alive(to) else { return };
-        let Some(asked) = self.state.lock().calls.get(&call).map(|call| call.asked.clone()) else { return };
-        let decoded = take_frame(&mut wire).ok().flatten().map(|frame| Response::read(frame.body));
+        let Some((node, _)) = self.alive(to) else {
+            return;
+        };
+        let Some(asked) = self
+            .state
+            .lock()
+            .calls
+            .get(&call)
+            .map(|call| call.asked.clone())
+        else {
+            return;
+        };
+        let decoded = take_frame(&mut wire)
+            .ok()
+            .flatten()
+            .map(|frame| Response::read(frame.body));
         let Some(Ok(mut response)) = decoded else {
-            return self.oracle.lock().violate("a response did not survive its encoding".into());
+            return self
+                .oracle
+                .lock()
+                .violate("a response did not survive its encoding".into());
         };
         if let (Some(plant), Some(asked)) = (self.plant, asked) {
             let answerer = self.alive(from).map(|(node, _)| node);
@@ -342,16 +476,31 @@ impl Net {
     /// Lets a response count for other calls of the same node as well, if that is the bug.
     fn answer_others(&self, plant: Plant, asker: Life, asked: &Request, response: &Response) {
         let state = self.state.lock();
-        let other = |call: &Call| call.from == asker && call.asked.as_ref().is_some_and(|it| plant.confuses(asked, it));
-        let others: Vec<u64> = state.calls.iter().filter(|(_, call)| other(call)).map(|(call, _)| *call).collect();
+        let other = |call: &Call| {
+            call.from == asker
+                && call
+                    .asked
+                    .as_ref()
+                    .is_some_and(|it| plant.confuses(asked, it))
+        };
+        let others: Vec<u64> = state
+            .calls
+            .iter()
+            .filter(|(_, call)| other(call))
+            .map(|(call, _)| *call)
+            .collect();
         drop(state);
         if matches!(response, Response::Done) {
-            others.into_iter().for_each(|call| self.finish(call, Ok(Response::Done)));
+            others
+                .into_iter()
+                .for_each(|call| self.finish(call, Ok(Response::Done)));
         }
     }
 
     fn finish(&self, call: u64, answered: Answered) {
-        let Some(Call { asked, answer, .. }) = self.state.lock().calls.remove(&call) else { return };
+        let Some(Call { asked, answer, .. }) = self.state.lock().calls.remove(&call) else {
+            return;
+        };
         let answered = match (self.plant, answered, asked) {
             (Some(plant), Err(CallError::NoAnswer), Some(asked)) => plant.silence(&asked),
             (_, answered, _) => answered,
@@ -363,8 +512,15 @@ impl Net {
     /// Whether a request is delivered twice.
     fn repeats(&self, state: &mut State, request: &Request) -> bool {
         let chance = match request {
-            Request::Execute { .. } | Request::Clear { .. } if self.plant == Some(Plant::ForwardedTwice) => 0.05,
-            Request::Execute { .. } | Request::Clear { .. } | Request::Await(_) | Request::Leave(_) => 0.0,
+            Request::Execute { .. } | Request::Clear { .. }
+                if self.plant == Some(Plant::ForwardedTwice) =>
+            {
+                0.05
+            }
+            Request::Execute { .. }
+            | Request::Clear { .. }
+            | Request::Await(_)
+            | Request::Leave(_) => 0.0,
             _ => state.weather.duplication,
         };
         state.rng.chance(chance)
@@ -372,7 +528,11 @@ impl Net {
 
     fn alive(&self, (id, life): Life) -> Option<(Arc<Node>, Arc<SimEnv>)> {
         let state = self.state.lock();
-        state.hosts.get(&id).filter(|host| host.life == life).and_then(|host| host.up.clone())
+        state
+            .hosts
+            .get(&id)
+            .filter(|host| host.life == life)
+            .and_then(|host| host.up.clone())
     }
 
     /// Chance, for bugs: where none is planted nothing is drawn.
@@ -381,7 +541,8 @@ impl Net {
     }
 
     fn trace(&self, what: &str, from: Life, to: Life, wire: &[u8]) {
-        self.delivered.fetch_add(wire.len() as u64, Ordering::Relaxed);
+        self.delivered
+            .fetch_add(wire.len() as u64, Ordering::Relaxed);
         let mut event = what.as_bytes().to_vec();
         event.extend_from_slice(&from.0.0.to_be_bytes());
         event.extend_from_slice(&to.0.0.to_be_bytes());
@@ -392,14 +553,25 @@ impl Net {
 
 /// What a member's program can do, as `node` knows it.
 fn features(node: &Node, of: NodeId) -> u64 {
-    node.coordinator.view.load().nodes.get(&of).map_or(0, |standing| standing.member.features)
+    node.coordinator
+        .view
+        .load()
+        .nodes
+        .get(&of)
+        .map_or(0, |standing| standing.member.features)
 }
 
 /// Whether a request came in as many bytes as a program that can do what this node's can would have read, or as one is sent
 /// that can do nothing of it.
 fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
     // Whoever was removed does not find itself among the members, and can do no less for that.
-    let own = node.coordinator.view.load().nodes.get(&node.me).map_or(FEATURES, |standing| standing.member.features);
+    let own = node
+        .coordinator
+        .view
+        .load()
+        .nodes
+        .get(&node.me)
+        .map_or(FEATURES, |standing| standing.member.features);
     let is_as_for = |features| {
         let mut expected = BytesMut::new();
         put_frame(&mut expected, 0, |out| request.put(features, out));
@@ -411,8 +583,14 @@ fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
 impl State {
     /// The life of `to`, if both ends are up.
     fn both_up(&self, from: Life, to: NodeId) -> Option<u64> {
-        let from_up = self.hosts.get(&from.0).is_some_and(|host| host.up.is_some() && host.life == from.1);
-        self.hosts.get(&to).filter(|host| from_up && host.up.is_some()).map(|host| host.life)
+        let from_up = self
+            .hosts
+            .get(&from.0)
+            .is_some_and(|host| host.up.is_some() && host.life == from.1);
+        self.hosts
+            .get(&to)
+            .filter(|host| from_up && host.up.is_some())
+            .map(|host| host.life)
     }
 
     fn open(&mut self, call: Call) -> u64 {
@@ -423,8 +601,14 @@ impl State {
 
     /// Puts an event on its way. A `copy` that is lost is no failure.
     fn send(&mut self, event: Event, copy: bool) {
-        let Some((call, from, to)) = event.ends() else { return };
-        if let Some(held) = self.hosts.get_mut(&from).and_then(|host| host.paused.as_mut()) {
+        let Some((call, from, to)) = event.ends() else {
+            return;
+        };
+        if let Some(held) = self
+            .hosts
+            .get_mut(&from)
+            .and_then(|host| host.paused.as_mut())
+        {
             return held.push(event);
         }
         let link = self.links.entry((from, to)).or_default();
@@ -449,7 +633,11 @@ impl State {
 
     /// When something sent now arrives.
     fn arrival(&mut self, from: NodeId, to: NodeId) -> Instant {
-        let Weather { reordering, delay_ms, .. } = self.weather;
+        let Weather {
+            reordering,
+            delay_ms,
+            ..
+        } = self.weather;
         let at = Instant::now() + Duration::from_millis(1 + self.rng.below(delay_ms.max(1)));
         let link = self.links.entry((from, to)).or_default();
         if self.rng.chance(reordering) {
@@ -465,7 +653,8 @@ impl State {
     }
 
     fn fail_with(&mut self, call: u64, error: CallError, least_ms: u64, most_ms: u64) {
-        let at = Instant::now() + Duration::from_millis(least_ms + self.rng.below(most_ms - least_ms));
+        let at =
+            Instant::now() + Duration::from_millis(least_ms + self.rng.below(most_ms - least_ms));
         self.push(at, Event::Failure { call, error });
     }
 
@@ -477,7 +666,10 @@ impl State {
     /// The event, unless it must wait for a paused node.
     fn held(&mut self, event: Event) -> Option<Event> {
         let to = event.ends().map(|(.., to)| to);
-        match to.and_then(|to| self.hosts.get_mut(&to)).and_then(|host| host.paused.as_mut()) {
+        match to
+            .and_then(|to| self.hosts.get_mut(&to))
+            .and_then(|host| host.paused.as_mut())
+        {
             Some(held) => {
                 held.push(event);
                 None

@@ -32,12 +32,18 @@ pub fn draw(rng: &mut Rng) -> Vec<u64> {
         1..=30 => &[3_000, 400, 40, 3],
         _ => &[800, 300, 300, 40, 3],
     };
-    (0..2 + rng.below(4)).filter_map(|_| rng.pick(sizes).copied()).collect()
+    (0..2 + rng.below(4))
+        .filter_map(|_| rng.pick(sizes).copied())
+        .collect()
 }
 
 /// The name of an old collection. Every other one lies in one slot with the others, and so in one leaf of the hash tree.
 fn key(number: usize) -> Key {
-    format!("k-old{number}{}", if number.is_multiple_of(2) { "{s}" } else { "" }).into()
+    format!(
+        "k-old{number}{}",
+        if number.is_multiple_of(2) { "{s}" } else { "" }
+    )
+    .into()
 }
 
 /// Makes them, while all is well.
@@ -46,13 +52,19 @@ pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(
     for (number, size) in world.config.old.iter().enumerate() {
         let key = key(number);
         for first in (0..*size).step_by(AT_ONCE as usize) {
-            let members: Vec<Bytes> =
-                (first..(first + AT_ONCE).min(*size)).map(|member| format!("old{member}").into()).collect();
-            let words: Vec<&[u8]> = [&b"SADD"[..], &key].into_iter().chain(members.iter().map(|it| &it[..])).collect();
+            let members: Vec<Bytes> = (first..(first + AT_ONCE).min(*size))
+                .map(|member| format!("old{member}").into())
+                .collect();
+            let words: Vec<&[u8]> = [&b"SADD"[..], &key]
+                .into_iter()
+                .chain(members.iter().map(|it| &it[..]))
+                .collect();
             for tried in 0.. {
                 let began = history.lock().moment();
                 let told = client.ask(Db(0), &words).await;
-                members.iter().for_each(|member| client.note(&key, began, Deed::Join(member.clone()), &told));
+                members
+                    .iter()
+                    .for_each(|member| client.note(&key, began, Deed::Join(member.clone()), &told));
                 if !told.reply.is_error() {
                     break;
                 }
@@ -72,7 +84,9 @@ pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String>
         Deed::Set(value) => op.is_acknowledged() && !last.contains(value),
         _ => false,
     };
-    ops.iter().find(lost).map_or(Ok(()), |op| Err(format!("it ended all the same: {op:?}")))
+    ops.iter()
+        .find(lost)
+        .map_or(Ok(()), |op| Err(format!("it ended all the same: {op:?}")))
 }
 
 impl Client {
@@ -86,12 +100,20 @@ impl Client {
         let (value, time) = (self.value(), 500 + self.rng.below(3_000));
         let key: Key = [b"b", &value[..]].concat().into();
         let until = time.to_string();
-        if self.ask(Db(0), &[b"SET", &key, &value, b"PX", until.as_bytes()]).await.outcome != Outcome::Done {
+        if self
+            .ask(Db(0), &[b"SET", &key, &value, b"PX", until.as_bytes()])
+            .await
+            .outcome
+            != Outcome::Done
+        {
             return;
         }
         sleep(Duration::from_millis(self.rng.below(time))).await;
-        let ways: [&[&[u8]]; 3] =
-            [&[b"PERSIST", &key], &[b"PEXPIRE", &key, b"90000000"], &[b"GETEX", &key, b"PERSIST"]];
+        let ways: [&[&[u8]]; 3] = [
+            &[b"PERSIST", &key],
+            &[b"PEXPIRE", &key, b"90000000"],
+            &[b"GETEX", &key, b"PERSIST"],
+        ];
         let words = ways[self.rng.below(3) as usize];
         let stays = |reply: &Reply| match reply {
             Reply::Int(1) | Reply::Bulk(_) => Deed::Set(value.clone()),
@@ -109,17 +131,27 @@ impl Client {
         match self.rng.below(10) {
             0..=5 => {
                 let member = self.value();
-                self.send(Db(0), &[b"SADD", &key, &member], &key, |_| Deed::Join(member.clone())).await;
+                self.send(Db(0), &[b"SADD", &key, &member], &key, |_| {
+                    Deed::Join(member.clone())
+                })
+                .await;
             }
             6 | 7 => {
-                let Reply::Bulk(member) = self.ask(Db(0), &[b"SRANDMEMBER", &key]).await.reply else { return };
+                let Reply::Bulk(member) = self.ask(Db(0), &[b"SRANDMEMBER", &key]).await.reply
+                else {
+                    return;
+                };
                 let removed = |reply: &Reply| match reply {
                     Reply::Int(0) => Deed::Leave(BTreeSet::new()),
                     _ => Deed::Leave([member.clone()].into()),
                 };
-                self.send(Db(0), &[b"SREM", &key, &member], &key, removed).await;
+                self.send(Db(0), &[b"SREM", &key, &member], &key, removed)
+                    .await;
             }
-            _ => drop(self.ask(Db(0), &[b"SMISMEMBER", &key, b"old0", b"old1"]).await),
+            _ => drop(
+                self.ask(Db(0), &[b"SMISMEMBER", &key, b"old0", b"old1"])
+                    .await,
+            ),
         }
     }
 }

@@ -89,7 +89,12 @@ impl Oracle {
                 let fresh = !self.versions.contains_key(&(delta.region, version.dot));
                 self.sees_version(delta.region, row, version);
                 if version.dot.actor == actor && matches!(version.payload, Payload::Value(_)) {
-                    self.sees_telling(at_ms, (delta.region, version.dot), &change.superseded, fresh);
+                    self.sees_telling(
+                        at_ms,
+                        (delta.region, version.dot),
+                        &change.superseded,
+                        fresh,
+                    );
                 }
             }
         }
@@ -97,9 +102,18 @@ impl Oracle {
 
     fn sees_telling(&mut self, at_ms: u64, version: (Region, Dot), replaced: &[Dot], fresh: bool) {
         match self.replaced.get_mut(&version) {
-            Some(telling) => telling.certain |= telling.at_ms == at_ms && telling.replaced == replaced,
+            Some(telling) => {
+                telling.certain |= telling.at_ms == at_ms && telling.replaced == replaced
+            }
             None if fresh => {
-                drop(self.replaced.insert(version, Telling { replaced: replaced.to_vec(), at_ms, certain: false }));
+                drop(self.replaced.insert(
+                    version,
+                    Telling {
+                        replaced: replaced.to_vec(),
+                        at_ms,
+                        certain: false,
+                    },
+                ));
             }
             None => {}
         }
@@ -113,9 +127,16 @@ impl Oracle {
     /// Checks that no such value was first written more than `grace_ms` after that.
     pub fn nothing_is_late(&self, grace_ms: u64) -> Result<(), String> {
         for (value, answered_ms) in &self.given_up {
-            let first = self.places_of(value).first().and_then(|place| self.replaced.get(place));
-            if let Some(Telling { at_ms, .. }) = first.filter(|first| first.at_ms > answered_ms + grace_ms) {
-                return Err(format!("{value:?} was given up at {answered_ms} ms and written at {at_ms} ms"));
+            let first = self
+                .places_of(value)
+                .first()
+                .and_then(|place| self.replaced.get(place));
+            if let Some(Telling { at_ms, .. }) =
+                first.filter(|first| first.at_ms > answered_ms + grace_ms)
+            {
+                return Err(format!(
+                    "{value:?} was given up at {answered_ms} ms and written at {at_ms} ms"
+                ));
             }
         }
         Ok(())
@@ -129,27 +150,44 @@ impl Oracle {
                 // It has the dot of what it stands for.
                 continue;
             }
-            let (Some(token), Ok(cell)) = (RowKey::token_of(&change.key), Cell::read(&mut Reader::new(value.clone())))
-            else {
+            let (Some(token), Ok(cell)) = (
+                RowKey::token_of(&change.key),
+                Cell::read(&mut Reader::new(value.clone())),
+            ) else {
                 self.violate("a row on disk makes no sense".into());
                 continue;
             };
-            let region = Region { db: Db(change.key[0]), partition: self.partitions.of_token(token) };
-            cell.versions().iter().for_each(|version| self.sees_version(region, &change.key, version));
+            let region = Region {
+                db: Db(change.key[0]),
+                partition: self.partitions.of_token(token),
+            };
+            cell.versions()
+                .iter()
+                .for_each(|version| self.sees_version(region, &change.key, version));
         }
     }
 
     /// All that the command that wrote a value replaced, if that is certain.
     pub fn all_replaced_by(&self, value: &Bytes) -> Option<Vec<Dot>> {
-        let tellings = self.places_of(value).iter().map(|place| self.replaced.get(place));
-        let certain = tellings.map(|telling| telling.filter(|telling| telling.certain).map(|it| it.replaced.clone()));
+        let tellings = self
+            .places_of(value)
+            .iter()
+            .map(|place| self.replaced.get(place));
+        let certain = tellings.map(|telling| {
+            telling
+                .filter(|telling| telling.certain)
+                .map(|it| it.replaced.clone())
+        });
         let all: Vec<Vec<Dot>> = certain.collect::<Option<_>>()?;
         (!all.is_empty()).then(|| all.concat())
     }
 
     /// Some of what it replaced, as far as it was seen.
     pub fn replaced_by(&self, value: &Bytes) -> impl Iterator<Item = Dot> {
-        let tellings = self.places_of(value).iter().filter_map(|place| self.replaced.get(place));
+        let tellings = self
+            .places_of(value)
+            .iter()
+            .filter_map(|place| self.replaced.get(place));
         tellings.flat_map(|telling| telling.replaced.iter().copied())
     }
 
@@ -162,12 +200,18 @@ impl Oracle {
         let mut said = row.to_vec();
         put_versions(&mut said, std::slice::from_ref(version));
         let hash = xxh3_64(&said);
-        match (self.versions.insert((region, version.dot), hash), &version.payload) {
+        match (
+            self.versions.insert((region, version.dot), hash),
+            &version.payload,
+        ) {
             (Some(known), _) if known != hash => {
                 self.violate(format!("dot {} of {region} names two things", version.dot));
             }
             (None, Payload::Value(value)) => {
-                self.values.entry(value.data.clone()).or_default().push((region, version.dot));
+                self.values
+                    .entry(value.data.clone())
+                    .or_default()
+                    .push((region, version.dot));
             }
             _ => {}
         }

@@ -157,15 +157,33 @@ impl Plant {
     /// What becomes of a request on its way.
     pub fn on_request(self, request: &mut Request) {
         match (self, request) {
-            (Plant::SupersededForgotten, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
-                delta.rows.iter_mut().for_each(|(_, change)| change.superseded.clear());
+            (
+                Plant::SupersededForgotten,
+                Request::Apply { delta, .. } | Request::Keep { delta, .. },
+            ) => {
+                delta
+                    .rows
+                    .iter_mut()
+                    .for_each(|(_, change)| change.superseded.clear());
             }
-            (Plant::ScoresToldAsValues, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
-                delta.rows.iter_mut().flat_map(|(_, change)| &mut change.new).for_each(tell_as_value);
+            (
+                Plant::ScoresToldAsValues,
+                Request::Apply { delta, .. } | Request::Keep { delta, .. },
+            ) => {
+                delta
+                    .rows
+                    .iter_mut()
+                    .flat_map(|(_, change)| &mut change.new)
+                    .for_each(tell_as_value);
             }
             (Plant::EndsUntold, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
-                let fields = delta.rows.iter_mut().filter(|(row, _)| is_of(row, Kind::Hash.tag()));
-                fields.flat_map(|(_, change)| &mut change.new).for_each(forget_end);
+                let fields = delta
+                    .rows
+                    .iter_mut()
+                    .filter(|(row, _)| is_of(row, Kind::Hash.tag()));
+                fields
+                    .flat_map(|(_, change)| &mut change.new)
+                    .for_each(forget_end);
             }
             (Plant::HeldInWordOnly, Request::Members(members)) => {
                 let left = members.left();
@@ -177,7 +195,8 @@ impl Plant {
                 let (settled, latest) = (members.settled(), members.latest());
                 let same = |at: &Partition| {
                     let stays = |owner| latest.owners(*at).contains(owner);
-                    settled.owners(*at).len() == latest.owners(*at).len() && settled.owners(*at).iter().all(stays)
+                    settled.owners(*at).len() == latest.owners(*at).len()
+                        && settled.owners(*at).iter().all(stays)
                 };
                 let left: Vec<Partition> = members.left().into_iter().filter(same).collect();
                 for id in members.taking_part().lives.into_keys() {
@@ -189,17 +208,35 @@ impl Plant {
                     members.advance(id, true);
                 }
             }
-            (Plant::CommandsWithoutEnd, Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }) => {
+            (
+                Plant::CommandsWithoutEnd,
+                Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. },
+            ) => {
                 *until_ms = None;
             }
             (Plant::TwoCoordinators, Request::Apply { exact, .. }) => *exact = false,
-            (Plant::OwnEyesOnly | Plant::TwoCoordinators, Request::Ping { outlook: Some(outlook), .. }) => {
-                miss_everybody(outlook)
-            }
+            (
+                Plant::OwnEyesOnly | Plant::TwoCoordinators,
+                Request::Ping {
+                    outlook: Some(outlook),
+                    ..
+                },
+            ) => miss_everybody(outlook),
             (Plant::StretchesSkipped, Request::Compare { stretches, .. }) => drop(stretches.pop()),
-            (Plant::ClearReachesTooFar, Request::Apply { delta: Delta { clear: Some(clear), .. }, .. }) => {
+            (
+                Plant::ClearReachesTooFar,
+                Request::Apply {
+                    delta:
+                        Delta {
+                            clear: Some(clear), ..
+                        },
+                    ..
+                },
+            ) => {
                 let actors: Vec<_> = clear.iter().map(|(actor, _)| actor).collect();
-                actors.into_iter().for_each(|actor| reach_too_far(clear, actor));
+                actors
+                    .into_iter()
+                    .for_each(|actor| reach_too_far(clear, actor));
             }
             _ => {}
         }
@@ -208,18 +245,24 @@ impl Plant {
     /// What `node` answers in place of what it would. `chance` is a number below 100.
     pub fn answer(self, node: &Arc<Node>, request: &Request, chance: u64) -> Option<Response> {
         match (self, request) {
-            (Plant::AcknowledgedUnapplied, Request::Apply { .. } | Request::Keep { .. }) if chance < 25 => {
+            (Plant::AcknowledgedUnapplied, Request::Apply { .. } | Request::Keep { .. })
+                if chance < 25 =>
+            {
                 Some(Response::Done)
             }
             (Plant::ClearUnheard, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
                 delta.clear.is_some().then_some(Response::Done)
             }
             (Plant::PulledInWordOnly, Request::Pull(_)) => Some(Response::Done),
-            (Plant::ClaimsGrantedBlindly, Request::Claim(claims)) => Some(Response::Terms(claims.clone())),
-            (Plant::RowsUnasked, Request::Row { .. }) => Some(Response::Row(RowAnswer::default())),
-            (Plant::AmnesiaIgnored, Request::Row { region, row, dots }) => {
-                node.replica().answer(*region, row, dots).ok().map(Response::Row)
+            (Plant::ClaimsGrantedBlindly, Request::Claim(claims)) => {
+                Some(Response::Terms(claims.clone()))
             }
+            (Plant::RowsUnasked, Request::Row { .. }) => Some(Response::Row(RowAnswer::default())),
+            (Plant::AmnesiaIgnored, Request::Row { region, row, dots }) => node
+                .replica()
+                .answer(*region, row, dots)
+                .ok()
+                .map(Response::Row),
             (Plant::WaitBelievesAll, Request::Has { .. }) => Some(Response::Done),
             (Plant::NewOwnersUntold, Request::Apply { delta, .. }) => {
                 let (view, at) = (node.coordinator.view.load(), delta.region);
@@ -230,7 +273,10 @@ impl Plant {
                 None
             }
             (Plant::LayoutUnheard, Request::Members(theirs)) if chance < 90 => {
-                node.learn(&Membership { layouts: node.membership().layouts, ..theirs.clone() });
+                node.learn(&Membership {
+                    layouts: node.membership().layouts,
+                    ..theirs.clone()
+                });
                 Some(Response::Members(node.membership()))
             }
             _ => None,
@@ -240,9 +286,17 @@ impl Plant {
     /// For whom `node` takes whoever asks it.
     pub fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
-        let is_heard = self != Plant::RemovedHeard || members.present().any(|member| member.id == from);
-        let other = members.present().map(|member| member.id).find(|id| *id != node.me);
-        if is_heard { from } else { other.unwrap_or(from) }
+        let is_heard =
+            self != Plant::RemovedHeard || members.present().any(|member| member.id == from);
+        let other = members
+            .present()
+            .map(|member| member.id)
+            .find(|id| *id != node.me);
+        if is_heard {
+            from
+        } else {
+            other.unwrap_or(from)
+        }
     }
 
     /// What becomes of a response to what `asker` asked of `answerer`.
@@ -254,25 +308,40 @@ impl Plant {
         response: &mut Response,
     ) {
         match (self, asked, response) {
-            (Plant::RefusalIsConsent, Request::Apply { .. } | Request::Keep { .. }, it @ Response::Refused(_))
+            (
+                Plant::RefusalIsConsent,
+                Request::Apply { .. } | Request::Keep { .. },
+                it @ Response::Refused(_),
+            )
             | (Plant::DeposedUnheard, _, it @ Response::Deposed(_))
             | (Plant::ConflictUnheard, _, it @ Response::Conflict)
-            | (Plant::AmnesiaIgnored, Request::Apply { .. } | Request::Keep { .. }, it @ Response::Uncounted) => {
+            | (
+                Plant::AmnesiaIgnored,
+                Request::Apply { .. } | Request::Keep { .. },
+                it @ Response::Uncounted,
+            ) => {
                 *it = Response::Done;
             }
             (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.counted = true,
             (Plant::RemovedHeard, _, Response::Members(theirs)) => {
                 drop(asker.member().map(|own| theirs.members.insert(own.id, own)));
             }
-            (Plant::LayoutUnheard, _, Response::Members(theirs)) => theirs.layouts = asker.membership().layouts,
-            (Plant::SyncIgnoresDeletions, _, Response::Snapshot(snapshot)) => snapshot.clock = Clock::new(),
+            (Plant::LayoutUnheard, _, Response::Members(theirs)) => {
+                theirs.layouts = asker.membership().layouts
+            }
+            (Plant::SyncIgnoresDeletions, _, Response::Snapshot(snapshot)) => {
+                snapshot.clock = Clock::new()
+            }
             (Plant::ClockBeforeRows, Request::Snapshot(region), Response::Snapshot(snapshot)) => {
                 let own = asker.replica().incarnation(*region);
                 // If it fails the bug has no effect, this once.
-                let _ = asker.replica().join(*region, snapshot, own, snapshot.incarnation);
+                let _ = asker
+                    .replica()
+                    .join(*region, snapshot, own, snapshot.incarnation);
             }
             (Plant::ClockAfterTrees, Request::Snapshot(region), Response::Snapshot(snapshot)) => {
-                if let Some(Ok((later, _))) = answerer.map(|node| node.replica().snapshot(*region)) {
+                if let Some(Ok((later, _))) = answerer.map(|node| node.replica().snapshot(*region))
+                {
                     snapshot.clock = later.clock;
                 }
             }
@@ -281,7 +350,9 @@ impl Plant {
             }
             (Plant::FewerOwnersUncompared, _, Response::Roots { regions, .. }) => {
                 let view = asker.coordinator.view.load();
-                regions.retain(|(at, ..)| view.ring.owner_count(*at) == view.ring.owners(at.partition).len());
+                regions.retain(|(at, ..)| {
+                    view.ring.owner_count(*at) == view.ring.owners(at.partition).len()
+                });
             }
             (Plant::ProxyUnanswered, Request::Row { region, .. }, Response::Row(answer))
                 if asker.coordinator.view.load().is_proxy(*region) =>
@@ -289,16 +360,20 @@ impl Plant {
                 *answer = RowAnswer::default();
             }
             (Plant::RepairByTime, _, Response::Row(answer)) => keep_latest(answer),
-            (Plant::RowsWithoutDeletions, _, Response::Row(answer)) => answer.change.superseded.clear(),
+            (Plant::RowsWithoutDeletions, _, Response::Row(answer)) => {
+                answer.change.superseded.clear()
+            }
             (
                 Plant::SyncedRowsStale,
                 _,
-                Response::Compared(Found { rows, .. }) | Response::LeafRows(Difference { rows, .. }),
+                Response::Compared(Found { rows, .. })
+                | Response::LeafRows(Difference { rows, .. }),
             ) => rows.iter_mut().for_each(|(_, cell)| forget_latest(cell)),
             (
                 Plant::PagesCutShort,
                 _,
-                Response::Compared(Found { rows, .. }) | Response::LeafRows(Difference { rows, .. }),
+                Response::Compared(Found { rows, .. })
+                | Response::LeafRows(Difference { rows, .. }),
             ) => drop(rows.pop()),
             (Plant::PagesTakenForAll, _, Response::Compared(found)) => found.reached = None,
             (Plant::RowsMisplaced, _, Response::Compared(Found { rows, .. })) => {
@@ -309,9 +384,14 @@ impl Plant {
             (Plant::DelayTakenForSkew, _, Response::Pong { now_ms, .. }) => {
                 *now_ms -= asker.coordinator.env.now_ms().saturating_sub(*now_ms);
             }
-            (Plant::OwnEyesOnly | Plant::TwoCoordinators, _, Response::Pong { outlook: Some(outlook), .. }) => {
-                miss_everybody(outlook)
-            }
+            (
+                Plant::OwnEyesOnly | Plant::TwoCoordinators,
+                _,
+                Response::Pong {
+                    outlook: Some(outlook),
+                    ..
+                },
+            ) => miss_everybody(outlook),
             (Plant::ScansCutShort, _, Response::Keys { keys, .. }) => drop(keys.pop()),
             _ => {}
         }
@@ -320,51 +400,90 @@ impl Plant {
     /// What one that asked and was not answered believes.
     pub fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
-            (Plant::SilenceIsConsent, Request::Apply { .. } | Request::Keep { .. }) => Ok(Response::Done),
-            (Plant::RetriedBlindly, Request::Execute { .. } | Request::Clear { .. }) => Err(CallError::NotSent),
+            (Plant::SilenceIsConsent, Request::Apply { .. } | Request::Keep { .. }) => {
+                Ok(Response::Done)
+            }
+            (Plant::RetriedBlindly, Request::Execute { .. } | Request::Clear { .. }) => {
+                Err(CallError::NotSent)
+            }
             _ => Err(CallError::NoAnswer),
         }
     }
 
     /// Whether an answer is not waited for.
     pub fn is_impatient(self, request: &Request) -> bool {
-        self == Plant::SilenceIsConsent && matches!(request, Request::Apply { .. } | Request::Keep { .. })
+        self == Plant::SilenceIsConsent
+            && matches!(request, Request::Apply { .. } | Request::Keep { .. })
     }
 
     /// Whether runs of a configuration can show it.
     pub fn shows_in(self, config: &Config) -> bool {
-        let Faults { wipes, rollbacks, power_cuts, crashes, cuts, ambushes, sick_disks, .. } = config.faults;
-        let (forgets, strict, sloppy) = (config.forgets(), config.all_strict(), config.strict_clients == 0);
+        let Faults {
+            wipes,
+            rollbacks,
+            power_cuts,
+            crashes,
+            cuts,
+            ambushes,
+            sick_disks,
+            ..
+        } = config.faults;
+        let (forgets, strict, sloppy) = (
+            config.forgets(),
+            config.all_strict(),
+            config.strict_clients == 0,
+        );
         let stands_in = config.nodes > config.owners();
-        let first_has_fewer = config.second.is_some_and(|second| second.replicas > config.replicas);
+        let first_has_fewer = config
+            .second
+            .is_some_and(|second| second.replicas > config.replicas);
         match self {
             Plant::FewerOwnersUncompared | Plant::ProxyUnanswered | Plant::OrderAloneUnpulled
                 if config.second.is_none() =>
             {
                 false
             }
-            Plant::OneNForAll => first_has_fewer && config.quorums_meet() && strict && cuts + ambushes > 0,
+            Plant::OneNForAll => {
+                first_has_fewer && config.quorums_meet() && strict && cuts + ambushes > 0
+            }
             Plant::FewerOwnersUncompared => cuts + ambushes > 0,
             Plant::ProxyUnanswered => first_has_fewer && strict && crashes + ambushes > 0,
-            Plant::OrderAloneUnpulled => config.operators.count > 0 && strict && cuts + ambushes > 0,
-            Plant::PulledInWordOnly => stands_in && !strict && ambushes > 0 && config.hint_limit == 0,
-            Plant::HintWithoutRows | Plant::RowsForgottenWithoutClock => stands_in && sloppy && crashes + cuts > 0,
+            Plant::OrderAloneUnpulled => {
+                config.operators.count > 0 && strict && cuts + ambushes > 0
+            }
+            Plant::PulledInWordOnly => {
+                stands_in && !strict && ambushes > 0 && config.hint_limit == 0
+            }
+            Plant::HintWithoutRows | Plant::RowsForgottenWithoutClock => {
+                stands_in && sloppy && crashes + cuts > 0
+            }
             // With one owner a partition goes from one node to another, and nobody else has what the new one lacks.
-            Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold if config.owners() == 1 => {
+            Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold
+                if config.owners() == 1 =>
+            {
                 config.operators.count > 0 && strict
             }
-            Plant::PagesTakenForAll | Plant::RowsMisplaced => !config.old.is_empty() && config.earlier == 0,
+            Plant::PagesTakenForAll | Plant::RowsMisplaced => {
+                !config.old.is_empty() && config.earlier == 0
+            }
             Plant::ReapedUnasked => !config.old.is_empty() && cuts + ambushes > 0,
             Plant::JoinKeepsWeight => config.operators.count > 0 && ambushes > 0,
             Plant::CommandsWithoutEnd => config.earlier == 0 && cuts + config.faults.pauses > 0,
-            Plant::RemovedHeard => config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0,
+            Plant::RemovedHeard => {
+                config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0
+            }
             _ if !config.shows_much() => false,
-            Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold | Plant::FormerOwnersForget => {
+            Plant::HeldInWordOnly
+            | Plant::LayoutUnheard
+            | Plant::NewOwnersUntold
+            | Plant::FormerOwnersForget => {
                 config.operators.count > 0 && strict && cuts + ambushes > 0
             }
             Plant::WipeUnnoticed => forgets && wipes && strict && ambushes > 0,
             Plant::DotsReused => forgets && rollbacks,
-            Plant::BootUnnoticed => forgets && power_cuts && strict && ambushes > 0 && config.sync == SyncPolicy::No,
+            Plant::BootUnnoticed => {
+                forgets && power_cuts && strict && ambushes > 0 && config.sync == SyncPolicy::No
+            }
             Plant::AmnesiaIgnored => forgets && strict && ambushes > 0,
             Plant::DiskLies => power_cuts && crashes > 0 && config.sync == SyncPolicy::Always,
             Plant::StandInCountsAsOwner => stands_in && strict && cuts + ambushes > 0,
@@ -383,7 +502,9 @@ impl Plant {
             | Plant::RowsUnasked
             | Plant::RowsWithoutDeletions
             | Plant::ClockAfterTrees => strict && ambushes > 0,
-            Plant::TwoCoordinators => strict && config.contended && config.earlier == 0 && cuts + ambushes > 0,
+            Plant::TwoCoordinators => {
+                strict && config.contended && config.earlier == 0 && cuts + ambushes > 0
+            }
             Plant::RepairByTime => strict,
             _ => true,
         }
@@ -391,23 +512,32 @@ impl Plant {
 
     /// Whether only clients that use collections can notice it.
     pub fn is_about_collections(self) -> bool {
-        matches!(self, Plant::ScoresToldAsValues | Plant::PlacesForgotten | Plant::EndsUntold)
+        matches!(
+            self,
+            Plant::ScoresToldAsValues | Plant::PlacesForgotten | Plant::EndsUntold
+        )
     }
 
     /// Whether the answer to one request is taken for the answer to another of the same node as well.
     pub fn confuses(self, one: &Request, other: &Request) -> bool {
         match (self, one, other) {
-            (Plant::CountedTwice, Request::Apply { delta: one, .. }, Request::Apply { delta: other, .. }) => {
-                one == other
-            }
+            (
+                Plant::CountedTwice,
+                Request::Apply { delta: one, .. },
+                Request::Apply { delta: other, .. },
+            ) => one == other,
             _ => false,
         }
     }
 
     /// What of a batch reaches the disk. `chance` is a random number.
     pub fn on_batch(self, batch: &mut Batch, chance: u64) {
-        let hints = batch.iter().any(|change| change.space == Space::Hints && change.value.is_some());
-        let forgets = batch.iter().any(|change| change.space == Space::Data && change.value.is_none());
+        let hints = batch
+            .iter()
+            .any(|change| change.space == Space::Hints && change.value.is_some());
+        let forgets = batch
+            .iter()
+            .any(|change| change.space == Space::Data && change.value.is_none());
         match self {
             Plant::BatchTorn if chance.is_multiple_of(20) => {
                 if let Some(at) = batch.iter().position(|change| change.space == Space::Data) {
@@ -415,12 +545,16 @@ impl Plant {
                 }
             }
             Plant::PlacesForgotten => {
-                batch.retain(|change| change.space != Space::Data || !is_of(&change.key, Tag::ZSET_INDEX));
+                batch.retain(|change| {
+                    change.space != Space::Data || !is_of(&change.key, Tag::ZSET_INDEX)
+                });
             }
             Plant::NotesForgotten => batch.retain(|change| !is_note(change.space, &change.key)),
             Plant::TermsForgotten => batch.retain(|change| !is_term(change.space, &change.key)),
             Plant::HintWithoutRows if hints => batch.retain(|change| change.space != Space::Data),
-            Plant::RowsForgottenWithoutClock if forgets => batch.retain(|change| change.space != Space::Clocks),
+            Plant::RowsForgottenWithoutClock if forgets => {
+                batch.retain(|change| change.space != Space::Clocks)
+            }
             _ => {}
         }
     }
@@ -431,12 +565,23 @@ pub async fn reap_unasked(node: Arc<Node>) {
     let (coordinator, replica) = (&node.coordinator, node.replica());
     loop {
         sleep(Duration::from_millis(100)).await;
-        let NodeOptions { max_skew, peer_timeout, .. } = *node.options();
-        let now = coordinator.env.now_ms().saturating_sub((max_skew + peer_timeout).as_millis() as u64);
+        let NodeOptions {
+            max_skew,
+            peer_timeout,
+            ..
+        } = *node.options();
+        let now = coordinator
+            .env
+            .now_ms()
+            .saturating_sub((max_skew + peer_timeout).as_millis() as u64);
         let view = coordinator.view.load_full();
-        for region in replica.regions().filter(|region| view.coordinator(region.partition) == Some(node.me)) {
+        for region in replica
+            .regions()
+            .filter(|region| view.coordinator(region.partition) == Some(node.me))
+        {
             for expired in replica.expired(region, now, 100).unwrap_or_default() {
-                let _ = coordinator.reap_key(region, now, |draft| draft.reap(&expired.key, |_| false));
+                let _ =
+                    coordinator.reap_key(region, now, |draft| draft.reap(&expired.key, |_| false));
             }
         }
     }
@@ -451,13 +596,17 @@ fn miss_everybody(outlook: &mut Outlook) {
 pub fn forget_counting(mark: &[u8]) -> Bytes {
     const CLEAN: usize = 1 + 8 + 8 + 8;
     let mut mark = mark.to_vec();
-    mark.iter_mut().skip(CLEAN).take(1).for_each(|clean| *clean = 1);
+    mark.iter_mut()
+        .skip(CLEAN)
+        .take(1)
+        .for_each(|clean| *clean = 1);
     mark.into()
 }
 
 /// The row that such a node would have written last: the mark's ceiling, after format and actor.
 pub fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
-    ((space, key) == (Space::Node, LAST_KEY)).then(|| mark.iter().copied().skip(1 + 8).take(8).collect())
+    ((space, key) == (Space::Node, LAST_KEY))
+        .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())
 }
 
 /// Whether a row is one of the log of notes; records of whole clocks begin with another letter.
@@ -478,7 +627,11 @@ fn forget_end(version: &mut Version) {
 }
 
 fn tell_as_value(version: &mut Version) {
-    if let Payload::Run(Run { reached: Some(reached), .. }) = version.payload {
+    if let Payload::Run(Run {
+        reached: Some(reached),
+        ..
+    }) = version.payload
+    {
         version.payload = Payload::Value(Value::plain(to_value(f64::from_bits(reached.score))));
     }
 }
@@ -486,10 +639,17 @@ fn tell_as_value(version: &mut Version) {
 /// Forgets what the layout on its way gives to others.
 fn forget_what_moves(node: &Arc<Node>) {
     let members = node.membership();
-    let Some(change) = members.layouts.change() else { return };
-    for region in node.replica().regions_outside(|region| change.next.owners_of(region).contains(&node.me)) {
+    let Some(change) = members.layouts.change() else {
+        return;
+    };
+    for region in node
+        .replica()
+        .regions_outside(|region| change.next.owners_of(region).contains(&node.me))
+    {
         // If it fails the bug has no effect, this once.
-        let _ = node.replica().forget_region(region, node.replica().digest(region), || false);
+        let _ = node
+            .replica()
+            .forget_region(region, node.replica().digest(region), || false);
     }
 }
 
@@ -505,13 +665,22 @@ fn reach_too_far(clear: &mut Clock, actor: ActorId) {
 fn keep_latest(answer: &mut RowAnswer) {
     let RowChange { new, superseded } = &mut answer.change;
     if let Some(latest) = new.iter().map(|version| (version.stamp, version.dot)).max() {
-        superseded.extend(new.iter().map(|version| version.dot).filter(|dot| *dot != latest.1));
+        superseded.extend(
+            new.iter()
+                .map(|version| version.dot)
+                .filter(|dot| *dot != latest.1),
+        );
         new.retain(|version| version.dot == latest.1);
     }
 }
 
 fn forget_latest(cell: &mut Cell) {
-    if let Some(latest) = cell.versions().iter().map(|version| (version.stamp, version.dot)).max() {
+    if let Some(latest) = cell
+        .versions()
+        .iter()
+        .map(|version| (version.stamp, version.dot))
+        .max()
+    {
         cell.retain(|version| version.dot != latest.1);
     }
 }

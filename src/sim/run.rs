@@ -14,8 +14,8 @@ use super::client::{Client, ask};
 use super::collections;
 use super::config::{Config, Weather};
 use super::history::{
-    Deed, History, Key, Op, Outcome, check_appends, check_contexts, check_counter, check_numbers, check_plain,
-    check_reads, check_shown,
+    Deed, History, Key, Op, Outcome, check_appends, check_contexts, check_counter, check_numbers,
+    check_plain, check_reads, check_shown,
 };
 use super::layouts::Operators;
 use super::nemesis::{self, FaultName};
@@ -83,7 +83,10 @@ pub struct Choice {
 /// Runs a seed. To be called in a paused, single-threaded runtime.
 pub async fn run(seed: u64, choice: &Choice) -> Report {
     let mut rng = Rng::new(seed);
-    let mut config = Config { collections: choice.collections, ..Config::draw(&mut rng) };
+    let mut config = Config {
+        collections: choice.collections,
+        ..Config::draw(&mut rng)
+    };
     if choice.alike {
         config = config.alike();
     }
@@ -126,14 +129,29 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     violations.extend(oracle.violations().iter().cloned());
     if world.config.earlier == 0 {
         // A broken link gives UNKNOWN at once, and a forwarded command may begin for two timeouts.
-        violations.extend(oracle.nothing_is_late(2 * world.config.options.peer_timeout.as_millis() as u64).err());
+        violations.extend(
+            oracle
+                .nothing_is_late(2 * world.config.options.peer_timeout.as_millis() as u64)
+                .err(),
+        );
     }
     let (trace, events) = oracle.traced();
     let ops = history.lock().counts();
     let refusals = history.lock().refusals().clone();
     let simulated = began.elapsed();
     let (config, faults, named_faults) = (world.config.clone(), world.faults(), world.happened());
-    Report { seed, config, violations, trace, events, ops, refusals, simulated, faults, named_faults }
+    Report {
+        seed,
+        config,
+        violations,
+        trace,
+        events,
+        ops,
+        refusals,
+        simulated,
+        faults,
+        named_faults,
+    }
 }
 
 /// The next ping corrects a wrong judgement, so a look at the end would find none.
@@ -154,14 +172,18 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
         if !world.settled(HEALING).await {
             return Err("nodes that nothing has disturbed yet are not ready".into());
         }
-        world.net.set_weather(Weather { delay_ms: 3, ..Weather::default() });
+        world.net.set_weather(Weather {
+            delay_ms: 3,
+            ..Weather::default()
+        });
         old::fill(world, history).await?;
         world.net.set_weather(world.config.faults.weather);
     }
     let faults = nemesis::unleash(world);
     let end = Instant::now() + world.config.chaos;
-    let mut clients: JoinSet<()> =
-        (0..world.config.clients).map(|number| Client::new(world, history, number).run_until(end)).collect();
+    let mut clients: JoinSet<()> = (0..world.config.clients)
+        .map(|number| Client::new(world, history, number).run_until(end))
+        .collect();
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| format!("a client ended badly: {error}"))?;
         // Who still waits for an answer gets it in whatever weather there is.
@@ -173,11 +195,19 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
 /// Heals everything, and waits until all owners are equal and every node serves.
 async fn calm(world: &Arc<World>) -> Result<(), String> {
     world.calm();
-    let large: u64 = world.config.old.iter().filter(|members| **members >= LARGE).sum();
+    let large: u64 = world
+        .config
+        .old
+        .iter()
+        .filter(|members| **members >= LARGE)
+        .sum();
     let patience = HEALING + MOVING_A_MEMBER * large as u32;
     world.rests(patience).await?;
     if !world.settled(patience).await {
-        return Err(format!("nodes are not ready although all is calm:{}", world.unready()));
+        return Err(format!(
+            "nodes are not ready although all is calm:{}",
+            world.unready()
+        ));
     }
     // Time for what still hides, expires or repairs.
     let rest = Duration::from_secs(2) + 4 * world.config.options.max_skew;
@@ -186,7 +216,10 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
         let key = format!("calm{at}");
         let told = ask(world, at, Db(0), &[b"SET", key.as_bytes(), b"1"]).await;
         if told.outcome != Outcome::Done {
-            return Err(format!("node {at} does not serve although all is calm: {:?}", told.reply));
+            return Err(format!(
+                "node {at} does not serve although all is calm: {:?}",
+                told.reply
+            ));
         }
     }
     let end = Instant::now() + patience;
@@ -214,14 +247,21 @@ fn checks(world: &World, history: &History) -> Vec<String> {
     for (key, ops) in history.keys() {
         if let Err(why) = check_key(world, history, key, ops) {
             let told: Vec<String> = ops.iter().map(|op| format!("\n    {op:?}")).collect();
-            violations.push(format!("{}: {why}{}", String::from_utf8_lossy(key), told.concat()));
+            violations.push(format!(
+                "{}: {why}{}",
+                String::from_utf8_lossy(key),
+                told.concat()
+            ));
         }
     }
     violations
 }
 
 fn check_key(world: &World, history: &History, key: &Key, ops: &[Op]) -> Result<(), String> {
-    if matches!(key.first(), Some(b'k' | b'h' | b'g' | b'x' | b'y' | b'z' | b'p')) {
+    if matches!(
+        key.first(),
+        Some(b'k' | b'h' | b'g' | b'x' | b'y' | b'z' | b'p')
+    ) {
         return collections::check(world, key, ops);
     }
     let db = Db(u8::from(key.starts_with(b"f")));
@@ -232,30 +272,52 @@ fn check_key(world: &World, history: &History, key: &Key, ops: &[Op]) -> Result<
     match key.first() {
         Some(b'r') => {
             check_contexts(ops, &last)?;
-            if config.all_strict() && config.reads_meet(0) { check_reads(ops) } else { Ok(()) }
+            if config.all_strict() && config.reads_meet(0) {
+                check_reads(ops)
+            } else {
+                Ok(())
+            }
         }
         Some(b's' | b'f') => {
-            let (follow, meet) = (config.all_follow(), config.all_follow() && config.reads_meet(0));
+            let (follow, meet) = (
+                config.all_follow(),
+                config.all_follow() && config.reads_meet(0),
+            );
             check_plain(ops, &last, &world.oracle.lock(), meet)?;
             check_order(ops, &last, follow, meet)
         }
-        Some(b'q') => check_own(ops, &last, config.writes_follow(client), config.reads_meet(client)),
+        Some(b'q') => check_own(
+            ops,
+            &last,
+            config.writes_follow(client),
+            config.reads_meet(client),
+        ),
         Some(b'l') => check_lock(ops, &last, config.writes_meet()),
-        Some(b'm') if key.ends_with(b"a") && config.writes_follow(client) && config.reads_meet(client) => {
+        Some(b'm')
+            if key.ends_with(b"a") && config.writes_follow(client) && config.reads_meet(client) =>
+        {
             let other: Key = [&key[..key.len() - 1], b"b"].concat().into();
             let there = values_of(&*check::cell_of(world, db, &other)?);
             check_moved(ops, history.of(&other), [&last, &there])
         }
         Some(b'm') => Ok(()),
         // Clocks decide whether it had ended when it was to stay.
-        Some(b'b') if config.faults.skew_ms > config.options.max_skew.as_millis() as u64 / 2 => Ok(()),
+        Some(b'b') if config.faults.skew_ms > config.options.max_skew.as_millis() as u64 / 2 => {
+            Ok(())
+        }
         Some(b'b') => old::check_prolonged(ops, &last),
         Some(b'a') => {
             check_appends(ops, &last, config.is_calm())?;
-            let shown = Visible::of(cell.versions(), 0).map(|visible| visible.text()).unwrap_or_default();
+            let shown = Visible::of(cell.versions(), 0)
+                .map(|visible| visible.text())
+                .unwrap_or_default();
             // What a coordinator has left behind when it died may be beside it.
             let exact = config.all_follow() && config.faults.nobody_ends();
-            if exact { check_shown(ops, &shown) } else { Ok(()) }
+            if exact {
+                check_shown(ops, &shown)
+            } else {
+                Ok(())
+            }
         }
         Some(b'n') if config.all_follow() => check_numbers(ops, number_of(&cell)?),
         Some(b'n') => Ok(()),
@@ -263,7 +325,11 @@ fn check_key(world: &World, history: &History, key: &Key, ops: &[Op]) -> Result<
         _ if last.is_empty() => Ok(()),
         _ => Err(format!("{last:?} has expired and is there: {cell:?}")),
     }?;
-    if world.config.is_calm() { check_calm(ops, &cell) } else { Ok(()) }
+    if world.config.is_calm() {
+        check_calm(ops, &cell)
+    } else {
+        Ok(())
+    }
 }
 
 /// With nothing going wrong there is one coordinator: no siblings, nothing refused, nothing unknown.
@@ -273,7 +339,11 @@ fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
         return Err(format!("nothing went wrong and yet: {op:?}"));
     }
     let blind = ops.iter().any(|op| matches!(&op.deed, Deed::Put { .. }));
-    if values_of(cell).len() > 1 && !blind { Err("siblings, although nothing went wrong".into()) } else { Ok(()) }
+    if values_of(cell).len() > 1 && !blind {
+        Err("siblings, although nothing went wrong".into())
+    } else {
+        Ok(())
+    }
 }
 
 fn values_of(cell: &Cell) -> BTreeSet<Bytes> {
@@ -281,11 +351,19 @@ fn values_of(cell: &Cell) -> BTreeSet<Bytes> {
         Payload::Value(value) => Some(value.data.clone()),
         _ => None,
     };
-    cell.versions().iter().filter_map(|version| value(&version.payload)).collect()
+    cell.versions()
+        .iter()
+        .filter_map(|version| value(&version.payload))
+        .collect()
 }
 
 fn number_of(cell: &Cell) -> Result<i64, String> {
-    let Some(visible) = Visible::of(cell.versions(), 0) else { return Ok(0) };
+    let Some(visible) = Visible::of(cell.versions(), 0) else {
+        return Ok(0);
+    };
     let text = visible.text();
-    std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).ok_or(format!("{text:?} is no number"))
+    std::str::from_utf8(&text)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .ok_or(format!("{text:?} is no number"))
 }

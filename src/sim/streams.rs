@@ -23,21 +23,53 @@ impl Client {
         match self.rng.below(16) {
             0..=6 => {
                 let value = self.value();
-                self.send(Db(0), &[b"XADD", &key, b"*", b"f", &value], &key, |_| Deed::Join(value.clone())).await;
+                self.send(Db(0), &[b"XADD", &key, b"*", b"f", &value], &key, |_| {
+                    Deed::Join(value.clone())
+                })
+                .await;
             }
-            7 => drop(self.ask(Db(0), &[b"XGROUP", b"CREATE", &key, b"g", b"0", b"MKSTREAM"]).await),
+            7 => drop(
+                self.ask(
+                    Db(0),
+                    &[b"XGROUP", b"CREATE", &key, b"g", b"0", b"MKSTREAM"],
+                )
+                .await,
+            ),
             8..=10 => {
-                let read: [&[u8]; 9] =
-                    [b"XREADGROUP", b"GROUP", b"g", name.as_bytes(), b"COUNT", b"3", b"STREAMS", &key, b">"];
+                let read: [&[u8]; 9] = [
+                    b"XREADGROUP",
+                    b"GROUP",
+                    b"g",
+                    name.as_bytes(),
+                    b"COUNT",
+                    b"3",
+                    b"STREAMS",
+                    &key,
+                    b">",
+                ];
                 self.receive(&key, &read).await;
             }
             11 => {
-                let claim: [&[u8]; 8] = [b"XAUTOCLAIM", &key, b"g", name.as_bytes(), b"0", b"0", b"COUNT", b"2"];
+                let claim: [&[u8]; 8] = [
+                    b"XAUTOCLAIM",
+                    &key,
+                    b"g",
+                    name.as_bytes(),
+                    b"0",
+                    b"0",
+                    b"COUNT",
+                    b"2",
+                ];
                 self.receive(&key, &claim).await;
             }
             12..=14 => {
-                let Some((id, value)) = self.received.get_mut(&key).and_then(Vec::pop) else { return };
-                self.send(Db(0), &[b"XACK", &key, b"g", &id], &key, |_| Deed::Acknowledge(value)).await;
+                let Some((id, value)) = self.received.get_mut(&key).and_then(Vec::pop) else {
+                    return;
+                };
+                self.send(Db(0), &[b"XACK", &key, b"g", &id], &key, |_| {
+                    Deed::Acknowledge(value)
+                })
+                .await;
             }
             _ => drop(self.ask(Db(0), &[b"XPENDING", &key, b"g"]).await),
         }
@@ -48,7 +80,10 @@ impl Client {
         let told = self.ask(Db(0), args).await;
         let entries = entries_of(&told.reply);
         self.note(key, began, deliver(&entries), &told);
-        self.received.entry(key.clone()).or_default().extend(entries);
+        self.received
+            .entry(key.clone())
+            .or_default()
+            .extend(entries);
     }
 }
 
@@ -66,33 +101,78 @@ fn entries_of(reply: &Reply) -> Vec<Entry> {
             },
             parts => parts.iter().flat_map(entries_of).collect(),
         },
-        Reply::Named(streams) => streams.iter().flat_map(|(_, entries)| entries_of(entries)).collect(),
+        Reply::Named(streams) => streams
+            .iter()
+            .flat_map(|(_, entries)| entries_of(entries))
+            .collect(),
         _ => Vec::new(),
     }
 }
 
 /// Has the groups of all streams get what they have not had, or not acknowledged, once everything is calm.
 pub async fn drain(world: &World, history: &Mutex<History>) {
-    let keys: Vec<Key> =
-        history.lock().keys().map(|(key, _)| key.clone()).filter(|key| key.starts_with(b"x")).collect();
+    let keys: Vec<Key> = history
+        .lock()
+        .keys()
+        .map(|(key, _)| key.clone())
+        .filter(|key| key.starts_with(b"x"))
+        .collect();
     // Who was there at first may have left.
-    let Some(at) = world.members().into_iter().next() else { return };
+    let Some(at) = world.members().into_iter().next() else {
+        return;
+    };
     for key in keys {
         ask(world, at, Db(0), &[b"XGROUP", b"CREATE", &key, b"g", b"0"]).await;
-        let read: [&[u8]; 7] = [b"XREADGROUP", b"GROUP", b"g", b"last", b"STREAMS", &key, b">"];
-        let claim: [&[u8]; 8] = [b"XAUTOCLAIM", &key, b"g", b"last", b"0", b"0", b"COUNT", b"100000"];
+        let read: [&[u8]; 7] = [
+            b"XREADGROUP",
+            b"GROUP",
+            b"g",
+            b"last",
+            b"STREAMS",
+            &key,
+            b">",
+        ];
+        let claim: [&[u8]; 8] = [
+            b"XAUTOCLAIM",
+            &key,
+            b"g",
+            b"last",
+            b"0",
+            b"0",
+            b"COUNT",
+            b"100000",
+        ];
         for args in [&read[..], &claim] {
             let began = history.lock().moment();
-            let Told { outcome, reply, wrote } = ask(world, at, Db(0), args).await;
+            let Told {
+                outcome,
+                reply,
+                wrote,
+            } = ask(world, at, Db(0), args).await;
             let mut history = history.lock();
             let (ended, deed) = (history.moment(), deliver(&entries_of(&reply)));
-            history.note(&key, Op { client: usize::MAX, began, ended, deed, outcome, wrote });
+            history.note(
+                &key,
+                Op {
+                    client: usize::MAX,
+                    began,
+                    ended,
+                    deed,
+                    outcome,
+                    wrote,
+                },
+            );
         }
     }
 }
 
 /// What must hold of a stream whose entries are `there`, in order. Acknowledged ones stay away where `exact`.
-pub fn check_stream(ops: &[Op], there: &[Bytes], in_order: bool, exact: bool) -> Result<(), String> {
+pub fn check_stream(
+    ops: &[Op],
+    there: &[Bytes],
+    in_order: bool,
+    exact: bool,
+) -> Result<(), String> {
     let place: BTreeMap<&Bytes, usize> = there.iter().zip(0..).collect();
     let added: Vec<(&Op, usize)> = ops
         .iter()
@@ -103,10 +183,14 @@ pub fn check_stream(ops: &[Op], there: &[Bytes], in_order: bool, exact: bool) ->
         })
         .collect();
     let overtaken = |(op, at): &(&Op, usize)| {
-        added.iter().any(|(other, place)| other.was_over(op.began) && place >= at && other.deed != op.deed)
+        added
+            .iter()
+            .any(|(other, place)| other.was_over(op.began) && place >= at && other.deed != op.deed)
     };
     if let Some((op, _)) = added.iter().find(|added| in_order && overtaken(added)) {
-        return Err(format!("{op:?} stands before what had been added before it"));
+        return Err(format!(
+            "{op:?} stands before what had been added before it"
+        ));
     }
     let delivered = |op: &Op| match &op.deed {
         Deed::Deliver(values) if op.is_acknowledged() => values.clone(),
@@ -117,9 +201,16 @@ pub fn check_stream(ops: &[Op], there: &[Bytes], in_order: bool, exact: bool) ->
         return Err(format!("{missed:?} was never delivered to the group"));
     }
     for op in ops.iter().filter(|op| exact && op.is_acknowledged()) {
-        let Deed::Acknowledge(value) = &op.deed else { continue };
-        if let Some(again) = ops.iter().find(|other| op.was_over(other.began) && delivered(other).contains(value)) {
-            return Err(format!("{value:?} was acknowledged and is delivered once more by {again:?}"));
+        let Deed::Acknowledge(value) = &op.deed else {
+            continue;
+        };
+        if let Some(again) = ops
+            .iter()
+            .find(|other| op.was_over(other.began) && delivered(other).contains(value))
+        {
+            return Err(format!(
+                "{value:?} was acknowledged and is delivered once more by {again:?}"
+            ));
         }
     }
     Ok(())
@@ -131,7 +222,14 @@ mod tests {
     use super::*;
 
     fn op(at: u64, deed: Deed) -> Op {
-        Op { client: 0, began: 2 * at, ended: 2 * at + 1, deed, outcome: Outcome::Done, wrote: None }
+        Op {
+            client: 0,
+            began: 2 * at,
+            ended: 2 * at + 1,
+            deed,
+            outcome: Outcome::Done,
+            wrote: None,
+        }
     }
 
     fn join(at: u64, value: &'static str) -> Op {
@@ -139,32 +237,61 @@ mod tests {
     }
 
     fn give(at: u64, values: &[&'static str]) -> Op {
-        op(at, Deed::Deliver(values.iter().map(|value| Bytes::from(*value)).collect()))
+        op(
+            at,
+            Deed::Deliver(values.iter().map(|value| Bytes::from(*value)).collect()),
+        )
     }
 
     #[test]
     fn what_is_out_of_order_or_missed_or_delivered_after_its_acknowledgement_is_found() {
-        let there = |values: &[&'static str]| values.iter().map(|value| Bytes::from(*value)).collect::<Vec<_>>();
-        let mut ops =
-            vec![join(1, "a"), join(2, "b"), give(3, &["a"]), op(4, Deed::Acknowledge("a".into())), give(5, &["b"])];
+        let there = |values: &[&'static str]| {
+            values
+                .iter()
+                .map(|value| Bytes::from(*value))
+                .collect::<Vec<_>>()
+        };
+        let mut ops = vec![
+            join(1, "a"),
+            join(2, "b"),
+            give(3, &["a"]),
+            op(4, Deed::Acknowledge("a".into())),
+            give(5, &["b"]),
+        ];
         assert_eq!(check_stream(&ops, &there(&["a", "b"]), true, true), Ok(()));
-        assert!(check_stream(&ops, &there(&["b", "a"]), true, true).is_err_and(|why| why.contains("stands before")));
+        assert!(
+            check_stream(&ops, &there(&["b", "a"]), true, true)
+                .is_err_and(|why| why.contains("stands before"))
+        );
         assert_eq!(check_stream(&ops, &there(&["b", "a"]), false, true), Ok(()));
         ops.push(give(6, &["a"]));
-        assert!(check_stream(&ops, &there(&["a", "b"]), true, true).is_err_and(|why| why.contains("once more")));
+        assert!(
+            check_stream(&ops, &there(&["a", "b"]), true, true)
+                .is_err_and(|why| why.contains("once more"))
+        );
         assert_eq!(check_stream(&ops, &there(&["a", "b"]), true, false), Ok(()));
         ops.retain(|op| op.began != 10);
-        assert!(check_stream(&ops, &there(&["a", "b"]), true, false).is_err_and(|why| why.contains("never delivered")));
+        assert!(
+            check_stream(&ops, &there(&["a", "b"]), true, false)
+                .is_err_and(|why| why.contains("never delivered"))
+        );
     }
 
     #[test]
     fn entries_are_found_in_what_both_commands_answer() {
-        let entry = Reply::array([Reply::bulk("1-0"), Reply::array([Reply::bulk("f"), Reply::bulk("v")])]);
+        let entry = Reply::array([
+            Reply::bulk("1-0"),
+            Reply::array([Reply::bulk("f"), Reply::bulk("v")]),
+        ]);
         let entries = Reply::array([entry.clone(), entry]);
         let read = Reply::Named(vec![(Reply::bulk("x1"), entries.clone())]);
         let claimed = Reply::array([Reply::bulk("0-0"), entries, Reply::Array(Vec::new())]);
         for reply in [read, claimed] {
-            assert_eq!(entries_of(&reply), [("1-0".into(), "v".into()), ("1-0".into(), "v".into())], "{reply:?}");
+            assert_eq!(
+                entries_of(&reply),
+                [("1-0".into(), "v".into()), ("1-0".into(), "v".into())],
+                "{reply:?}"
+            );
         }
         assert!(entries_of(&Reply::NilArray).is_empty());
     }

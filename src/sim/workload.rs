@@ -55,14 +55,27 @@ impl Client {
             self.draw_quorum(Db(0));
             return self.on_collections().await;
         }
-        let families = if self.world.config.contended { CONTENDED } else { FAMILIES };
+        let families = if self.world.config.contended {
+            CONTENDED
+        } else {
+            FAMILIES
+        };
         let family = families[self.rng.below(families.len() as u64) as usize];
-        let key: Key = format!("{}{}", char::from(family), self.rng.below(self.world.config.keys)).into();
+        let key: Key = format!(
+            "{}{}",
+            char::from(family),
+            self.rng.below(self.world.config.keys)
+        )
+        .into();
         self.draw_quorum(Db(u8::from(family == b'f')));
         match family {
             b'r' => self.on_context_register(key).await,
             b's' => {
-                let tag = if key.ends_with(b"0") || key.ends_with(b"3") { CROWDED } else { "" };
+                let tag = if key.ends_with(b"0") || key.ends_with(b"3") {
+                    CROWDED
+                } else {
+                    ""
+                };
                 let key = [&self.of_the_time(key)[..], tag.as_bytes()].concat().into();
                 self.on_plain_register(key).await;
             }
@@ -86,7 +99,11 @@ impl Client {
     /// written over.
     fn of_the_time(&mut self, key: Key) -> Key {
         let now = self.world.net.now_ms() / TIME_MS;
-        let time = if self.rng.chance(0.6) { now } else { self.rng.below(now + 1) };
+        let time = if self.rng.chance(0.6) {
+            now
+        } else {
+            self.rng.below(now + 1)
+        };
         [&key[..], format!("at{time}").as_bytes()].concat().into()
     }
 
@@ -109,17 +126,33 @@ impl Client {
             (0..=3, _) | (8.., None) => self.read_siblings(key).await,
             (4, _) => {
                 let value = self.value();
-                let deed = Deed::Put { value: value.clone(), seen: BTreeSet::new() };
-                self.send(Db(0), &[b"DYNAMO.PUT", &key, b"-", &value], &key, |_| deed).await;
+                let deed = Deed::Put {
+                    value: value.clone(),
+                    seen: BTreeSet::new(),
+                };
+                self.send(Db(0), &[b"DYNAMO.PUT", &key, b"-", &value], &key, |_| deed)
+                    .await;
             }
             (5..=7, Some((context, seen))) => {
                 let value = self.value();
-                let deed = Deed::Put { value: value.clone(), seen };
-                self.send(Db(0), &[b"DYNAMO.PUT", &key, &context, &value], &key, |_| deed).await;
+                let deed = Deed::Put {
+                    value: value.clone(),
+                    seen,
+                };
+                self.send(
+                    Db(0),
+                    &[b"DYNAMO.PUT", &key, &context, &value],
+                    &key,
+                    |_| deed,
+                )
+                .await;
             }
             (5..=7, None) => self.read_siblings(key).await,
             (_, Some((context, seen))) => {
-                self.send(Db(0), &[b"DYNAMO.DEL", &key, &context], &key, |_| Deed::Remove(seen)).await;
+                self.send(Db(0), &[b"DYNAMO.DEL", &key, &context], &key, |_| {
+                    Deed::Remove(seen)
+                })
+                .await;
             }
         }
     }
@@ -128,9 +161,14 @@ impl Client {
         let mut read = None;
         let siblings = |reply: &Reply| {
             read = read_context(reply);
-            Deed::Read(read.as_ref().map(|(_, seen)| seen.clone()).unwrap_or_default())
+            Deed::Read(
+                read.as_ref()
+                    .map(|(_, seen)| seen.clone())
+                    .unwrap_or_default(),
+            )
         };
-        self.send(Db(0), &[b"DYNAMO.GET", &key], &key, siblings).await;
+        self.send(Db(0), &[b"DYNAMO.GET", &key], &key, siblings)
+            .await;
         if let Some(read) = read {
             self.contexts.insert(key, read);
         }
@@ -143,14 +181,48 @@ impl Client {
             value = [&value[..], &[b'.'; LONG]].concat().into();
         }
         match self.rng.below(14) {
-            0..=2 => self.send(Db(0), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply))).await,
-            3..=5 => self.send(Db(0), &[b"SET", &key, &value], &key, |_| Deed::Set(value.clone())).await,
-            6 => self.send(Db(0), &[b"SET", &key, &value, b"GET"], &key, |_| Deed::Set(value.clone())).await,
-            7 => self.send(Db(0), &[b"SET", &key, &value, b"NX"], &key, |reply| set_if_told(reply, &value)).await,
-            8 => self.send(Db(0), &[b"SET", &key, &value, b"XX"], &key, |reply| set_if_told(reply, &value)).await,
-            9 => self.send(Db(0), &[b"GETDEL", &key], &key, |_| Deed::Delete).await,
-            10 => self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete).await,
-            11 => self.send(Db(0), &[b"GETSET", &key, &value], &key, |_| Deed::Set(value.clone())).await,
+            0..=2 => {
+                self.send(Db(0), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply)))
+                    .await
+            }
+            3..=5 => {
+                self.send(Db(0), &[b"SET", &key, &value], &key, |_| {
+                    Deed::Set(value.clone())
+                })
+                .await
+            }
+            6 => {
+                self.send(Db(0), &[b"SET", &key, &value, b"GET"], &key, |_| {
+                    Deed::Set(value.clone())
+                })
+                .await
+            }
+            7 => {
+                self.send(Db(0), &[b"SET", &key, &value, b"NX"], &key, |reply| {
+                    set_if_told(reply, &value)
+                })
+                .await
+            }
+            8 => {
+                self.send(Db(0), &[b"SET", &key, &value, b"XX"], &key, |reply| {
+                    set_if_told(reply, &value)
+                })
+                .await
+            }
+            9 => {
+                self.send(Db(0), &[b"GETDEL", &key], &key, |_| Deed::Delete)
+                    .await
+            }
+            10 => {
+                self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete)
+                    .await
+            }
+            11 => {
+                self.send(Db(0), &[b"GETSET", &key, &value], &key, |_| {
+                    Deed::Set(value.clone())
+                })
+                .await
+            }
             12 => self.read_many(key).await,
             _ => self.set_many(key, value).await,
         }
@@ -160,9 +232,14 @@ impl Client {
         let (other, also): (Key, _) = (format!("s{}", self.world.config.keys).into(), self.value());
         let began = self.history.lock().moment();
         // What is named twice is what was said last.
-        let told = self.ask(Db(0), &[b"MSET", &key, &also, &other, &also, &key, &value]).await;
+        let told = self
+            .ask(Db(0), &[b"MSET", &key, &also, &other, &also, &key, &value])
+            .await;
         // The dot is that of one of them, and nobody says which.
-        let told = Told { wrote: None, ..told };
+        let told = Told {
+            wrote: None,
+            ..told
+        };
         self.note(&key, began, Deed::Set(value), &told);
         self.note(&other, began, Deed::Set(also), &told);
     }
@@ -171,7 +248,9 @@ impl Client {
         let other: Key = format!("s{}", self.world.config.keys).into();
         let began = self.history.lock().moment();
         let told = self.ask(Db(0), &[b"MGET", &key, &other, &key]).await;
-        let Reply::Array(values) = &told.reply else { return };
+        let Reply::Array(values) = &told.reply else {
+            return;
+        };
         for (key, value) in [&key, &other, &key].into_iter().zip(values) {
             self.note(key, began, Deed::Get(bulk(value)), &told);
         }
@@ -181,9 +260,20 @@ impl Client {
     async fn on_own_register(&mut self, key: Key) {
         let value = self.value();
         match self.rng.below(8) {
-            0..=2 => self.send(Db(0), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply))).await,
-            3..=5 => self.send(Db(0), &[b"SET", &key, &value], &key, |_| Deed::Set(value.clone())).await,
-            6 => self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete).await,
+            0..=2 => {
+                self.send(Db(0), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply)))
+                    .await
+            }
+            3..=5 => {
+                self.send(Db(0), &[b"SET", &key, &value], &key, |_| {
+                    Deed::Set(value.clone())
+                })
+                .await
+            }
+            6 => {
+                self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete)
+                    .await
+            }
             _ => {
                 let began = self.history.lock().moment();
                 let told = self.ask(Db(0), &[b"GETSET", &key, &value]).await;
@@ -209,7 +299,9 @@ impl Client {
             return;
         };
         let seen = self.ask(Db(0), &[b"DYNAMO.GET", &key]).await;
-        let Some((context, values)) = read_context(&seen.reply) else { return };
+        let Some((context, values)) = read_context(&seen.reply) else {
+            return;
+        };
         // One of which it was not told whether it holds it may still come to hold it.
         if values.len() == 1 && values.contains(&token) {
             let began = self.history.lock().moment();
@@ -226,15 +318,38 @@ impl Client {
         let [one, other] = ["a", "b"].map(|which| Key::from(format!("m{}{which}", self.number)));
         let (value, began) = (self.value(), self.history.lock().moment());
         let (source, told, deed) = match self.rng.below(6) {
-            0 => (&one, self.ask(Db(0), &[b"RENAME", &one, &other]).await, Deed::Move),
-            1 => (&one, self.ask(Db(0), &[b"COPY", &one, &other, b"REPLACE"]).await, Deed::Copy),
+            0 => (
+                &one,
+                self.ask(Db(0), &[b"RENAME", &one, &other]).await,
+                Deed::Move,
+            ),
+            1 => (
+                &one,
+                self.ask(Db(0), &[b"COPY", &one, &other, b"REPLACE"]).await,
+                Deed::Copy,
+            ),
             2 => {
                 let told = self.ask(Db(0), &[b"GET", &other]).await;
-                (&other, Told { wrote: None, ..told }, Deed::Get(None))
+                (
+                    &other,
+                    Told {
+                        wrote: None,
+                        ..told
+                    },
+                    Deed::Get(None),
+                )
             }
-            _ => (&one, self.ask(Db(0), &[b"SET", &one, &value]).await, Deed::Set(value)),
+            _ => (
+                &one,
+                self.ask(Db(0), &[b"SET", &one, &value]).await,
+                Deed::Set(value),
+            ),
         };
-        let deed = if let Deed::Get(_) = deed { Deed::Get(bulk(&told.reply)) } else { deed };
+        let deed = if let Deed::Get(_) = deed {
+            Deed::Get(bulk(&told.reply))
+        } else {
+            deed
+        };
         self.note(source, began, deed, &told);
     }
 
@@ -244,12 +359,16 @@ impl Client {
             0 => drop(self.ask(Db(0), &[b"DBSIZE"]).await),
             1 => drop(self.ask(Db(0), &[b"SCAN", b"0", b"COUNT", b"50"]).await),
             _ => {
-                let Some((region, dot)) = self.wrote else { return };
+                let Some((region, dot)) = self.wrote else {
+                    return;
+                };
                 let (told, had) = self.wait_for(region, dot).await;
                 let Reply::Int(said) = told.reply else { return };
                 let most = had.len().saturating_sub(1) as i64;
                 if said > most && !self.world.config.forgets() {
-                    let what = format!("WAIT says that {said} replicas have {dot} of {region}, at most {most} do");
+                    let what = format!(
+                        "WAIT says that {said} replicas have {dot} of {region}, at most {most} do"
+                    );
                     self.world.oracle.lock().violate(what);
                 }
             }
@@ -273,7 +392,10 @@ impl Client {
 
     async fn append(&mut self, key: Key) {
         let word: Bytes = [&self.value()[..], b";"].concat().into();
-        self.send(Db(0), &[b"APPEND", &key, &word], &key, |_| Deed::Append(word.clone())).await;
+        self.send(Db(0), &[b"APPEND", &key, &word], &key, |_| {
+            Deed::Append(word.clone())
+        })
+        .await;
     }
 
     async fn take_number(&mut self, key: Key) {
@@ -286,9 +408,18 @@ impl Client {
 
     async fn count(&mut self, key: Key) {
         match self.rng.below(4) {
-            0 => self.send(Db(0), &[b"DECR", &key], &key, |_| Deed::Add(-1)).await,
-            1 => self.send(Db(0), &[b"INCRBY", &key, b"10"], &key, |_| Deed::Add(10)).await,
-            _ => self.send(Db(0), &[b"INCR", &key], &key, |_| Deed::Add(1)).await,
+            0 => {
+                self.send(Db(0), &[b"DECR", &key], &key, |_| Deed::Add(-1))
+                    .await
+            }
+            1 => {
+                self.send(Db(0), &[b"INCRBY", &key, b"10"], &key, |_| Deed::Add(10))
+                    .await
+            }
+            _ => {
+                self.send(Db(0), &[b"INCR", &key], &key, |_| Deed::Add(1))
+                    .await
+            }
         }
     }
 
@@ -297,11 +428,16 @@ impl Client {
             0 => {
                 let taken = |reply: &Reply| match reply {
                     Reply::Nil => Deed::Take(Some(0)),
-                    reply => Deed::Take(bulk(reply).and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok())),
+                    reply => Deed::Take(
+                        bulk(reply).and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok()),
+                    ),
                 };
                 self.send(Db(0), &[b"GETDEL", &key], &key, taken).await;
             }
-            _ => self.send(Db(0), &[b"INCR", &key], &key, |_| Deed::Add(1)).await,
+            _ => {
+                self.send(Db(0), &[b"INCR", &key], &key, |_| Deed::Add(1))
+                    .await
+            }
         }
     }
 
@@ -310,12 +446,24 @@ impl Client {
         let value = self.value();
         let ms = (50 + self.rng.below(1_000)).to_string();
         match self.rng.below(4) {
-            0 => self.send(Db(0), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply))).await,
-            1 => self.send(Db(0), &[b"PEXPIRE", &key, ms.as_bytes()], &key, |_| Deed::Delete).await,
-            2 => self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete).await,
+            0 => {
+                self.send(Db(0), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply)))
+                    .await
+            }
+            1 => {
+                self.send(Db(0), &[b"PEXPIRE", &key, ms.as_bytes()], &key, |_| {
+                    Deed::Delete
+                })
+                .await
+            }
+            2 => {
+                self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete)
+                    .await
+            }
             _ => {
                 let args: [&[u8]; 5] = [b"SET", &key, &value, b"PX", ms.as_bytes()];
-                self.send(Db(0), &args, &key, |_| Deed::Set(value.clone())).await;
+                self.send(Db(0), &args, &key, |_| Deed::Set(value.clone()))
+                    .await;
             }
         }
     }
@@ -325,8 +473,16 @@ impl Client {
         let value = self.value();
         match self.rng.below(6) {
             0 if self.world.config.flushes => self.flush().await,
-            0..=2 => self.send(Db(1), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply))).await,
-            _ => self.send(Db(1), &[b"SET", &key, &value], &key, |_| Deed::Set(value.clone())).await,
+            0..=2 => {
+                self.send(Db(1), &[b"GET", &key], &key, |reply| Deed::Get(bulk(reply)))
+                    .await
+            }
+            _ => {
+                self.send(Db(1), &[b"SET", &key, &value], &key, |_| {
+                    Deed::Set(value.clone())
+                })
+                .await
+            }
         }
     }
 
@@ -357,12 +513,17 @@ fn bulk(reply: &Reply) -> Option<Bytes> {
 /// The context of a DYNAMO.GET and the values it names.
 fn read_context(reply: &Reply) -> Option<(Bytes, BTreeSet<Bytes>)> {
     let field = |map: &Reply, name: &[u8]| match map {
-        Reply::Map(pairs) => {
-            pairs.iter().find(|(key, _)| bulk(key).is_some_and(|key| key == name)).map(|(_, value)| value.clone())
-        }
+        Reply::Map(pairs) => pairs
+            .iter()
+            .find(|(key, _)| bulk(key).is_some_and(|key| key == name))
+            .map(|(_, value)| value.clone()),
         _ => None,
     };
-    let Reply::Array(siblings) = field(reply, b"siblings")? else { return None };
-    let values = siblings.iter().filter_map(|sibling| bulk(&field(sibling, b"value")?));
+    let Reply::Array(siblings) = field(reply, b"siblings")? else {
+        return None;
+    };
+    let values = siblings
+        .iter()
+        .filter_map(|sibling| bulk(&field(sibling, b"value")?));
     Some((bulk(&field(reply, b"context")?)?, values.collect()))
 }

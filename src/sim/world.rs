@@ -110,9 +110,16 @@ impl World {
         let machines = (0..config.nodes + config.operators.spares).map(|at| Machine {
             id: NodeId(0x1000 + at as u64),
             disk: Disk::new(oracle.clone(), rng.fork(), plant),
-            clock: Arc::new(WallClock::new(skew(&mut rng, config.faults.skew_ms), rng.below(2_000) as i64 - 1_000)),
+            clock: Arc::new(WallClock::new(
+                skew(&mut rng, config.faults.skew_ms),
+                rng.below(2_000) as i64 - 1_000,
+            )),
             running: Mutex::default(),
-            part: Mutex::new(if at < config.nodes { Part::Member } else { Part::Spare }),
+            part: Mutex::new(if at < config.nodes {
+                Part::Member
+            } else {
+                Part::Spare
+            }),
             told: Mutex::default(),
         });
         let machines = machines.collect();
@@ -133,12 +140,17 @@ impl World {
 
     /// The owners of a partition's keys in the first database, in their order, as a node that is up knows them; none if no node is.
     pub fn owners(&self, partition: Partition) -> Vec<usize> {
-        self.owners_of(Region { db: Db(0), partition })
+        self.owners_of(Region {
+            db: Db(0),
+            partition,
+        })
     }
 
     /// The same of one region.
     pub fn owners_of(&self, region: Region) -> Vec<usize> {
-        let Some((node, _)) = (0..self.len()).find_map(|at| self.node(at)) else { return Vec::new() };
+        let Some((node, _)) = (0..self.len()).find_map(|at| self.node(at)) else {
+            return Vec::new();
+        };
         let view = node.coordinator.view.load_full();
         let at = |id: &NodeId| (0..self.len()).find(|at| self.id(*at) == *id);
         view.ring.owners_of(region).iter().filter_map(at).collect()
@@ -165,7 +177,9 @@ impl World {
 
     /// Machines of members, up or down.
     pub fn members(&self) -> Vec<usize> {
-        (0..self.len()).filter(|at| self.part(*at) == Part::Member).collect()
+        (0..self.len())
+            .filter(|at| self.part(*at) == Part::Member)
+            .collect()
     }
 
     /// How many machines there are, up or down, in use or not.
@@ -209,14 +223,31 @@ impl World {
             return self.set_part(at, Part::Gone);
         };
         running.life += 1;
-        tracing::trace!("{} ms: node {at} starts life {}", self.net.now_ms(), running.life);
+        tracing::trace!(
+            "{} ms: node {at} starts life {}",
+            self.net.now_ms(),
+            running.life
+        );
         let life = (machine.id, running.life);
-        let env = SimEnv::new(life.0, life.1, self.net.clone(), machine.clock.clone(), self.fork());
+        let env = SimEnv::new(
+            life.0,
+            life.1,
+            self.net.clone(),
+            machine.clock.clone(),
+            self.fork(),
+        );
         let returning = running.life > 1 && self.plant != Some(Plant::WipeUnnoticed);
-        let opened = self.open(machine, returning).or_else(|why| self.replace_disk(machine, why));
+        let opened = self
+            .open(machine, returning)
+            .or_else(|why| self.replace_disk(machine, why));
         let replica = match opened {
             Ok(replica) => replica,
-            Err(why) => return self.oracle.lock().violate(format!("node {} cannot open its disk: {why}", machine.id)),
+            Err(why) => {
+                return self
+                    .oracle
+                    .lock()
+                    .violate(format!("node {} cannot open its disk: {why}", machine.id));
+            }
         };
         machine.disk.take_notice_of_rollback();
         replica.set_hint_limit(self.config.hint_limit);
@@ -224,12 +255,23 @@ impl World {
         if self.plant == Some(Plant::DotsReused) {
             replica.prove();
         }
-        let node = Node::new(env.clone(), replica, membership, life.0, self.config.options.clone());
-        let rules = Rules { page: self.config.page, ..Rules::default() };
+        let node = Node::new(
+            env.clone(),
+            replica,
+            membership,
+            life.0,
+            self.config.options.clone(),
+        );
+        let rules = Rules {
+            page: self.config.page,
+            ..Rules::default()
+        };
         node.coordinator.admission.set_rules(rules);
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {
-            node.coordinator.env.spawn(Box::pin(super::plant::reap_unasked(node.clone())));
+            node.coordinator
+                .env
+                .spawn(Box::pin(super::plant::reap_unasked(node.clone())));
         }
         self.net.up(life, node.clone(), env);
         node.start();
@@ -253,14 +295,18 @@ impl World {
     /// Ends a node. Whether it may forget anything is for the caller to ask: [`World::forgets`].
     pub fn crash(&self, at: usize, crash: Crash) {
         let machine = &self.machines[at];
-        let Some((node, env)) = machine.running.lock().up.take() else { return };
+        let Some((node, env)) = machine.running.lock().up.take() else {
+            return;
+        };
         tracing::trace!("{} ms: node {at} ends: {crash:?}", self.net.now_ms());
         env.end();
         node.stop();
         self.net.down(machine.id);
         let missed = node.replica().missed();
         if missed > 0 && self.plant.is_none() {
-            self.oracle.lock().violate(format!("node {at} was not brought {missed} rows that a peer had"));
+            self.oracle.lock().violate(format!(
+                "node {at} was not brought {missed} rows that a peer had"
+            ));
         }
         if crash == Crash::Stop {
             stop_in_order(node.replica());
@@ -279,7 +325,9 @@ impl World {
             Crash::PowerCut => machine.disk.cut_power(),
             Crash::Wipe => machine.disk.wipe(),
             Crash::RollBack { with_mark } => {
-                machine.disk.roll_back(with_mark, self.config.sync == SyncPolicy::Always);
+                machine
+                    .disk
+                    .roll_back(with_mark, self.config.sync == SyncPolicy::Always);
             }
         }
     }
@@ -317,7 +365,9 @@ impl World {
 
     /// Lets a node, if it is up, take no step, or lets it go on.
     pub fn set_paused(&self, at: usize, paused: bool) {
-        let Some((_, env)) = self.node(at) else { return };
+        let Some((_, env)) = self.node(at) else {
+            return;
+        };
         env.set_paused(paused);
         self.net.set_paused(self.id(at), paused);
         if paused {
@@ -339,7 +389,10 @@ impl World {
     /// Which nodes have a dot, or may have it since they are down, or had it when they left.
     pub fn may_have(&self, region: Region, dot: Dot) -> BTreeSet<usize> {
         let may = |at: &usize| {
-            self.part(*at) != Part::Spare && self.node(*at).is_none_or(|(node, _)| node.replica().has(region, dot))
+            self.part(*at) != Part::Spare
+                && self
+                    .node(*at)
+                    .is_none_or(|(node, _)| node.replica().has(region, dot))
         };
         (0..self.len()).filter(may).collect()
     }
@@ -347,13 +400,17 @@ impl World {
     /// Remembers the state of the disk of a node that is up, for a [`Crash::RollBack`].
     pub fn remember_disk(&self, at: usize) {
         if let Some((node, _)) = self.node(at) {
-            self.machines[at].disk.remember(node.replica().promises_synced());
+            self.machines[at]
+                .disk
+                .remember(node.replica().promises_synced());
         }
     }
 
     /// Makes the disk of a node that is up slow, or well again.
     pub fn set_slow_disk(&self, at: usize, slow: bool) {
-        let Some((_, env)) = self.node(at) else { return };
+        let Some((_, env)) = self.node(at) else {
+            return;
+        };
         env.set_slow_disk(slow);
         if slow {
             self.count("slow disk");
@@ -393,13 +450,18 @@ impl World {
 
     /// Sets a node's clock wrong by up to so many milliseconds.
     pub fn disturb_clock(&self, at: usize, most_ms: u64) {
-        self.machines[at].clock.set(skew(&mut self.rng.lock(), most_ms));
+        self.machines[at]
+            .clock
+            .set(skew(&mut self.rng.lock(), most_ms));
         self.count("clock jump");
     }
 
     /// Ends all that goes wrong, and starts who is down. Clocks go on from when the latest of their deadlines is past.
     pub fn calm(&self) {
-        self.net.set_weather(Weather { delay_ms: 3, ..Weather::default() });
+        self.net.set_weather(Weather {
+            delay_ms: 3,
+            ..Weather::default()
+        });
         self.net.heal_all();
         for at in 0..self.len() {
             self.set_paused(at, false);
@@ -416,7 +478,10 @@ impl World {
     pub async fn settled(&self, patience: Duration) -> bool {
         let step = Duration::from_millis(50);
         for _ in 0..patience.as_millis() / step.as_millis() {
-            if self.members().into_iter().all(|at| self.node(at).is_some_and(|(node, _)| knows_all_ready(&node))) {
+            if self.members().into_iter().all(|at| {
+                self.node(at)
+                    .is_some_and(|(node, _)| knows_all_ready(&node))
+            }) {
                 return true;
             }
             sleep(step).await;
@@ -427,16 +492,29 @@ impl World {
     /// What keeps nodes from being ready, or from knowing that all are: a line for each.
     pub fn unready(&self) -> String {
         let why = |at: usize| {
-            let Some((node, _)) = self.node(at) else { return format!("\n    node {at} is down") };
+            let Some((node, _)) = self.node(at) else {
+                return format!("\n    node {at} is down");
+            };
             if knows_all_ready(&node) {
                 return String::new();
             }
             let view = node.coordinator.view.load_full();
-            let away = view.nodes.values().filter(|standing| !standing.live).map(|standing| standing.member.id);
-            let behind =
-                view.ring.partitions().iter().filter(|at| view.owns(*at) && !node.coordinator.is_caught_up(*at));
+            let away = view
+                .nodes
+                .values()
+                .filter(|standing| !standing.live)
+                .map(|standing| standing.member.id);
+            let behind = view
+                .ring
+                .partitions()
+                .iter()
+                .filter(|at| view.owns(*at) && !node.coordinator.is_caught_up(*at));
             let (away, behind): (Vec<NodeId>, Vec<Partition>) = (away.collect(), behind.collect());
-            let (health, amnesiac, proven) = (node.health(), node.replica().is_amnesiac(), node.replica().is_proven());
+            let (health, amnesiac, proven) = (
+                node.health(),
+                node.replica().is_amnesiac(),
+                node.replica().is_proven(),
+            );
             let known = node.is_known_to_all();
             format!(
                 "\n    node {at}: {health:?}, amnesiac {amnesiac}, proven {proven}, known to all {known}, behind in \
@@ -458,7 +536,10 @@ impl World {
     }
 
     fn open(&self, machine: &Machine, returning: bool) -> Result<Arc<Replica>, String> {
-        let sealer = Sealer { cluster: ClusterId(7), key: ContextKey::derive(b"sim") };
+        let sealer = Sealer {
+            cluster: ClusterId(7),
+            key: ContextKey::derive(b"sim"),
+        };
         let options = Options {
             databases: self.config.options.databases,
             partitions: self.config.partitions,
@@ -470,32 +551,53 @@ impl World {
             max_skew_ms: self.config.options.max_skew.as_millis() as u64,
             sync: self.config.sync,
         };
-        Replica::open(machine.disk.clone(), options).map(Arc::new).map_err(|error| error.to_string())
+        Replica::open(machine.disk.clone(), options)
+            .map(Arc::new)
+            .map_err(|error| error.to_string())
     }
 
     /// The members as a node knows them when it starts: from its disk, or else from others; none if it is no member.
     fn membership(&self, own: usize, life: u64) -> Option<Membership> {
         let stored = |at: usize| {
-            let raw = self.machines[at].disk.get(Space::Node, MEMBERSHIP_KEY).ok()??;
+            let raw = self.machines[at]
+                .disk
+                .get(Space::Node, MEMBERSHIP_KEY)
+                .ok()??;
             Membership::read(&mut Reader::new(raw)).ok()
         };
         let is_empty = self.machines[own].disk.mark().ok().flatten().is_none();
         let of_others = || {
             let up = (0..self.len()).find_map(|at| self.running_membership(at, own));
-            up.or_else(|| (0..self.len()).find_map(stored)).filter(|others| !others.is_founding())
+            up.or_else(|| (0..self.len()).find_map(stored))
+                .filter(|others| !others.is_founding())
         };
         let told = || self.machines[own].told.lock().clone();
-        let known = if is_empty { of_others().or_else(told) } else { stored(own).or_else(told) };
+        let known = if is_empty {
+            of_others().or_else(told)
+        } else {
+            stored(own).or_else(told)
+        };
         let mut membership = known.unwrap_or_else(|| self.founders());
         let described = self.member(own, life);
-        let member = membership.members.get_mut(&described.id).filter(|member| member.is_present())?;
-        *member = Member { state: member.state, decision: member.decision, ..described };
+        let member = membership
+            .members
+            .get_mut(&described.id)
+            .filter(|member| member.is_present())?;
+        *member = Member {
+            state: member.state,
+            decision: member.decision,
+            ..described
+        };
         Some(membership)
     }
 
     /// What a node that is up knows; `own` is the one that asks, which is being started.
     fn running_membership(&self, at: usize, own: usize) -> Option<Membership> {
-        if at == own { None } else { self.node(at).map(|(node, _)| node.membership()) }
+        if at == own {
+            None
+        } else {
+            self.node(at).map(|(node, _)| node.membership())
+        }
     }
 
     /// A machine's node, as it introduces itself.
@@ -509,9 +611,17 @@ impl World {
             cluster_port: 0,
             tls_port: 0,
             peer_port: 2,
-            zone: if self.config.zones == 0 { String::new() } else { format!("z{}", at % self.config.zones) },
+            zone: if self.config.zones == 0 {
+                String::new()
+            } else {
+                format!("z{}", at % self.config.zones)
+            },
             weight: 1,
-            features: if at < self.config.earlier && life == 1 { EARLIER_FEATURES } else { FEATURES },
+            features: if at < self.config.earlier && life == 1 {
+                EARLIER_FEATURES
+            } else {
+                FEATURES
+            },
             state: MemberState::Up,
             decision: 0,
         }
@@ -531,14 +641,23 @@ impl World {
             Some(Plant::OneNForAll) => self.config.all_replicas().most().into(),
             _ => self.config.all_replicas(),
         };
-        if self.config.second.is_some() { with_own(founders, replicas) } else { founders }
+        if self.config.second.is_some() {
+            with_own(founders, replicas)
+        } else {
+            founders
+        }
     }
 }
 
 /// The same founders, who began with a layout in which databases have an N of their own.
 fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
     let members = founders.settled().members().to_vec();
-    founders.settle_on(Arc::new(plan(&members, founders.partitions, replicas, None)));
+    founders.settle_on(Arc::new(plan(
+        &members,
+        founders.partitions,
+        replicas,
+        None,
+    )));
     founders
 }
 

@@ -28,9 +28,22 @@ impl Client {
         match self.rng.below(6) {
             0 => drop(self.ask(Db(0), &[b"ZSCORE", &key, member]).await),
             1 => drop(self.ask(Db(0), &[b"ZRANK", &key, member]).await),
-            2 => drop(self.ask(Db(0), &[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"]).await),
-            3 => self.send(Db(0), &[b"ZINCRBY", &key, b"-3", member], &name, |_| Deed::Add(-3)).await,
-            _ => self.send(Db(0), &[b"ZINCRBY", &key, b"10", member], &name, |_| Deed::Add(10)).await,
+            2 => drop(
+                self.ask(Db(0), &[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"])
+                    .await,
+            ),
+            3 => {
+                self.send(Db(0), &[b"ZINCRBY", &key, b"-3", member], &name, |_| {
+                    Deed::Add(-3)
+                })
+                .await
+            }
+            _ => {
+                self.send(Db(0), &[b"ZINCRBY", &key, b"10", member], &name, |_| {
+                    Deed::Add(10)
+                })
+                .await
+            }
         }
     }
 
@@ -40,11 +53,15 @@ impl Client {
             0..=7 => {
                 let score = self.rng.below(20).to_string();
                 let add: [&[u8]; 4] = [b"ZADD", &key, score.as_bytes(), &value];
-                self.send(Db(0), &add, &key, |_| Deed::Join(value.clone())).await;
+                self.send(Db(0), &add, &key, |_| Deed::Join(value.clone()))
+                    .await;
             }
             8..=10 => self.send(Db(0), &[b"ZPOPMIN", &key], &key, taken).await,
             11 => self.send(Db(0), &[b"ZPOPMAX", &key], &key, taken).await,
-            12 => self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete).await,
+            12 => {
+                self.send(Db(0), &[b"DEL", &key], &key, |_| Deed::Delete)
+                    .await
+            }
             13 => drop(self.ask(Db(0), &[b"ZCOUNT", &key, b"5", b"15"]).await),
             _ => drop(self.ask(Db(0), &[b"ZRANGE", &key, b"0", b"2"]).await),
         }
@@ -66,8 +83,13 @@ fn taken(reply: &Reply) -> Deed {
 pub fn check_score(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
     let (zset, member) = key.split_at(key.len().saturating_sub(2));
     let there = elements(world, zset, Kind::Zset)?;
-    let found = there.iter().find(|element| member_of(element) == member[1..]);
-    check_counter(ops, found.map_or(0.0, |element| score_of(element, 0)) as i64)?;
+    let found = there
+        .iter()
+        .find(|element| member_of(element) == member[1..]);
+    check_counter(
+        ops,
+        found.map_or(0.0, |element| score_of(element, 0)) as i64,
+    )?;
     check_order(world, zset, &there)
 }
 
@@ -77,7 +99,13 @@ pub fn check_queue(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
     check_set(ops, &there.iter().map(member_of).collect())?;
     check_order(world, key, &there)?;
     let mut gone = BTreeSet::new();
-    let taken = ops.iter().filter_map(|op| if let Deed::Leave(members) = &op.deed { Some(members) } else { None });
+    let taken = ops.iter().filter_map(|op| {
+        if let Deed::Leave(members) = &op.deed {
+            Some(members)
+        } else {
+            None
+        }
+    });
     match taken.flatten().find(|member| !gone.insert(*member)) {
         Some(member) if world.config.is_calm() => Err(format!("{member:?} was given to two")),
         _ => Ok(()),
@@ -91,5 +119,11 @@ fn check_order(world: &World, key: &[u8], members: &[Element]) -> Result<(), Str
     wanted.sort();
     let indexed = elements_of(world, key, Kind::Zset, Tag::ZSET_INDEX)?;
     let found: Vec<Bytes> = indexed.into_iter().map(|element| element.name).collect();
-    if found == wanted { Ok(()) } else { Err(format!("members lie at {wanted:?} and are found at {found:?}")) }
+    if found == wanted {
+        Ok(())
+    } else {
+        Err(format!(
+            "members lie at {wanted:?} and are found at {found:?}"
+        ))
+    }
 }

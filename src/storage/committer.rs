@@ -147,7 +147,11 @@ impl Committer {
         let (first_batch, next_batch) = notes::bounds(&*store)?;
         Ok(Committer(Arc::new(Inner {
             store,
-            queue: Mutex::new(Queue { first_batch, next_batch, ..Queue::default() }),
+            queue: Mutex::new(Queue {
+                first_batch,
+                next_batch,
+                ..Queue::default()
+            }),
             bell: Condvar::new(),
             sync_bell: Condvar::new(),
             writing: Mutex::new(()),
@@ -167,7 +171,11 @@ impl Committer {
     /// enough to be called under a partition's lock, which is how callers fix their order.
     ///
     /// Errors: a key or value that no store can hold, or the failure that ended all commits.
-    pub fn submit(&self, changes: impl IntoIterator<Item = Change>, note: &[u8]) -> Result<Ticket, StoreError> {
+    pub fn submit(
+        &self,
+        changes: impl IntoIterator<Item = Change>,
+        note: &[u8],
+    ) -> Result<Ticket, StoreError> {
         self.enqueue(|queue| {
             queue.notes.extend_from_slice(note);
             queue.extend(changes)
@@ -347,10 +355,17 @@ impl Committer {
     /// What was done so far.
     pub fn totals(&self) -> Totals {
         let [batches, changes, syncs] = self.0.totals.each_ref().map(|n| n.load(Ordering::Relaxed));
-        Totals { batches, changes, syncs }
+        Totals {
+            batches,
+            changes,
+            syncs,
+        }
     }
 
-    fn enqueue(&self, fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>) -> Result<Ticket, StoreError> {
+    fn enqueue(
+        &self,
+        fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>,
+    ) -> Result<Ticket, StoreError> {
         if let Some(error) = self.0.failure.get() {
             return Err(error.clone());
         }
@@ -390,7 +405,11 @@ impl Committer {
             }
             self.0.lead();
         }
-        if !waiting.registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+        if !waiting
+            .registered
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(context.waker()))
+        {
             if number.register(ticket.0, context.waker()) {
                 return Poll::Ready(Ok(()));
             }
@@ -432,7 +451,9 @@ impl Inner {
             if !self.store.is_ready() || self.pending_bytes.load(Ordering::Relaxed) > LED_BYTES {
                 break;
             }
-            let Some(one_at_a_time) = self.writing.try_lock() else { return };
+            let Some(one_at_a_time) = self.writing.try_lock() else {
+                return;
+            };
             self.commit_queued(&one_at_a_time);
             drop(one_at_a_time);
             // After unlocking: whoever submitted before it, and found it locked, has left it to us.
@@ -460,14 +481,26 @@ impl Inner {
         count
     }
 
-    fn commit(&self, Taken { mut changes, last, bytes, next_batch }: Taken) {
+    fn commit(
+        &self,
+        Taken {
+            mut changes,
+            last,
+            bytes,
+            next_batch,
+        }: Taken,
+    ) {
         if self.failure.get().is_some() {
             return;
         }
         keep_last(&mut changes);
         let count = changes.len() as u64;
         let always = self.policy() == SyncPolicy::Always;
-        let durability = if always { Durability::Synced } else { Durability::Buffered };
+        let durability = if always {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        };
         if let Err(error) = self.store.write(changes, durability) {
             return self.fail(error);
         }
@@ -486,7 +519,9 @@ impl Inner {
         }
         let upto = self.committed.reached();
         if upto > self.synced.reached() {
-            self.store.sync().inspect_err(|error| self.fail(error.clone()))?;
+            self.store
+                .sync()
+                .inspect_err(|error| self.fail(error.clone()))?;
             self.count([0, 0, 1]);
             self.synced.advance(upto);
         }
@@ -559,9 +594,15 @@ impl Queue {
         if (self.changes.len(), self.notes.len()) == (before.0, before.1) {
             return Ok((Ticket(self.last), 0, None));
         }
-        self.bytes = self.bytes.saturating_add(self.notes.len().saturating_sub(before.1));
+        self.bytes = self
+            .bytes
+            .saturating_add(self.notes.len().saturating_sub(before.1));
         self.last = self.last.saturating_add(1);
-        Ok((Ticket(self.last), self.bytes.saturating_sub(before.2), self.waker.take()))
+        Ok((
+            Ticket(self.last),
+            self.bytes.saturating_sub(before.2),
+            self.waker.take(),
+        ))
     }
 
     fn extend(&mut self, changes: impl IntoIterator<Item = Change>) -> Result<(), StoreError> {
@@ -582,7 +623,12 @@ impl Queue {
         }
         let changes = std::mem::replace(&mut self.changes, Vec::with_capacity(capacity));
         self.taken = self.last;
-        Taken { changes, last: self.last, bytes: std::mem::take(&mut self.bytes), next_batch: self.next_batch }
+        Taken {
+            changes,
+            last: self.last,
+            bytes: std::mem::take(&mut self.bytes),
+            next_batch: self.next_batch,
+        }
     }
 }
 
@@ -600,7 +646,10 @@ fn first_bytes(key: &[u8]) -> u64 {
     let whole = key.first_chunk::<8>().copied();
     u64::from_be_bytes(whole.unwrap_or_else(|| {
         let mut padded = [0; 8];
-        padded.iter_mut().zip(key).for_each(|(to, byte)| *to = *byte);
+        padded
+            .iter_mut()
+            .zip(key)
+            .for_each(|(to, byte)| *to = *byte);
         padded
     }))
 }

@@ -35,7 +35,8 @@ use super::room::Room;
 use super::segment;
 use super::tables::Tables;
 use super::{
-    Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError, Usage, Visitor,
+    Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError,
+    Usage, Visitor,
 };
 
 const MIB: u64 = 1024 * 1024;
@@ -128,25 +129,44 @@ impl DiskStore {
             path: path.to_owned(),
             tables,
             journal,
-            rows: RwLock::new(Layers { active: Overlay::default(), sealed }),
+            rows: RwLock::new(Layers {
+                active: Overlay::default(),
+                sealed,
+            }),
             segment_bytes: AtomicU64::new(0),
             sealed_at: Mutex::new(Instant::now()),
-            options: DiskOptions { segments_waiting: options.segments_waiting.max(1), ..options },
+            options: DiskOptions {
+                segments_waiting: options.segments_waiting.max(1),
+                ..options
+            },
             failed: OnceLock::new(),
             stopping: Mutex::new(false),
             work: Condvar::new(),
             room: Condvar::new(),
         });
         shared.note_room();
-        let mut store = DiskStore { shared, threads: Vec::new(), fingerprint, dir };
-        store.spawn("redynamo-carry", Shared::carry).map_err(OpenError::io(path))?;
-        store.spawn("redynamo-merge", Shared::merge).map_err(OpenError::io(path))?;
+        let mut store = DiskStore {
+            shared,
+            threads: Vec::new(),
+            fingerprint,
+            dir,
+        };
+        store
+            .spawn("redynamo-carry", Shared::carry)
+            .map_err(OpenError::io(path))?;
+        store
+            .spawn("redynamo-merge", Shared::merge)
+            .map_err(OpenError::io(path))?;
         Ok(store)
     }
 
     fn spawn(&mut self, name: &str, body: fn(&Shared)) -> io::Result<()> {
         let shared = self.shared.clone();
-        self.threads.push(thread::Builder::new().name(name.to_owned()).spawn(move || body(&shared))?);
+        self.threads.push(
+            thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || body(&shared))?,
+        );
         Ok(())
     }
 }
@@ -160,7 +180,13 @@ impl Store for DiskStore {
         known.map_or_else(|| self.shared.tables.get(space, key), Ok)
     }
 
-    fn visit(&self, space: Space, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
         for row in self.shared.merged(space, from, to) {
             let (key, value) = row?;
             if visit(&key, &value).is_break() {
@@ -170,7 +196,13 @@ impl Store for DiskStore {
         Ok(())
     }
 
-    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.shared.merged(space, from, to).take(limit).collect()
     }
 
@@ -181,7 +213,10 @@ impl Store for DiskStore {
         to: &[u8],
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.shared.merged_back(space, from, to).take(limit).collect()
+        self.shared
+            .merged_back(space, from, to)
+            .take(limit)
+            .collect()
     }
 
     fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
@@ -211,7 +246,10 @@ impl Store for DiskStore {
 
     fn sync(&self) -> Result<(), StoreError> {
         self.shared.alive()?;
-        self.shared.journal.sync().map_err(|e| self.shared.fail(format!("the journal cannot be synced: {e}")))
+        self.shared.journal.sync().map_err(|e| {
+            self.shared
+                .fail(format!("the journal cannot be synced: {e}"))
+        })
     }
 
     fn mark(&self) -> Result<Option<Bytes>, StoreError> {
@@ -264,7 +302,9 @@ impl Drop for DiskStore {
 
 impl std::fmt::Debug for DiskStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DiskStore").field("dir", &self.dir.path()).finish_non_exhaustive()
+        f.debug_struct("DiskStore")
+            .field("dir", &self.dir.path())
+            .finish_non_exhaustive()
     }
 }
 
@@ -301,11 +341,17 @@ impl Shared {
             self.room.wait(writer);
         }
         self.alive()?;
-        let (marker, bytes) =
-            self.journal.rotate(writer).map_err(|e| self.fail(format!("the journal cannot go on: {e}")))?;
+        let (marker, bytes) = self
+            .journal
+            .rotate(writer)
+            .map_err(|e| self.fail(format!("the journal cannot go on: {e}")))?;
         let mut layers = self.rows.write();
         let overlay = Arc::new(std::mem::take(&mut layers.active));
-        layers.sealed.push(Arc::new(Sealed { marker, overlay, bytes }));
+        layers.sealed.push(Arc::new(Sealed {
+            marker,
+            overlay,
+            bytes,
+        }));
         drop(layers);
         *self.sealed_at.lock() = Instant::now();
         drop(self.stopping.lock());
@@ -323,10 +369,21 @@ impl Shared {
         let none = !to.is_empty() && from >= to;
         let (layers, snapshot) = {
             let rows = self.rows.read();
-            (if none { Vec::new() } else { rows.range(space, from, to) }, self.tables.snapshot())
+            (
+                if none {
+                    Vec::new()
+                } else {
+                    rows.range(space, from, to)
+                },
+                self.tables.snapshot(),
+            )
         };
         let mut stored = self.tables.rows(&snapshot, space, from, to);
-        Merged { layers, next: stored.next(), stored }
+        Merged {
+            layers,
+            next: stored.next(),
+            stored,
+        }
     }
 
     /// The same from the end.
@@ -339,11 +396,22 @@ impl Shared {
         let none = !to.is_empty() && from >= to;
         let (layers, snapshot) = {
             let rows = self.rows.read();
-            (if none { Vec::new() } else { rows.range(space, from, to) }, self.tables.snapshot())
+            (
+                if none {
+                    Vec::new()
+                } else {
+                    rows.range(space, from, to)
+                },
+                self.tables.snapshot(),
+            )
         };
         let layers = layers.into_iter().map(Rows::back).collect();
         let mut stored = self.tables.rows(&snapshot, space, from, to).rev();
-        MergedBack { layers, next: stored.next(), stored }
+        MergedBack {
+            layers,
+            next: stored.next(),
+            stored,
+        }
     }
 
     /// The carrier's life: a spare segment ahead of the writer, then the oldest full one into the tables.
@@ -383,7 +451,9 @@ impl Shared {
         self.tables.ingest(&oldest.overlay, oldest.marker)?;
         // Freed here, not under the lock.
         let gone = self.rows.write().sealed.remove(0);
-        self.journal.remove(gone.marker.segment).map_err(|e| e.to_string())?;
+        self.journal
+            .remove(gone.marker.segment)
+            .map_err(|e| e.to_string())?;
         self.ring_for_room();
         Ok(())
     }
@@ -409,7 +479,10 @@ impl Shared {
     }
 
     fn note_room(&self) {
-        self.segment_bytes.store(self.room().part().min(self.options.segment_bytes), Ordering::Relaxed);
+        self.segment_bytes.store(
+            self.room().part().min(self.options.segment_bytes),
+            Ordering::Relaxed,
+        );
     }
 
     fn tidy(&self) -> Result<(), String> {
@@ -418,7 +491,8 @@ impl Shared {
         let merged = self.tables.merge(&room, &stop)?;
         for space in Space::ALL {
             let busy = self.sealed_at.lock().elapsed() < QUIET;
-            let mut goes_on = self.tables.is_moving(space) || self.tables.is_stale(space, 0, room(), busy);
+            let mut goes_on =
+                self.tables.is_moving(space) || self.tables.is_stale(space, 0, room(), busy);
             while goes_on && !stop() && self.tables.move_rows(space, room())? {
                 self.tables.merge(&room, &stop)?;
                 goes_on = self.tables.is_moving(space);
@@ -433,7 +507,10 @@ impl Shared {
         let removes_much = Space::ALL.into_iter().any(|space| {
             let (rows, count) = {
                 let layers = self.rows.read();
-                (layers.active.range(space, b"", b""), layers.active.rows(space))
+                (
+                    layers.active.range(space, b"", b""),
+                    layers.active.rows(space),
+                )
             };
             let replaced = self.tables.replaced_by(space, rows, count);
             replaced > 0 && self.tables.is_stale(space, replaced, self.room(), false)
@@ -450,9 +527,16 @@ impl Shared {
     fn seal_what_was_removed(&self) {
         let (rows, count) = {
             let layers = self.rows.read();
-            (layers.active.range(Space::Data, b"", b""), layers.active.rows(Space::Data))
+            (
+                layers.active.range(Space::Data, b"", b""),
+                layers.active.rows(Space::Data),
+            )
         };
-        let removed = if count < MANY_REMOVED { 0 } else { rows.filter(|row| row.value().is_none()).count() };
+        let removed = if count < MANY_REMOVED {
+            0
+        } else {
+            rows.filter(|row| row.value().is_none()).count()
+        };
         let mut writer = self.journal.writer();
         if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
             // A failure is kept and answers whoever writes.
@@ -462,7 +546,10 @@ impl Shared {
 
     /// A disk that does not say how much room it has is taken to have enough.
     fn room(&self) -> Room {
-        Room::at(&self.path).unwrap_or(Room { free: u64::MAX, size: u64::MAX })
+        Room::at(&self.path).unwrap_or(Room {
+            free: u64::MAX,
+            size: u64::MAX,
+        })
     }
 
     /// False once the store is closed.
@@ -485,21 +572,34 @@ impl Shared {
     }
 
     fn fail(&self, reason: String) -> StoreError {
-        self.failed.get_or_init(|| StoreError::Failed(reason.into())).clone()
+        self.failed
+            .get_or_init(|| StoreError::Failed(reason.into()))
+            .clone()
     }
 }
 
 impl Layers {
     /// What is known of a row without the tables: its value, or that it is removed.
     fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        let sealed = || self.sealed.iter().rev().find_map(|sealed| sealed.overlay.get(space, key));
-        self.active.get(space, key).or_else(sealed).map(|row| row.value())
+        let sealed = || {
+            self.sealed
+                .iter()
+                .rev()
+                .find_map(|sealed| sealed.overlay.get(space, key))
+        };
+        self.active
+            .get(space, key)
+            .or_else(sealed)
+            .map(|row| row.value())
     }
 
     /// The rows of a range, newest layer first.
     fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
         let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.overlay);
-        std::iter::once(&self.active).chain(sealed).map(|overlay| overlay.range(space, from, to)).collect()
+        std::iter::once(&self.active)
+            .chain(sealed)
+            .map(|overlay| overlay.range(space, from, to))
+            .collect()
     }
 }
 
@@ -516,15 +616,23 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             // Of equal keys the first, which is the newest.
-            let newest = self.layers.iter().filter_map(Rows::peek).min_by(|a, b| a.key().cmp(b.key())).cloned();
-            let Some(row) = newest else { return self.take_stored() };
+            let newest = self
+                .layers
+                .iter()
+                .filter_map(Rows::peek)
+                .min_by(|a, b| a.key().cmp(b.key()))
+                .cloned();
+            let Some(row) = newest else {
+                return self.take_stored();
+            };
             match &self.next {
                 Some(Err(_)) => return self.take_stored(),
                 Some(Ok((key, _))) if key[..] < *row.key() => return self.take_stored(),
                 Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
                 _ => {}
             }
-            let alike = |rows: &&mut Rows| rows.peek().is_some_and(|other| other.key() == row.key());
+            let alike =
+                |rows: &&mut Rows| rows.peek().is_some_and(|other| other.key() == row.key());
             self.layers.iter_mut().filter(alike).for_each(Rows::advance);
             if let Some(value) = row.value() {
                 return Some(Ok((row.key_bytes(), value)));
@@ -554,15 +662,21 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged
             // Of equal keys the last is taken for the greatest: so the newest layer is asked last.
             let heads = self.layers.iter().rev().filter_map(RowsBack::peek);
             let newest = heads.max_by(|a, b| a.key().cmp(b.key())).cloned();
-            let Some(row) = newest else { return self.take_stored() };
+            let Some(row) = newest else {
+                return self.take_stored();
+            };
             match &self.next {
                 Some(Err(_)) => return self.take_stored(),
                 Some(Ok((key, _))) if key[..] > *row.key() => return self.take_stored(),
                 Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
                 _ => {}
             }
-            let alike = |rows: &&mut RowsBack| rows.peek().is_some_and(|other| other.key() == row.key());
-            self.layers.iter_mut().filter(alike).for_each(RowsBack::advance);
+            let alike =
+                |rows: &&mut RowsBack| rows.peek().is_some_and(|other| other.key() == row.key());
+            self.layers
+                .iter_mut()
+                .filter(alike)
+                .for_each(RowsBack::advance);
             if let Some(value) = row.value() {
                 return Some(Ok((row.key_bytes(), value)));
             }
@@ -580,12 +694,16 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
 fn open_journal(dir: &mut DataDir, tables: &Tables) -> Result<(Journal, Recovered), OpenError> {
     let (place, boot) = (dir.journal(), boot_id());
     let recovered = if dir.has_journal() {
-        let marker = tables.marker().map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
+        let marker = tables
+            .marker()
+            .map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
         journal::recover(&place, marker, boot)?
     } else {
         dir.make_journal()?;
         if !dir.is_fresh() {
-            tables.migrate().map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
+            tables
+                .migrate()
+                .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
         }
         Recovered::none()
     };
@@ -595,7 +713,9 @@ fn open_journal(dir: &mut DataDir, tables: &Tables) -> Result<(Journal, Recovere
     let begun = Journal::begin(&place, boot, &recovered).map_err(OpenError::io(&place))?;
     dir.finish()?;
     if recovered.carried {
-        tables.confirm().map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
+        tables
+            .confirm()
+            .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
     }
     recovered.clean_up().map_err(OpenError::io(&place))?;
     Ok((begun, recovered))

@@ -103,12 +103,18 @@ pub enum OpenError {
 impl OpenError {
     /// Damage of `dir`, said as `what`.
     pub fn damaged(dir: &Path, what: impl Into<String>) -> Self {
-        OpenError::Damaged { dir: dir.to_owned(), what: what.into() }
+        OpenError::Damaged {
+            dir: dir.to_owned(),
+            what: what.into(),
+        }
     }
 
     /// What the file system said of `path`.
     pub(super) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
-        |source| OpenError::Io { path: path.to_owned(), source }
+        |source| OpenError::Io {
+            path: path.to_owned(),
+            source,
+        }
     }
 }
 
@@ -149,7 +155,10 @@ impl Drop for DataDir {
     /// not end the lock.
     fn drop(&mut self) {
         if let Err(error) = self.lock.unlock() {
-            tracing::warn!("{} stays locked until this process ends: {error}", self.path.display());
+            tracing::warn!(
+                "{} stays locked until this process ends: {error}",
+                self.path.display()
+            );
         }
     }
 }
@@ -163,13 +172,25 @@ impl DataDir {
         let lock = take_lock(path)?;
         // Again under the lock: a process that had it meanwhile may have made the directory.
         let fresh = !exists(&path.join(FORMAT))?;
-        let version = if fresh { FORMAT_VERSION } else { check_format(path)? };
-        let dir = DataDir { path: path.to_owned(), lock, fresh, version, marking: Mutex::new(()) };
+        let version = if fresh {
+            FORMAT_VERSION
+        } else {
+            check_format(path)?
+        };
+        let dir = DataDir {
+            path: path.to_owned(),
+            lock,
+            fresh,
+            version,
+            marking: Mutex::new(()),
+        };
         if fresh {
             dir.begin()?;
             if let Some(name) = LEFT_BY_REDIS.iter().find(|name| path.join(name).exists()) {
                 let dir = path.display();
-                tracing::warn!("{dir} has a {name}: what a Redis saved is not read here, and stays as it is");
+                tracing::warn!(
+                    "{dir} has a {name}: what a Redis saved is not read here, and stays as it is"
+                );
             }
         }
         Ok(dir)
@@ -235,7 +256,9 @@ impl DataDir {
     /// The mark, if one was set. A mark that does not check is [`StoreError::Damaged`].
     pub fn mark(&self) -> Result<Option<Bytes>, StoreError> {
         match fs::read(self.path.join(MARK)) {
-            Ok(raw) => decode_mark(raw).map(Some).ok_or_else(|| StoreError::Damaged("the mark does not check".into())),
+            Ok(raw) => decode_mark(raw)
+                .map(Some)
+                .ok_or_else(|| StoreError::Damaged("the mark does not check".into())),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(StoreError::Damaged(format!("the mark: {e}").into())),
         }
@@ -263,7 +286,9 @@ impl DataDir {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))?;
         // The directory's own name; a parent that cannot be opened (a mount's root) has no name of ours to lose.
         if let Some(parent) = self.path.parent().filter(|p| !p.as_os_str().is_empty()) {
-            sync_dir(parent).or_else(ignore_permission).map_err(OpenError::io(parent))?;
+            sync_dir(parent)
+                .or_else(ignore_permission)
+                .map_err(OpenError::io(parent))?;
         }
         Ok(())
     }
@@ -288,7 +313,10 @@ fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
         // A process that makes it now has one of both; the lock will tell.
         let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
         if taken && !ours {
-            return Err(OpenError::NotOurs { dir: path.to_owned(), name });
+            return Err(OpenError::NotOurs {
+                dir: path.to_owned(),
+                name,
+            });
         }
     }
     Ok(())
@@ -296,7 +324,12 @@ fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
 
 fn take_lock(path: &Path) -> Result<File, OpenError> {
     let name = path.join(LOCK);
-    let file = File::options().create(true).truncate(false).write(true).open(&name).map_err(OpenError::io(&name))?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&name)
+        .map_err(OpenError::io(&name))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(OpenError::InUse(path.to_owned())),
@@ -305,7 +338,10 @@ fn take_lock(path: &Path) -> Result<File, OpenError> {
 }
 
 fn encode_format() -> String {
-    let body = format!("{FORMAT_MAGIC}\nformat {FORMAT_VERSION}\ncreated by {}\n", env!("CARGO_PKG_VERSION"));
+    let body = format!(
+        "{FORMAT_MAGIC}\nformat {FORMAT_VERSION}\ncreated by {}\n",
+        env!("CARGO_PKG_VERSION")
+    );
     format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()))
 }
 
@@ -323,9 +359,15 @@ fn check_format(dir: &Path) -> Result<u32, OpenError> {
     if lines.next() != Some(FORMAT_MAGIC) {
         return Err(damaged());
     }
-    let version = lines.next().and_then(|l| l.strip_prefix("format ")?.parse::<u32>().ok()).ok_or_else(damaged)?;
+    let version = lines
+        .next()
+        .and_then(|l| l.strip_prefix("format ")?.parse::<u32>().ok())
+        .ok_or_else(damaged)?;
     if !(1..=FORMAT_VERSION).contains(&version) {
-        return Err(OpenError::UnknownFormat { dir: dir.to_owned(), found: version });
+        return Err(OpenError::UnknownFormat {
+            dir: dir.to_owned(),
+            found: version,
+        });
     }
     Ok(version)
 }
@@ -355,7 +397,10 @@ fn decode_mark(raw: Vec<u8>) -> Option<Bytes> {
 
 fn machine_id() -> Vec<u8> {
     let known = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
-    known.iter().find_map(|path| fs::read(path).ok()).unwrap_or_default()
+    known
+        .iter()
+        .find_map(|path| fs::read(path).ok())
+        .unwrap_or_default()
 }
 
 /// Puts `content` under `name` in `dir`, atomically and synced.
@@ -378,7 +423,11 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 fn ignore_permission(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::PermissionDenied { Ok(()) } else { Err(error) }
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        Ok(())
+    } else {
+        Err(error)
+    }
 }
 
 fn exists(path: &Path) -> Result<bool, OpenError> {
@@ -387,14 +436,20 @@ fn exists(path: &Path) -> Result<bool, OpenError> {
 
 fn remove_file(path: &Path) -> Result<(), OpenError> {
     match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io { path: path.to_owned(), source: e }),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io {
+            path: path.to_owned(),
+            source: e,
+        }),
         _ => Ok(()),
     }
 }
 
 fn remove_dir(path: &Path) -> Result<(), OpenError> {
     match fs::remove_dir_all(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io { path: path.to_owned(), source: e }),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io {
+            path: path.to_owned(),
+            source: e,
+        }),
         _ => Ok(()),
     }
 }
@@ -454,7 +509,10 @@ mod tests {
         let _held = made(tmp.path());
         let error = DataDir::open(tmp.path()).unwrap_err();
         assert!(matches!(error, OpenError::InUse(_)));
-        assert_eq!(error.to_string(), format!("{} is in use by another process", tmp.path().display()));
+        assert_eq!(
+            error.to_string(),
+            format!("{} is in use by another process", tmp.path().display())
+        );
     }
 
     #[test]
@@ -484,7 +542,9 @@ mod tests {
             fs::write(tmp.path().join(name), "theirs").unwrap();
             let error = DataDir::open(tmp.path()).unwrap_err();
             assert!(
-                error.to_string().contains(&format!("is not a redynamo data directory, and has a '{name}'")),
+                error.to_string().contains(&format!(
+                    "is not a redynamo data directory, and has a '{name}'"
+                )),
                 "{error}"
             );
             assert_eq!(fs::read_dir(tmp.path()).unwrap().count(), 1);
@@ -499,7 +559,12 @@ mod tests {
         let text = format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()));
         fs::write(tmp.path().join(FORMAT), text).unwrap();
         let error = DataDir::open(tmp.path()).unwrap_err();
-        assert!(error.to_string().ends_with("has data format 7; this program knows up to 3"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .ends_with("has data format 7; this program knows up to 3"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -526,7 +591,10 @@ mod tests {
             let mut bad = good.clone();
             bad[at] ^= 4;
             fs::write(&path, bad).unwrap();
-            assert!(matches!(DataDir::open(tmp.path()), Err(OpenError::Damaged { .. })), "byte {at}");
+            assert!(
+                matches!(DataDir::open(tmp.path()), Err(OpenError::Damaged { .. })),
+                "byte {at}"
+            );
         }
     }
 
@@ -540,7 +608,10 @@ mod tests {
         assert_eq!(dir.mark(), Ok(Some(Bytes::new())));
         dir.set_mark(b"three").unwrap();
         drop(dir);
-        assert_eq!(made(tmp.path()).mark(), Ok(Some(Bytes::from_static(b"three"))));
+        assert_eq!(
+            made(tmp.path()).mark(),
+            Ok(Some(Bytes::from_static(b"three")))
+        );
     }
 
     #[test]
@@ -553,7 +624,10 @@ mod tests {
             let mut bad = good.clone();
             bad[at] ^= 1;
             fs::write(tmp.path().join(MARK), &bad).unwrap();
-            assert_eq!(dir.mark(), Err(StoreError::Damaged("the mark does not check".into())));
+            assert_eq!(
+                dir.mark(),
+                Err(StoreError::Damaged("the mark does not check".into()))
+            );
             fs::write(tmp.path().join(MARK), &good[..at]).unwrap();
             assert!(dir.mark().is_err(), "cut at {at}");
         }

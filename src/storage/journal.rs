@@ -108,7 +108,14 @@ impl Journal {
         };
         let (dir, synced) = (dir.to_owned(), AtomicU64::new(found.last));
         let (len, writer) = (AtomicU64::new(writer.len), Mutex::new(writer));
-        Ok(Journal { dir, boot, writer, syncing: Mutex::new(()), synced, len })
+        Ok(Journal {
+            dir,
+            boot,
+            writer,
+            syncing: Mutex::new(()),
+            synced,
+            len,
+        })
     }
 
     /// Bytes in the segment that is being written.
@@ -134,7 +141,13 @@ impl Journal {
             writer.block = BytesMut::with_capacity(len.max(BLOCK_BYTES));
         }
         let (salt, sequence) = (writer.segment.salt, writer.sequence.saturating_add(1));
-        segment::put_frame(&mut writer.block, salt, sequence, self.synced.load(Ordering::Acquire), changes);
+        segment::put_frame(
+            &mut writer.block,
+            salt,
+            sequence,
+            self.synced.load(Ordering::Acquire),
+            changes,
+        );
         let frame = writer.block.split().freeze();
         (&*writer.segment.file).write_all(&frame)?;
         writer.sequence = sequence;
@@ -156,7 +169,13 @@ impl Journal {
         let bytes = std::mem::replace(&mut writer.len, HEADER_BYTES as u64);
         writer.unsynced.push(full.file);
         self.len.store(writer.len, Ordering::Relaxed);
-        Ok((Marker { segment: full.number, sequence: writer.sequence }, bytes))
+        Ok((
+            Marker {
+                segment: full.number,
+                sequence: writer.sequence,
+            },
+            bytes,
+        ))
     }
 
     /// Makes a spare segment if there is none.
@@ -185,7 +204,11 @@ impl Journal {
         let _one_at_a_time = self.syncing.lock();
         let (full, file, upto) = {
             let mut writer = self.writer.lock();
-            (std::mem::take(&mut writer.unsynced), writer.segment.file.clone(), writer.sequence)
+            (
+                std::mem::take(&mut writer.unsynced),
+                writer.segment.file.clone(),
+                writer.sequence,
+            )
         };
         if upto > self.synced.load(Ordering::Acquire) {
             let began = Instant::now();
@@ -224,11 +247,18 @@ impl Writer {
 impl Segment {
     fn create(dir: &Path, number: u64, boot: u128) -> io::Result<Segment> {
         let salt = RandomState::new().hash_one(number);
-        let mut file = File::options().write(true).create_new(true).open(path_of(dir, number))?;
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .open(path_of(dir, number))?;
         file.write_all(&Header { number, salt, boot }.encode())?;
         file.sync_all()?;
         sync_dir(dir)?;
-        Ok(Segment { file: Arc::new(file), number, salt })
+        Ok(Segment {
+            file: Arc::new(file),
+            number,
+            salt,
+        })
     }
 }
 
@@ -251,7 +281,14 @@ pub(super) struct Recovered {
 impl Recovered {
     /// Nothing: a new journal's.
     pub fn none() -> Recovered {
-        Recovered { sealed: Vec::new(), last: 0, next_number: 1, obsolete: Vec::new(), carried: false, notice: None }
+        Recovered {
+            sealed: Vec::new(),
+            last: 0,
+            next_number: 1,
+            obsolete: Vec::new(),
+            carried: false,
+            notice: None,
+        }
     }
 
     /// Deletes what the tables have already, and segments without a frame.
@@ -291,21 +328,42 @@ struct Gap {
 /// Reads the journal in `dir`, cuts off what was never promised, and syncs what is left: see the module. `marker` is how
 /// far the tables say that they have come.
 pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovered, OpenError> {
-    let mut recovered = Recovered { last: marker.sequence, next_number: marker.segment, ..Recovered::none() };
+    let mut recovered = Recovered {
+        last: marker.sequence,
+        next_number: marker.segment,
+        ..Recovered::none()
+    };
     let segments = find_segments(dir, marker, &mut recovered)?;
     let mut gap = None;
     for (segment, found) in segments.iter().enumerate() {
         let (overlay, at) = replay(found, &mut recovered.last).map_err(|error| {
-            damaged(dir, format!("rows in {} of the journal: {error}", name_of(found.header.number)))
+            damaged(
+                dir,
+                format!(
+                    "rows in {} of the journal: {error}",
+                    name_of(found.header.number)
+                ),
+            )
         })?;
         if at == HEADER_BYTES {
             recovered.obsolete.push(found.path.clone());
         } else {
-            let marker = Marker { segment: found.header.number, sequence: recovered.last };
-            recovered.sealed.push(Sealed { marker, overlay: Arc::new(overlay), bytes: at as u64 });
+            let marker = Marker {
+                segment: found.header.number,
+                sequence: recovered.last,
+            };
+            recovered.sealed.push(Sealed {
+                marker,
+                overlay: Arc::new(overlay),
+                bytes: at as u64,
+            });
         }
         if at < found.raw.len() {
-            gap = Some(Gap { segment, at, missing: recovered.last.saturating_add(1) });
+            gap = Some(Gap {
+                segment,
+                at,
+                missing: recovered.last.saturating_add(1),
+            });
             break;
         }
     }
@@ -313,17 +371,27 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
         recovered.notice = judge(dir, &segments, gap, boot)?;
         cut(&segments, gap).map_err(OpenError::io(dir))?;
     }
-    let kept = segments.iter().take(gap.map_or(segments.len(), |gap| gap.segment + 1));
+    let kept = segments
+        .iter()
+        .take(gap.map_or(segments.len(), |gap| gap.segment + 1));
     for (segment, found) in kept.enumerate() {
-        let end = gap.filter(|gap| gap.segment == segment).map_or(found.raw.len(), |gap| gap.at);
-        found.write_again(end, boot).map_err(OpenError::io(&found.path))?;
+        let end = gap
+            .filter(|gap| gap.segment == segment)
+            .map_or(found.raw.len(), |gap| gap.at);
+        found
+            .write_again(end, boot)
+            .map_err(OpenError::io(&found.path))?;
     }
     sync_dir(dir).map_err(OpenError::io(dir))?;
     Ok(recovered)
 }
 
 /// The segments that the tables do not have, oldest first.
-fn find_segments(dir: &Path, marker: Marker, recovered: &mut Recovered) -> Result<Vec<Found>, OpenError> {
+fn find_segments(
+    dir: &Path,
+    marker: Marker,
+    recovered: &mut Recovered,
+) -> Result<Vec<Found>, OpenError> {
     let mut segments = Vec::new();
     for (number, path) in segment_files(dir).map_err(OpenError::io(dir))? {
         recovered.next_number = recovered.next_number.max(number);
@@ -337,15 +405,27 @@ fn find_segments(dir: &Path, marker: Marker, recovered: &mut Recovered) -> Resul
             Ok(header) if header.number == number => segments.push(Found { path, header, raw }),
             // Whoever made it was interrupted: a segment is synced before a frame goes into it.
             Err(_) if raw.len() <= HEADER_BYTES => recovered.obsolete.push(path),
-            _ => return Err(damaged(dir, format!("{} of the journal has no beginning", name_of(number)))),
+            _ => {
+                return Err(damaged(
+                    dir,
+                    format!("{} of the journal has no beginning", name_of(number)),
+                ));
+            }
         }
     }
     recovered.next_number = recovered.next_number.saturating_add(1);
-    if segments.is_empty() { Err(damaged(dir, "the journal is gone")) } else { Ok(segments) }
+    if segments.is_empty() {
+        Err(damaged(dir, "the journal is gone"))
+    } else {
+        Ok(segments)
+    }
 }
 
 /// Takes in the frames that follow `last`, and answers where they end.
-fn replay(found: &Found, last: &mut u64) -> Result<(Overlay, usize), crate::base::codec::DecodeError> {
+fn replay(
+    found: &Found,
+    last: &mut u64,
+) -> Result<(Overlay, usize), crate::base::codec::DecodeError> {
     let (mut overlay, mut at) = (Overlay::default(), HEADER_BYTES);
     while let Some(frame) = segment::frame_at(&found.raw, at, found.header.salt) {
         if frame.sequence != last.saturating_add(1) {
@@ -359,20 +439,41 @@ fn replay(found: &Found, last: &mut u64) -> Result<(Overlay, usize), crate::base
 }
 
 /// Whether what follows a gap may go; if it is more than a torn tail, with a notice.
-fn judge(dir: &Path, segments: &[Found], gap: Gap, boot: u128) -> Result<Option<String>, OpenError> {
+fn judge(
+    dir: &Path,
+    segments: &[Found],
+    gap: Gap,
+    boot: u128,
+) -> Result<Option<String>, OpenError> {
     let behind = segments
         .iter()
         .enumerate()
         .skip(gap.segment)
-        .flat_map(|(index, found)| frames_behind(found, if index == gap.segment { gap.at } else { HEADER_BYTES }));
-    let (frames, synced) = behind.fold((0u64, 0), |(count, synced), frame| (count + 1, frame.synced.max(synced)));
+        .flat_map(|(index, found)| {
+            frames_behind(
+                found,
+                if index == gap.segment {
+                    gap.at
+                } else {
+                    HEADER_BYTES
+                },
+            )
+        });
+    let (frames, synced) = behind.fold((0u64, 0), |(count, synced), frame| {
+        (count + 1, frame.synced.max(synced))
+    });
     if frames == 0 {
         return Ok(None);
     }
-    let Some(found) = segments.get(gap.segment) else { return Ok(None) };
+    let Some(found) = segments.get(gap.segment) else {
+        return Ok(None);
+    };
     let (name, at) = (name_of(found.header.number), gap.at);
     if found.header.boot == boot || synced >= gap.missing {
-        return Err(damaged(dir, format!("{name} of the journal, byte {at}: what follows is whole, this is not")));
+        return Err(damaged(
+            dir,
+            format!("{name} of the journal, byte {at}: what follows is whole, this is not"),
+        ));
     }
     Ok(Some(format!(
         "{name} of the journal ends at byte {at}: {frames} writes behind it had not been synced when the machine stopped"
@@ -394,7 +495,10 @@ fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
         fs::remove_file(&found.path)?;
     }
     match segments.get(gap.segment) {
-        Some(found) => File::options().write(true).open(&found.path)?.set_len(gap.at as u64),
+        Some(found) => File::options()
+            .write(true)
+            .open(&found.path)?
+            .set_len(gap.at as u64),
         None => Ok(()),
     }
 }
@@ -408,7 +512,9 @@ fn segment_files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.strip_prefix("segment-")?.parse().ok());
+        let number = name
+            .to_str()
+            .and_then(|name| name.strip_prefix("segment-")?.parse().ok());
         files.extend(number.map(|number| (number, entry.path())));
     }
     files.sort_unstable();

@@ -21,7 +21,10 @@ pub struct DiskMap {
 impl DiskMap {
     /// Opens or creates it.
     pub fn open(dir: &Path) -> io::Result<DiskMap> {
-        let builder = Database::builder(dir).cache_size(MEMORY).worker_threads(1).manual_journal_persist(true);
+        let builder = Database::builder(dir)
+            .cache_size(MEMORY)
+            .worker_threads(1)
+            .manual_journal_persist(true);
         let db = builder.open().map_err(failed)?;
         // The whole filter or index of a large table does not fit the cache, and would be read for every lookup.
         let options = || {
@@ -31,7 +34,10 @@ impl DiskMap {
                 .max_memtable_size(MEMORY)
                 .manual_journal_persist(true)
         };
-        Ok(DiskMap { rows: db.keyspace("map", options).map_err(failed)?, db })
+        Ok(DiskMap {
+            rows: db.keyspace("map", options).map_err(failed)?,
+            db,
+        })
     }
 
     /// The value of a key.
@@ -50,9 +56,19 @@ impl DiskMap {
     }
 
     /// The keys from `from` to before `to` with their values, as they are now: later changes do not show.
-    pub fn range(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> + use<> {
-        let rows = self.rows.range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to)));
-        rows.map(|row| row.into_inner().map(|(key, value)| (key.into(), value.into())).map_err(failed))
+    pub fn range(
+        &self,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> + use<> {
+        let rows = self
+            .rows
+            .range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to)));
+        rows.map(|row| {
+            row.into_inner()
+                .map(|(key, value)| (key.into(), value.into()))
+                .map_err(failed)
+        })
     }
 
     /// Makes all changes survive the end of the process.

@@ -74,7 +74,8 @@ impl MemoryStore {
         let mut disk = self.disk.lock();
         let mut tail = std::mem::take(&mut disk.tail);
         tail.truncate(keep);
-        tail.into_iter().for_each(|batch| apply(&mut disk.synced, batch));
+        tail.into_iter()
+            .for_each(|batch| apply(&mut disk.synced, batch));
         disk.boots = disk.boots.saturating_add(1);
         *self.rows.write() = Arc::new(disk.synced.clone());
     }
@@ -91,7 +92,10 @@ impl MemoryStore {
 
     /// Reading this row fails until it is written again: as a block that does not match its checksum.
     pub fn rot(&self, space: Space, key: &[u8]) {
-        self.faults.write().rotten.insert((space, Bytes::copy_from_slice(key)));
+        self.faults
+            .write()
+            .rotten
+            .insert((space, Bytes::copy_from_slice(key)));
     }
 
     /// Reading the mark fails until it is set again.
@@ -110,14 +114,24 @@ impl MemoryStore {
     /// What is on the disk now, to be put back later.
     pub fn snapshot(&self) -> Snapshot {
         let mark = self.disk.lock().mark.clone();
-        Snapshot { rows: Rows::clone(&self.rows.read()), mark }
+        Snapshot {
+            rows: Rows::clone(&self.rows.read()),
+            mark,
+        }
     }
 
     /// An older disk: rows as they were and, `with_mark`, the mark too. Without it the mark is newer than the rows, which
     /// is how a node notices.
     pub fn restore(&self, snapshot: &Snapshot, with_mark: bool) {
-        let mark = if with_mark { snapshot.mark.clone() } else { self.disk.lock().mark.clone() };
-        self.put_back(Snapshot { rows: snapshot.rows.clone(), mark });
+        let mark = if with_mark {
+            snapshot.mark.clone()
+        } else {
+            self.disk.lock().mark.clone()
+        };
+        self.put_back(Snapshot {
+            rows: snapshot.rows.clone(),
+            mark,
+        });
     }
 
     /// Another machine's, from now on.
@@ -149,14 +163,22 @@ impl MemoryStore {
     fn unrot(&self, batch: &[Change]) {
         let mut faults = self.faults.write();
         if !faults.rotten.is_empty() {
-            faults.rotten.retain(|(space, key)| !batch.iter().any(|c| c.space == *space && c.key == *key));
+            faults
+                .rotten
+                .retain(|(space, key)| !batch.iter().any(|c| c.space == *space && c.key == *key));
         }
     }
 
     fn refuse_rotten(&self, space: Space, key: &[u8]) -> Result<(), StoreError> {
         let faults = self.faults.read();
-        if !faults.rotten.is_empty() && faults.rotten.contains(&(space, Bytes::copy_from_slice(key))) {
-            return Err(StoreError::Damaged(format!("a rotten row in {}", space.name()).into()));
+        if !faults.rotten.is_empty()
+            && faults
+                .rotten
+                .contains(&(space, Bytes::copy_from_slice(key)))
+        {
+            return Err(StoreError::Damaged(
+                format!("a rotten row in {}", space.name()).into(),
+            ));
         }
         Ok(())
     }
@@ -168,7 +190,13 @@ impl Store for MemoryStore {
         Ok(of(&self.rows.read(), space).get(key).cloned())
     }
 
-    fn visit(&self, space: Space, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
         let rows = self.rows.read().clone();
         for (key, value) in between(&rows, space, from, to) {
             self.refuse_rotten(space, key)?;
@@ -179,10 +207,21 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let rows = self.rows.read();
         let found = between(&rows, space, from, to).take(limit);
-        found.map(|(key, value)| self.refuse_rotten(space, key).map(|()| (key.clone(), value.clone()))).collect()
+        found
+            .map(|(key, value)| {
+                self.refuse_rotten(space, key)
+                    .map(|()| (key.clone(), value.clone()))
+            })
+            .collect()
     }
 
     fn range_back(
@@ -194,7 +233,12 @@ impl Store for MemoryStore {
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let rows = self.rows.read();
         let found = between(&rows, space, from, to).rev().take(limit);
-        found.map(|(key, value)| self.refuse_rotten(space, key).map(|()| (key.clone(), value.clone()))).collect()
+        found
+            .map(|(key, value)| {
+                self.refuse_rotten(space, key)
+                    .map(|()| (key.clone(), value.clone()))
+            })
+            .collect()
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
@@ -241,8 +285,15 @@ impl Store for MemoryStore {
 
     fn usage(&self) -> Usage {
         let rows = self.rows.read();
-        let bytes = rows.iter().flatten().map(|(key, value)| key.len().saturating_add(value.len()) as u64).sum();
-        Usage { disk_bytes: bytes, ..Usage::default() }
+        let bytes = rows
+            .iter()
+            .flatten()
+            .map(|(key, value)| key.len().saturating_add(value.len()) as u64)
+            .sum();
+        Usage {
+            disk_bytes: bytes,
+            ..Usage::default()
+        }
     }
 
     fn tend(&self) -> Result<(), StoreError> {
@@ -253,7 +304,9 @@ impl Store for MemoryStore {
 impl Disk {
     fn sync(&mut self) {
         self.syncs = self.syncs.saturating_add(1);
-        std::mem::take(&mut self.tail).into_iter().for_each(|batch| apply(&mut self.synced, batch));
+        std::mem::take(&mut self.tail)
+            .into_iter()
+            .for_each(|batch| apply(&mut self.synced, batch));
     }
 }
 
@@ -262,7 +315,12 @@ fn of(rows: &Rows, space: Space) -> &BTreeMap<Bytes, Bytes> {
 }
 
 /// Rows of `[from, to)`; an empty `to` means no upper end.
-fn between<'a>(rows: &'a Rows, space: Space, from: &[u8], to: &[u8]) -> btree_map::Range<'a, Bytes, Bytes> {
+fn between<'a>(
+    rows: &'a Rows,
+    space: Space,
+    from: &[u8],
+    to: &[u8],
+) -> btree_map::Range<'a, Bytes, Bytes> {
     let end = match to {
         b"" => Bound::Unbounded,
         to => Bound::Excluded(to.max(from)),
@@ -285,11 +343,19 @@ mod tests {
     use super::*;
 
     fn put(key: &'static str, value: &'static str) -> Batch {
-        vec![Change::put(Space::Data, key, value), Change::put(Space::Clocks, key, value)]
+        vec![
+            Change::put(Space::Data, key, value),
+            Change::put(Space::Clocks, key, value),
+        ]
     }
 
     fn keys(store: &MemoryStore, space: Space) -> Vec<Bytes> {
-        store.range(space, b"", b"", usize::MAX).unwrap().into_iter().map(|(key, _)| key).collect()
+        store
+            .range(space, b"", b"", usize::MAX)
+            .unwrap()
+            .into_iter()
+            .map(|(key, _)| key)
+            .collect()
     }
 
     #[test]
@@ -312,7 +378,9 @@ mod tests {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Buffered).unwrap();
         store.write(put("b", "2"), Durability::Synced).unwrap();
-        store.write(vec![Change::remove(Space::Data, "a")], Durability::Buffered).unwrap();
+        store
+            .write(vec![Change::remove(Space::Data, "a")], Durability::Buffered)
+            .unwrap();
         store.crash(0);
         assert_eq!(keys(&store, Space::Data), ["a", "b"]);
         assert_eq!(store.counts(), (3, 1));
@@ -339,8 +407,14 @@ mod tests {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Synced).unwrap();
         store.rot(Space::Data, b"a");
-        assert!(matches!(store.get(Space::Data, b"a"), Err(StoreError::Damaged(_))));
-        assert!(matches!(store.range(Space::Data, b"", b"", 9), Err(StoreError::Damaged(_))));
+        assert!(matches!(
+            store.get(Space::Data, b"a"),
+            Err(StoreError::Damaged(_))
+        ));
+        assert!(matches!(
+            store.range(Space::Data, b"", b"", 9),
+            Err(StoreError::Damaged(_))
+        ));
         assert_eq!(store.get(Space::Clocks, b"a"), Ok(Some("1".into())));
         store.write(put("a", "2"), Durability::Buffered).unwrap();
         assert_eq!(store.get(Space::Data, b"a"), Ok(Some("2".into())));
@@ -355,7 +429,10 @@ mod tests {
         store.write(put("b", "2"), Durability::Synced).unwrap();
         store.set_mark(b"2").unwrap();
         store.restore(&old, false);
-        assert_eq!((keys(&store, Space::Data).len(), store.mark()), (1, Ok(Some("2".into()))));
+        assert_eq!(
+            (keys(&store, Space::Data).len(), store.mark()),
+            (1, Ok(Some("2".into())))
+        );
         store.restore(&old, true);
         assert_eq!(store.mark(), Ok(Some("1".into())));
     }
@@ -369,7 +446,10 @@ mod tests {
         store.rot_mark();
         store.fail_writes("broken");
         store.wipe();
-        assert_eq!((keys(&store, Space::Data).len(), store.mark()), (0, Ok(None)));
+        assert_eq!(
+            (keys(&store, Space::Data).len(), store.mark()),
+            (0, Ok(None))
+        );
         assert_ne!(store.fingerprint(), before);
         store.write(put("b", "1"), Durability::Buffered).unwrap();
     }

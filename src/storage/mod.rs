@@ -97,24 +97,36 @@ pub struct Change {
 impl Change {
     /// Sets a row.
     pub fn put(space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Change { space, key: key.into(), value: Some(value.into()) }
+        Change {
+            space,
+            key: key.into(),
+            value: Some(value.into()),
+        }
     }
 
     /// Removes a row, whether it is there or not.
     pub fn remove(space: Space, key: impl Into<Bytes>) -> Self {
-        Change { space, key: key.into(), value: None }
+        Change {
+            space,
+            key: key.into(),
+            value: None,
+        }
     }
 
     /// Key and value, in bytes.
     pub fn weight(&self) -> usize {
-        self.key.len().saturating_add(self.value.as_ref().map_or(0, Bytes::len))
+        self.key
+            .len()
+            .saturating_add(self.value.as_ref().map_or(0, Bytes::len))
     }
 
     /// Refuses what no store can hold, before anything of its batch is written.
     pub fn check(&self) -> Result<(), StoreError> {
         check_key(&self.key)?;
         match &self.value {
-            Some(value) if u32::try_from(value.len()).is_err() => Err(StoreError::ValueTooLong(value.len())),
+            Some(value) if u32::try_from(value.len()).is_err() => {
+                Err(StoreError::ValueTooLong(value.len()))
+            }
             _ => Ok(()),
         }
     }
@@ -192,14 +204,31 @@ pub trait Store: Send + Sync + 'static {
 
     /// Calls `visit` with each row of `[from, to)` in key order until it breaks, without an allocation per row where the
     /// engine allows. An empty `to` means no upper end.
-    fn visit(&self, space: Space, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), StoreError>;
+    fn visit(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError>;
 
     /// Rows of `[from, to)` in key order, at most `limit`. An empty `to` means no upper end.
-    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+    fn range(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
     /// The same from the end: descending, the last `limit` of them.
-    fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize)
-    -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+    fn range_back(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
     /// All rows of `[from, to)` as they are now, whatever is written while they are read. What it holds on to stays on disk
     /// until it is dropped.
@@ -265,5 +294,9 @@ fn check_key(key: &[u8]) -> Result<(), StoreError> {
     if key.is_empty() || key.len() > MAX_ROW_KEY_BYTES {
         return Err(StoreError::KeyLength(key.len()));
     }
-    if key == RESERVED_KEY { Err(StoreError::KeyReserved) } else { Ok(()) }
+    if key == RESERVED_KEY {
+        Err(StoreError::KeyReserved)
+    } else {
+        Ok(())
+    }
 }

@@ -34,7 +34,8 @@ pub fn replay_notes(store: &dyn Store, mut each: impl FnMut(u64, Bytes)) -> Resu
 /// The first batch whose notes are kept, and the number of the next one.
 pub(super) fn bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
     let first = match store.get(Space::Clocks, &[PREFIX])? {
-        Some(raw) => number(&raw).ok_or_else(|| StoreError::Damaged("the log of notes has no beginning".into()))?,
+        Some(raw) => number(&raw)
+            .ok_or_else(|| StoreError::Damaged("the log of notes has no beginning".into()))?,
         None => 0,
     };
     let mut next = first;

@@ -63,22 +63,32 @@ type Group = Branch<Leaf>;
 impl Row {
     /// A row whose first `key_len` bytes are its key.
     pub fn new(bytes: Bytes, key_len: u16, removed: bool) -> Row {
-        Row { bytes, key_len, removed }
+        Row {
+            bytes,
+            key_len,
+            removed,
+        }
     }
 
     /// Its key.
     pub fn key(&self) -> &[u8] {
-        self.bytes.get(..usize::from(self.key_len)).unwrap_or_default()
+        self.bytes
+            .get(..usize::from(self.key_len))
+            .unwrap_or_default()
     }
 
     /// Its key, sharing the frame's memory.
     pub fn key_bytes(&self) -> Bytes {
-        self.bytes.slice(..usize::from(self.key_len).min(self.bytes.len()))
+        self.bytes
+            .slice(..usize::from(self.key_len).min(self.bytes.len()))
     }
 
     /// Its value, sharing the frame's memory; none if the row is removed.
     pub fn value(&self) -> Option<Bytes> {
-        (!self.removed).then(|| self.bytes.slice(usize::from(self.key_len).min(self.bytes.len())..))
+        (!self.removed).then(|| {
+            self.bytes
+                .slice(usize::from(self.key_len).min(self.bytes.len())..)
+        })
     }
 }
 
@@ -102,22 +112,36 @@ impl Overlay {
             if !self.lie_together(&some) {
                 self.look_at(&some);
             }
-            some.into_iter().for_each(|(space, row)| self.put(space, row));
+            some.into_iter()
+                .for_each(|(space, row)| self.put(space, row));
         }
     }
 
     /// Whether the first and the last are of one leaf, as neighbours in a collection are: then one look is enough.
     fn lie_together(&self, rows: &[(Space, Row)]) -> bool {
-        let leaf = |(space, row): &(Space, Row)| self.index(*space)?.leaf(row.key()).map(Arc::as_ptr);
-        rows.len() < 2 || rows.first().and_then(leaf).is_some_and(|first| rows.last().and_then(leaf) == Some(first))
+        let leaf =
+            |(space, row): &(Space, Row)| self.index(*space)?.leaf(row.key()).map(Arc::as_ptr);
+        rows.len() < 2
+            || rows
+                .first()
+                .and_then(leaf)
+                .is_some_and(|first| rows.last().and_then(leaf) == Some(first))
     }
 
     fn look_at(&self, rows: &[(Space, Row)]) {
-        let leaves: SmallVec<[(&Arc<Leaf>, &Row); AT_ONCE]> =
-            rows.iter().filter_map(|(space, row)| Some((self.index(*space)?.leaf(row.key())?, row))).collect();
+        let leaves: SmallVec<[(&Arc<Leaf>, &Row); AT_ONCE]> = rows
+            .iter()
+            .filter_map(|(space, row)| Some((self.index(*space)?.leaf(row.key())?, row)))
+            .collect();
         // Whether a reader shares it stands on a line of its own.
-        black_box(leaves.iter().fold(0, |seen, (leaf, _)| seen ^ leaf.touch() ^ Arc::strong_count(leaf) as u64));
-        black_box(leaves.iter().fold(0, |seen, (leaf, row)| seen ^ leaf.touch_row(row.key())));
+        black_box(leaves.iter().fold(0, |seen, (leaf, _)| {
+            seen ^ leaf.touch() ^ Arc::strong_count(leaf) as u64
+        }));
+        black_box(
+            leaves
+                .iter()
+                .fold(0, |seen, (leaf, row)| seen ^ leaf.touch_row(row.key())),
+        );
     }
 
     /// What is known of a row; none if another overlay or the tables have to be asked.
@@ -127,7 +151,8 @@ impl Overlay {
 
     /// The rows of `[from, to)` as they are now; an empty `to` means no upper end.
     pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
-        self.index(space).map_or_else(Rows::default, |index| index.range(from, to))
+        self.index(space)
+            .map_or_else(Rows::default, |index| index.range(from, to))
     }
 
     /// How many rows it has of a space.
@@ -148,7 +173,9 @@ impl Index {
             self.rows = 1;
             return;
         };
-        let Some(place) = put_into(group, row) else { return };
+        let Some(place) = put_into(group, row) else {
+            return;
+        };
         let upper = (group.len() > GROUP_LEAVES).then(|| group.split());
         self.rows += 1;
         if place == 0 {
@@ -172,7 +199,8 @@ impl Index {
 
     fn range(&self, from: &[u8], to: &[u8]) -> Rows {
         let groups = self.groups.parts().iter().skip(self.groups.seek(from));
-        let within = |group: &&Arc<Group>| to.is_empty() || group.first().is_some_and(|key| key < to);
+        let within =
+            |group: &&Arc<Group>| to.is_empty() || group.first().is_some_and(|key| key < to);
         Rows::new(groups.take_while(within).cloned().collect(), from, to)
     }
 }

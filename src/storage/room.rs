@@ -23,11 +23,21 @@ pub struct Room {
 impl Room {
     /// Of the disk on which `path` lies, or will lie once it is made.
     pub fn at(path: &Path) -> io::Result<Room> {
-        let there = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-        let there = if there.as_os_str().is_empty() { Path::new(".") } else { there };
+        let there = path
+            .ancestors()
+            .find(|path| path.exists())
+            .unwrap_or(Path::new("."));
+        let there = if there.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            there
+        };
         let stat = rustix::fs::statvfs(there)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(Room { free: bytes(stat.f_bavail), size: bytes(stat.f_blocks) })
+        Ok(Room {
+            free: bytes(stat.f_bavail),
+            size: bytes(stat.f_blocks),
+        })
     }
 
     /// Whether a disk is so full that room is worth more than time.
@@ -48,14 +58,29 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_there_yet_has_the_room_of_the_one_that_it_will_lie_in() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, below) = (Room::at(dir.path()).unwrap(), Room::at(&dir.path().join("a/b")).unwrap());
+        let (here, below) = (
+            Room::at(dir.path()).unwrap(),
+            Room::at(&dir.path().join("a/b")).unwrap(),
+        );
         assert!(here.size > 0 && here.size == below.size && here.free <= here.size);
-        assert_eq!(Room::at(Path::new("not-there")).unwrap().size, Room::at(Path::new(".")).unwrap().size);
+        assert_eq!(
+            Room::at(Path::new("not-there")).unwrap().size,
+            Room::at(Path::new(".")).unwrap().size
+        );
     }
 
     #[test]
     fn parts_of_a_store_become_smaller_with_the_room_that_is_left() {
-        let part = |free| Room { free, size: 1 << 40 }.part();
-        assert_eq!([1 << 40, 1 << 30, 1 << 20].map(part), [LARGEST, 8 << 20, SMALLEST]);
+        let part = |free| {
+            Room {
+                free,
+                size: 1 << 40,
+            }
+            .part()
+        };
+        assert_eq!(
+            [1 << 40, 1 << 30, 1 << 20].map(part),
+            [LARGEST, 8 << 20, SMALLEST]
+        );
     }
 }

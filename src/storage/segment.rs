@@ -80,21 +80,35 @@ impl Header {
             return Err(DecodeError::Invalid("checksum"));
         }
         let mut reader = Reader::new(segment.slice(..HEADER_BYTES));
-        if reader.take(SEGMENT_MAGIC.len())?[..] != SEGMENT_MAGIC || reader.u32()? != SEGMENT_VERSION {
+        if reader.take(SEGMENT_MAGIC.len())?[..] != SEGMENT_MAGIC
+            || reader.u32()? != SEGMENT_VERSION
+        {
             return Err(DecodeError::Unknown("kind of segment"));
         }
-        Ok(Header { number: reader.u64()?, salt: reader.u64()?, boot: reader.u128()? })
+        Ok(Header {
+            number: reader.u64()?,
+            salt: reader.u64()?,
+            boot: reader.u128()?,
+        })
     }
 }
 
 /// Bytes of the frame that holds `changes`.
 pub(super) fn frame_len(changes: &[Change]) -> usize {
-    let rows = changes.iter().map(|change| ROW_BYTES.saturating_add(change.weight()));
+    let rows = changes
+        .iter()
+        .map(|change| ROW_BYTES.saturating_add(change.weight()));
     rows.fold(FRAME_BYTES, usize::saturating_add)
 }
 
 /// Appends a frame to `out`, which is empty. The changes have been checked: keys and values fit their lengths.
-pub(super) fn put_frame(out: &mut BytesMut, salt: u64, sequence: u64, synced: u64, changes: &[Change]) {
+pub(super) fn put_frame(
+    out: &mut BytesMut,
+    salt: u64,
+    sequence: u64,
+    synced: u64,
+    changes: &[Change],
+) {
     out.put_u64(0);
     out.put_slice(&FRAME_MAGIC);
     out.put_u64(frame_len(changes).saturating_sub(FRAME_BYTES) as u64);
@@ -129,32 +143,51 @@ pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
         return None;
     }
     let rows = segment.slice_ref(frame.get(FRAME_BYTES..)?);
-    Some(Frame { sequence, synced, rows, len })
+    Some(Frame {
+        sequence,
+        synced,
+        rows,
+        len,
+    })
 }
 
 /// The first whole frame at or behind `from`, wherever it begins.
 pub(super) fn find_frame(segment: &Bytes, from: usize, salt: u64) -> Option<(usize, Frame)> {
     let begin = from.checked_add(CHECKSUM_BYTES)?;
-    memmem::find_iter(segment.get(begin..)?, &FRAME_MAGIC)
-        .find_map(|found| frame_at(segment, from.checked_add(found)?, salt).map(|frame| (from + found, frame)))
+    memmem::find_iter(segment.get(begin..)?, &FRAME_MAGIC).find_map(|found| {
+        frame_at(segment, from.checked_add(found)?, salt).map(|frame| (from + found, frame))
+    })
 }
 
 /// Calls `each` with the rows of a frame, in order. They share the frame's memory.
 pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decoded<()> {
     let mut at = 0;
-    while let Some([kind, k0, k1, v0, v1, v2, v3]) = rows.get(at..).and_then(<[u8]>::first_chunk::<ROW_BYTES>) {
-        let space = Space::ALL.get(usize::from(kind & !REMOVED)).ok_or(DecodeError::Unknown("space"))?;
+    while let Some([kind, k0, k1, v0, v1, v2, v3]) =
+        rows.get(at..).and_then(<[u8]>::first_chunk::<ROW_BYTES>)
+    {
+        let space = Space::ALL
+            .get(usize::from(kind & !REMOVED))
+            .ok_or(DecodeError::Unknown("space"))?;
         let key_len = u16::from_be_bytes([*k0, *k1]);
         let value_len = u32::from_be_bytes([*v0, *v1, *v2, *v3]) as usize;
         let begin = at + ROW_BYTES;
-        let end = begin.saturating_add(usize::from(key_len)).saturating_add(value_len);
+        let end = begin
+            .saturating_add(usize::from(key_len))
+            .saturating_add(value_len);
         if end > rows.len() {
             return Err(DecodeError::Truncated);
         }
-        each(*space, Row::new(rows.slice(begin..end), key_len, kind & REMOVED != 0));
+        each(
+            *space,
+            Row::new(rows.slice(begin..end), key_len, kind & REMOVED != 0),
+        );
         at = end;
     }
-    if at == rows.len() { Ok(()) } else { Err(DecodeError::Trailing) }
+    if at == rows.len() {
+        Ok(())
+    } else {
+        Err(DecodeError::Trailing)
+    }
 }
 
 #[cfg(test)]
@@ -165,11 +198,14 @@ mod tests {
     fn changes() -> impl Strategy<Value = Vec<Change>> {
         let value = prop::option::of(prop::collection::vec(any::<u8>(), 0..20));
         let key = prop::collection::vec(any::<u8>(), 1..9);
-        let change = (prop::sample::select(&Space::ALL[..]), key, value).prop_map(|(space, key, value)| Change {
-            space,
-            key: key.into(),
-            value: value.map(Bytes::from),
-        });
+        let change =
+            (prop::sample::select(&Space::ALL[..]), key, value).prop_map(|(space, key, value)| {
+                Change {
+                    space,
+                    key: key.into(),
+                    value: value.map(Bytes::from),
+                }
+            });
         prop::collection::vec(change, 0..6)
     }
 
@@ -182,7 +218,13 @@ mod tests {
 
     fn decoded(frame: &Frame) -> Vec<Change> {
         let mut changes = Vec::new();
-        let each = |space, row: Row| changes.push(Change { space, key: row.key_bytes(), value: row.value() });
+        let each = |space, row: Row| {
+            changes.push(Change {
+                space,
+                key: row.key_bytes(),
+                value: row.value(),
+            })
+        };
         read_rows(&frame.rows, each).unwrap();
         changes
     }
@@ -217,7 +259,11 @@ mod tests {
 
     #[test]
     fn a_header_changed_in_any_byte_is_none() {
-        let header = Header { number: 7, salt: 8, boot: 9 };
+        let header = Header {
+            number: 7,
+            salt: 8,
+            boot: 9,
+        };
         let good = header.encode();
         assert_eq!(Header::read(&Bytes::from(good.clone())), Ok(header));
         assert_eq!(good.len(), HEADER_BYTES);

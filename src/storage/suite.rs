@@ -44,7 +44,11 @@ impl OnDisk {
 
     fn with_segments(segment_bytes: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        OnDisk { store: Some(open(dir.path(), segment_bytes)), segment_bytes, dir }
+        OnDisk {
+            store: Some(open(dir.path(), segment_bytes)),
+            segment_bytes,
+            dir,
+        }
     }
 }
 
@@ -60,7 +64,15 @@ impl Subject for OnDisk {
 }
 
 fn open(path: &Path, segment_bytes: u64) -> DiskStore {
-    DiskStore::open(path, DiskOptions { cache_bytes: 1 << 20, segment_bytes, ..DiskOptions::default() }).unwrap()
+    DiskStore::open(
+        path,
+        DiskOptions {
+            cache_bytes: 1 << 20,
+            segment_bytes,
+            ..DiskOptions::default()
+        },
+    )
+    .unwrap()
 }
 
 macro_rules! all {
@@ -99,27 +111,44 @@ fn a_row_is_what_was_last_put(subject: &mut dyn Subject) {
     put(store, Space::Data, "k", "1");
     put(store, Space::Data, "k", "2");
     assert_eq!(store.get(Space::Data, b"k"), Ok(Some("2".into())));
-    store.write(vec![Change::put(Space::Data, "k", "")], Durability::Synced).unwrap();
+    store
+        .write(vec![Change::put(Space::Data, "k", "")], Durability::Synced)
+        .unwrap();
     assert_eq!(store.get(Space::Data, b"k"), Ok(Some(Bytes::new())));
-    store.write(vec![Change::remove(Space::Data, "k")], Durability::Buffered).unwrap();
+    store
+        .write(vec![Change::remove(Space::Data, "k")], Durability::Buffered)
+        .unwrap();
     assert_eq!(store.get(Space::Data, b"k"), Ok(None));
 }
 
 fn spaces_do_not_mix(subject: &mut dyn Subject) {
     let store = subject.store();
-    let batch = Space::ALL.iter().map(|s| Change::put(*s, "k", s.name())).collect();
+    let batch = Space::ALL
+        .iter()
+        .map(|s| Change::put(*s, "k", s.name()))
+        .collect();
     store.write(batch, Durability::Buffered).unwrap();
     for space in Space::ALL {
-        assert_eq!(all(store, space), [("k".to_owned(), space.name().to_owned())]);
+        assert_eq!(
+            all(store, space),
+            [("k".to_owned(), space.name().to_owned())]
+        );
     }
 }
 
 fn a_range_is_in_key_order_and_ends_before_its_end(subject: &mut dyn Subject) {
     let store = subject.store();
-    ["c", "a", "b", "bb", "d"].iter().for_each(|k| put(store, Space::Data, k, k));
+    ["c", "a", "b", "bb", "d"]
+        .iter()
+        .for_each(|k| put(store, Space::Data, k, k));
     let keys = |from: &str, to: &str, limit| -> String {
-        let rows = store.range(Space::Data, from.as_bytes(), to.as_bytes(), limit).unwrap();
-        rows.iter().map(|(k, _)| std::str::from_utf8(k).unwrap()).collect::<Vec<_>>().join(" ")
+        let rows = store
+            .range(Space::Data, from.as_bytes(), to.as_bytes(), limit)
+            .unwrap();
+        rows.iter()
+            .map(|(k, _)| std::str::from_utf8(k).unwrap())
+            .collect::<Vec<_>>()
+            .join(" ")
     };
     assert_eq!(keys("b", "d", 9), "b bb c");
     assert_eq!(keys("b", "d", 2), "b bb");
@@ -136,22 +165,42 @@ fn a_page_is_full_however_many_rows_were_removed(subject: &mut dyn Subject) {
     let store = subject.store();
     let key = |n: u32| Bytes::copy_from_slice(&n.to_be_bytes());
     let write = |changes: Vec<Change>| store.write(changes, Durability::Buffered).unwrap();
-    write((0..ROWS).map(|n| Change::put(Space::Data, key(n), "v")).collect());
+    write(
+        (0..ROWS)
+            .map(|n| Change::put(Space::Data, key(n), "v"))
+            .collect(),
+    );
     write(
         (0..ROWS)
             .filter(|n| !matches!(n, 5 | 2_000..=2_009 | 2_990))
             .map(|n| Change::remove(Space::Data, key(n)))
             .collect(),
     );
-    let there: Vec<u32> = std::iter::once(5).chain(2_000..=2_009).chain([2_990]).collect();
+    let there: Vec<u32> = std::iter::once(5)
+        .chain(2_000..=2_009)
+        .chain([2_990])
+        .collect();
     for limit in 1..=there.len() + 1 {
-        let keys = |rows: Vec<(Bytes, Bytes)>| -> Vec<Bytes> { rows.into_iter().map(|(key, _)| key).collect() };
+        let keys = |rows: Vec<(Bytes, Bytes)>| -> Vec<Bytes> {
+            rows.into_iter().map(|(key, _)| key).collect()
+        };
         let first: Vec<Bytes> = there.iter().take(limit).map(|n| key(*n)).collect();
-        assert_eq!(keys(store.range(Space::Data, b"", b"", limit).unwrap()), first);
-        let last: Vec<Bytes> = there.iter().rev().take(limit).map(|n| key(*n)).collect();
-        assert_eq!(keys(store.range_back(Space::Data, b"", b"", limit).unwrap()), last);
         assert_eq!(
-            keys(store.range_back(Space::Data, &key(6), &key(2_005), limit).unwrap()).first(),
+            keys(store.range(Space::Data, b"", b"", limit).unwrap()),
+            first
+        );
+        let last: Vec<Bytes> = there.iter().rev().take(limit).map(|n| key(*n)).collect();
+        assert_eq!(
+            keys(store.range_back(Space::Data, b"", b"", limit).unwrap()),
+            last
+        );
+        assert_eq!(
+            keys(
+                store
+                    .range_back(Space::Data, &key(6), &key(2_005), limit)
+                    .unwrap()
+            )
+            .first(),
             Some(&key(2_004))
         );
     }
@@ -159,11 +208,17 @@ fn a_page_is_full_however_many_rows_were_removed(subject: &mut dyn Subject) {
 
 fn visiting_stops_when_told(subject: &mut dyn Subject) {
     let store = subject.store();
-    ["a", "b", "c"].iter().for_each(|k| put(store, Space::Node, k, k));
+    ["a", "b", "c"]
+        .iter()
+        .for_each(|k| put(store, Space::Node, k, k));
     let mut seen = 0;
     let visited = store.visit(Space::Node, b"a", b"", &mut |key, _| {
         seen += 1;
-        if key == b"b" { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if key == b"b" {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     });
     assert_eq!((visited, seen), (Ok(()), 2));
 }
@@ -171,21 +226,42 @@ fn visiting_stops_when_told(subject: &mut dyn Subject) {
 fn what_no_store_can_hold_is_refused_whole(subject: &mut dyn Subject) {
     let store = subject.store();
     for len in [0, 65_536, 1 << 20] {
-        let batch = vec![Change::put(Space::Data, "good", "1"), Change::put(Space::Data, vec![b'x'; len], "2")];
-        assert_eq!(store.write(batch, Durability::Buffered), Err(StoreError::KeyLength(len)));
+        let batch = vec![
+            Change::put(Space::Data, "good", "1"),
+            Change::put(Space::Data, vec![b'x'; len], "2"),
+        ];
+        assert_eq!(
+            store.write(batch, Durability::Buffered),
+            Err(StoreError::KeyLength(len))
+        );
         assert_eq!(store.get(Space::Data, &vec![b'x'; len]), Ok(None));
     }
-    let reserved = vec![Change::put(Space::Data, "good", "1"), Change::remove(Space::Data, RESERVED_KEY.to_vec())];
-    assert_eq!(store.write(reserved, Durability::Buffered), Err(StoreError::KeyReserved));
+    let reserved = vec![
+        Change::put(Space::Data, "good", "1"),
+        Change::remove(Space::Data, RESERVED_KEY.to_vec()),
+    ];
+    assert_eq!(
+        store.write(reserved, Durability::Buffered),
+        Err(StoreError::KeyReserved)
+    );
     assert_eq!(all(store, Space::Data), []);
     put(store, Space::Data, "good", "3");
 }
 
 fn the_longest_key_is_held(subject: &mut dyn Subject) {
     let key = vec![0xff; 65_535];
-    subject.store().write(vec![Change::put(Space::Hints, key.clone(), "v")], Durability::Synced).unwrap();
+    subject
+        .store()
+        .write(
+            vec![Change::put(Space::Hints, key.clone(), "v")],
+            Durability::Synced,
+        )
+        .unwrap();
     subject.reopen();
-    assert_eq!(subject.store().get(Space::Hints, &key), Ok(Some("v".into())));
+    assert_eq!(
+        subject.store().get(Space::Hints, &key),
+        Ok(Some("v".into()))
+    );
 }
 
 fn bounds_longer_than_any_key_stand_between_keys(subject: &mut dyn Subject) {
@@ -193,10 +269,20 @@ fn bounds_longer_than_any_key_stand_between_keys(subject: &mut dyn Subject) {
     let full = vec![b'k'; 65_535];
     let mut over = full.clone();
     over.push(0);
-    store.write(vec![Change::put(Space::Data, full, "full")], Durability::Buffered).unwrap();
+    store
+        .write(
+            vec![Change::put(Space::Data, full, "full")],
+            Durability::Buffered,
+        )
+        .unwrap();
     put(store, Space::Data, "l", "next");
     let values = |from: &[u8], to: &[u8]| -> Vec<Bytes> {
-        store.range(Space::Data, from, to, 9).unwrap().into_iter().map(|(_, v)| v).collect()
+        store
+            .range(Space::Data, from, to, 9)
+            .unwrap()
+            .into_iter()
+            .map(|(_, v)| v)
+            .collect()
     };
     assert_eq!(values(b"", &over), ["full"]);
     assert_eq!(values(&over, b""), ["next"]);
@@ -221,7 +307,11 @@ fn the_mark_is_apart_from_the_rows(subject: &mut dyn Subject) {
     subject.store().set_mark(b"two").unwrap();
     subject.reopen();
     assert_eq!(subject.store().mark(), Ok(Some("two".into())));
-    assert!(Space::ALL.iter().all(|s| all(subject.store(), *s).is_empty()));
+    assert!(
+        Space::ALL
+            .iter()
+            .all(|s| all(subject.store(), *s).is_empty())
+    );
 }
 
 fn everything_is_there_after_reopening(subject: &mut dyn Subject) {
@@ -232,7 +322,10 @@ fn everything_is_there_after_reopening(subject: &mut dyn Subject) {
         subject.store().sync().unwrap();
         subject.reopen();
         assert_eq!(all(subject.store(), Space::Data).len(), round + 1);
-        assert_eq!(all(subject.store(), Space::Clocks), [("same".into(), value)]);
+        assert_eq!(
+            all(subject.store(), Space::Clocks),
+            [("same".into(), value)]
+        );
     }
 }
 
@@ -246,7 +339,11 @@ fn tending_shows_in_no_row(subject: &mut dyn Subject) {
     subject.store().tend().unwrap();
     subject.reopen();
     subject.store().tend().unwrap();
-    assert!(Space::ALL.iter().all(|s| all(subject.store(), *s).is_empty()));
+    assert!(
+        Space::ALL
+            .iter()
+            .all(|s| all(subject.store(), *s).is_empty())
+    );
 }
 
 fn put(store: &dyn Store, space: Space, key: &str, value: &str) {
@@ -287,8 +384,16 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn change() -> impl Strategy<Value = Change> {
-    (space(), key(), prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..40)))
-        .prop_map(|(space, key, value)| Change { space, key: key.into(), value: value.map(Bytes::from) })
+    (
+        space(),
+        key(),
+        prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..40)),
+    )
+        .prop_map(|(space, key, value)| Change {
+            space,
+            key: key.into(),
+            value: value.map(Bytes::from),
+        })
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -309,21 +414,35 @@ fn agrees_with_the_model(subject: &mut dyn Subject, steps: &[Step]) -> Result<()
     for step in steps {
         match step {
             Step::Write(batch, synced) => {
-                let durability = if *synced { Durability::Synced } else { Durability::Buffered };
+                let durability = if *synced {
+                    Durability::Synced
+                } else {
+                    Durability::Buffered
+                };
                 prop_assert_eq!(subject.store().write(batch.clone(), durability), Ok(()));
                 batch.iter().for_each(|change| apply(&mut model, change));
             }
             Step::Get(space, key) => {
-                let expected = model.get(&(*space, key.clone())).map(|v| Bytes::from(v.clone()));
+                let expected = model
+                    .get(&(*space, key.clone()))
+                    .map(|v| Bytes::from(v.clone()));
                 prop_assert_eq!(subject.store().get(*space, key), Ok(expected));
             }
             Step::Range(space, from, to, limit) => {
-                let expected = rows(&model, *space, from, to).take(*limit).collect::<Vec<_>>();
-                prop_assert_eq!(subject.store().range(*space, from, to, *limit), Ok(expected));
+                let expected = rows(&model, *space, from, to)
+                    .take(*limit)
+                    .collect::<Vec<_>>();
+                prop_assert_eq!(
+                    subject.store().range(*space, from, to, *limit),
+                    Ok(expected)
+                );
                 let mut from_end = rows(&model, *space, from, to).collect::<Vec<_>>();
                 from_end.reverse();
                 from_end.truncate(*limit);
-                prop_assert_eq!(subject.store().range_back(*space, from, to, *limit), Ok(from_end));
+                prop_assert_eq!(
+                    subject.store().range_back(*space, from, to, *limit),
+                    Ok(from_end)
+                );
             }
             Step::Sync => prop_assert_eq!(subject.store().sync(), Ok(())),
             Step::Tend => prop_assert_eq!(subject.store().tend(), Ok(())),
@@ -341,7 +460,12 @@ fn apply(model: &mut Model, change: &Change) {
     }
 }
 
-fn rows(model: &Model, space: Space, from: &[u8], to: &[u8]) -> impl Iterator<Item = (Bytes, Bytes)> {
+fn rows(
+    model: &Model,
+    space: Space,
+    from: &[u8],
+    to: &[u8],
+) -> impl Iterator<Item = (Bytes, Bytes)> {
     let within = move |key: &[u8]| key >= from && key < to;
     model
         .iter()

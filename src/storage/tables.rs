@@ -31,7 +31,10 @@ use std::time::Instant;
 
 use ::fjall::compaction::Leveled;
 use ::fjall::config::CompressionPolicy;
-use ::fjall::{AbstractTree, CompressionType, Database, Error, Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
+use ::fjall::{
+    AbstractTree, CompressionType, Database, Error, Keyspace, KeyspaceCreateOptions, Readable,
+    Snapshot,
+};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
@@ -102,13 +105,19 @@ impl Tables {
     /// One row.
     pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let cuts = self.cuts.read();
-        self.tree(space, cuts.tree_of(space, key)).get(key).map(|value| value.map(Bytes::from)).map_err(unreadable)
+        self.tree(space, cuts.tree_of(space, key))
+            .get(key)
+            .map(|value| value.map(Bytes::from))
+            .map_err(unreadable)
     }
 
     /// All rows as they are now.
     pub fn snapshot(&self) -> Moment {
         let cuts = self.cuts.read();
-        Moment { snapshot: self.db.snapshot(), cuts: cuts.clone() }
+        Moment {
+            snapshot: self.db.snapshot(),
+            cuts: cuts.clone(),
+        }
     }
 
     /// Rows of `[from, to)` at a moment, in order; an empty `to` means no upper end.
@@ -122,14 +131,25 @@ impl Tables {
         let [before, behind] = moment.cuts.parts(space, from, to).map(|part| {
             let (tree, from, to) = part?;
             let bounds = bounds(from, to)?;
-            Some(moment.snapshot.range::<&[u8], _>(self.tree(space, tree), bounds))
+            Some(
+                moment
+                    .snapshot
+                    .range::<&[u8], _>(self.tree(space, tree), bounds),
+            )
         });
-        let rows = before.into_iter().flatten().chain(behind.into_iter().flatten());
-        let pair = |row: ::fjall::Guard| row.into_inner().map(|(key, value)| (key.into(), value.into()));
-        rows.map(move |row| pair(row).map_err(unreadable)).filter(|row| match row {
-            Ok((key, _)) => *key != RESERVED_KEY[..],
-            Err(_) => true,
-        })
+        let rows = before
+            .into_iter()
+            .flatten()
+            .chain(behind.into_iter().flatten());
+        let pair = |row: ::fjall::Guard| {
+            row.into_inner()
+                .map(|(key, value)| (key.into(), value.into()))
+        };
+        rows.map(move |row| pair(row).map_err(unreadable))
+            .filter(|row| match row {
+                Ok((key, _)) => *key != RESERVED_KEY[..],
+                Err(_) => true,
+            })
     }
 
     /// Takes in all rows of an overlay, durably: first those, then the marker that says so. Twice is as good as once.
@@ -140,13 +160,16 @@ impl Tables {
         }
         catch_unwind(AssertUnwindSafe(|| {
             for space in [Space::Data, Space::Hints, Space::Node] {
-                let replaced = self.replaced_by(space, overlay.range(space, b"", b""), overlay.rows(space));
+                let replaced =
+                    self.replaced_by(space, overlay.range(space, b"", b""), overlay.rows(space));
                 self.stale[space as usize].fetch_add(replaced, Ordering::Relaxed);
                 if overlay.rows(space) > 0 {
-                    self.ingest_space(space, overlay, None).map_err(|e| reason(&e))?;
+                    self.ingest_space(space, overlay, None)
+                        .map_err(|e| reason(&e))?;
                 }
             }
-            self.ingest_space(Space::Clocks, overlay, Some(marker)).map_err(|e| reason(&e))
+            self.ingest_space(Space::Clocks, overlay, Some(marker))
+                .map_err(|e| reason(&e))
         }))
         .unwrap_or_else(|_| Err("writing tables panicked".into()))
     }
@@ -155,16 +178,19 @@ impl Tables {
     /// there: every space gets a row that is newer.
     pub fn migrate(&self) -> Result<(), String> {
         let nothing = Overlay::default();
-        Space::ALL
-            .into_iter()
-            .try_for_each(|space| self.ingest_space(space, &nothing, Some(Marker::default())).map_err(|e| reason(&e)))
+        Space::ALL.into_iter().try_for_each(|space| {
+            self.ingest_space(space, &nothing, Some(Marker::default()))
+                .map_err(|e| reason(&e))
+        })
     }
 
     /// How far the tables have come.
     pub fn marker(&self) -> Result<Marker, StoreError> {
         match self.get(Space::Clocks, &RESERVED_KEY)? {
             None => Ok(Marker::default()),
-            Some(raw) => decode_marker(raw).ok_or_else(|| StoreError::Damaged("the tables' marker".into())),
+            Some(raw) => {
+                decode_marker(raw).ok_or_else(|| StoreError::Damaged("the tables' marker".into()))
+            }
         }
     }
 
@@ -172,14 +198,19 @@ impl Tables {
     /// all that knows of some rows.
     pub fn confirm(&self) -> Result<(), String> {
         let nothing = (Bound::Included(&b""[..]), Bound::Included(&b""[..]));
-        guarded_step(|| Ok(self.all_trees().try_for_each(|tree| tree.tree.drop_range::<&[u8], _>(nothing))?))
+        guarded_step(|| {
+            Ok(self
+                .all_trees()
+                .try_for_each(|tree| tree.tree.drop_range::<&[u8], _>(nothing))?)
+        })
     }
 
     /// Whether merging is so far behind that more rows would make reading slow. Where there is no room for it, waiting would
     /// not help.
     pub fn behind(&self, room: Room) -> bool {
-        self.all_trees()
-            .any(|tree| tree.tree.l0_run_count() >= RUNS_BEHIND && self.room_to_merge(tree, room) <= room.free)
+        self.all_trees().any(|tree| {
+            tree.tree.l0_run_count() >= RUNS_BEHIND && self.room_to_merge(tree, room) <= room.free
+        })
     }
 
     /// Merges tables until that is not needed anywhere, there is no room for it, or `stop` says so. Beside everything else.
@@ -223,7 +254,10 @@ impl Tables {
             }
             let less = bytes.saturating_sub(tree.disk_space());
             let stale = &self.stale[space as usize];
-            stale.store(stale.load(Ordering::Relaxed).saturating_sub(less), Ordering::Relaxed);
+            stale.store(
+                stale.load(Ordering::Relaxed).saturating_sub(less),
+                Ordering::Relaxed,
+            );
         }
         Ok(any)
     }
@@ -234,8 +268,9 @@ impl Tables {
         let version = tree.tree.current_version();
         let mut levels = version.iter_levels().map(|level| level.size());
         let unmerged = levels.next().unwrap_or_default();
-        let (first, all) =
-            levels.fold((0, unmerged), |(first, all), bytes| (if first == 0 { bytes } else { first }, all + bytes));
+        let (first, all) = levels.fold((0, unmerged), |(first, all), bytes| {
+            (if first == 0 { bytes } else { first }, all + bytes)
+        });
         let table = self.table_size(room);
         (unmerged + first.min(table * u64::from(UNMERGED) * 2) + 12 * table).min(all)
     }
@@ -251,7 +286,11 @@ impl Tables {
         Usage {
             disk_bytes: self.all_trees().map(Keyspace::disk_space).sum(),
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
-            merge_bytes: self.all_trees().map(|tree| self.room_to_merge(tree, room)).max().unwrap_or_default(),
+            merge_bytes: self
+                .all_trees()
+                .map(|tree| self.room_to_merge(tree, room))
+                .max()
+                .unwrap_or_default(),
             compactions_running: steps(&self.steps.running),
             compactions_done: steps(&self.steps.done),
             compaction_micros: steps(&self.steps.micros),
@@ -267,11 +306,15 @@ impl Tables {
     }
 
     fn trees_of(&self, space: Space) -> impl Iterator<Item = &Keyspace> {
-        [&self.trees[space as usize]].into_iter().chain(self.seconds[space as usize].get())
+        [&self.trees[space as usize]]
+            .into_iter()
+            .chain(self.seconds[space as usize].get())
     }
 
     fn all_trees(&self) -> impl Iterator<Item = &Keyspace> {
-        Space::ALL.into_iter().flat_map(|space| self.trees_of(space))
+        Space::ALL
+            .into_iter()
+            .flat_map(|space| self.trees_of(space))
     }
 
     /// Rows of the given keys and spaces, in fjall's own journal.
@@ -281,12 +324,21 @@ impl Tables {
     }
 
     /// The rows of one space in order, the marker among them under the key that no row has.
-    pub fn ingest_space(&self, space: Space, overlay: &Overlay, marker: Option<Marker>) -> Result<(), Error> {
+    pub fn ingest_space(
+        &self,
+        space: Space,
+        overlay: &Overlay,
+        marker: Option<Marker>,
+    ) -> Result<(), Error> {
         let (cuts, marker) = (self.cuts.read().clone(), marker.map(encode_marker));
         for (tree, from, to) in cuts.parts(space, b"", b"").into_iter().flatten() {
             // The last part has no end, and the marker.
             let marker = marker.clone().filter(|_| to.is_empty());
-            ingest(self.tree(space, tree), overlay.range(space, from, to), marker)?;
+            ingest(
+                self.tree(space, tree),
+                overlay.range(space, from, to),
+                marker,
+            )?;
         }
         Ok(())
     }
@@ -298,15 +350,23 @@ impl Steps {
         self.running.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
         let done = step();
-        self.micros.fetch_add(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.micros.fetch_add(
+            u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
         self.running.fetch_sub(1, Ordering::Relaxed);
-        self.done.fetch_add(u64::from(matches!(done, Ok(true))), Ordering::Relaxed);
+        self.done
+            .fetch_add(u64::from(matches!(done, Ok(true))), Ordering::Relaxed);
         done
     }
 }
 
 /// Writes rows into tables of a tree, in order, and `reserved` under the key that no row has.
-fn ingest(tree: &Keyspace, rows: impl Iterator<Item = Row>, mut reserved: Option<Vec<u8>>) -> Result<(), Error> {
+fn ingest(
+    tree: &Keyspace,
+    rows: impl Iterator<Item = Row>,
+    mut reserved: Option<Vec<u8>>,
+) -> Result<(), Error> {
     let mut rows = rows.peekable();
     if rows.peek().is_none() && reserved.is_none() {
         return Ok(());
@@ -340,12 +400,30 @@ fn guarded_step<T>(step: impl FnOnce() -> ::fjall::Result<T>) -> Result<T, Strin
 fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
     let failed = |e| open_error(dir.path(), e);
     let db = Database::builder(dir.rows()).max_cached_files(Some(most_open_tables()));
-    let db = db.cache_size(options.cache_bytes).worker_threads_unchecked(0).open().map_err(failed)?;
-    if let Some(lost) = Space::ALL.iter().find(|s| !dir.is_fresh() && !db.keyspace_exists(s.name())) {
-        return Err(OpenError::damaged(dir.path(), format!("the rows of '{}' are gone", lost.name())));
+    let db = db
+        .cache_size(options.cache_bytes)
+        .worker_threads_unchecked(0)
+        .open()
+        .map_err(failed)?;
+    if let Some(lost) = Space::ALL
+        .iter()
+        .find(|s| !dir.is_fresh() && !db.keyspace_exists(s.name()))
+    {
+        return Err(OpenError::damaged(
+            dir.path(),
+            format!("the rows of '{}' are gone", lost.name()),
+        ));
     }
-    let open = |space: Space| db.keyspace(space.name(), || keyspace_options(options.compress)).map_err(failed);
-    let trees = [open(Space::Data)?, open(Space::Clocks)?, open(Space::Hints)?, open(Space::Node)?];
+    let open = |space: Space| {
+        db.keyspace(space.name(), || keyspace_options(options.compress))
+            .map_err(failed)
+    };
+    let trees = [
+        open(Space::Data)?,
+        open(Space::Clocks)?,
+        open(Space::Hints)?,
+        open(Space::Node)?,
+    ];
     let tables = Tables {
         db,
         trees,
@@ -359,22 +437,35 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         steps: Steps::default(),
     };
     tables.take_up_moving().map_err(failed)?;
-    let largest = tables.all_trees().map(moving::largest_table).max().unwrap_or_default();
-    let tables = Tables { table_bytes: (options.table_bytes, largest / 40), ..tables };
+    let largest = tables
+        .all_trees()
+        .map(moving::largest_table)
+        .max()
+        .unwrap_or_default();
+    let tables = Tables {
+        table_bytes: (options.table_bytes, largest / 40),
+        ..tables
+    };
     Ok(tables)
 }
 
 /// Tables that are kept open: as many as fjall does by itself, or a quarter of the files that this process may open.
 fn most_open_tables() -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(files / 4).unwrap_or(usize::MAX).clamp(10, 900)
+    usize::try_from(files / 4)
+        .unwrap_or(usize::MAX)
+        .clamp(10, 900)
 }
 
 /// Filters stay at fjall's default on all levels (point reads of absent rows are common: every write reads first).
 fn keyspace_options(compress: bool) -> KeyspaceCreateOptions {
     let compression = if compress {
         // The upper levels are rewritten often and read most.
-        CompressionPolicy::new([CompressionType::None, CompressionType::None, CompressionType::Lz4])
+        CompressionPolicy::new([
+            CompressionType::None,
+            CompressionType::None,
+            CompressionType::Lz4,
+        ])
     } else {
         CompressionPolicy::disabled()
     };
@@ -383,7 +474,11 @@ fn keyspace_options(compress: bool) -> KeyspaceCreateOptions {
 }
 
 fn leveled(table_bytes: u64) -> Arc<Leveled> {
-    Arc::new(Leveled::default().with_l0_threshold(UNMERGED).with_table_target_size(table_bytes))
+    Arc::new(
+        Leveled::default()
+            .with_l0_threshold(UNMERGED)
+            .with_table_target_size(table_bytes),
+    )
 }
 
 fn encode_marker(Marker { segment, sequence }: Marker) -> Vec<u8> {
@@ -392,7 +487,10 @@ fn encode_marker(Marker { segment, sequence }: Marker) -> Vec<u8> {
 
 fn decode_marker(raw: Bytes) -> Option<Marker> {
     let mut reader = Reader::new(raw);
-    let marker = Marker { segment: reader.u64().ok()?, sequence: reader.u64().ok()? };
+    let marker = Marker {
+        segment: reader.u64().ok()?,
+        sequence: reader.u64().ok()?,
+    };
     reader.finish().ok().map(|()| marker)
 }
 
@@ -404,21 +502,31 @@ fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     }
     match newest_journal(&rows) {
         Ok(Some(_)) => Ok(()),
-        Ok(None) => Err(OpenError::damaged(dir.path(), "the database's journal is gone")),
+        Ok(None) => Err(OpenError::damaged(
+            dir.path(),
+            "the database's journal is gone",
+        )),
         Err(source) => Err(OpenError::Io { path: rows, source }),
     }
 }
 
 /// Some damage makes fjall panic instead of returning.
 fn guarded<T>(dir: &DataDir, open: impl FnOnce() -> Result<T, OpenError>) -> Result<T, OpenError> {
-    catch_unwind(AssertUnwindSafe(open))
-        .unwrap_or_else(|_| Err(OpenError::damaged(dir.path(), "the database cannot be opened")))
+    catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| {
+        Err(OpenError::damaged(
+            dir.path(),
+            "the database cannot be opened",
+        ))
+    })
 }
 
 fn open_error(path: &Path, error: Error) -> OpenError {
     match error {
         Error::Locked => OpenError::InUse(path.to_owned()),
-        Error::Io(source) => OpenError::Io { path: path.to_owned(), source },
+        Error::Io(source) => OpenError::Io {
+            path: path.to_owned(),
+            source,
+        },
         other => OpenError::damaged(path, other.to_string()),
     }
 }
@@ -427,7 +535,9 @@ fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest = None;
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
-        let number = name.to_str().and_then(|n| n.strip_suffix(".jnl")?.parse::<u64>().ok());
+        let number = name
+            .to_str()
+            .and_then(|n| n.strip_suffix(".jnl")?.parse::<u64>().ok());
         newest = newest.max(number);
     }
     Ok(newest.map(|n| dir.join(format!("{n}.jnl"))))
@@ -451,10 +561,21 @@ fn bounds<'a>(from: &'a [u8], to: &'a [u8]) -> Option<Bounds<'a>> {
     if !to.is_empty() && from >= to {
         return None;
     }
-    let start = from.get(..MAX_ROW_KEY_BYTES).filter(|_| from.len() > MAX_ROW_KEY_BYTES);
-    let end = to.get(..MAX_ROW_KEY_BYTES).filter(|_| to.len() > MAX_ROW_KEY_BYTES);
+    let start = from
+        .get(..MAX_ROW_KEY_BYTES)
+        .filter(|_| from.len() > MAX_ROW_KEY_BYTES);
+    let end = to
+        .get(..MAX_ROW_KEY_BYTES)
+        .filter(|_| to.len() > MAX_ROW_KEY_BYTES);
     let start = start.map_or(Bound::Included(from), Bound::Excluded);
-    let end = end.map_or(if to.is_empty() { Bound::Unbounded } else { Bound::Excluded(to) }, Bound::Included);
+    let end = end.map_or(
+        if to.is_empty() {
+            Bound::Unbounded
+        } else {
+            Bound::Excluded(to)
+        },
+        Bound::Included,
+    );
     match (start, end) {
         (Bound::Excluded(a), Bound::Included(b)) if a == b => None,
         both => Some(both),

@@ -42,7 +42,10 @@ impl HashTree {
 
     /// Adds the row of this hash, or takes it away if it is there. `leaf` counts modulo [`LEAVES`].
     pub fn toggle(&mut self, leaf: usize, hash: u128) {
-        let (branch, leaf) = (leaf / LEAVES_PER_BRANCH % BRANCHES, leaf % LEAVES_PER_BRANCH);
+        let (branch, leaf) = (
+            leaf / LEAVES_PER_BRANCH % BRANCHES,
+            leaf % LEAVES_PER_BRANCH,
+        );
         let levels = self.0.get_or_insert_default();
         levels.leaves[branch][leaf] ^= hash;
         levels.branches[branch] ^= hash;
@@ -51,8 +54,13 @@ impl HashTree {
 
     /// Reads of what [`toggle`](Self::toggle) changes.
     pub fn touch(&self, leaf: usize) -> u128 {
-        let (branch, leaf) = (leaf / LEAVES_PER_BRANCH % BRANCHES, leaf % LEAVES_PER_BRANCH);
-        self.0.as_ref().map_or(0, |levels| levels.leaves[branch][leaf] ^ levels.branches[branch] ^ levels.root)
+        let (branch, leaf) = (
+            leaf / LEAVES_PER_BRANCH % BRANCHES,
+            leaf % LEAVES_PER_BRANCH,
+        );
+        self.0.as_ref().map_or(0, |levels| {
+            levels.leaves[branch][leaf] ^ levels.branches[branch] ^ levels.root
+        })
     }
 
     /// The digest of all rows; 0 for none.
@@ -62,12 +70,16 @@ impl HashTree {
 
     /// The digests under the root.
     pub fn branches(&self) -> Hashes {
-        self.0.as_ref().map_or([0; BRANCHES], |levels| levels.branches)
+        self.0
+            .as_ref()
+            .map_or([0; BRANCHES], |levels| levels.branches)
     }
 
     /// The digests under a branch, which counts modulo [`BRANCHES`].
     pub fn leaves(&self, branch: usize) -> Hashes {
-        self.0.as_ref().map_or([0; LEAVES_PER_BRANCH], |levels| levels.leaves[branch % BRANCHES])
+        self.0.as_ref().map_or([0; LEAVES_PER_BRANCH], |levels| {
+            levels.leaves[branch % BRANCHES]
+        })
     }
 
     /// The branches in which a peer with these [`branches`](Self::branches) differs.
@@ -79,18 +91,28 @@ impl HashTree {
     /// `branch` differs.
     pub fn differing_leaves(&self, branch: usize, peer: &Hashes) -> Vec<usize> {
         let first = branch % BRANCHES * LEAVES_PER_BRANCH;
-        differing(&self.leaves(branch), peer).map(|leaf| first + leaf).collect()
+        differing(&self.leaves(branch), peer)
+            .map(|leaf| first + leaf)
+            .collect()
     }
 }
 
 impl Default for Levels {
     fn default() -> Self {
-        Levels { root: 0, branches: [0; BRANCHES], leaves: [[0; LEAVES_PER_BRANCH]; BRANCHES] }
+        Levels {
+            root: 0,
+            branches: [0; BRANCHES],
+            leaves: [[0; LEAVES_PER_BRANCH]; BRANCHES],
+        }
     }
 }
 
 fn differing(mine: &Hashes, theirs: &Hashes) -> impl Iterator<Item = usize> {
-    mine.iter().zip(theirs).enumerate().filter(|(_, (mine, theirs))| mine != theirs).map(|(at, _)| at)
+    mine.iter()
+        .zip(theirs)
+        .enumerate()
+        .filter(|(_, (mine, theirs))| mine != theirs)
+        .map(|(at, _)| at)
 }
 
 #[cfg(test)]
@@ -103,12 +125,16 @@ mod tests {
     type Row = (usize, u128);
 
     fn row() -> impl Strategy<Value = Row> {
-        (0..LEAVES, any::<u128>().prop_filter("a hash of 0 is nothing", |h| *h != 0))
+        (
+            0..LEAVES,
+            any::<u128>().prop_filter("a hash of 0 is nothing", |h| *h != 0),
+        )
     }
 
     fn tree<'a>(rows: impl IntoIterator<Item = &'a Row>) -> HashTree {
         let mut tree = HashTree::new();
-        rows.into_iter().for_each(|(leaf, hash)| tree.toggle(*leaf, *hash));
+        rows.into_iter()
+            .for_each(|(leaf, hash)| tree.toggle(*leaf, *hash));
         tree
     }
 
@@ -118,7 +144,10 @@ mod tests {
             return Vec::new();
         }
         let branches = mine.differing_branches(&theirs.branches());
-        branches.into_iter().flat_map(|b| mine.differing_leaves(b, &theirs.leaves(b))).collect()
+        branches
+            .into_iter()
+            .flat_map(|b| mine.differing_leaves(b, &theirs.leaves(b)))
+            .collect()
     }
 
     proptest! {
@@ -153,7 +182,9 @@ mod tests {
     #[test]
     fn every_level_is_the_xor_of_the_level_below() {
         let mut rng = Rng::new(1);
-        let rows: Vec<Row> = (0..5000).map(|_| (rng.below(1024) as usize, u128::from(rng.next_u64()) << 17)).collect();
+        let rows: Vec<Row> = (0..5000)
+            .map(|_| (rng.below(1024) as usize, u128::from(rng.next_u64()) << 17))
+            .collect();
         let tree = tree(&rows);
         let xor = |hashes: Hashes| hashes.into_iter().fold(0, |a, b| a ^ b);
         assert_eq!(tree.root(), xor(tree.branches()));

@@ -29,7 +29,10 @@ impl Waiters {
         if self.reached() >= number {
             return true;
         }
-        list.push(Waiting { number: Reverse(number), waker: waker.clone() });
+        list.push(Waiting {
+            number: Reverse(number),
+            waker: waker.clone(),
+        });
         false
     }
 

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+    date_time_ymd,
 };
 use rustls::pki_types::UnixTime;
 
@@ -23,11 +24,15 @@ impl Authority {
         let mut params = params("redynamo throw-away authority", &[], 3650)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let issuer =
-            KeyPair::generate().and_then(|key| CertifiedIssuer::self_signed(params, key)).map_err(io::Error::other)?;
+        let issuer = KeyPair::generate()
+            .and_then(|key| CertifiedIssuer::self_signed(params, key))
+            .map_err(io::Error::other)?;
         fs::create_dir_all(dir)?;
         fs::write(dir.join("ca.crt"), issuer.pem())?;
-        Ok(Authority { issuer, dir: dir.to_owned() })
+        Ok(Authority {
+            issuer,
+            dir: dir.to_owned(),
+        })
     }
 
     /// Writes `NAME.crt` and `NAME.key`: a certificate of that common name for this machine, which ends in so many days.
@@ -35,9 +40,16 @@ impl Authority {
         let mut params = params(name, &["localhost", "127.0.0.1", "::1"], days)?;
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().map_err(io::Error::other)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(io::Error::other)?;
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .map_err(io::Error::other)?;
         let path = self.dir.join(format!("{name}.key"));
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(path)?;
         file.write_all(key.serialize_pem().as_bytes())?;
         fs::write(self.dir.join(format!("{name}.crt")), certificate.pem())
     }
@@ -47,7 +59,12 @@ fn params(name: &str, hosts: &[&str], days: i64) -> io::Result<CertificateParams
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let mut params = CertificateParams::new(hosts).map_err(io::Error::other)?;
     let in_days = |days: i64| {
-        date_time_ymd(1970, 1, 1) + Duration::from_secs(UnixTime::now().as_secs().saturating_add_signed(days * 86_400))
+        date_time_ymd(1970, 1, 1)
+            + Duration::from_secs(
+                UnixTime::now()
+                    .as_secs()
+                    .saturating_add_signed(days * 86_400),
+            )
     };
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = in_days(days.min(0) - 1);

@@ -27,9 +27,15 @@ pub struct Contexts {
 
 impl Contexts {
     pub fn load(config: &TlsConfig) -> Result<Contexts, TlsError> {
-        let own_files = config.server.as_ref().ok_or_else(|| TlsError("tls-cert-file is not set".into()))?;
+        let own_files = config
+            .server
+            .as_ref()
+            .ok_or_else(|| TlsError("tls-cert-file is not set".into()))?;
         let own = files::identity(own_files)?;
-        let dialler = config.client.as_ref().map_or_else(|| Ok(own.clone()), files::identity)?;
+        let dialler = config
+            .client
+            .as_ref()
+            .map_or_else(|| Ok(own.clone()), files::identity)?;
         let authorities = files::authorities(config)?;
         if authorities.is_empty() && config.needs_authority() {
             let why = "tls-ca-cert-file or tls-ca-cert-dir must be set for tls-cluster and for tls-auth-clients";
@@ -38,7 +44,12 @@ impl Contexts {
         let trust = Trust::new(authorities);
         if config.cluster != Requirement::No {
             check_own(&trust, &own, own_files, KeyUsage::server_auth())?;
-            check_own(&trust, &dialler, config.client.as_ref().unwrap_or(own_files), KeyUsage::client_auth())?;
+            check_own(
+                &trust,
+                &dialler,
+                config.client.as_ref().unwrap_or(own_files),
+                KeyUsage::client_auth(),
+            )?;
         }
         let of_clients = match config.auth_clients {
             Requirement::Yes => Some(trust.clone()),
@@ -49,7 +60,9 @@ impl Contexts {
             clients: Arc::new(with_sessions(accepting(config, &own, of_clients)?, config)),
             peers: Arc::new(accepting(config, &own, Some(trust.clone()))?),
             admin: Arc::new(accepting(config, &own, None)?),
-            expires: trust.expiry_of(&own.cert).min(trust.expiry_of(&dialler.cert)),
+            expires: trust
+                .expiry_of(&own.cert)
+                .min(trust.expiry_of(&dialler.cert)),
             dialling: dialling(config, Some(dialler), trust)?,
         })
     }
@@ -70,19 +83,31 @@ pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsErro
         trusted.extend(files::certificates(&own.certificate)?.into_iter().take(1));
     }
     if trusted.is_empty() {
-        return Err(TlsError("TLS needs an authority to trust: say --cacert FILE".into()));
+        return Err(TlsError(
+            "TLS needs an authority to trust: say --cacert FILE".into(),
+        ));
     }
-    let own = config.client.as_ref().or(config.server.as_ref()).map(files::identity).transpose()?;
+    let own = config
+        .client
+        .as_ref()
+        .or(config.server.as_ref())
+        .map(files::identity)
+        .transpose()?;
     dialling(config, own, Trust::new(trusted))
 }
 
 /// How `redynamo import` meets its source. A named authority is trusted whatever the host's name, as in Redis. The
 /// system's authorities sign for anybody, so with them the name must match.
-pub fn for_source(authority: Option<&Path>, own: Option<&KeyFiles>) -> Result<Arc<ClientConfig>, TlsError> {
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(suites::provider())).with_protocol_versions(ALL_VERSIONS)?;
+pub fn for_source(
+    authority: Option<&Path>,
+    own: Option<&KeyFiles>,
+) -> Result<Arc<ClientConfig>, TlsError> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(suites::provider()))
+        .with_protocol_versions(ALL_VERSIONS)?;
     let builder = if let Some(file) = authority {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(Trust::new(files::certificates(file)?)))
+        builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Trust::new(files::certificates(file)?)))
     } else {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -95,22 +120,47 @@ pub fn for_source(authority: Option<&Path>, own: Option<&KeyFiles>) -> Result<Ar
 }
 
 /// Other nodes will judge this node's certificate as it judges theirs: better to hear now what they would say.
-fn check_own(trust: &Trust, own: &CertifiedKey, from: &KeyFiles, usage: KeyUsage) -> Result<(), TlsError> {
-    let Some((leaf, chain)) = own.cert.split_first() else { return Ok(()) };
+fn check_own(
+    trust: &Trust,
+    own: &CertifiedKey,
+    from: &KeyFiles,
+    usage: KeyUsage,
+) -> Result<(), TlsError> {
+    let Some((leaf, chain)) = own.cert.split_first() else {
+        return Ok(());
+    };
     match trust.verify(leaf, chain, usage, UnixTime::now()) {
-        Ok(()) | Err(rustls::Error::InvalidCertificate(rustls::CertificateError::NotValidYet)) => Ok(()),
+        Ok(()) | Err(rustls::Error::InvalidCertificate(rustls::CertificateError::NotValidYet)) => {
+            Ok(())
+        }
         Err(why) => {
-            let needs = "tls-cluster needs one of the trusted authority, for use by servers and by clients";
-            Err(files::wrong(&from.certificate, format!("other nodes would refuse it ({why}): {needs}")))
+            let needs =
+                "tls-cluster needs one of the trusted authority, for use by servers and by clients";
+            Err(files::wrong(
+                &from.certificate,
+                format!("other nodes would refuse it ({why}): {needs}"),
+            ))
         }
     }
 }
 
-fn provider(config: &TlsConfig) -> Result<(Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>), TlsError> {
+fn provider(
+    config: &TlsConfig,
+) -> Result<(Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>), TlsError> {
     let cipher_suites = suites::chosen(&config.protocols, &config.ciphersuites, &config.ciphers)?;
     let mut versions = ALL_VERSIONS.to_vec();
-    versions.retain(|version| cipher_suites.iter().any(|suite| suite.version() == *version));
-    Ok((Arc::new(CryptoProvider { cipher_suites, ..suites::provider() }), versions))
+    versions.retain(|version| {
+        cipher_suites
+            .iter()
+            .any(|suite| suite.version() == *version)
+    });
+    Ok((
+        Arc::new(CryptoProvider {
+            cipher_suites,
+            ..suites::provider()
+        }),
+        versions,
+    ))
 }
 
 impl From<rustls::Error> for TlsError {
@@ -119,9 +169,14 @@ impl From<rustls::Error> for TlsError {
     }
 }
 
-fn accepting(config: &TlsConfig, own: &Arc<CertifiedKey>, trust: Option<Trust>) -> Result<ServerConfig, TlsError> {
+fn accepting(
+    config: &TlsConfig,
+    own: &Arc<CertifiedKey>,
+    trust: Option<Trust>,
+) -> Result<ServerConfig, TlsError> {
     let (provider, versions) = provider(config)?;
-    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
+    let builder =
+        ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
     let builder = match trust {
         Some(trust) => builder.with_client_cert_verifier(Arc::new(trust)),
         None => builder.with_no_client_auth(),
@@ -132,10 +187,17 @@ fn accepting(config: &TlsConfig, own: &Arc<CertifiedKey>, trust: Option<Trust>) 
     Ok(context)
 }
 
-fn dialling(config: &TlsConfig, own: Option<Arc<CertifiedKey>>, trust: Trust) -> Result<Arc<ClientConfig>, TlsError> {
+fn dialling(
+    config: &TlsConfig,
+    own: Option<Arc<CertifiedKey>>,
+    trust: Trust,
+) -> Result<Arc<ClientConfig>, TlsError> {
     let (provider, versions) = provider(config)?;
-    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trust));
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(trust));
     let mut context = match own {
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => builder.with_no_client_auth(),
@@ -149,7 +211,10 @@ fn dialling(config: &TlsConfig, own: Option<Arc<CertifiedKey>>, trust: Trust) ->
 /// The cache is a new one for each context: a session must not outlive the rules under which it began.
 fn with_sessions(mut context: ServerConfig, config: &TlsConfig) -> ServerConfig {
     if let Some((size, seconds)) = config.session_cache {
-        context.session_storage = Arc::new(Sessions { cache: ServerSessionMemoryCache::new(size), seconds });
+        context.session_storage = Arc::new(Sessions {
+            cache: ServerSessionMemoryCache::new(size),
+            seconds,
+        });
     }
     context
 }

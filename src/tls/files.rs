@@ -32,7 +32,9 @@ fn text(path: &Path) -> Result<String, TlsError> {
 fn sections<'t>(text: &'t str, label: &'t str) -> impl Iterator<Item = (usize, String)> + 't {
     let mut lines = (1..).zip(text.lines());
     std::iter::from_fn(move || {
-        let begins = |line: &str| line.starts_with("-----BEGIN ") && line.trim_end_matches('-').ends_with(label);
+        let begins = |line: &str| {
+            line.starts_with("-----BEGIN ") && line.trim_end_matches('-').ends_with(label)
+        };
         let (number, first) = lines.find(|(_, line)| begins(line))?;
         let mut section = format!("{first}\n");
         for (_, line) in lines.by_ref().filter(|(_, line)| !line.is_empty()) {
@@ -49,29 +51,55 @@ fn sections<'t>(text: &'t str, label: &'t str) -> impl Iterator<Item = (usize, S
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read = |(line, section): (usize, String)| {
         let certificate = CertificateDer::from_pem_slice(section.as_bytes()).ok();
-        let sound = certificate.filter(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
-        sound.ok_or_else(|| wrong(path, format!("the certificate that begins in line {line} is damaged or cut off")))
+        let sound =
+            certificate.filter(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
+        sound.ok_or_else(|| {
+            wrong(
+                path,
+                format!("the certificate that begins in line {line} is damaged or cut off"),
+            )
+        })
     };
-    let all = sections(&text(path)?, "CERTIFICATE").map(read).collect::<Result<Vec<_>, _>>()?;
-    if all.is_empty() { Err(wrong(path, "it holds no certificate in PEM form")) } else { Ok(all) }
+    let all = sections(&text(path)?, "CERTIFICATE")
+        .map(read)
+        .collect::<Result<Vec<_>, _>>()?;
+    if all.is_empty() {
+        Err(wrong(path, "it holds no certificate in PEM form"))
+    } else {
+        Ok(all)
+    }
 }
 
 fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let found = sections(&text(path)?, "PRIVATE KEY").next();
-    let (line, section) = found.ok_or_else(|| wrong(path, "it holds no private key in PEM form"))?;
-    let damaged = || wrong(path, format!("the key that begins in line {line} is damaged or cut off"));
-    let outdated = || wrong(path, "the key is encrypted in an outdated way: convert it with 'openssl pkcs8 -topk8'");
+    let (line, section) =
+        found.ok_or_else(|| wrong(path, "it holds no private key in PEM form"))?;
+    let damaged = || {
+        wrong(
+            path,
+            format!("the key that begins in line {line} is damaged or cut off"),
+        )
+    };
+    let outdated = || {
+        wrong(
+            path,
+            "the key is encrypted in an outdated way: convert it with 'openssl pkcs8 -topk8'",
+        )
+    };
     if section.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(outdated());
     }
     if !section.starts_with("-----BEGIN ENCRYPTED") {
         return PrivateKeyDer::from_pem_slice(section.as_bytes()).map_err(|_| damaged());
     }
-    let password = password.ok_or_else(|| wrong(path, "the key is encrypted, and no password is set for it"))?;
+    let password = password
+        .ok_or_else(|| wrong(path, "the key is encrypted, and no password is set for it"))?;
     let (_, document) = SecretDocument::from_pem(&section).map_err(|_| damaged())?;
-    let encrypted = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| outdated())?;
-    let plain =
-        encrypted.decrypt(password.as_str()).map_err(|_| wrong(path, "the password does not decrypt the key"))?;
+    let encrypted =
+        EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| outdated())?;
+    let plain = encrypted
+        .decrypt(password.as_str())
+        .map_err(|_| wrong(path, "the password does not decrypt the key"))?;
     Ok(PrivateKeyDer::Pkcs8(plain.as_bytes().to_vec().into()))
 }
 
@@ -79,31 +107,55 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
 pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     let chain = certificates(&files.certificate)?;
     let key = any_supported_type(&key(&files.key, files.password.as_ref())?).map_err(|_| {
-        wrong(&files.key, "the key must be RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519")
+        wrong(
+            &files.key,
+            "the key must be RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519",
+        )
     })?;
-    let leaf = Certificate::from_der(&chain[0]).map_err(|error| wrong(&files.certificate, error))?;
+    let leaf =
+        Certificate::from_der(&chain[0]).map_err(|error| wrong(&files.certificate, error))?;
     if key.public_key() != public_key(&leaf) {
-        let why = format!("the certificate does not match the key in {}", files.key.display());
+        let why = format!(
+            "the certificate does not match the key in {}",
+            files.key.display()
+        );
         return Err(wrong(&files.certificate, why));
     }
     let (validity, now) = (leaf.tbs_certificate.validity, UnixTime::now().as_secs());
     if validity.not_after.to_unix_duration().as_secs() < now {
-        return Err(wrong(&files.certificate, format!("the certificate expired at {}", validity.not_after)));
+        return Err(wrong(
+            &files.certificate,
+            format!("the certificate expired at {}", validity.not_after),
+        ));
     }
     // One that was issued a moment ago by a machine whose clock is ahead is no reason to stay down.
     if validity.not_before.to_unix_duration().as_secs() > now + 60 {
-        return Err(wrong(&files.certificate, format!("the certificate is not valid before {}", validity.not_before)));
+        return Err(wrong(
+            &files.certificate,
+            format!(
+                "the certificate is not valid before {}",
+                validity.not_before
+            ),
+        ));
     }
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
 /// The certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`.
 pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let mut all = config.authority_file.as_deref().map(certificates).transpose()?.unwrap_or_default();
+    let mut all = config
+        .authority_file
+        .as_deref()
+        .map(certificates)
+        .transpose()?
+        .unwrap_or_default();
     if let Some(dir) = &config.authority_dir {
         let files = hashed_files(dir).map_err(|error| wrong(dir, error))?;
         if files.is_empty() && all.is_empty() {
-            return Err(wrong(dir, "it has no certificates under their hashes: run 'openssl rehash' on it"));
+            return Err(wrong(
+                dir,
+                "it has no certificates under their hashes: run 'openssl rehash' on it",
+            ));
         }
         for file in files {
             all.extend(certificates(&file)?);
@@ -115,21 +167,33 @@ pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, T
 /// The files of a directory that OpenSSL, and so Redis, trusts: those with names like `5ed36f99.0`.
 fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let is_hashed = |path: &PathBuf| {
-        let parts = path.file_name().and_then(|name| name.to_str()?.split_once('.'));
+        let parts = path
+            .file_name()
+            .and_then(|name| name.to_str()?.split_once('.'));
         parts.is_some_and(|(hash, nth)| {
             hash.len() == 8 && u32::from_str_radix(hash, 16).is_ok() && nth.parse::<u8>().is_ok()
         })
     };
     let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
-    let mut files: Vec<PathBuf> = paths.filter(|path| is_hashed(path) && path.is_file()).collect();
+    let mut files: Vec<PathBuf> = paths
+        .filter(|path| is_hashed(path) && path.is_file())
+        .collect();
     files.sort();
     Ok(files)
 }
 
 /// A number that changes with the content of any of the files.
 pub fn digest(config: &TlsConfig) -> u128 {
-    let own = config.server.iter().chain(&config.client).flat_map(|files| [&files.certificate, &files.key]);
-    let hashed = config.authority_dir.as_deref().and_then(|dir| hashed_files(dir).ok()).unwrap_or_default();
+    let own = config
+        .server
+        .iter()
+        .chain(&config.client)
+        .flat_map(|files| [&files.certificate, &files.key]);
+    let hashed = config
+        .authority_dir
+        .as_deref()
+        .and_then(|dir| hashed_files(dir).ok())
+        .unwrap_or_default();
     let mut digest = Xxh3::new();
     for path in own.chain(&config.authority_file).chain(&hashed) {
         digest.update(&fs::read(path).unwrap_or_default());

@@ -67,7 +67,10 @@ pub struct Refused {
 
 impl From<io::Error> for Refused {
     fn from(error: io::Error) -> Refused {
-        Refused { error, socket: None }
+        Refused {
+            error,
+            socket: None,
+        }
     }
 }
 
@@ -86,15 +89,26 @@ impl Tls {
     /// Reads the files and goes by these settings from now on; after an error everything is as it was.
     pub fn configure(&self, config: &TlsConfig) -> Result<(), TlsError> {
         let mut source = self.source.lock();
-        let read = config.is_used().then(|| (config.clone(), files::digest(config)));
-        self.contexts.store(config.is_used().then(|| Contexts::load(config)).transpose()?.map(Arc::new));
+        let read = config
+            .is_used()
+            .then(|| (config.clone(), files::digest(config)));
+        self.contexts.store(
+            config
+                .is_used()
+                .then(|| Contexts::load(config))
+                .transpose()?
+                .map(Arc::new),
+        );
         *source = read;
         Ok(())
     }
 
     /// When the first of the certificates that this node depends on expires, in seconds since the epoch.
     pub fn expires(&self) -> Option<u64> {
-        self.contexts.load().as_ref().map(|contexts| contexts.expires)
+        self.contexts
+            .load()
+            .as_ref()
+            .map(|contexts| contexts.expires)
     }
 
     /// Counts an unencrypted connection of a peer, until the answer is dropped.
@@ -114,7 +128,9 @@ impl Tls {
             sleep(LOOK).await;
             if self.expires().is_some() {
                 let tls = self.clone();
-                seen = spawn_blocking(move || tls.reload(seen)).await.unwrap_or_default();
+                seen = spawn_blocking(move || tls.reload(seen))
+                    .await
+                    .unwrap_or_default();
             }
         }
     }
@@ -133,7 +149,9 @@ impl Tls {
                     tracing::info!("The files for TLS have changed: new connections use them");
                 }
                 Err(error) => {
-                    tracing::warn!("The files for TLS have changed, and the former ones stay in use: {error}")
+                    tracing::warn!(
+                        "The files for TLS have changed, and the former ones stay in use: {error}"
+                    )
                 }
             }
         }
@@ -141,19 +159,41 @@ impl Tls {
     }
 
     /// Meets a connection that a listener has accepted.
-    pub async fn accept(&self, socket: TcpStream, party: Party, required: Requirement) -> Result<Stream, Refused> {
+    pub async fn accept(
+        &self,
+        socket: TcpStream,
+        party: Party,
+        required: Requirement,
+    ) -> Result<Stream, Refused> {
         let met = self.meet(socket, party, required).await;
-        if met.as_ref().is_err_and(|refused| refused.error.kind() != io::ErrorKind::UnexpectedEof) {
+        if met
+            .as_ref()
+            .is_err_and(|refused| refused.error.kind() != io::ErrorKind::UnexpectedEof)
+        {
             metrics::TLS_HANDSHAKES_FAILED.increment();
         }
         met
     }
 
-    async fn meet(&self, socket: TcpStream, party: Party, required: Requirement) -> Result<Stream, Refused> {
+    async fn meet(
+        &self,
+        socket: TcpStream,
+        party: Party,
+        required: Requirement,
+    ) -> Result<Stream, Refused> {
         let mut first = [0];
         // A plain client may be silent for as long as it likes.
-        let silence = if required == Requirement::Yes { HANDSHAKE_TIMEOUT } else { Duration::MAX };
-        if timeout(silence, socket.peek(&mut first)).await.map_err(too_slow)?.unwrap_or(0) == 0 {
+        let silence = if required == Requirement::Yes {
+            HANDSHAKE_TIMEOUT
+        } else {
+            Duration::MAX
+        };
+        if timeout(silence, socket.peek(&mut first))
+            .await
+            .map_err(too_slow)?
+            .unwrap_or(0)
+            == 0
+        {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let why = match (first == [HANDSHAKE], required) {
@@ -162,22 +202,31 @@ impl Tls {
             (false, _) => return Ok(Stream::Plain(socket)),
             (true, _) => {
                 let acceptor = TlsAcceptor::from(self.loaded()?.for_accepting(party));
-                let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket)).await.map_err(too_slow)??;
+                let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket))
+                    .await
+                    .map_err(too_slow)??;
                 return Ok(Stream::Tls(Box::new(stream.into())));
             }
         };
-        Err(Refused { error: io::Error::other(why), socket: Some(socket) })
+        Err(Refused {
+            error: io::Error::other(why),
+            socket: Some(socket),
+        })
     }
 
     /// Begins TLS with another node.
     pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
         let connector = TlsConnector::from(self.loaded()?.dialling.clone());
-        let stream = connector.connect(socket.peer_addr()?.ip().into(), socket).await?;
+        let stream = connector
+            .connect(socket.peer_addr()?.ip().into(), socket)
+            .await?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
     fn loaded(&self) -> io::Result<Arc<Contexts>> {
-        self.contexts.load_full().ok_or_else(|| io::Error::other("this node has no certificate"))
+        self.contexts
+            .load_full()
+            .ok_or_else(|| io::Error::other("this node has no certificate"))
     }
 }
 

@@ -35,17 +35,31 @@ impl Stream {
 
     /// The common name in the other side's certificate, if it has shown one.
     pub fn common_name(&self) -> Option<Vec<u8>> {
-        let Stream::Tls(stream) = self else { return None };
+        let Stream::Tls(stream) = self else {
+            return None;
+        };
         common_name(stream.get_ref().1.peer_certificates()?.first()?)
     }
 
     /// Bytes that both ends of this TLS session know, and no other session has (RFC 9266); none without TLS.
     pub fn channel_binding(&self) -> io::Result<Vec<u8>> {
         const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
-        let Stream::Tls(stream) = self else { return Ok(Vec::new()) };
+        let Stream::Tls(stream) = self else {
+            return Ok(Vec::new());
+        };
         match &**stream {
-            TlsStream::Client(stream) => stream.get_ref().1.export_keying_material(vec![0; 32], LABEL, Some(&[])),
-            TlsStream::Server(stream) => stream.get_ref().1.export_keying_material(vec![0; 32], LABEL, Some(&[])),
+            TlsStream::Client(stream) => {
+                stream
+                    .get_ref()
+                    .1
+                    .export_keying_material(vec![0; 32], LABEL, Some(&[]))
+            }
+            TlsStream::Server(stream) => {
+                stream
+                    .get_ref()
+                    .1
+                    .export_keying_material(vec![0; 32], LABEL, Some(&[]))
+            }
         }
         .map_err(io::Error::other)
     }
@@ -54,16 +68,22 @@ impl Stream {
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Plain(socket) => socket.try_write(bytes),
-            Stream::Tls(stream) => match Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
-                Poll::Ready(written) => written,
-                Poll::Pending => Err(ErrorKind::WouldBlock.into()),
-            },
+            Stream::Tls(stream) => {
+                match Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
+                    Poll::Ready(written) => written,
+                    Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+                }
+            }
         }
     }
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut stream = match self.get_mut() {
             Stream::Plain(socket) => return Pin::new(socket).poll_read(cx, buf),
             Stream::Tls(stream) => Pin::new(stream),
@@ -73,14 +93,20 @@ impl AsyncRead for Stream {
         }
         match stream.poll_read(cx, buf) {
             // Most clients close without telling TLS. Requests and frames say their own length, so none is cut short unseen.
-            Poll::Ready(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            Poll::Ready(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => {
+                Poll::Ready(Ok(()))
+            }
             read => read,
         }
     }
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
             Stream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),

@@ -7,7 +7,8 @@
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{
-    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, TrustAnchor, UnixTime,
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
+    TrustAnchor, UnixTime,
 };
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
@@ -29,16 +30,26 @@ pub struct Trust {
 
 impl Trust {
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Trust {
-        let authorities =
-            certificates.iter().filter(|der| Certificate::from_der(der).is_ok_and(|one| is_authority(&one)));
-        let anchors = authorities.filter_map(|der| Some(webpki::anchor_from_trusted_cert(der).ok()?.to_owned()));
+        let authorities = certificates
+            .iter()
+            .filter(|der| Certificate::from_der(der).is_ok_and(|one| is_authority(&one)));
+        let anchors = authorities
+            .filter_map(|der| Some(webpki::anchor_from_trusted_cert(der).ok()?.to_owned()));
         let algorithms = super::suites::provider().signature_verification_algorithms;
-        Trust { anchors: anchors.collect(), certificates, algorithms, mandatory: true }
+        Trust {
+            anchors: anchors.collect(),
+            certificates,
+            algorithms,
+            mandatory: true,
+        }
     }
 
     /// Lets clients come without a certificate; one that is shown must still be good.
     pub fn optional(self) -> Trust {
-        Trust { mandatory: false, ..self }
+        Trust {
+            mandatory: false,
+            ..self
+        }
     }
 
     pub fn verify(
@@ -49,16 +60,31 @@ impl Trust {
         now: UnixTime,
     ) -> Result<(), Error> {
         let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
-            leaf.verify_for_usage(self.algorithms.all, &self.anchors, chain, now, usage, None, None).map(drop)
+            leaf.verify_for_usage(
+                self.algorithms.all,
+                &self.anchors,
+                chain,
+                now,
+                usage,
+                None,
+                None,
+            )
+            .map(drop)
         });
-        let Err(refusal) = verified else { return Ok(()) };
+        let Err(refusal) = verified else {
+            return Ok(());
+        };
         let parsed = Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
         let why = match refusal {
             _ if now.as_secs() > expiry(&parsed) => CertificateError::Expired,
             _ if now.as_secs() < beginning(&parsed) => CertificateError::NotValidYet,
             webpki::Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
-            _ if self.certificates.contains(leaf) || self.has_signed_version_1(&parsed, now) => return Ok(()),
-            webpki::Error::UnknownIssuer | webpki::Error::UnsupportedCertVersion => CertificateError::UnknownIssuer,
+            _ if self.certificates.contains(leaf) || self.has_signed_version_1(&parsed, now) => {
+                return Ok(());
+            }
+            webpki::Error::UnknownIssuer | webpki::Error::UnsupportedCertVersion => {
+                CertificateError::UnknownIssuer
+            }
             other => CertificateError::Other(rustls::OtherError(std::sync::Arc::new(other))),
         };
         Err(why.into())
@@ -68,39 +94,73 @@ impl Trust {
     /// name constraints vouches for none of them.
     fn has_signed_version_1(&self, leaf: &Certificate, now: UnixTime) -> bool {
         let body = &leaf.tbs_certificate;
-        let (Ok(signed), Some(signature)) = (body.to_der(), leaf.signature.as_bytes()) else { return false };
+        let (Ok(signed), Some(signature)) = (body.to_der(), leaf.signature.as_bytes()) else {
+            return false;
+        };
         let has_signed = |issuer: Certificate| {
             let constraints = issuer.tbs_certificate.get::<pkix::NameConstraints>();
             matches!(constraints, Ok(None))
                 && now.as_secs() <= expiry(&issuer)
-                && public_key(&issuer).is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
+                && public_key(&issuer)
+                    .is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
         };
-        body.version == Version::V1 && body.extensions.is_none() && self.issuers(leaf).any(has_signed)
+        body.version == Version::V1
+            && body.extensions.is_none()
+            && self.issuers(leaf).any(has_signed)
     }
 
     fn issuers(&self, of: &Certificate) -> impl Iterator<Item = Certificate> {
-        let all = self.certificates.iter().filter_map(|der| Certificate::from_der(der).ok());
-        all.filter(is_authority).filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
+        let all = self
+            .certificates
+            .iter()
+            .filter_map(|der| Certificate::from_der(der).ok());
+        all.filter(is_authority)
+            .filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
     }
 
     /// When the first certificate of a chain expires, or the authority behind it; in seconds since the epoch.
     pub fn expiry_of(&self, chain: &[CertificateDer]) -> u64 {
-        let chain: Vec<Certificate> = chain.iter().filter_map(|der| Certificate::from_der(der).ok()).collect();
-        let authority = chain.last().and_then(|last| self.issuers(last).map(|issuer| expiry(&issuer)).max());
-        chain.iter().map(expiry).chain(authority).min().unwrap_or_default()
+        let chain: Vec<Certificate> = chain
+            .iter()
+            .filter_map(|der| Certificate::from_der(der).ok())
+            .collect();
+        let authority = chain
+            .last()
+            .and_then(|last| self.issuers(last).map(|issuer| expiry(&issuer)).max());
+        chain
+            .iter()
+            .map(expiry)
+            .chain(authority)
+            .min()
+            .unwrap_or_default()
     }
 
     // rustls' own two functions for these read the certificate with webpki, which refuses version 1.
-    fn verify_tls12(&self, message: &[u8], leaf: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> Signed {
         let key = key_of(leaf)?;
-        let mut named = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        if named.any(|(_, algorithms)| is_signature(&key, algorithms, message, signed.signature())) {
+        let mut named = self
+            .algorithms
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == signed.scheme);
+        if named.any(|(_, algorithms)| is_signature(&key, algorithms, message, signed.signature()))
+        {
             return Ok(HandshakeSignatureValid::assertion());
         }
         Err(CertificateError::BadSignature.into())
     }
 
-    fn verify_tls13(&self, message: &[u8], leaf: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> Signed {
         verify_tls13_signature_with_raw_key(message, &key_of(leaf)?, signed, &self.algorithms)
     }
 }
@@ -111,11 +171,16 @@ type Signed = Result<HandshakeSignatureValid, Error>;
 /// certificate is trusted could make one for any user.
 fn is_authority(certificate: &Certificate) -> bool {
     let body = &certificate.tbs_certificate;
-    match (body.get::<pkix::BasicConstraints>(), body.get::<pkix::KeyUsage>()) {
+    match (
+        body.get::<pkix::BasicConstraints>(),
+        body.get::<pkix::KeyUsage>(),
+    ) {
         (Err(_), _) | (_, Err(_)) => false,
         (_, Ok(Some((_, usage)))) if !usage.key_cert_sign() => false,
         (Ok(Some((_, constraints))), _) => constraints.ca,
-        (Ok(None), Ok(usage)) => usage.is_some() || (body.version == Version::V1 && body.subject == body.issuer),
+        (Ok(None), Ok(usage)) => {
+            usage.is_some() || (body.version == Version::V1 && body.subject == body.issuer)
+        }
     }
 }
 
@@ -126,30 +191,59 @@ fn is_signature(
     signature: &[u8],
 ) -> bool {
     RawPublicKeyEntity::try_from(key).is_ok_and(|key| {
-        algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+        algorithms
+            .iter()
+            .any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
     })
 }
 
 fn key_of(leaf: &CertificateDer) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
-    Certificate::from_der(leaf).ok().as_ref().and_then(public_key).ok_or(CertificateError::BadEncoding)
+    Certificate::from_der(leaf)
+        .ok()
+        .as_ref()
+        .and_then(public_key)
+        .ok_or(CertificateError::BadEncoding)
 }
 
 pub fn public_key(certificate: &Certificate) -> Option<SubjectPublicKeyInfoDer<'static>> {
-    certificate.tbs_certificate.subject_public_key_info.to_der().ok().map(Into::into)
+    certificate
+        .tbs_certificate
+        .subject_public_key_info
+        .to_der()
+        .ok()
+        .map(Into::into)
 }
 
 fn beginning(certificate: &Certificate) -> u64 {
-    certificate.tbs_certificate.validity.not_before.to_unix_duration().as_secs()
+    certificate
+        .tbs_certificate
+        .validity
+        .not_before
+        .to_unix_duration()
+        .as_secs()
 }
 
 fn expiry(certificate: &Certificate) -> u64 {
-    certificate.tbs_certificate.validity.not_after.to_unix_duration().as_secs()
+    certificate
+        .tbs_certificate
+        .validity
+        .not_after
+        .to_unix_duration()
+        .as_secs()
 }
 
 /// The first common name of a certificate's subject.
 pub fn common_name(certificate: &CertificateDer) -> Option<Vec<u8>> {
-    let subject = Certificate::from_der(certificate).ok()?.tbs_certificate.subject;
-    subject.0.iter().flat_map(|part| part.0.iter()).find(|part| part.oid == CN).map(|name| name.value.value().to_vec())
+    let subject = Certificate::from_der(certificate)
+        .ok()?
+        .tbs_certificate
+        .subject;
+    subject
+        .0
+        .iter()
+        .flat_map(|part| part.0.iter())
+        .find(|part| part.oid == CN)
+        .map(|name| name.value.value().to_vec())
 }
 
 impl ClientCertVerifier for Trust {
@@ -167,14 +261,25 @@ impl ClientCertVerifier for Trust {
         chain: &[CertificateDer],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, chain, KeyUsage::client_auth(), now).map(|()| ClientCertVerified::assertion())
+        self.verify(leaf, chain, KeyUsage::client_auth(), now)
+            .map(|()| ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, message: &[u8], leaf: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> Signed {
         self.verify_tls12(message, leaf, signed)
     }
 
-    fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> Signed {
         self.verify_tls13(message, leaf, signed)
     }
 
@@ -192,14 +297,25 @@ impl ServerCertVerifier for Trust {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(leaf, chain, KeyUsage::server_auth(), now).map(|()| ServerCertVerified::assertion())
+        self.verify(leaf, chain, KeyUsage::server_auth(), now)
+            .map(|()| ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, message: &[u8], leaf: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> Signed {
         self.verify_tls12(message, leaf, signed)
     }
 
-    fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> Signed {
         self.verify_tls13(message, leaf, signed)
     }
 

@@ -73,48 +73,130 @@ struct Rules {
     clears: bool,
 }
 
-const RIGHT: Rules =
-    Rules { runs: Runs::FirstDot, sight: Sight::LaterDot, forgets: Forgets::Never, voids: Voids::Stay, clears: false };
+const RIGHT: Rules = Rules {
+    runs: Runs::FirstDot,
+    sight: Sight::LaterDot,
+    forgets: Forgets::Never,
+    voids: Voids::Stay,
+    clears: false,
+};
 
 #[test]
 fn every_increment_counts_once() {
     holds("counter", 400, |seed| count(seed, RIGHT));
-    holds("counter, clears", 400, |seed| count(seed, Rules { clears: true, ..RIGHT }));
+    holds("counter, clears", 400, |seed| {
+        count(
+            seed,
+            Rules {
+                clears: true,
+                ..RIGHT
+            },
+        )
+    });
 }
 
 #[test]
 fn every_increment_counts_once_although_a_stand_in_forgets() {
-    holds("counter, forgets", 400, |seed| count(seed, Rules { forgets: Forgets::Marked, ..RIGHT }));
+    holds("counter, forgets", 400, |seed| {
+        count(
+            seed,
+            Rules {
+                forgets: Forgets::Marked,
+                ..RIGHT
+            },
+        )
+    });
 }
 
 #[test]
 fn every_increment_counts_once_although_voids_are_let_go() {
-    let rules = Rules { voids: Voids::WholeRule, ..RIGHT };
+    let rules = Rules {
+        voids: Voids::WholeRule,
+        ..RIGHT
+    };
     holds("counter, voids go", 400, |seed| count(seed, rules));
-    holds("counter, voids go, clears", 400, |seed| count(seed, Rules { clears: true, ..rules }));
-    holds("counter, voids go, forgets", 400, |seed| count(seed, Rules { forgets: Forgets::Marked, ..rules }));
+    holds("counter, voids go, clears", 400, |seed| {
+        count(
+            seed,
+            Rules {
+                clears: true,
+                ..rules
+            },
+        )
+    });
+    holds("counter, voids go, forgets", 400, |seed| {
+        count(
+            seed,
+            Rules {
+                forgets: Forgets::Marked,
+                ..rules
+            },
+        )
+    });
 }
 
 #[test]
 fn a_run_that_outlives_its_version_is_caught() {
-    is_caught("counter, run by actor from zero", 20, |seed| count(seed, Rules { runs: Runs::ActorFromZero, ..RIGHT }));
-    let rules = Rules { runs: Runs::ActorFromSeen, forgets: Forgets::Marked, ..RIGHT };
-    is_caught("counter, run by actor, forgets", 100, |seed| count(seed, rules));
+    is_caught("counter, run by actor from zero", 20, |seed| {
+        count(
+            seed,
+            Rules {
+                runs: Runs::ActorFromZero,
+                ..RIGHT
+            },
+        )
+    });
+    let rules = Rules {
+        runs: Runs::ActorFromSeen,
+        forgets: Forgets::Marked,
+        ..RIGHT
+    };
+    is_caught("counter, run by actor, forgets", 100, |seed| {
+        count(seed, rules)
+    });
     is_caught("counter, run goes on after forgetting", 800, |seed| {
-        count(seed, Rules { forgets: Forgets::Unmarked, ..RIGHT })
+        count(
+            seed,
+            Rules {
+                forgets: Forgets::Unmarked,
+                ..RIGHT
+            },
+        )
     });
 }
 
 #[test]
 fn a_wrong_notion_of_what_was_seen_is_caught() {
-    is_caught("counter, larger sum wins", 100, |seed| count(seed, Rules { sight: Sight::LargerSum, ..RIGHT }));
-    is_caught("counter, seen of the winner only", 100, |seed| count(seed, Rules { sight: Sight::WinnerOnly, ..RIGHT }));
+    is_caught("counter, larger sum wins", 100, |seed| {
+        count(
+            seed,
+            Rules {
+                sight: Sight::LargerSum,
+                ..RIGHT
+            },
+        )
+    });
+    is_caught("counter, seen of the winner only", 100, |seed| {
+        count(
+            seed,
+            Rules {
+                sight: Sight::WinnerOnly,
+                ..RIGHT
+            },
+        )
+    });
 }
 
 #[test]
 fn a_void_let_go_too_early_is_caught() {
     is_caught("counter, void goes when all have it", 800, |seed| {
-        count(seed, Rules { voids: Voids::AllHaveIt, ..RIGHT })
+        count(
+            seed,
+            Rules {
+                voids: Voids::AllHaveIt,
+                ..RIGHT
+            },
+        )
     });
 }
 
@@ -131,7 +213,12 @@ fn a_void_stays_while_a_named_actor_that_is_no_owner_holds_a_run() {
         (1..=STAND_IN).for_each(|to| world.replicas[to].apply(&heard));
         let gone = world.let_voids_go(0);
         world.increment(STAND_IN, 1);
-        gone.into_iter().for_each(|gone| world.replicas.iter_mut().for_each(|replica| replica.apply(&gone)));
+        gone.into_iter().for_each(|gone| {
+            world
+                .replicas
+                .iter_mut()
+                .for_each(|replica| replica.apply(&gone))
+        });
         settle(&mut world.replicas).unwrap();
         let cell = world.replicas[0].visible(ROW);
         world.value(&cell) != world.wanted(&cell)
@@ -166,18 +253,34 @@ fn count(seed: u64, rules: Rules) -> Outcome {
     settle(&mut world.replicas)?;
     if rules.voids == Voids::WholeRule {
         while let Some(delta) = world.let_voids_go(0) {
-            world.replicas.iter_mut().for_each(|replica| replica.apply(&delta));
+            world
+                .replicas
+                .iter_mut()
+                .for_each(|replica| replica.apply(&delta));
         }
         world.only_needed_voids_are_left()?;
     }
     let cell = world.replicas[0].visible(ROW);
-    if world.value(&cell) == world.wanted(&cell) { Ok(()) } else { Err("wrong") }
+    if world.value(&cell) == world.wanted(&cell) {
+        Ok(())
+    } else {
+        Err("wrong")
+    }
 }
 
 impl World {
     fn new(rules: Rules) -> Self {
-        let sweeping = if rules.clears { Sweeping::Later } else { Sweeping::AtOnce };
-        let replicas = (0..=STAND_IN as u64).map(|actor| Replica { sweeping, ..Replica::new(actor) }).collect();
+        let sweeping = if rules.clears {
+            Sweeping::Later
+        } else {
+            Sweeping::AtOnce
+        };
+        let replicas = (0..=STAND_IN as u64)
+            .map(|actor| Replica {
+                sweeping,
+                ..Replica::new(actor)
+            })
+            .collect();
         World {
             rules,
             replicas,
@@ -196,11 +299,16 @@ impl World {
             0..35 => Some(self.increment(me, [1, 2, 3, -1, -2][below(rng, 5)])),
             35..45 => {
                 // Voids are left to themselves where they may go: what replaces them would hide a wrong departure.
-                let set = rng.chance(if self.rules.voids == Voids::Stay { 0.5 } else { 0.05 });
+                let set = rng.chance(if self.rules.voids == Voids::Stay {
+                    0.5
+                } else {
+                    0.05
+                });
                 Some(self.replace(me, set.then(|| 1000 + i128::from(rng.below(8000)))))
             }
             45..47 => {
-                self.contexts.push(Context::of(self.replicas[me].visible(ROW).versions()));
+                self.contexts
+                    .push(Context::of(self.replicas[me].visible(ROW).versions()));
                 None
             }
             47..49 => self.put(rng, me),
@@ -239,7 +347,15 @@ impl World {
         let mut held = BTreeSet::from([self.added.len() - 1]);
         let replica = &mut self.replicas[me];
         let cell = replica.visible(ROW);
-        let own = own_versions(&cell, replica, if self.rules.forgets == Forgets::Marked { self.forgot } else { 0 });
+        let own = own_versions(
+            &cell,
+            replica,
+            if self.rules.forgets == Forgets::Marked {
+                self.forgot
+            } else {
+                0
+            },
+        );
         let last = own.iter().max_by_key(|(_, version)| version.dot.counter);
         let (first, sum) = match (last, self.rules.runs) {
             (Some((run, version)), _) => {
@@ -250,12 +366,26 @@ impl World {
             (None, Runs::ActorFromZero) => (Some(Dot::new(replica.actor, 0)), 0),
             (None, Runs::ActorFromSeen) => {
                 let name = Dot::new(replica.actor, 0);
-                (Some(name), seen_over(cell.versions().iter()).of(name).map_or(0, |(_, sum)| sum))
+                (
+                    Some(name),
+                    seen_over(cell.versions().iter())
+                        .of(name)
+                        .map_or(0, |(_, sum)| sum),
+                )
             }
         };
-        let superseded = own.iter().filter(|(run, _)| Some(*run) == first).map(|(_, version)| version.dot).collect();
-        let delta = replica.commit(ROW, Payload::Run(Run::of(first, sum + i128::from(by))), superseded);
-        self.holds.extend(delta.dots().map(|dot| (dot, held.clone())));
+        let superseded = own
+            .iter()
+            .filter(|(run, _)| Some(*run) == first)
+            .map(|(_, version)| version.dot)
+            .collect();
+        let delta = replica.commit(
+            ROW,
+            Payload::Run(Run::of(first, sum + i128::from(by))),
+            superseded,
+        );
+        self.holds
+            .extend(delta.dots().map(|dot| (dot, held.clone())));
         delta
     }
 
@@ -263,13 +393,21 @@ impl World {
     fn replace(&mut self, me: usize, base: Option<i128>) -> Delta {
         let cell = self.replicas[me].visible(ROW);
         let seen = self.sees_replacing(&cell);
-        self.removed.extend(cell.dots().filter_map(|dot| self.holds.get(&dot)).flatten());
+        self.removed
+            .extend(cell.dots().filter_map(|dot| self.holds.get(&dot)).flatten());
         let replica = &mut self.replicas[me];
         match base {
             None if self.rules.clears => {
                 let clear = Some(replica.clock.clone()); // read before the void gets its dot
                 let dot = replica.next_dot();
-                replica.commit_at(ROW, Stamp::at(dot.counter), Payload::Void(seen), Vec::new(), dot, clear)
+                replica.commit_at(
+                    ROW,
+                    Stamp::at(dot.counter),
+                    Payload::Void(seen),
+                    Vec::new(),
+                    dot,
+                    clear,
+                )
             }
             None => replica.commit(ROW, Payload::Void(seen), cell.dots().collect()),
             Some(base) => replica.commit(ROW, value(base, seen), cell.dots().collect()),
@@ -279,7 +417,8 @@ impl World {
     /// PUT with a context from whenever and wherever.
     fn put(&mut self, rng: &mut Rng, me: usize) -> Option<Delta> {
         let Context { dots, seen, .. } = rng.pick(&self.contexts)?.clone();
-        self.removed.extend(dots.iter().filter_map(|dot| self.holds.get(dot)).flatten());
+        self.removed
+            .extend(dots.iter().filter_map(|dot| self.holds.get(dot)).flatten());
         Some(self.replicas[me].commit(ROW, value(rng.below(1000).into(), seen), dots))
     }
 
@@ -304,25 +443,41 @@ impl World {
     fn let_voids_go(&mut self, me: usize) -> Option<Delta> {
         let cell = self.replicas[me].visible(ROW);
         let may_go = |version: &&Version| match (&version.payload, self.rules.voids) {
-            (Payload::Void(_), Voids::AllHaveIt) => {
-                self.replicas[..OWNERS].iter().all(|owner| owner.clock.contains(version.dot))
+            (Payload::Void(_), Voids::AllHaveIt) => self.replicas[..OWNERS]
+                .iter()
+                .all(|owner| owner.clock.contains(version.dot)),
+            (Payload::Void(seen), Voids::WholeRule | Voids::OwnersAsked) => {
+                self.is_spent(version.dot, seen)
             }
-            (Payload::Void(seen), Voids::WholeRule | Voids::OwnersAsked) => self.is_spent(version.dot, seen),
             _ => false,
         };
-        let spent: Vec<Dot> = cell.versions().iter().filter(may_go).map(|version| version.dot).collect();
+        let spent: Vec<Dot> = cell
+            .versions()
+            .iter()
+            .filter(may_go)
+            .map(|version| version.dot)
+            .collect();
         (!spent.is_empty()).then(|| self.replicas[me].remove_dots(ROW, spent))
     }
 
     /// When all is quiet a void stays only for the sake of a run that lives.
     fn only_needed_voids_are_left(&self) -> Outcome {
         let cell = self.replicas[0].visible(ROW);
-        let lives = |run: Dot| cell.versions().iter().filter_map(run_of).any(|(name, _)| name == run);
+        let lives = |run: Dot| {
+            cell.versions()
+                .iter()
+                .filter_map(run_of)
+                .any(|(name, _)| name == run)
+        };
         let needed = |version: &Version| match &version.payload {
             Payload::Void(seen) => seen.iter().any(|(run, ..)| lives(*run)),
             _ => true,
         };
-        if cell.versions().iter().all(needed) { Ok(()) } else { Err("void kept for nothing") }
+        if cell.versions().iter().all(needed) {
+            Ok(())
+        } else {
+            Err("void kept for nothing")
+        }
     }
 
     /// Every owner and every actor that it names has the void, every owner has all dots that those actors gave so far,
@@ -337,18 +492,31 @@ impl World {
         let named_stand_in = || stand_in.iter().filter(named);
         let holds_run = |replica: &Replica| {
             let cell = replica.visible(ROW);
-            cell.versions().iter().filter_map(run_of).any(|(run, _)| seen.of(run).is_some())
+            cell.versions()
+                .iter()
+                .filter_map(run_of)
+                .any(|(run, _)| seen.of(run).is_some())
         };
-        owners.iter().chain(named_stand_in()).all(|replica| replica.clock.contains(void))
-            && owners.iter().all(|owner| owner.clock.covers(&issued) && !holds_run(owner))
+        owners
+            .iter()
+            .chain(named_stand_in())
+            .all(|replica| replica.clock.contains(void))
+            && owners
+                .iter()
+                .all(|owner| owner.clock.covers(&issued) && !holds_run(owner))
             && (self.rules.voids == Voids::OwnersAsked || !named_stand_in().any(holds_run))
     }
 
     fn sees_replacing(&self, cell: &Cell) -> Seen {
         let mut seen = self.sees(cell);
-        let own = cell.versions().iter().filter_map(|version| Some((run_of(version)?, version.dot.counter)));
+        let own = cell
+            .versions()
+            .iter()
+            .filter_map(|version| Some((run_of(version)?, version.dot.counter)));
         match self.rules.sight {
-            Sight::LargerSum => own.for_each(|((run, state), counter)| note_larger(&mut seen, run, counter, state.sum)),
+            Sight::LargerSum => own.for_each(|((run, state), counter)| {
+                note_larger(&mut seen, run, counter, state.sum)
+            }),
             _ => seen = seen_by_replacing(cell.versions().iter()),
         }
         seen
@@ -358,13 +526,17 @@ impl World {
         let versions = cell.versions();
         match self.rules.sight {
             Sight::LaterDot => seen_over(versions.iter()),
-            Sight::WinnerOnly => winner(cell).map_or_else(|| seen_over(versions.iter()), |value| value.seen.clone()),
+            Sight::WinnerOnly => {
+                winner(cell).map_or_else(|| seen_over(versions.iter()), |value| value.seen.clone())
+            }
             Sight::LargerSum => {
                 let mut seen = Seen::default();
                 for version in versions {
                     seen_over([version].into_iter())
                         .iter()
-                        .for_each(|(run, counter, sum)| note_larger(&mut seen, *run, *counter, *sum));
+                        .for_each(|(run, counter, sum)| {
+                            note_larger(&mut seen, *run, *counter, *sum)
+                        });
                 }
                 seen
             }
@@ -379,31 +551,48 @@ impl World {
     /// What it ought to read.
     fn wanted(&self, cell: &Cell) -> i128 {
         let counted = (0..self.added.len()).filter(|increment| !self.removed.contains(increment));
-        base(cell) + counted.map(|increment| i128::from(self.added[increment])).sum::<i128>()
+        base(cell)
+            + counted
+                .map(|increment| i128::from(self.added[increment]))
+                .sum::<i128>()
     }
 }
 
 /// The live versions of a replica's own runs that began after it last forgot.
 fn own_versions<'a>(cell: &'a Cell, replica: &Replica, forgot: u64) -> Vec<(Dot, &'a Version)> {
-    let runs = cell.versions().iter().filter_map(|version| Some((run_of(version)?.0, version)));
-    runs.filter(|(run, _)| run.actor == replica.actor && (run.counter > forgot || run.counter == 0)).collect()
+    let runs = cell
+        .versions()
+        .iter()
+        .filter_map(|version| Some((run_of(version)?.0, version)));
+    runs.filter(|(run, _)| run.actor == replica.actor && (run.counter > forgot || run.counter == 0))
+        .collect()
 }
 
 fn value(base: i128, seen: Seen) -> Payload {
-    Payload::Value(Value { seen, ..Value::plain(base.to_string().into()) })
+    Payload::Value(Value {
+        seen,
+        ..Value::plain(base.to_string().into())
+    })
 }
 
 /// The value that a plain read answers.
 fn winner(cell: &Cell) -> Option<&Value> {
-    let values = cell.versions().iter().filter_map(|version| match &version.payload {
-        Payload::Value(value) => Some(((version.stamp, version.dot), value)),
-        _ => None,
-    });
-    values.max_by_key(|(order, _)| *order).map(|(_, value)| value)
+    let values = cell
+        .versions()
+        .iter()
+        .filter_map(|version| match &version.payload {
+            Payload::Value(value) => Some(((version.stamp, version.dot), value)),
+            _ => None,
+        });
+    values
+        .max_by_key(|(order, _)| *order)
+        .map(|(_, value)| value)
 }
 
 fn base(cell: &Cell) -> i128 {
-    winner(cell).map_or(0, |value| std::str::from_utf8(&value.data).unwrap().parse().unwrap())
+    winner(cell).map_or(0, |value| {
+        std::str::from_utf8(&value.data).unwrap().parse().unwrap()
+    })
 }
 
 /// The wrong merge: the larger sum of a run is taken for the later one.

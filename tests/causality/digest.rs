@@ -33,9 +33,18 @@ impl Tracked {
         if let Some(context) = &delta.clear {
             let all = clear_hides_all(&self.replica.clock, context);
             self.summary = (all || !self.by_the_rule).then_some((0, 0));
-            self.replica.apply(&Delta { clear: delta.clear.clone(), row: delta.row, ..Delta::default() });
+            self.replica.apply(&Delta {
+                clear: delta.clear.clone(),
+                row: delta.row,
+                ..Delta::default()
+            });
         }
-        self.around(delta.row, |replica| replica.apply(&Delta { clear: None, ..delta.clone() }));
+        self.around(delta.row, |replica| {
+            replica.apply(&Delta {
+                clear: None,
+                ..delta.clone()
+            })
+        });
     }
 
     /// A change of one row changes the summary by the row's own part.
@@ -43,12 +52,18 @@ impl Tracked {
         let (old, old_count) = part(row, &self.replica.visible(row));
         let done = change(&mut self.replica);
         let (new, new_count) = part(row, &self.replica.visible(row));
-        self.summary = self.summary.map(|(digest, count)| (digest ^ old ^ new, count + new_count - old_count));
+        self.summary = self
+            .summary
+            .map(|(digest, count)| (digest ^ old ^ new, count + new_count - old_count));
         done
     }
 
     fn scan(&self) -> (u64, u64) {
-        self.replica.view().iter().map(|(row, cell)| part(*row, cell)).fold((0, 0), |(a, n), (b, m)| (a ^ b, n + m))
+        self.replica
+            .view()
+            .iter()
+            .map(|(row, cell)| part(*row, cell))
+            .fold((0, 0), |(a, n), (b, m)| (a ^ b, n + m))
     }
 }
 
@@ -64,8 +79,15 @@ fn part(row: Row, cell: &Cell) -> (u64, u64) {
 
 fn digests(seed: u64, by_the_rule: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let new = |actor| Replica { sweeping: Sweeping::Later, ..Replica::new(actor) };
-    let fresh = |actor| Tracked { replica: new(actor), summary: Some((0, 0)), by_the_rule };
+    let new = |actor| Replica {
+        sweeping: Sweeping::Later,
+        ..Replica::new(actor)
+    };
+    let fresh = |actor| Tracked {
+        replica: new(actor),
+        summary: Some((0, 0)),
+        by_the_rule,
+    };
     let mut all: Vec<Tracked> = (0..3).map(fresh).collect();
     let mut network = Vec::new();
     for _ in 0..100 {
@@ -97,7 +119,11 @@ fn digests(seed: u64, by_the_rule: bool) -> Outcome {
         if let Some(delta) = delta {
             broadcast(&mut network, me, 3, &delta);
         }
-        if all.iter().any(|tracked| tracked.summary.is_some_and(|summary| summary != tracked.scan())) {
+        if all.iter().any(|tracked| {
+            tracked
+                .summary
+                .is_some_and(|summary| summary != tracked.scan())
+        }) {
             return Err("wrong");
         }
     }

@@ -30,7 +30,9 @@ fn what_two_acknowledged_outlives_any_one_disk() {
 #[test]
 fn wrong_ways_to_come_back_are_caught() {
     is_caught("disks, one is asked", 60, |seed| run(seed, Return::AsksOne));
-    is_caught("disks, nobody is asked", 60, |seed| run(seed, Return::AsksNobody));
+    is_caught("disks, nobody is asked", 60, |seed| {
+        run(seed, Return::AsksNobody)
+    });
 }
 
 /// What befalls a disk.
@@ -48,7 +50,11 @@ enum Fate {
 
 fn run(seed: u64, rule: Return) -> Outcome {
     let mut rng = Rng::new(seed);
-    let (mut machines, mut ghost, mut network) = (Machine::some(3), Ghost::default(), Vec::<(usize, Told)>::new());
+    let (mut machines, mut ghost, mut network) = (
+        Machine::some(3),
+        Ghost::default(),
+        Vec::<(usize, Told)>::new(),
+    );
     let mut backups: [Option<Snapshot>; 3] = Default::default();
     for _ in 0..200 {
         let me = below(&mut rng, 3);
@@ -57,7 +63,11 @@ fn run(seed: u64, rule: Return) -> Outcome {
             0..45 => {
                 let key = rng.below(KEYS.into()) as u8;
                 let set = rng.chance(0.6);
-                let told = if set { machines[me].set(key, "v").map(Some) } else { machines[me].delete(key) };
+                let told = if set {
+                    machines[me].set(key, "v").map(Some)
+                } else {
+                    machines[me].delete(key)
+                };
                 let told = match told {
                     Ok(Some(told)) => told,
                     Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => {
@@ -110,12 +120,24 @@ fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outco
     let done = machines[to].apply(told).map(drop);
     let doubted = machines[to].replica.is_doubted();
     settle_doubt(machines, to, (to + 1) % 3, done, rule)?;
-    if doubted { machines[to].apply(told).map(drop).map_err(refused) } else { Ok(()) }
+    if doubted {
+        machines[to].apply(told).map(drop).map_err(refused)
+    } else {
+        Ok(())
+    }
 }
 
-fn settle_doubt(machines: &mut [Machine], me: usize, near: usize, done: Result<(), Fault>, rule: Return) -> Outcome {
+fn settle_doubt(
+    machines: &mut [Machine],
+    me: usize,
+    near: usize,
+    done: Result<(), Fault>,
+    rule: Return,
+) -> Outcome {
     match done {
-        Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => come_back(machines, me, near, rule),
+        Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => {
+            come_back(machines, me, near, rule)
+        }
         done => done.map_err(refused),
     }
 }
@@ -133,7 +155,10 @@ fn befall(rng: &mut Rng, me: &mut Machine, fate: Fate, backup: Option<&Snapshot>
         (Fate::Killed | Fate::RolledBack, _) => {}
     }
     me.reopen(matches!(fate, Fate::Wiped));
-    assert!(me.replica.is_amnesiac() || !lost, "{fate:?} was not noticed");
+    assert!(
+        me.replica.is_amnesiac() || !lost,
+        "{fate:?} was not noticed"
+    );
     assert_eq!(me.replica.is_proven(), !me.replica.is_continued());
 }
 
@@ -150,7 +175,9 @@ fn come_back(machines: &mut [Machine], me: usize, near: usize, rule: Return) -> 
             let fresh = machines[me].fresh_actor();
             machines[me].replica.take_actor(fresh, true).unwrap();
         }
-        let synced = others[..asked].iter().try_for_each(|peer| machines[me].sync_from(&machines[*peer]));
+        let synced = others[..asked]
+            .iter()
+            .try_for_each(|peer| machines[me].sync_from(&machines[*peer]));
         match synced {
             Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => {}
             done => {

@@ -47,8 +47,16 @@ const START: Command = SetEx('o', 50);
 
 #[test]
 fn every_pair_of_commands_on_two_sides_is_like_one_after_the_other() {
-    let pairs = || SIDES.iter().flat_map(|a| SIDES.iter().map(move |b| (*a, *b)));
-    let not_in_order = |rule| pairs().filter(|(a, b)| !is_serial(rule, &[START], &[*a], &[*b])).count();
+    let pairs = || {
+        SIDES
+            .iter()
+            .flat_map(|a| SIDES.iter().map(move |b| (*a, *b)))
+    };
+    let not_in_order = |rule| {
+        pairs()
+            .filter(|(a, b)| !is_serial(rule, &[START], &[*a], &[*b]))
+            .count()
+    };
     assert_eq!(not_in_order(Rule::Bound), 0);
     for wrong in [Rule::InValue, Rule::Apart, Rule::ApartAlways] {
         let caught = not_in_order(wrong);
@@ -59,31 +67,59 @@ fn every_pair_of_commands_on_two_sides_is_like_one_after_the_other() {
 
 #[test]
 fn several_commands_on_two_sides_are_like_some_order_of_them_all() {
-    holds("expiry, several commands", 3000, |seed| several(seed, Rule::Bound));
-    is_caught("expiry, several commands, deadline in the value", 100, |seed| several(seed, Rule::InValue));
+    holds("expiry, several commands", 3000, |seed| {
+        several(seed, Rule::Bound)
+    });
+    is_caught(
+        "expiry, several commands, deadline in the value",
+        100,
+        |seed| several(seed, Rule::InValue),
+    );
 }
 
 fn several(seed: u64, rule: Rule) -> Outcome {
     let mut rng = Rng::new(seed);
-    let commands = [Set('x'), SetEx('y', 10), Expire(20), Expire(30), Persist, Del];
+    let commands = [
+        Set('x'),
+        SetEx('y', 10),
+        Expire(20),
+        Expire(30),
+        Persist,
+        Del,
+    ];
     let mut some = |most: usize| -> Vec<Command> {
-        (0..=below(&mut rng, most)).map(|_| commands[below(&mut rng, commands.len())]).collect()
+        (0..=below(&mut rng, most))
+            .map(|_| commands[below(&mut rng, commands.len())])
+            .collect()
     };
     let (start, a, b) = (some(1), some(2), some(2));
-    if is_serial(rule, &start, &a, &b) { Ok(()) } else { Err("like no order") }
+    if is_serial(rule, &start, &a, &b) {
+        Ok(())
+    } else {
+        Err("like no order")
+    }
 }
 
 /// Runs both sides, merges in both directions, and looks for an order of all commands with the same outcome.
 fn is_serial(rule: Rule, start: &[Command], a: &[Command], b: &[Command]) -> bool {
-    let orders: BTreeSet<Reading> =
-        interleavings(a, b).iter().map(|order| in_order(start.iter().chain(order).copied())).collect();
+    let orders: BTreeSet<Reading> = interleavings(a, b)
+        .iter()
+        .map(|order| in_order(start.iter().chain(order).copied()))
+        .collect();
     // Whichever side is later by the clock.
     [(100, 200), (200, 100)].into_iter().all(|(at_a, at_b)| {
         let (mut one, mut other) = (Replica::new(0), Replica::new(1));
-        start.iter().enumerate().for_each(|(i, command)| run(&mut one, rule, *command, i as u64));
+        start
+            .iter()
+            .enumerate()
+            .for_each(|(i, command)| run(&mut one, rule, *command, i as u64));
         other.sync_from(&one);
-        a.iter().enumerate().for_each(|(i, command)| run(&mut one, rule, *command, at_a + i as u64));
-        b.iter().enumerate().for_each(|(i, command)| run(&mut other, rule, *command, at_b + i as u64));
+        a.iter()
+            .enumerate()
+            .for_each(|(i, command)| run(&mut one, rule, *command, at_a + i as u64));
+        b.iter()
+            .enumerate()
+            .for_each(|(i, command)| run(&mut other, rule, *command, at_b + i as u64));
         let before = one.clone();
         one.sync_from(&other);
         other.sync_from(&before);
@@ -93,11 +129,20 @@ fn is_serial(rule: Rule, start: &[Command], a: &[Command], b: &[Command]) -> boo
 }
 
 fn interleavings(a: &[Command], b: &[Command]) -> Vec<Vec<Command>> {
-    let ([first, rest @ ..], [other, others @ ..]) = (a, b) else { return vec![[a, b].concat()] };
-    let with = |head: &Command, tails: Vec<Vec<Command>>| -> Vec<Vec<Command>> {
-        tails.into_iter().map(|tail| [vec![*head], tail].concat()).collect()
+    let ([first, rest @ ..], [other, others @ ..]) = (a, b) else {
+        return vec![[a, b].concat()];
     };
-    [with(first, interleavings(rest, b)), with(other, interleavings(a, others))].concat()
+    let with = |head: &Command, tails: Vec<Vec<Command>>| -> Vec<Vec<Command>> {
+        tails
+            .into_iter()
+            .map(|tail| [vec![*head], tail].concat())
+            .collect()
+    };
+    [
+        with(first, interleavings(rest, b)),
+        with(other, interleavings(a, others)),
+    ]
+    .concat()
 }
 
 /// What one Redis does.
@@ -121,7 +166,9 @@ fn run(me: &mut Replica, rule: Rule, command: Command, at: u64) {
     let (cell, stamp) = (me.visible(ROW), Stamp::at(at));
     let all: Vec<Dot> = cell.dots().collect();
     let values: Vec<Dot> = values(&cell).map(|(version, _)| version.dot).collect();
-    let generations = self::values(&cell).map(|(version, value)| generation(version, value)).collect();
+    let generations = self::values(&cell)
+        .map(|(version, value)| generation(version, value))
+        .collect();
     let old = winner(&cell);
     match command {
         Set(c) => set(me, rule, c.to_string(), None, all, stamp),
@@ -142,11 +189,38 @@ fn commit(me: &mut Replica, payload: Payload, superseded: Vec<Dot>, stamp: Stamp
     me.commit_at(ROW, stamp, payload, superseded, dot, None)
 }
 
-fn set(me: &mut Replica, rule: Rule, data: String, deadline: Option<u64>, all: Vec<Dot>, stamp: Stamp) {
-    let inside = if matches!(rule, Rule::Bound | Rule::InValue) { deadline } else { None };
-    commit(me, Payload::Value(Value { deadline: inside, ..Value::plain(data.into()) }), all, stamp);
+fn set(
+    me: &mut Replica,
+    rule: Rule,
+    data: String,
+    deadline: Option<u64>,
+    all: Vec<Dot>,
+    stamp: Stamp,
+) {
+    let inside = if matches!(rule, Rule::Bound | Rule::InValue) {
+        deadline
+    } else {
+        None
+    };
+    commit(
+        me,
+        Payload::Value(Value {
+            deadline: inside,
+            ..Value::plain(data.into())
+        }),
+        all,
+        stamp,
+    );
     if rule == Rule::ApartAlways || rule == Rule::Apart && deadline.is_some() {
-        commit(me, Payload::Expiry(Expiry { deadline, generations: Vec::new() }), Vec::new(), stamp);
+        commit(
+            me,
+            Payload::Expiry(Expiry {
+                deadline,
+                generations: Vec::new(),
+            }),
+            Vec::new(),
+            stamp,
+        );
     }
 }
 
@@ -169,18 +243,48 @@ fn carry_on(
     commit(me, Payload::Value(value), values, stamp);
 }
 
-fn expire(me: &mut Replica, rule: Rule, deadline: Option<u64>, generations: Vec<Dot>, stamp: Stamp) {
+fn expire(
+    me: &mut Replica,
+    rule: Rule,
+    deadline: Option<u64>,
+    generations: Vec<Dot>,
+    stamp: Stamp,
+) {
     let cell = me.visible(ROW);
     let old: Vec<Dot> = expiries(&cell).map(|version| version.dot).collect();
     match rule {
-        Rule::Bound => drop(commit(me, Payload::Expiry(Expiry { deadline, generations }), old, stamp)),
+        Rule::Bound => drop(commit(
+            me,
+            Payload::Expiry(Expiry {
+                deadline,
+                generations,
+            }),
+            old,
+            stamp,
+        )),
         Rule::InValue => {
             let data = winner(&cell).unwrap().1.data.clone();
-            commit(me, Payload::Value(Value { deadline, ..Value::plain(data) }), cell.dots().collect(), stamp);
+            commit(
+                me,
+                Payload::Value(Value {
+                    deadline,
+                    ..Value::plain(data)
+                }),
+                cell.dots().collect(),
+                stamp,
+            );
         }
         Rule::Apart if deadline.is_none() => drop(me.remove_dots(ROW, old)),
         Rule::Apart | Rule::ApartAlways => {
-            commit(me, Payload::Expiry(Expiry { deadline, generations: Vec::new() }), old, stamp);
+            commit(
+                me,
+                Payload::Expiry(Expiry {
+                    deadline,
+                    generations: Vec::new(),
+                }),
+                old,
+                stamp,
+            );
         }
     }
 }
@@ -193,7 +297,10 @@ fn read(cell: &Cell, rule: Rule) -> Reading {
         // Without a value in it a row's deadline is that of the key as a whole.
         Rule::Apart | Rule::ApartAlways => of_key(&expiries(cell).cloned().collect::<Vec<_>>()),
     };
-    Some((String::from_utf8(value.data.to_vec()).unwrap(), deadline.ms()))
+    Some((
+        String::from_utf8(value.data.to_vec()).unwrap(),
+        deadline.ms(),
+    ))
 }
 
 fn winner(cell: &Cell) -> Option<(&Version, &Value)> {
@@ -201,31 +308,56 @@ fn winner(cell: &Cell) -> Option<(&Version, &Value)> {
 }
 
 fn values(cell: &Cell) -> impl Iterator<Item = (&Version, &Value)> {
-    cell.versions().iter().filter_map(|version| match &version.payload {
-        Payload::Value(value) => Some((version, value)),
-        _ => None,
-    })
+    cell.versions()
+        .iter()
+        .filter_map(|version| match &version.payload {
+            Payload::Value(value) => Some((version, value)),
+            _ => None,
+        })
 }
 
 fn expiries(cell: &Cell) -> impl Iterator<Item = &Version> {
-    cell.versions().iter().filter(|version| matches!(version.payload, Payload::Expiry(_)))
+    cell.versions()
+        .iter()
+        .filter(|version| matches!(version.payload, Payload::Expiry(_)))
 }
 
 // --- counters without a base: one deadline for the key as a whole
 
 fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> Delta {
     let cell = me.visible(ROW);
-    let own = cell.versions().iter().filter(|version| !also_superseded.contains(&version.dot));
-    let own =
-        own.filter_map(|version| Some((run_of(version)?, version.dot))).find(|((run, _), _)| run.actor == me.actor);
-    let run = Run::of(own.map(|((run, _), _)| run), by + own.map_or(0, |((_, run), _)| run.sum));
-    let superseded = own.map(|(_, dot)| dot).into_iter().chain(also_superseded).collect();
+    let own = cell
+        .versions()
+        .iter()
+        .filter(|version| !also_superseded.contains(&version.dot));
+    let own = own
+        .filter_map(|version| Some((run_of(version)?, version.dot)))
+        .find(|((run, _), _)| run.actor == me.actor);
+    let run = Run::of(
+        own.map(|((run, _), _)| run),
+        by + own.map_or(0, |((_, run), _)| run.sum),
+    );
+    let superseded = own
+        .map(|(_, dot)| dot)
+        .into_iter()
+        .chain(also_superseded)
+        .collect();
     commit(me, Payload::Run(run), superseded, Stamp::at(at))
 }
 
 fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
-    let old = expiries(&me.visible(ROW)).map(|version| version.dot).collect();
-    commit(me, Payload::Expiry(Expiry { deadline, generations: Vec::new() }), old, Stamp::at(at))
+    let old = expiries(&me.visible(ROW))
+        .map(|version| version.dot)
+        .collect();
+    commit(
+        me,
+        Payload::Expiry(Expiry {
+            deadline,
+            generations: Vec::new(),
+        }),
+        old,
+        Stamp::at(at),
+    )
 }
 
 /// The causal delete of what has expired: the versions that the deadline hides and the expiry itself, no more. A void
@@ -233,19 +365,32 @@ fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
 fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let cell = me.visible(ROW);
     let deadline = of_key(cell.versions());
-    let is_gone =
-        |version: &&Version| matches!(version.payload, Payload::Expiry(_)) || deadline.hides(version.stamp, now);
+    let is_gone = |version: &&Version| {
+        matches!(version.payload, Payload::Expiry(_)) || deadline.hides(version.stamp, now)
+    };
     let gone: Vec<&Version> = cell.versions().iter().filter(is_gone).collect();
     let passed = deadline.ms().is_some_and(|ms| ms < now);
     let seen = seen_by_replacing(gone.iter().copied());
-    passed.then(|| commit(me, Payload::Void(seen), gone.iter().map(|version| version.dot).collect(), Stamp::at(now)))
+    passed.then(|| {
+        commit(
+            me,
+            Payload::Void(seen),
+            gone.iter().map(|version| version.dot).collect(),
+            Stamp::at(now),
+        )
+    })
 }
 
 /// What a client reads at `now`; none when the key is absent.
 fn count(me: &Replica, now: u64) -> Option<i128> {
     let cell = me.visible(ROW);
     let deadline = of_key(cell.versions());
-    let shown: Cell = cell.versions().iter().filter(|version| !deadline.hides(version.stamp, now)).cloned().collect();
+    let shown: Cell = cell
+        .versions()
+        .iter()
+        .filter(|version| !deadline.hides(version.stamp, now))
+        .cloned()
+        .collect();
     total(shown.versions().iter(), &seen_over(shown.versions().iter()))
 }
 
@@ -265,11 +410,17 @@ fn of_concurrent_deadlines_the_longest_wins_and_persist_beats_all() {
             other.sync_from(&one);
             for (side, deadline) in [&mut one, &mut other].into_iter().zip(commands) {
                 let cell = side.visible(ROW);
-                let generations = values(&cell).map(|(version, value)| generation(version, value)).collect();
+                let generations = values(&cell)
+                    .map(|(version, value)| generation(version, value))
+                    .collect();
                 expire(side, Rule::Bound, deadline, generations, Stamp::at(2));
             }
             one.sync_from(&other);
-            assert_eq!(of_key(one.visible(ROW).versions()), wins, "{start:?} {commands:?}");
+            assert_eq!(
+                of_key(one.visible(ROW).versions()),
+                wins,
+                "{start:?} {commands:?}"
+            );
         }
     }
 }
@@ -301,7 +452,10 @@ fn an_expiry_that_outlived_a_delete_does_not_touch_the_next_value() {
     one.sync_from(&other);
     assert_eq!(read(&one.visible(ROW), Rule::Bound), None);
     run(&mut one, Rule::Bound, Append('x'), 3);
-    assert_eq!(read(&one.visible(ROW), Rule::Bound), Some(("x".to_string(), None)));
+    assert_eq!(
+        read(&one.visible(ROW), Rule::Bound),
+        Some(("x".to_string(), None))
+    );
 }
 
 #[test]
@@ -310,14 +464,25 @@ fn a_counter_that_is_made_anew_must_supersede_the_expiry_that_is_there() {
     increment(&mut one, 5, Vec::new(), 1);
     other.sync_from(&one);
     let cell = one.visible(ROW);
-    commit(&mut one, Payload::Void(seen_by_replacing(cell.versions().iter())), cell.dots().collect(), Stamp::at(2));
+    commit(
+        &mut one,
+        Payload::Void(seen_by_replacing(cell.versions().iter())),
+        cell.dots().collect(),
+        Stamp::at(2),
+    );
     expire_key(&mut other, Some(20), 2);
     one.sync_from(&other);
     assert_eq!(count(&one, 3), None, "deleted");
-    let dangling: Vec<Dot> = expiries(&one.visible(ROW)).map(|version| version.dot).collect();
+    let dangling: Vec<Dot> = expiries(&one.visible(ROW))
+        .map(|version| version.dot)
+        .collect();
     let mut careless = one.clone();
     increment(&mut careless, 1, Vec::new(), 4);
-    assert_eq!(of_key(careless.visible(ROW).versions()), Deadline::At(20), "what the rule is there for");
+    assert_eq!(
+        of_key(careless.visible(ROW).versions()),
+        Deadline::At(20),
+        "what the rule is there for"
+    );
     increment(&mut one, 1, dangling, 4);
     assert_eq!(of_key(one.visible(ROW).versions()), Deadline::Never);
     assert_eq!(count(&one, 99), Some(1));
@@ -336,26 +501,40 @@ fn a_counter_with_a_base_ends_with_its_base() {
 fn a_write_after_the_deadline_outlives_the_expiry_and_its_delete() {
     let (mut one, mut early, mut late) = (Replica::new(0), Replica::new(1), Replica::new(2));
     increment(&mut one, 5, Vec::new(), 10);
-    [&mut early, &mut late].into_iter().for_each(|other| other.sync_from(&one));
+    [&mut early, &mut late]
+        .into_iter()
+        .for_each(|other| other.sync_from(&one));
     expire_key(&mut one, Some(100), 20);
     increment(&mut early, 2, Vec::new(), 100);
     increment(&mut late, 3, Vec::new(), 101);
     one.sync_from(&early);
     one.sync_from(&late);
     assert_eq!(count(&one, 100), Some(10));
-    assert_eq!(count(&one, 101), Some(3), "what was added before the deadline is gone with it");
+    assert_eq!(
+        count(&one, 101),
+        Some(3),
+        "what was added before the deadline is gone with it"
+    );
     let mut greedy = one.clone();
     let all = greedy.dots(ROW);
     greedy.remove_dots(ROW, all);
     reap(&mut one, 101).expect("the deadline has passed");
     assert_eq!(count(&one, 101), Some(3));
-    assert_eq!(of_key(one.visible(ROW).versions()), Deadline::Never, "the expiry went with what it hid");
+    assert_eq!(
+        of_key(one.visible(ROW).versions()),
+        Deadline::Never,
+        "the expiry went with what it hid"
+    );
     let before = late.clone();
     late.sync_from(&one);
     assert_eq!(count(&late, 500), Some(3));
     let mut after_greed = before;
     after_greed.sync_from(&greedy);
-    assert_eq!(count(&after_greed, 500), None, "what a delete of everything would have cost");
+    assert_eq!(
+        count(&after_greed, 500),
+        None,
+        "what a delete of everything would have cost"
+    );
 }
 
 #[test]
@@ -363,7 +542,11 @@ fn what_is_written_once_a_deadline_is_seen_as_passed_is_not_hidden_by_it() {
     for now in 90..110 {
         let (deadline, written) = (Deadline::At(100), Stamp::at(now));
         let has_passed = deadline.hides(Stamp::at(50), now);
-        assert_eq!(has_passed, now > 100, "as Redis: a key lives to the end of its millisecond");
+        assert_eq!(
+            has_passed,
+            now > 100,
+            "as Redis: a key lives to the end of its millisecond"
+        );
         // The same deadline, set elsewhere at the same time, must let it be.
         assert_eq!(deadline.hides(written, 1000), !has_passed);
     }

@@ -26,22 +26,30 @@ enum Forgets {
 
 #[test]
 fn a_stand_in_that_forgets_all_together_loses_nothing() {
-    holds("stand-in forgets, real replica", 60, |seed| run(seed, Forgets::Right));
+    holds("stand-in forgets, real replica", 60, |seed| {
+        run(seed, Forgets::Right)
+    });
 }
 
 #[test]
 fn a_stand_in_that_forgets_what_it_has_not_given_back_is_caught() {
-    is_caught("stand-in forgets the rest, real replica", 60, |seed| run(seed, Forgets::TheRestToo));
+    is_caught("stand-in forgets the rest, real replica", 60, |seed| {
+        run(seed, Forgets::TheRestToo)
+    });
 }
 
 #[test]
 fn a_stand_in_that_forgets_rows_only_is_caught() {
-    is_caught("stand-in forgets rows only, real replica", 60, |seed| run(seed, Forgets::RowsOnly));
+    is_caught("stand-in forgets rows only, real replica", 60, |seed| {
+        run(seed, Forgets::RowsOnly)
+    });
 }
 
 #[test]
 fn syncs_that_go_on_while_the_stand_in_forgets_are_caught() {
-    is_caught("syncs go on across forgetting, real replica", 60, |seed| run(seed, Forgets::SyncsGoOn));
+    is_caught("syncs go on across forgetting, real replica", 60, |seed| {
+        run(seed, Forgets::SyncsGoOn)
+    });
 }
 
 fn run(seed: u64, rule: Forgets) -> Outcome {
@@ -66,7 +74,9 @@ fn run(seed: u64, rule: Forgets) -> Outcome {
                 syncs.push((me, peer, sync));
             }
             68..90 => {
-                let Some((me, peer, mut sync)) = take(&mut rng, &mut syncs) else { continue };
+                let Some((me, peer, mut sync)) = take(&mut rng, &mut syncs) else {
+                    continue;
+                };
                 if sync.step(&machines[me], &machines[peer]).map_err(refused)? {
                     syncs.push((me, peer, sync));
                 }
@@ -98,24 +108,47 @@ fn change(
     network: &mut Vec<(usize, Told)>,
 ) -> Outcome {
     let key = rng.below(KEYS.into()) as u8;
-    let told = if rng.chance(0.6) { machines[me].set(key, "v").map(Some) } else { machines[me].delete(key) };
-    let Some(told) = told.map_err(refused)? else { return Ok(()) };
+    let told = if rng.chance(0.6) {
+        machines[me].set(key, "v").map(Some)
+    } else {
+        machines[me].delete(key)
+    };
+    let Some(told) = told.map_err(refused)? else {
+        return Ok(());
+    };
     ghost.note(&told)?;
     let others = (0..machines.len()).filter(|to| *to != me);
-    network.extend(others.filter(|to| *to < STAND_IN || rng.chance(0.3)).map(|to| (to, told.clone())));
+    network.extend(
+        others
+            .filter(|to| *to < STAND_IN || rng.chance(0.3))
+            .map(|to| (to, told.clone())),
+    );
     Ok(())
 }
 
 fn forget(stand_in: &mut Machine, given_back: (u128, u64), rule: Forgets) {
     if rule == Forgets::RowsOnly {
-        let rows = stand_in.store.range(Space::Data, &[], &[], usize::MAX).unwrap();
-        let removed = rows.into_iter().map(|(row, _)| Change::remove(Space::Data, row)).collect();
+        let rows = stand_in
+            .store
+            .range(Space::Data, &[], &[], usize::MAX)
+            .unwrap();
+        let removed = rows
+            .into_iter()
+            .map(|(row, _)| Change::remove(Space::Data, row))
+            .collect();
         stand_in.store.write(removed, Durability::Synced).unwrap();
         return stand_in.restart();
     }
     let now = stand_in.replica.digest(REGION);
-    let expected = if rule == Forgets::TheRestToo { now } else { given_back };
-    let forgotten = stand_in.replica.forget_region(REGION, expected, || false).unwrap();
+    let expected = if rule == Forgets::TheRestToo {
+        now
+    } else {
+        given_back
+    };
+    let forgotten = stand_in
+        .replica
+        .forget_region(REGION, expected, || false)
+        .unwrap();
     stand_in.commit();
     assert!(forgotten.is_none() || stand_in.clock().is_empty());
 }

@@ -53,7 +53,8 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
         any::<usize>().prop_map(Event::Hear),
         (0..2usize).prop_map(Event::Sync),
     ];
-    let step = (0..3usize, (0..2u8, 0..2u8), event).prop_map(|(at, row, event)| Step { at, row, event });
+    let step =
+        (0..3usize, (0..2u8, 0..2u8), event).prop_map(|(at, row, event)| Step { at, row, event });
     proptest::collection::vec(step, 1..40)
 }
 
@@ -63,7 +64,10 @@ fn deltas(history: &[Step]) -> Vec<Delta> {
     for Step { at, row, event } in history {
         let me = &mut replicas[*at];
         match event {
-            Event::Hear(which) => made.get(which % made.len().max(1)).into_iter().for_each(|delta| me.apply(delta)),
+            Event::Hear(which) => made
+                .get(which % made.len().max(1))
+                .into_iter()
+                .for_each(|delta| me.apply(delta)),
             Event::Sync(which) => {
                 let (me, peer) = pair(&mut replicas, *at, (at + 1 + which) % 3);
                 me.sync_from(peer);
@@ -78,7 +82,14 @@ fn deltas(history: &[Step]) -> Vec<Delta> {
 
 fn put(me: &mut Replica, contexts: &[(Row, Context)], which: usize) -> Option<Delta> {
     let (row, Context { dots, seen, .. }) = contexts.get(which % contexts.len().max(1))?.clone();
-    Some(me.commit(row, Payload::Value(Value { seen, ..Value::plain("put".into()) }), dots))
+    Some(me.commit(
+        row,
+        Payload::Value(Value {
+            seen,
+            ..Value::plain("put".into())
+        }),
+        dots,
+    ))
 }
 
 fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
@@ -87,41 +98,83 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
     let seen = seen_by_replacing(cell.versions().iter());
     Some(match event {
         Event::Set { ttl } => {
-            let value = Value { deadline: ttl.then_some(99), seen, ..Value::plain("set".into()) };
+            let value = Value {
+                deadline: ttl.then_some(99),
+                seen,
+                ..Value::plain("set".into())
+            };
             me.commit(row, Payload::Value(value), all)
         }
         Event::Append => {
-            let (version, value) = cell.versions().iter().find_map(|version| match &version.payload {
-                Payload::Value(value) => Some((version, value)),
-                _ => None,
-            })?;
-            let value = Value { generation: Some(generation(version, value)), ..value.clone() };
+            let (version, value) =
+                cell.versions()
+                    .iter()
+                    .find_map(|version| match &version.payload {
+                        Payload::Value(value) => Some((version, value)),
+                        _ => None,
+                    })?;
+            let value = Value {
+                generation: Some(generation(version, value)),
+                ..value.clone()
+            };
             me.commit(row, Payload::Value(value), vec![version.dot])
         }
         Event::Increment(by) => {
-            let runs = cell.versions().iter().filter_map(|version| Some((run_of(version)?, version.dot)));
-            let own = runs.filter(|((run, _), _)| run.actor == me.actor).max_by_key(|(_, dot)| dot.counter);
+            let runs = cell
+                .versions()
+                .iter()
+                .filter_map(|version| Some((run_of(version)?, version.dot)));
+            let own = runs
+                .filter(|((run, _), _)| run.actor == me.actor)
+                .max_by_key(|(_, dot)| dot.counter);
             let sum = i128::from(*by) + own.map_or(0, |((_, run), _)| run.sum);
             let run = Run::of(own.map(|((run, _), _)| run), sum);
-            me.commit(row, Payload::Run(run), own.map(|(_, dot)| dot).into_iter().collect())
+            me.commit(
+                row,
+                Payload::Run(run),
+                own.map(|(_, dot)| dot).into_iter().collect(),
+            )
         }
         Event::Delete => me.commit(row, Payload::Void(seen), all),
         Event::Expire(deadline) => {
-            let generations = cell.versions().iter().filter_map(|version| match &version.payload {
-                Payload::Value(value) => Some(generation(version, value)),
-                _ => None,
-            });
-            let expiry = Expiry { deadline: deadline.map(u64::from), generations: generations.collect() };
-            let old = cell.versions().iter().filter(|version| matches!(version.payload, Payload::Expiry(_)));
-            me.commit(row, Payload::Expiry(expiry), old.map(|version| version.dot).collect())
+            let generations = cell
+                .versions()
+                .iter()
+                .filter_map(|version| match &version.payload {
+                    Payload::Value(value) => Some(generation(version, value)),
+                    _ => None,
+                });
+            let expiry = Expiry {
+                deadline: deadline.map(u64::from),
+                generations: generations.collect(),
+            };
+            let old = cell
+                .versions()
+                .iter()
+                .filter(|version| matches!(version.payload, Payload::Expiry(_)));
+            me.commit(
+                row,
+                Payload::Expiry(expiry),
+                old.map(|version| version.dot).collect(),
+            )
         }
         Event::Remove => me.remove(row)?,
         Event::Clear => me.clear(row.0),
         Event::ClearAndSet => {
             let clear = Some(me.clock.clone());
             let dot = me.next_dot();
-            let value = Value { seen, ..Value::plain("alone".into()) };
-            me.commit_at(row, Stamp::at(dot.counter), Payload::Value(value), Vec::new(), dot, clear)
+            let value = Value {
+                seen,
+                ..Value::plain("alone".into())
+            };
+            me.commit_at(
+                row,
+                Stamp::at(dot.counter),
+                Payload::Value(value),
+                Vec::new(),
+                dot,
+                clear,
+            )
         }
         Event::Read | Event::Put(_) | Event::Hear(_) | Event::Sync(_) => return None,
     })
@@ -136,7 +189,10 @@ fn heard<'a>(deltas: impl IntoIterator<Item = &'a Delta>) -> Replica {
 
 /// The same, but it sweeps hidden rows later.
 fn heard_lazily<'a>(deltas: impl IntoIterator<Item = &'a Delta>) -> Replica {
-    let mut replica = Replica { sweeping: Sweeping::Later, ..Replica::new(99) };
+    let mut replica = Replica {
+        sweeping: Sweeping::Later,
+        ..Replica::new(99)
+    };
     deltas.into_iter().for_each(|delta| replica.apply(delta));
     replica
 }
@@ -152,19 +208,35 @@ fn merged(a: &Replica, b: &Replica) -> Replica {
 fn state(replica: &Replica) -> (BTreeMap<Row, Cell>, Clock, BTreeSet<(u8, Dot)>) {
     let mut replica = replica.clone();
     (0..2).for_each(|key| replica.sweep(key));
-    let Replica { rows, clock, clears, .. } = replica;
+    let Replica {
+        rows,
+        clock,
+        clears,
+        ..
+    } = replica;
     let dots = |clear: &Clock| -> Vec<Dot> {
-        let intervals = clear.iter().flat_map(|(actor, all)| all.iter().map(move |(low, high)| (actor, *low..=*high)));
-        intervals.flat_map(|(actor, counters)| counters.map(move |counter| Dot::new(actor, counter))).collect()
+        let intervals = clear
+            .iter()
+            .flat_map(|(actor, all)| all.iter().map(move |(low, high)| (actor, *low..=*high)));
+        intervals
+            .flat_map(|(actor, counters)| counters.map(move |counter| Dot::new(actor, counter)))
+            .collect()
     };
-    let beyond = clears.iter().flat_map(|(key, clear)| dots(clear).into_iter().map(|dot| (*key, dot)));
+    let beyond = clears
+        .iter()
+        .flat_map(|(key, clear)| dots(clear).into_iter().map(|dot| (*key, dot)));
     let beyond = beyond.filter(|(_, dot)| !clock.contains(*dot)).collect();
     (rows, clock, beyond)
 }
 
 /// Those deltas whose bit is set in `mask`.
 fn subset(deltas: &[Delta], mask: u64) -> Vec<&Delta> {
-    deltas.iter().enumerate().filter(|(i, _)| mask >> (i % 64) & 1 == 1).map(|(_, delta)| delta).collect()
+    deltas
+        .iter()
+        .enumerate()
+        .filter(|(i, _)| mask >> (i % 64) & 1 == 1)
+        .map(|(_, delta)| delta)
+        .collect()
 }
 
 proptest! {

@@ -38,16 +38,29 @@ fn what_was_acknowledged_is_read_while_layouts_change_and_changes_end() {
 
 #[test]
 fn wrong_ways_through_a_change_are_caught() {
-    for rule in [Rule::UndrainedSteps, Rule::PullsNothing, Rule::OneQuorum, Rule::DropsEarly] {
-        is_caught(&format!("layout changes, {rule:?}"), 400, |seed| change(seed, rule));
+    for rule in [
+        Rule::UndrainedSteps,
+        Rule::PullsNothing,
+        Rule::OneQuorum,
+        Rule::DropsEarly,
+    ] {
+        is_caught(&format!("layout changes, {rule:?}"), 400, |seed| {
+            change(seed, rule)
+        });
     }
 }
 
 #[test]
 fn changes_end_although_all_who_were_to_own_something_are_gone_for_good() {
-    holds("layout changes of one copy", 600, |seed| change_of_one_copy(seed, Rule::Right));
-    is_caught("layout changes, NobodyInherits", 600, |seed| change_of_one_copy(seed, Rule::NobodyInherits));
-    is_caught("layout changes of one copy, PullsNothing", 600, |seed| change_of_one_copy(seed, Rule::PullsNothing));
+    holds("layout changes of one copy", 600, |seed| {
+        change_of_one_copy(seed, Rule::Right)
+    });
+    is_caught("layout changes, NobodyInherits", 600, |seed| {
+        change_of_one_copy(seed, Rule::NobodyInherits)
+    });
+    is_caught("layout changes of one copy, PullsNothing", 600, |seed| {
+        change_of_one_copy(seed, Rule::PullsNothing)
+    });
 }
 
 struct Node {
@@ -134,7 +147,11 @@ impl World {
         };
         founders.settle_on(founders.settled());
         (FOUNDERS..NODES).for_each(|at| drop(founders.members.insert(id(at), member(id(at)))));
-        let node = |at| Node { id: id(at), knows: founders.clone(), rows: BTreeSet::new() };
+        let node = |at| Node {
+            id: id(at),
+            knows: founders.clone(),
+            rows: BTreeSet::new(),
+        };
         World {
             rng: Rng::new(seed),
             rule,
@@ -190,17 +207,37 @@ impl World {
         self.rng.shuffle(&mut to_ask);
         let (row, must) = (writes.then_some(self.written), self.acknowledged.clone());
         // Some take long.
-        let wakes = self.now + if self.rng.chance(0.3) { self.rng.below(300) } else { 0 };
+        let wakes = self.now
+            + if self.rng.chance(0.3) {
+                self.rng.below(300)
+            } else {
+                0
+            };
         let (asked, found) = (BTreeSet::new(), BTreeSet::new());
-        self.doing.push(Doing { by, wakes, force, row, must, to_ask, asked, found });
+        self.doing.push(Doing {
+            by,
+            wakes,
+            force,
+            row,
+            must,
+            to_ask,
+            asked,
+            found,
+        });
     }
 
     /// Something on its way reaches one more node, and ends when it has its quorums.
     fn go_on(&mut self) -> Outcome {
-        let awake: Vec<usize> = (0..self.doing.len()).filter(|at| self.doing[*at].wakes <= self.now).collect();
-        let Some(at) = self.rng.pick(&awake).copied() else { return Ok(()) };
+        let awake: Vec<usize> = (0..self.doing.len())
+            .filter(|at| self.doing[*at].wakes <= self.now)
+            .collect();
+        let Some(at) = self.rng.pick(&awake).copied() else {
+            return Ok(());
+        };
         let mut doing = self.doing.swap_remove(at);
-        let Some(node) = doing.to_ask.pop() else { return Ok(()) };
+        let Some(node) = doing.to_ask.pop() else {
+            return Ok(());
+        };
         if self.rng.chance(0.9) && !self.gone.contains(&node) {
             let rows = &mut self.nodes[node.0 as usize - 1].rows;
             rows.extend(doing.row);
@@ -208,7 +245,11 @@ impl World {
             doing.asked.insert(node);
         }
         let have = |owners: &[NodeId]| owners.iter().filter(|id| doing.asked.contains(id)).count();
-        let also = doing.force.also.get(&KEY).filter(|_| doing.row.is_some() && self.rule != Rule::OneQuorum);
+        let also = doing
+            .force
+            .also
+            .get(&KEY)
+            .filter(|_| doing.row.is_some() && self.rule != Rule::OneQuorum);
         let enough = |owners: &[NodeId]| have(owners) >= self.quorum.min(owners.len());
         if !enough(doing.force.layout.owners(KEY)) || !also.is_none_or(|also| enough(also)) {
             self.doing.push(doing);
@@ -216,14 +257,19 @@ impl World {
         }
         match doing.row {
             Some(row) => drop(self.acknowledged.insert(row)),
-            None if !doing.must.is_subset(&doing.found) => return Err("what was acknowledged is not read"),
+            None if !doing.must.is_subset(&doing.found) => {
+                return Err("what was acknowledged is not read");
+            }
             None => {}
         }
         Ok(())
     }
 
     fn gossip(&mut self, from: usize, to: usize) {
-        if [from, to].iter().any(|at| self.gone.contains(&self.nodes[*at].id)) {
+        if [from, to]
+            .iter()
+            .any(|at| self.gone.contains(&self.nodes[*at].id))
+        {
             return;
         }
         let theirs = self.nodes[from].knows.clone();
@@ -233,7 +279,10 @@ impl World {
     fn advance(&mut self, at: usize) {
         let Node { id, knows, rows } = &mut self.nodes[at];
         let now = knows.in_force();
-        let drained = self.doing.iter().all(|doing| doing.by != at || doing.force == now);
+        let drained = self
+            .doing
+            .iter()
+            .all(|doing| doing.by != at || doing.force == now);
         knows.advance(*id, drained || self.rule == Rule::UndrainedSteps);
         let now = knows.in_force();
         let held = |owners: &[NodeId]| owners.contains(id);
@@ -243,7 +292,9 @@ impl World {
             let given = std::mem::take(rows);
             // It gives back first.
             let owners = now.layout.owners(KEY).to_vec();
-            owners.iter().for_each(|owner| self.nodes[owner.0 as usize - 1].rows.extend(&given));
+            owners
+                .iter()
+                .for_each(|owner| self.nodes[owner.0 as usize - 1].rows.extend(&given));
         }
     }
 
@@ -251,7 +302,10 @@ impl World {
         let (id, knows) = (self.nodes[at].id, &self.nodes[at].knows);
         let wanted = knows.to_pull(id);
         for (partition, owners) in wanted {
-            for owner in owners.into_iter().filter(|_| self.rule != Rule::PullsNothing) {
+            for owner in owners
+                .into_iter()
+                .filter(|_| self.rule != Rule::PullsNothing)
+            {
                 let theirs = self.nodes[owner.0 as usize - 1].rows.clone();
                 self.nodes[at].rows.extend(theirs);
             }
@@ -267,7 +321,10 @@ impl World {
         let mut next = knows.clone();
         let place = match next.place_of(about) {
             Some(_) if next.latest().members().len() > 3 => None,
-            _ => Some(Place { weight: 1, zone: String::new() }),
+            _ => Some(Place {
+                weight: 1,
+                zone: String::new(),
+            }),
         };
         next.wish(about, place);
         if next.propose(&[Subject::Member(about)]).is_ok() {
@@ -284,13 +341,29 @@ impl World {
 
     /// A node goes for good that nobody reads from yet, and is removed.
     fn remove(&mut self, by: usize) {
-        let is_read = |id: &NodeId| self.nodes.iter().any(|node| node.knows.in_force().layout.owners(KEY).contains(id));
-        let left = (0..NODES).map(|at| self.nodes[at].id).filter(|id| !self.gone.contains(id) && !is_read(id));
+        let is_read = |id: &NodeId| {
+            self.nodes
+                .iter()
+                .any(|node| node.knows.in_force().layout.owners(KEY).contains(id))
+        };
+        let left = (0..NODES)
+            .map(|at| self.nodes[at].id)
+            .filter(|id| !self.gone.contains(id) && !is_read(id));
         let left: Vec<NodeId> = left.filter(|id| *id != self.nodes[by].id).collect();
         // Those who are to own something more often than others.
         let next = self.nodes[by].knows.latest().owners(KEY).to_vec();
-        let next: Vec<NodeId> = left.iter().filter(|id| next.contains(id)).copied().collect();
-        let Some(id) = self.rng.pick(if next.is_empty() { &left } else { &next }).copied() else { return };
+        let next: Vec<NodeId> = left
+            .iter()
+            .filter(|id| next.contains(id))
+            .copied()
+            .collect();
+        let Some(id) = self
+            .rng
+            .pick(if next.is_empty() { &left } else { &next })
+            .copied()
+        else {
+            return;
+        };
         if self.gone.len() < 3 {
             self.gone.insert(id);
             self.doing.retain(|doing| self.nodes[doing.by].id != id);
@@ -309,8 +382,15 @@ impl World {
         self.doing.retain(|doing| !doing.asked.contains(&id));
         self.nodes[at].rows.clear();
         let also = force.also.get(&KEY).cloned().unwrap_or_default();
-        for owners in [force.layout.owners(KEY).to_vec(), also].into_iter().filter(|owners| owners.contains(&id)) {
-            for owner in owners.into_iter().filter(|owner| *owner != id).take(self.quorum) {
+        for owners in [force.layout.owners(KEY).to_vec(), also]
+            .into_iter()
+            .filter(|owners| owners.contains(&id))
+        {
+            for owner in owners
+                .into_iter()
+                .filter(|owner| *owner != id)
+                .take(self.quorum)
+            {
                 let theirs = self.nodes[owner.0 as usize - 1].rows.clone();
                 self.nodes[at].rows.extend(theirs);
             }
@@ -319,8 +399,14 @@ impl World {
 
     /// Whoever knew of a removal may have gone itself before it told anybody.
     fn remove_again(&mut self) {
-        if let Some(node) = self.nodes.iter_mut().find(|node| !self.gone.contains(&node.id)) {
-            self.gone.iter().for_each(|gone| _ = node.knows.remove(*gone));
+        if let Some(node) = self
+            .nodes
+            .iter_mut()
+            .find(|node| !self.gone.contains(&node.id))
+        {
+            self.gone
+                .iter()
+                .for_each(|gone| _ = node.knows.remove(*gone));
         }
     }
 
@@ -333,19 +419,32 @@ impl World {
             while !self.doing.is_empty() {
                 self.go_on()?;
             }
-            for at in (0..NODES).filter(|at| !self.gone.contains(&self.nodes[*at].id)).collect::<Vec<_>>() {
+            for at in (0..NODES)
+                .filter(|at| !self.gone.contains(&self.nodes[*at].id))
+                .collect::<Vec<_>>()
+            {
                 (0..NODES).for_each(|other| self.gossip(other, at));
                 self.advance(at);
                 self.pull(at);
             }
         }
-        let mut left = self.nodes.iter().filter(|node| !self.gone.contains(&node.id)).peekable();
-        let owners = left.peek().map_or(Vec::new(), |node| node.knows.settled().owners(KEY).to_vec());
+        let mut left = self
+            .nodes
+            .iter()
+            .filter(|node| !self.gone.contains(&node.id))
+            .peekable();
+        let owners = left
+            .peek()
+            .map_or(Vec::new(), |node| node.knows.settled().owners(KEY).to_vec());
         if left.any(|node| node.knows.layouts.change().is_some()) {
             return Err("a change does not end");
         }
         let has = |row: &u32, owner: &&NodeId| self.nodes[owner.0 as usize - 1].rows.contains(row);
         let kept = |row: &u32| owners.iter().filter(|owner| has(row, owner)).count() >= self.quorum;
-        if self.acknowledged.iter().all(kept) { Ok(()) } else { Err("acknowledged, and below W in the end") }
+        if self.acknowledged.iter().all(kept) {
+            Ok(())
+        } else {
+            Err("acknowledged, and below W in the end")
+        }
     }
 }

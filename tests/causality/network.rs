@@ -15,15 +15,25 @@ fn nothing_is_lost_or_resurrected_by_a_lossy_network_and_stale_interleaved_syncs
 
 #[test]
 fn what_two_acknowledged_outlives_disks_that_are_wiped_or_rolled_back() {
-    holds("failing disks, lease outlives the disk", 400, |seed| failing_disks(seed, Disks::LeaseOutlives));
-    holds("failing disks, peers know a higher own dot", 400, |seed| failing_disks(seed, Disks::AskPeers));
+    holds("failing disks, lease outlives the disk", 400, |seed| {
+        failing_disks(seed, Disks::LeaseOutlives)
+    });
+    holds("failing disks, peers know a higher own dot", 400, |seed| {
+        failing_disks(seed, Disks::AskPeers)
+    });
 }
 
 #[test]
 fn wrong_ways_back_from_a_failed_disk_are_caught() {
-    is_caught("failing disks, synced with one", 40, |seed| failing_disks(seed, Disks::SyncWithOne));
-    is_caught("failing disks, unused lease marked as seen", 40, |seed| failing_disks(seed, Disks::UnusedAreSeen));
-    is_caught("failing disks, lease rolled back too", 40, |seed| failing_disks(seed, Disks::LeaseLost));
+    is_caught("failing disks, synced with one", 40, |seed| {
+        failing_disks(seed, Disks::SyncWithOne)
+    });
+    is_caught("failing disks, unused lease marked as seen", 40, |seed| {
+        failing_disks(seed, Disks::UnusedAreSeen)
+    });
+    is_caught("failing disks, lease rolled back too", 40, |seed| {
+        failing_disks(seed, Disks::LeaseLost)
+    });
 }
 
 /// A sync at work on what the peer was a while ago.
@@ -42,14 +52,20 @@ fn lossy_network(seed: u64) -> Outcome {
         match dice {
             0..35 => {
                 let row = (0, rng.below(4) as u8);
-                let delta = if rng.chance(0.65) { Some(replicas[me].write(row)) } else { replicas[me].remove(row) };
+                let delta = if rng.chance(0.65) {
+                    Some(replicas[me].write(row))
+                } else {
+                    replicas[me].remove(row)
+                };
                 if let Some(delta) = delta {
                     ghost.note(&delta)?;
                     broadcast(&mut network, me, 3, &delta);
                 }
             }
             35..75 => {
-                let Some((to, delta)) = take(&mut rng, &mut network) else { continue };
+                let Some((to, delta)) = take(&mut rng, &mut network) else {
+                    continue;
+                };
                 let fate = rng.below(100);
                 if fate >= 15 {
                     replicas[to].apply(&delta);
@@ -73,16 +89,28 @@ fn begin_sync(replicas: &[Replica], target: usize, peer: usize) -> Sync {
     let (peer, mine) = (replicas[peer].snapshot(), &replicas[target].rows);
     // Equal rows are passed over now, as the hash tree passes over them.
     let all = peer.rows.keys().chain(mine.keys()).copied();
-    let differing = all.filter(|row| peer.rows.get(row) != mine.get(row)).collect();
-    Sync { target, peer, differing }
+    let differing = all
+        .filter(|row| peer.rows.get(row) != mine.get(row))
+        .collect();
+    Sync {
+        target,
+        peer,
+        differing,
+    }
 }
 
 fn step_sync(rng: &mut Rng, replicas: &mut [Replica], syncs: &mut Vec<Sync>) {
-    let Some(mut sync) = take(rng, syncs) else { return };
+    let Some(mut sync) = take(rng, syncs) else {
+        return;
+    };
     let target = &mut replicas[sync.target];
     match sync.differing.pop_first() {
         Some(row) => {
-            target.merge_row(row, &sync.peer.rows.get(&row).cloned().unwrap_or_default(), sync.peer.known(row.0));
+            target.merge_row(
+                row,
+                &sync.peer.rows.get(&row).cloned().unwrap_or_default(),
+                sync.peer.known(row.0),
+            );
             syncs.push(sync);
         }
         None => target.finish_sync(&sync.peer),
@@ -116,7 +144,11 @@ fn failing_disks(seed: u64, rule: Disks) -> Outcome {
         match dice {
             0..45 => {
                 let row = (0, rng.below(4) as u8);
-                let delta = if rng.chance(0.6) { Some(replicas[me].write(row)) } else { replicas[me].remove(row) };
+                let delta = if rng.chance(0.6) {
+                    Some(replicas[me].write(row))
+                } else {
+                    replicas[me].remove(row)
+                };
                 if let Some(delta) = delta {
                     ghost.note(&delta)?;
                     replicas[near].apply(&delta); // acknowledged by two; the third may hear of it or not
@@ -135,14 +167,19 @@ fn failing_disks(seed: u64, rule: Disks) -> Outcome {
                 let disk = disks[me].as_ref().filter(|_| rng.chance(0.5));
                 let peers = [replicas[near].clone(), replicas[far].clone()];
                 match disk {
-                    Some((disk, leased)) => roll_back(&mut replicas[me], disk, *leased, rule, &peers, &mut actors),
+                    Some((disk, leased)) => {
+                        roll_back(&mut replicas[me], disk, *leased, rule, &peers, &mut actors)
+                    }
                     None => {
                         actors += 1;
                         replicas[me] = Replica::new(actors);
                     }
                 }
                 let asked = if rule == Disks::SyncWithOne { 1 } else { 2 };
-                peers.iter().take(asked).for_each(|peer| replicas[me].sync_from(peer)); // in no quorum until then
+                peers
+                    .iter()
+                    .take(asked)
+                    .for_each(|peer| replicas[me].sync_from(peer)); // in no quorum until then
             }
             87..95 => {
                 let (me, peer) = pair(&mut replicas, me, near);
@@ -154,7 +191,14 @@ fn failing_disks(seed: u64, rule: Disks) -> Outcome {
     ghost.judge(&settle(&mut replicas)?)
 }
 
-fn roll_back(me: &mut Replica, disk: &Snapshot, leased: u64, rule: Disks, peers: &[Replica], actors: &mut u64) {
+fn roll_back(
+    me: &mut Replica,
+    disk: &Snapshot,
+    leased: u64,
+    rule: Disks,
+    peers: &[Replica],
+    actors: &mut u64,
+) {
     me.roll_back(disk);
     if matches!(rule, Disks::AskPeers | Disks::LeaseLost) {
         me.leased = leased;
@@ -166,7 +210,11 @@ fn roll_back(me: &mut Replica, disk: &Snapshot, leased: u64, rule: Disks, peers:
     let behind = |peer: &Replica| peer.clock.highest(me.actor) > me.counter;
     if rule == Disks::AskPeers && peers.iter().any(behind) {
         *actors += 1;
-        *me = Replica { rows: me.rows.clone(), clock: me.clock.clone(), ..Replica::new(*actors) };
+        *me = Replica {
+            rows: me.rows.clone(),
+            clock: me.clock.clone(),
+            ..Replica::new(*actors)
+        };
     }
 }
 

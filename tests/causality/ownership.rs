@@ -21,16 +21,54 @@ struct Rules {
 
 #[test]
 fn what_was_acknowledged_has_a_quorum_among_the_new_owners() {
-    holds("owner change", 2_000, |seed| change(seed, Rules { synced: 2, fenced: true }));
-    holds("owner change, synced from all", 2_000, |seed| change(seed, Rules { synced: 3, fenced: true }));
+    holds("owner change", 2_000, |seed| {
+        change(
+            seed,
+            Rules {
+                synced: 2,
+                fenced: true,
+            },
+        )
+    });
+    holds("owner change, synced from all", 2_000, |seed| {
+        change(
+            seed,
+            Rules {
+                synced: 3,
+                fenced: true,
+            },
+        )
+    });
 }
 
 #[test]
 fn wrong_ways_to_change_owners_are_caught() {
-    is_caught("owner change, synced from one", 200, |seed| change(seed, Rules { synced: 1, fenced: true }));
-    is_caught("owner change, not fenced", 200, |seed| change(seed, Rules { synced: 2, fenced: false }));
+    is_caught("owner change, synced from one", 200, |seed| {
+        change(
+            seed,
+            Rules {
+                synced: 1,
+                fenced: true,
+            },
+        )
+    });
+    is_caught("owner change, not fenced", 200, |seed| {
+        change(
+            seed,
+            Rules {
+                synced: 2,
+                fenced: false,
+            },
+        )
+    });
     is_caught("owner change, synced from all, not fenced", 200, |seed| {
-        change(seed, Rules { synced: 3, fenced: false })
+        change(
+            seed,
+            Rules {
+                synced: 3,
+                fenced: false,
+            },
+        )
     });
 }
 
@@ -52,7 +90,12 @@ struct World {
 
 fn change(seed: u64, rules: Rules) -> Outcome {
     let mut rng = Rng::new(seed);
-    let mut world = World { owners: Replica::some(4), fenced: [false; 4], acknowledged: Vec::new(), rules };
+    let mut world = World {
+        owners: Replica::some(4),
+        fenced: [false; 4],
+        acknowledged: Vec::new(),
+        rules,
+    };
     let mut coordinator = Replica::new(9);
     let (mut writes, mut to_sync) = (Vec::new(), shuffled(&mut rng));
     to_sync.truncate(rules.synced);
@@ -65,8 +108,12 @@ fn change(seed: u64, rules: Rules) -> Outcome {
                 newer: false,
             }),
             30..75 => {
-                let Some(mut write) = take(&mut rng, &mut writes) else { continue };
-                let Some(to) = write.to_tell.pop() else { continue };
+                let Some(mut write) = take(&mut rng, &mut writes) else {
+                    continue;
+                };
+                let Some(to) = write.to_tell.pop() else {
+                    continue;
+                };
                 if rng.chance(0.7) {
                     world.reach(&mut write, to);
                 }
@@ -130,9 +177,23 @@ impl World {
     }
 
     fn judge(&self) -> Outcome {
-        let has = |owner: usize, delta: &Delta| delta.dots().all(|dot| self.owners[owner].clock.contains(dot));
-        let enough = |delta: &Delta| [0, 1, NEW].into_iter().filter(|owner| has(*owner, delta)).count() >= W;
-        if self.acknowledged.iter().all(enough) { Ok(()) } else { Err("acknowledged and below W in the new layout") }
+        let has = |owner: usize, delta: &Delta| {
+            delta
+                .dots()
+                .all(|dot| self.owners[owner].clock.contains(dot))
+        };
+        let enough = |delta: &Delta| {
+            [0, 1, NEW]
+                .into_iter()
+                .filter(|owner| has(*owner, delta))
+                .count()
+                >= W
+        };
+        if self.acknowledged.iter().all(enough) {
+            Ok(())
+        } else {
+            Err("acknowledged and below W in the new layout")
+        }
     }
 }
 

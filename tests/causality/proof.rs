@@ -10,19 +10,29 @@ use crate::real::{Flaw, Machine, Sync, refused};
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::stretches::live;
 
-const FLAWS: [Flaw; 5] = [Flaw::Skipped, Flaw::Twice, Flaw::CutOff, Flaw::Misplaced, Flaw::TakenForGone];
+const FLAWS: [Flaw; 5] = [
+    Flaw::Skipped,
+    Flaw::Twice,
+    Flaw::CutOff,
+    Flaw::Misplaced,
+    Flaw::TakenForGone,
+];
 
 #[test]
 fn whatever_becomes_of_rows_on_their_way_a_pull_that_checks_itself_loses_none() {
     for flaw in FLAWS {
-        holds(&format!("{flaw:?}, checked"), 60, |seed| pulled(seed, flaw, true));
+        holds(&format!("{flaw:?}, checked"), 60, |seed| {
+            pulled(seed, flaw, true)
+        });
     }
 }
 
 #[test]
 fn without_the_check_they_are_lost() {
     for flaw in FLAWS.into_iter().filter(|flaw| *flaw != Flaw::Twice) {
-        is_caught(&format!("{flaw:?}, unchecked"), 20, |seed| pulled(seed, flaw, false));
+        is_caught(&format!("{flaw:?}, unchecked"), 20, |seed| {
+            pulled(seed, flaw, false)
+        });
     }
 }
 
@@ -33,9 +43,12 @@ fn pulled(seed: u64, flaw: Flaw, checks: bool) -> Outcome {
         let mut from = 0;
         while from < members {
             let to = (from + [1, 7, 90][rng.below(3) as usize]).min(members);
-            let (_, told) = theirs.run(|draft| add(draft, key, from, to)).map_err(refused)?;
+            let (_, told) = theirs
+                .run(|draft| add(draft, key, from, to))
+                .map_err(refused)?;
             if rng.chance(0.5) {
-                mine.apply(&told.expect("members were added")).map_err(refused)?;
+                mine.apply(&told.expect("members were added"))
+                    .map_err(refused)?;
             }
             from = to;
         }
@@ -44,18 +57,25 @@ fn pulled(seed: u64, flaw: Flaw, checks: bool) -> Outcome {
     // As long as something goes wrong nothing is joined; the network is bad for a while only.
     for tried in 0..6 {
         let mut sync = Sync::begin(&mine, &theirs).map_err(refused)?;
-        (sync.page, sync.checks, sync.flaw) = (4 << 10, checks, (tried < 4).then(|| (flaw, rng.fork())));
+        (sync.page, sync.checks, sync.flaw) =
+            (4 << 10, checks, (tried < 4).then(|| (flaw, rng.fork())));
         while sync.step(&mine, &theirs).map_err(refused)? {}
     }
     theirs.sync_from(&mine).map_err(refused)?;
     mine.sync_from(&theirs).map_err(refused)?;
-    if live(&mine) == all && live(&theirs) == all { Ok(()) } else { Err("lost") }
+    if live(&mine) == all && live(&theirs) == all {
+        Ok(())
+    } else {
+        Err("lost")
+    }
 }
 
 fn add(draft: &mut Draft, key: &[u8], from: u64, to: u64) -> Result<(), Fault> {
     draft.begin(key, Kind::Set)?;
     (from..to).try_for_each(|member| {
         let ttl = Ttl::Set(Deadline::Never);
-        draft.put_element(key, Kind::Set, &member.to_be_bytes(), Bytes::new(), ttl).map(drop)
+        draft
+            .put_element(key, Kind::Set, &member.to_be_bytes(), Bytes::new(), ttl)
+            .map(drop)
     })
 }

@@ -13,7 +13,8 @@ use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response};
 use redynamo::replica::{
-    Applied, Commit, Comparison, Described, Found, LeafRows, Next, Options, Pulling, Replica, Snapshot, rows_said,
+    Applied, Commit, Comparison, Described, Found, LeafRows, Next, Options, Pulling, Replica,
+    Snapshot, rows_said,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -25,7 +26,10 @@ use crate::seeds::Outcome;
 const PAGE: usize = 128 << 10;
 
 /// The region that all tests here are about.
-pub const REGION: Region = Region { db: Db(0), partition: Partition(0) };
+pub const REGION: Region = Region {
+    db: Db(0),
+    partition: Partition(0),
+};
 
 /// A machine with a disk, and the replica that runs on it.
 pub struct Machine {
@@ -39,7 +43,12 @@ impl Machine {
     /// A new one. Its actors are `name` and, should it need others, numbers far above.
     pub fn new(name: u64) -> Machine {
         let store = Arc::new(MemoryStore::new());
-        Machine { replica: Arc::new(open(&store, name)), store, opened: 0, name }
+        Machine {
+            replica: Arc::new(open(&store, name)),
+            store,
+            opened: 0,
+            name,
+        }
     }
 
     pub fn some(count: u64) -> Vec<Machine> {
@@ -78,8 +87,16 @@ impl Machine {
     }
 
     /// Runs a command over a draft; what it changed is committed, and returned as others are told it.
-    pub fn run<T>(&self, command: impl FnOnce(&mut Draft) -> Result<T, Fault>) -> Result<(T, Option<Told>), Fault> {
-        self.told(self.replica.update(REGION, 0, command, Some(|delta, conditional| Told { delta, conditional })))
+    pub fn run<T>(
+        &self,
+        command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
+    ) -> Result<(T, Option<Told>), Fault> {
+        self.told(self.replica.update(
+            REGION,
+            0,
+            command,
+            Some(|delta, conditional| Told { delta, conditional }),
+        ))
     }
 
     /// The same after withdrawing an earlier attempt.
@@ -92,7 +109,10 @@ impl Machine {
         self.told(self.replica.update_again(REGION, 0, attempt, command, tell))
     }
 
-    fn told<T>(&self, done: Result<(T, Option<Commit<Told>>), Fault>) -> Result<(T, Option<Told>), Fault> {
+    fn told<T>(
+        &self,
+        done: Result<(T, Option<Commit<Told>>), Fault>,
+    ) -> Result<(T, Option<Told>), Fault> {
         let (answer, commit) = done?;
         self.commit();
         Ok((answer, commit.and_then(|commit| commit.told)))
@@ -117,7 +137,11 @@ impl Machine {
 
     /// Dots of a key.
     pub fn dots(&self, key: u8) -> Vec<Dot> {
-        self.replica.cell(REGION, &row(key)).unwrap().dots().collect()
+        self.replica
+            .cell(REGION, &row(key))
+            .unwrap()
+            .dots()
+            .collect()
     }
 
     /// All live dots.
@@ -136,7 +160,10 @@ impl Machine {
 
     /// The same, and says what it took.
     pub fn sync_counted(&self, peer: &Machine) -> Result<Traffic, Fault> {
-        let mut sync = Sync { page: PAGE, ..Sync::begin(self, peer)? };
+        let mut sync = Sync {
+            page: PAGE,
+            ..Sync::begin(self, peer)?
+        };
         while sync.step(self, peer)? {}
         self.commit();
         Ok(sync.traffic)
@@ -147,7 +174,11 @@ impl Machine {
         let answer = peer.replica.answer(REGION, &row(key), &self.dots(key))?;
         let heard = Delta::of_row(REGION, row(key), answer.change.clone());
         self.replica.apply(&heard, 0, false)?;
-        let reply = Delta::of_row(REGION, row(key), self.replica.reply(REGION, &row(key), &answer)?);
+        let reply = Delta::of_row(
+            REGION,
+            row(key),
+            self.replica.reply(REGION, &row(key), &answer)?,
+        );
         peer.replica.apply(&reply, 0, false)?;
         self.commit();
         peer.commit();
@@ -165,12 +196,18 @@ pub struct Told {
 impl Told {
     /// The dots that it gives.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.delta.rows.iter().flat_map(|(_, change)| change.new.iter().map(|version| version.dot))
+        self.delta
+            .rows
+            .iter()
+            .flat_map(|(_, change)| change.new.iter().map(|version| version.dot))
     }
 
     /// The dots that it replaced.
     pub fn superseded(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.delta.rows.iter().flat_map(|(_, change)| change.superseded.iter().copied())
+        self.delta
+            .rows
+            .iter()
+            .flat_map(|(_, change)| change.superseded.iter().copied())
     }
 }
 
@@ -185,7 +222,11 @@ impl Ghost {
     /// Takes note of a change that was made. Fails if a dot is given twice.
     pub fn note(&mut self, told: &Told) -> Outcome {
         self.gone.extend(told.superseded());
-        if told.dots().all(|dot| self.made.insert(dot)) { Ok(()) } else { Err("dot given twice") }
+        if told.dots().all(|dot| self.made.insert(dot)) {
+            Ok(())
+        } else {
+            Err("dot given twice")
+        }
     }
 
     /// Whether exactly those versions live that nothing superseded.
@@ -265,13 +306,19 @@ impl Sync {
         let (snapshot, _) = peer.replica.snapshot(REGION)?;
         peer.commit();
         let leaves_of = |machine: &Machine| -> Vec<u128> {
-            (0..LEAVES / LEAVES_PER_BRANCH).flat_map(|branch| machine.replica.leaves(REGION, branch)).collect()
+            (0..LEAVES / LEAVES_PER_BRANCH)
+                .flat_map(|branch| machine.replica.leaves(REGION, branch))
+                .collect()
         };
         let (theirs, ours) = (leaves_of(peer), leaves_of(me));
         let differs = |at: &usize| theirs.get(*at).unwrap_or(&0) != ours.get(*at).unwrap_or(&0);
-        let differed = (0..LEAVES).filter(differs).map(|leaf| (leaf as u16, *theirs.get(leaf).unwrap_or(&0)));
+        let differed = (0..LEAVES)
+            .filter(differs)
+            .map(|leaf| (leaf as u16, *theirs.get(leaf).unwrap_or(&0)));
         let differed: Vec<(u16, u128)> = differed.collect();
-        let stretches = differed.iter().map(|(leaf, _)| me.replica.stretch_of_leaf(REGION, *leaf));
+        let stretches = differed
+            .iter()
+            .map(|(leaf, _)| me.replica.stretch_of_leaf(REGION, *leaf));
         let (comparison, traffic) = (Comparison::of(stretches), Traffic::default());
         let peer = Arc::new(snapshot);
         let pulling = me.replica.begin_pull(REGION, &peer);
@@ -315,13 +362,23 @@ impl Sync {
                     found.rows.truncate(found.rows.len() / 2);
                     found.reached = None;
                 }
-                self.comparison.hear(found).expect("each page is about something")
+                self.comparison
+                    .hear(found)
+                    .expect("each page is about something")
             }
             Next::Merge(rows) => rows,
             Next::Done if self.checks && !self.has_all(me, peer)? => return Ok(false),
             Next::Done => {
-                let theirs = if self.blind { self.peer.incarnation } else { peer.replica.incarnation(REGION) };
-                let mine = if self.blind { me.replica.incarnation(REGION) } else { self.mine };
+                let theirs = if self.blind {
+                    self.peer.incarnation
+                } else {
+                    peer.replica.incarnation(REGION)
+                };
+                let mine = if self.blind {
+                    me.replica.incarnation(REGION)
+                } else {
+                    self.mine
+                };
                 me.replica.join(REGION, &self.peer, mine, theirs)?;
                 me.commit();
                 return Ok(false);
@@ -335,7 +392,9 @@ impl Sync {
 
     /// What arrives of rows.
     fn harm(&mut self, me: &Machine, mut rows: LeafRows) -> LeafRows {
-        let Some((flaw, rng)) = self.flaw.as_mut().filter(|_| !rows.is_empty()) else { return rows };
+        let Some((flaw, rng)) = self.flaw.as_mut().filter(|_| !rows.is_empty()) else {
+            return rows;
+        };
         let at = rng.below(rows.len() as u64) as usize;
         match flaw {
             _ if rng.chance(0.5) => {}
@@ -353,7 +412,10 @@ impl Sync {
 
     /// Whether all rows have come; what has not is put back.
     fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
-        let (due, leaves) = (self.pulling.due(), me.replica.unlike(REGION, &self.differed));
+        let (due, leaves) = (
+            self.pulling.due(),
+            me.replica.unlike(REGION, &self.differed),
+        );
         let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(from) = next {
             let held = peer.replica.held(REGION, &leaves, &from, &due)?;
@@ -361,7 +423,8 @@ impl Sync {
             next = held.next;
         }
         for row in &missing {
-            self.pulling.restore(row, &peer.replica.answer(REGION, row, &[])?.change.new)?;
+            self.pulling
+                .restore(row, &peer.replica.answer(REGION, row, &[])?.change.new)?;
         }
         me.commit();
         Ok(missing.is_empty())
@@ -370,8 +433,18 @@ impl Sync {
     fn count(&mut self, stretches: Vec<Described>, found: &Found) {
         let (mut asked, mut answered) = (BytesMut::new(), BytesMut::new());
         self.traffic.read += rows_said(&stretches);
-        Request::Compare { region: REGION, stretches, settling: false, names_end: true }.put(FEATURES, &mut asked);
-        Response::Compared(Found { rows: Vec::new(), ..found.clone() }).put(&mut answered);
+        Request::Compare {
+            region: REGION,
+            stretches,
+            settling: false,
+            names_end: true,
+        }
+        .put(FEATURES, &mut asked);
+        Response::Compared(Found {
+            rows: Vec::new(),
+            ..found.clone()
+        })
+        .put(&mut answered);
         self.traffic.questions += 1;
         self.traffic.longest = self.traffic.longest.max(asked.len());
         self.traffic.bytes += asked.len() + answered.len();
@@ -390,11 +463,19 @@ pub fn settle(machines: &[Machine], keys: u8) -> Result<BTreeSet<Dot>, &'static 
         }
     }
     let live: Vec<_> = machines.iter().map(|machine| machine.live(keys)).collect();
-    if live.windows(2).any(|pair| pair[0] != pair[1]) { Err("diverged") } else { Ok(live[0].clone()) }
+    if live.windows(2).any(|pair| pair[0] != pair[1]) {
+        Err("diverged")
+    } else {
+        Ok(live[0].clone())
+    }
 }
 
 pub fn set(draft: &mut Draft, key: u8, value: &str) -> Result<(), Fault> {
-    draft.set(&[key], Bytes::copy_from_slice(value.as_bytes()), Ttl::Set(Deadline::Never))
+    draft.set(
+        &[key],
+        Bytes::copy_from_slice(value.as_bytes()),
+        Ttl::Set(Deadline::Never),
+    )
 }
 
 /// The row of a key.
@@ -412,7 +493,10 @@ fn open_as(store: &Arc<MemoryStore>, fresh: u64, returning: bool) -> Replica {
         databases: 1,
         partitions: Partitions::new(1).unwrap(),
         cache_bytes: 1 << 16,
-        sealer: Sealer { cluster: ClusterId(7), key: ContextKey::derive(b"secret") },
+        sealer: Sealer {
+            cluster: ClusterId(7),
+            key: ContextKey::derive(b"secret"),
+        },
         hash_seed: 1,
         fresh_actor: ActorId(fresh),
         returning,

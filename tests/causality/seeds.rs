@@ -13,7 +13,9 @@ pub fn holds(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
     let tally = Tally::of(number("REDYNAMO_SEEDS").unwrap_or(seeds), run);
     println!("{name}: {tally}");
     if let Some((seed, what)) = tally.first {
-        panic!("{name}: seed {seed}: {what}. Again with: REDYNAMO_SEED={seed} cargo test --test causality");
+        panic!(
+            "{name}: seed {seed}: {what}. Again with: REDYNAMO_SEED={seed} cargo test --test causality"
+        );
     }
 }
 
@@ -22,7 +24,11 @@ pub fn is_caught(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
     // Never fewer than it takes.
     let tally = Tally::of(number("REDYNAMO_SEEDS").unwrap_or(seeds).max(seeds), run);
     println!("{name} (wrong on purpose): {tally}");
-    assert!(tally.first.is_some() || tally.runs == 1, "{name}: none of {} runs noticed the wrong rule", tally.runs);
+    assert!(
+        tally.first.is_some() || tally.runs == 1,
+        "{name}: none of {} runs noticed the wrong rule",
+        tally.runs
+    );
 }
 
 /// What became of the runs.
@@ -35,7 +41,11 @@ struct Tally {
 impl Tally {
     fn of(count: u64, run: impl Fn(u64) -> Outcome) -> Tally {
         let seeds = number("REDYNAMO_SEED").map_or(0..count, |seed| seed..seed.saturating_add(1));
-        let mut tally = Tally { runs: 0, failures: BTreeMap::new(), first: None };
+        let mut tally = Tally {
+            runs: 0,
+            failures: BTreeMap::new(),
+            first: None,
+        };
         for seed in seeds {
             let _naming = NameOnPanic(seed);
             tally.runs += 1;
@@ -51,7 +61,9 @@ impl Tally {
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} runs", self.runs)?;
-        self.failures.iter().try_for_each(|(what, count)| write!(f, ", {count} {what}"))
+        self.failures
+            .iter()
+            .try_for_each(|(what, count)| write!(f, ", {count} {what}"))
     }
 }
 
@@ -61,11 +73,17 @@ struct NameOnPanic(u64);
 impl Drop for NameOnPanic {
     fn drop(&mut self) {
         if thread::panicking() {
-            eprintln!("panicked in seed {}: again with REDYNAMO_SEED={}", self.0, self.0);
+            eprintln!(
+                "panicked in seed {}: again with REDYNAMO_SEED={}",
+                self.0, self.0
+            );
         }
     }
 }
 
 fn number(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text}")))
+    env::var(name).ok().map(|text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number, not {text}"))
+    })
 }

@@ -34,8 +34,9 @@ impl Ghost {
             for version in &change.new {
                 match &version.payload {
                     Payload::Cleared(clear) => {
-                        let of_key =
-                            self.made.iter().filter(|(dot, made)| clear.contains(**dot) && RowKey::is_of(made, row));
+                        let of_key = self.made.iter().filter(|(dot, made)| {
+                            clear.contains(**dot) && RowKey::is_of(made, row)
+                        });
                         self.gone.extend(of_key.map(|(dot, _)| *dot));
                     }
                     _ => drop(self.made.insert(version.dot, row.clone())),
@@ -45,7 +46,12 @@ impl Ghost {
     }
 
     fn judge(&self, live: &BTreeSet<Dot>) -> Outcome {
-        let wanted: BTreeSet<Dot> = self.made.keys().filter(|dot| !self.gone.contains(dot)).copied().collect();
+        let wanted: BTreeSet<Dot> = self
+            .made
+            .keys()
+            .filter(|dot| !self.gone.contains(dot))
+            .copied()
+            .collect();
         match () {
             () if !wanted.is_subset(live) => Err("lost"),
             () if !live.is_subset(&wanted) => Err("resurrected"),
@@ -57,13 +63,23 @@ impl Ghost {
 fn add(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Fault> {
     draft.begin(key, Kind::Set)?;
     for member in members {
-        draft.put_element(key, Kind::Set, &name(member), Bytes::new(), Ttl::Set(Deadline::Never))?;
+        draft.put_element(
+            key,
+            Kind::Set,
+            &name(member),
+            Bytes::new(),
+            Ttl::Set(Deadline::Never),
+        )?;
     }
     Ok(())
 }
 
 fn remove(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Fault> {
-    members.into_iter().try_for_each(|member| draft.remove_element(key, Kind::Set, &name(member)).map(drop))
+    members.into_iter().try_for_each(|member| {
+        draft
+            .remove_element(key, Kind::Set, &name(member))
+            .map(drop)
+    })
 }
 
 /// Members that follow each other lie anywhere.
@@ -73,10 +89,15 @@ fn name(member: u64) -> [u8; 8] {
 
 /// Dots of all that others may see.
 pub fn live(machine: &Machine) -> BTreeSet<Dot> {
-    let Some(copied) = machine.replica.copy_region(REGION).unwrap() else { return BTreeSet::new() };
+    let Some(copied) = machine.replica.copy_region(REGION).unwrap() else {
+        return BTreeSet::new();
+    };
     let mut dots = BTreeSet::new();
     for (_, cell) in copied.rows.map(Result::unwrap) {
-        let content = cell.versions().iter().filter(|version| !matches!(version.payload, Payload::Cleared(_)));
+        let content = cell
+            .versions()
+            .iter()
+            .filter(|version| !matches!(version.payload, Payload::Cleared(_)));
         dots.extend(content.map(|version| version.dot));
     }
     dots
@@ -117,7 +138,10 @@ fn diverge(seed: u64, skips: bool) -> Outcome {
         } else {
             let at = rng.below(syncs.len() as u64) as usize;
             let (me, sync) = &mut syncs[at];
-            if !sync.step(&machines[*me], &machines[1 - *me]).map_err(refused)? {
+            if !sync
+                .step(&machines[*me], &machines[1 - *me])
+                .map_err(refused)?
+            {
                 syncs.swap_remove(at);
             }
         }
@@ -126,7 +150,11 @@ fn diverge(seed: u64, skips: bool) -> Outcome {
         machines[me].sync_from(&machines[1 - me]).map_err(refused)?;
     }
     let (mine, theirs) = (live(&machines[0]), live(&machines[1]));
-    if mine == theirs { ghost.judge(&mine) } else { Err("diverged") }
+    if mine == theirs {
+        ghost.judge(&mine)
+    } else {
+        Err("diverged")
+    }
 }
 
 /// What messages that did not come, or a pull that ended early, leave: parts of several collections, some large beside small
@@ -138,18 +166,27 @@ fn a_pull_brings_whatever_parts_of_collections_are_missing() {
 
 #[test]
 fn a_pull_from_a_program_that_names_no_stretch_brings_them_too() {
-    holds("parts of collections, ends by row", 100, |seed| parts(seed, true));
+    holds("parts of collections, ends by row", 100, |seed| {
+        parts(seed, true)
+    });
 }
 
 fn parts(seed: u64, by_row: bool) -> Outcome {
     let (mut rng, [mine, theirs]) = (Rng::new(seed), [1, 2].map(Machine::new));
     for key in 0..1 + rng.below(4) {
-        let (key, members, mut from) = ([b'a' + key as u8], [100, 1_000, 4_000][rng.below(3) as usize], 0);
+        let (key, members, mut from) = (
+            [b'a' + key as u8],
+            [100, 1_000, 4_000][rng.below(3) as usize],
+            0,
+        );
         while from < members {
             let to = (from + [1, 5, 40, 300][rng.below(4) as usize]).min(members);
-            let (_, told) = theirs.run(|draft| add_as_named(draft, &key, from..to)).map_err(refused)?;
+            let (_, told) = theirs
+                .run(|draft| add_as_named(draft, &key, from..to))
+                .map_err(refused)?;
             if rng.chance(0.5) {
-                mine.apply(&told.expect("members were added")).map_err(refused)?;
+                mine.apply(&told.expect("members were added"))
+                    .map_err(refused)?;
             }
             from = to;
         }
@@ -160,7 +197,11 @@ fn parts(seed: u64, by_row: bool) -> Outcome {
     while sync.step(&mine, &theirs).map_err(refused)? {}
     // And back: what one side has seen and does not hold is gone on the other.
     theirs.sync_from(&mine).map_err(refused)?;
-    if all.is_subset(&live(&mine)) && all.is_subset(&live(&theirs)) { Ok(()) } else { Err("lost") }
+    if all.is_subset(&live(&mine)) && all.is_subset(&live(&theirs)) {
+        Ok(())
+    } else {
+        Err("lost")
+    }
 }
 
 /// Members whose names follow each other lie beside each other.
@@ -168,7 +209,13 @@ fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<()
     draft.begin(key, Kind::Set)?;
     for member in members {
         let name = member.to_be_bytes();
-        draft.put_element(key, Kind::Set, &name, Bytes::new(), Ttl::Set(Deadline::Never))?;
+        draft.put_element(
+            key,
+            Kind::Set,
+            &name,
+            Bytes::new(),
+            Ttl::Set(Deadline::Never),
+        )?;
     }
     Ok(())
 }
@@ -177,13 +224,28 @@ fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<()
 #[test]
 fn who_asks_out_of_order_and_would_conclude_from_a_row_is_made_to_begin_anew() {
     let machine = Machine::new(1);
-    machine.run(|draft| add_as_named(draft, b"a", 0..100)).unwrap();
-    let leaf = machine.replica.leaf(&RowKey::head(REGION.db, b"a")).unwrap();
+    machine
+        .run(|draft| add_as_named(draft, b"a", 0..100))
+        .unwrap();
+    let leaf = machine
+        .replica
+        .leaf(&RowKey::head(REGION.db, b"a"))
+        .unwrap();
     let Stretch { from, to } = machine.replica.stretch_of_leaf(REGION, leaf);
-    let middle = RowKey::element(&RowKey::head(REGION.db, b"a"), Kind::Set.tag(), &50u64.to_be_bytes());
+    let middle = RowKey::element(
+        &RowKey::head(REGION.db, b"a"),
+        Kind::Set.tag(),
+        &50u64.to_be_bytes(),
+    );
     let described = |from: &Bytes, to: &Bytes| {
-        let stretch = Stretch { from: from.clone(), to: to.clone() };
-        Described { stretch, said: Said::Rows(Vec::new()) }
+        let stretch = Stretch {
+            from: from.clone(),
+            to: to.clone(),
+        };
+        Described {
+            stretch,
+            said: Said::Rows(Vec::new()),
+        }
     };
     let (first, second) = (described(&from, &middle), described(&middle, &to));
     let now = machine.replica.incarnation(REGION);
@@ -192,7 +254,11 @@ fn who_asks_out_of_order_and_would_conclude_from_a_row_is_made_to_begin_anew() {
         ([second.clone(), first.clone()], 1_000, false),
         ([second, first], usize::MAX, true),
     ] {
-        let found = machine.replica.compare(REGION, &asked, page).unwrap().by_row(&asked);
+        let found = machine
+            .replica
+            .compare(REGION, &asked, page)
+            .unwrap()
+            .by_row(&asked);
         assert_eq!(found.incarnation == now, expected, "{asked:?}");
     }
 }
@@ -202,23 +268,33 @@ fn of_a_large_set_only_that_travels_which_differs() {
     const MEMBERS: u64 = 200_000;
     let [mine, theirs, new] = [1, 2, 3].map(Machine::new);
     for first in (0..MEMBERS).step_by(5_000) {
-        let (_, told) = theirs.run(|draft| add(draft, b"a", first..first + 5_000)).unwrap();
+        let (_, told) = theirs
+            .run(|draft| add(draft, b"a", first..first + 5_000))
+            .unwrap();
         mine.apply(&told.unwrap()).unwrap();
     }
-    let change = |change: &dyn Fn(&mut Draft) -> Result<(), Fault>| drop(theirs.run(|draft| change(draft)).unwrap());
+    let change = |change: &dyn Fn(&mut Draft) -> Result<(), Fault>| {
+        drop(theirs.run(|draft| change(draft)).unwrap())
+    };
 
     change(&|draft| add(draft, b"a", MEMBERS..MEMBERS + 1));
     let one = mine.sync_counted(&theirs).unwrap();
     println!("one row differs: {one:?}");
     assert_eq!(one.rows, 1);
-    assert!(one.bytes < 8 << 10 && (one.read as u64) < MEMBERS * 5 / 4, "{one:?}");
+    assert!(
+        one.bytes < 8 << 10 && (one.read as u64) < MEMBERS * 5 / 4,
+        "{one:?}"
+    );
 
     change(&|draft| (0..50).try_for_each(|n| add(draft, b"a", n * 1_000..n * 1_000 + 1)));
     change(&|draft| (50..100).try_for_each(|n| remove(draft, b"a", n * 1_000..n * 1_000 + 1)));
     let hundred = mine.sync_counted(&theirs).unwrap();
     println!("a hundred differ: {hundred:?}");
     assert_eq!(hundred.rows, 50);
-    assert!(hundred.bytes < 128 << 10 && (hundred.read as u64) < MEMBERS * 3, "{hundred:?}");
+    assert!(
+        hundred.bytes < 128 << 10 && (hundred.read as u64) < MEMBERS * 3,
+        "{hundred:?}"
+    );
     assert_eq!(live(&mine).len() as u64, MEMBERS - 49);
 
     // Where one side has nothing, or nearly, nothing is digested.
@@ -226,7 +302,10 @@ fn of_a_large_set_only_that_travels_which_differs() {
     let all = new.sync_counted(&theirs).unwrap();
     println!("all differ: {all:?}");
     assert_eq!(all.rows as u64, MEMBERS - 49);
-    assert!(all.longest < 200 && all.read <= all.questions && all.largest < PAGE + 200, "{all:?}");
+    assert!(
+        all.longest < 200 && all.read <= all.questions && all.largest < PAGE + 200,
+        "{all:?}"
+    );
     let none = theirs.sync_counted(&Machine::new(4)).unwrap();
     assert!(none.bytes < 8 << 10, "{none:?}");
 }

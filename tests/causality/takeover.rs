@@ -31,14 +31,22 @@ enum Takeover {
 #[test]
 fn a_sequential_client_that_hops_between_coordinators_makes_no_siblings() {
     holds("takeover, terms", 300, |seed| hop(seed, Takeover::Terms));
-    holds("takeover, terms unless it stands", 300, |seed| hop(seed, Takeover::TermsUnlessItStands));
+    holds("takeover, terms unless it stands", 300, |seed| {
+        hop(seed, Takeover::TermsUnlessItStands)
+    });
 }
 
 #[test]
 fn wrong_ways_of_taking_over_are_caught() {
-    is_caught("takeover, nothing is asked", 30, |seed| hop(seed, Takeover::Never));
-    is_caught("takeover, asks until it has synced once", 60, |seed| hop(seed, Takeover::Once));
-    is_caught("takeover, claims of itself only", 60, |seed| hop(seed, Takeover::TermsOfItsOwn));
+    is_caught("takeover, nothing is asked", 30, |seed| {
+        hop(seed, Takeover::Never)
+    });
+    is_caught("takeover, asks until it has synced once", 60, |seed| {
+        hop(seed, Takeover::Once)
+    });
+    is_caught("takeover, claims of itself only", 60, |seed| {
+        hop(seed, Takeover::TermsOfItsOwn)
+    });
 }
 
 /// A coordinator's part of the state: the term it believes in.
@@ -50,10 +58,19 @@ struct Coordinators {
 
 impl Coordinators {
     fn new() -> Coordinators {
-        let first = Term { number: 1, node: NodeId(1) };
+        let first = Term {
+            number: 1,
+            node: NodeId(1),
+        };
         let machines = Machine::some(3);
-        machines.iter().for_each(|machine| drop(machine.replica.grant(&[(PARTITION, first)]).unwrap()));
-        Coordinators { machines, terms: [first, Term::NONE, Term::NONE], synced: [true, false, false] }
+        machines
+            .iter()
+            .for_each(|machine| drop(machine.replica.grant(&[(PARTITION, first)]).unwrap()));
+        Coordinators {
+            machines,
+            terms: [first, Term::NONE, Term::NONE],
+            synced: [true, false, false],
+        }
     }
 
     /// Whether owner `at` acknowledges what coordinator `me` tells it, as far as terms go.
@@ -67,15 +84,24 @@ impl Coordinators {
     /// Claims a term of another owner, then reads the key there.
     fn take_over(&mut self, rng: &mut Rng, me: usize, key: u8, alone: bool) -> Result<(), Fault> {
         let at = other(rng, me, 3);
-        let known = self.machines[me].replica.term(PARTITION).max(self.machines[at].replica.term(PARTITION));
+        let known = self.machines[me]
+            .replica
+            .term(PARTITION)
+            .max(self.machines[at].replica.term(PARTITION));
         let claimed = known.next(NodeId(me as u64 + 1));
         let of: &[usize] = if alone { &[me] } else { &[me, at] };
         for owner in of {
-            let (granted, _) = self.machines[*owner].replica.grant(&[(PARTITION, claimed)])?;
+            let (granted, _) = self.machines[*owner]
+                .replica
+                .grant(&[(PARTITION, claimed)])?;
             assert_eq!(granted, [(PARTITION, claimed)]);
         }
         self.terms[me] = claimed;
-        if alone { Ok(()) } else { self.machines[me].hear(key, &self.machines[at]) }
+        if alone {
+            Ok(())
+        } else {
+            self.machines[me].hear(key, &self.machines[at])
+        }
     }
 }
 
@@ -93,12 +119,17 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
     let mut rng = Rng::new(seed);
     let mut all = Coordinators::new();
     let mut late: Vec<(usize, Told)> = Vec::new();
-    let terms = matches!(rule, Takeover::Terms | Takeover::TermsUnlessItStands | Takeover::TermsOfItsOwn);
+    let terms = matches!(
+        rule,
+        Takeover::Terms | Takeover::TermsUnlessItStands | Takeover::TermsOfItsOwn
+    );
     for at in 0..12 {
         let me = below(&mut rng, 2);
         let value = at.to_string();
         if rule == Takeover::Once && !all.synced[me] {
-            all.machines[me].hear(0, &all.machines[other(&mut rng, me, 3)]).map_err(refused)?;
+            all.machines[me]
+                .hear(0, &all.machines[other(&mut rng, me, 3)])
+                .map_err(refused)?;
             if rng.chance(0.4) {
                 (0..3)
                     .filter(|peer| *peer != me)
@@ -108,7 +139,8 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
             }
         }
         if terms && all.machines[me].replica.term(PARTITION) > all.terms[me] {
-            all.take_over(&mut rng, me, 0, rule == Takeover::TermsOfItsOwn).map_err(refused)?;
+            all.take_over(&mut rng, me, 0, rule == Takeover::TermsOfItsOwn)
+                .map_err(refused)?;
         }
         let mut told = all.machines[me].set(0, &value).map_err(refused)?;
         loop {
@@ -118,10 +150,16 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
             if !terms || all.acknowledges(near, me) {
                 break;
             }
-            all.take_over(&mut rng, me, 0, rule == Takeover::TermsOfItsOwn).map_err(refused)?;
-            let fate = all.machines[me].replica.fate(REGION, &told.delta, 0).map_err(refused)?;
+            all.take_over(&mut rng, me, 0, rule == Takeover::TermsOfItsOwn)
+                .map_err(refused)?;
+            let fate = all.machines[me]
+                .replica
+                .fate(REGION, &told.delta, 0)
+                .map_err(refused)?;
             if rule != Takeover::TermsUnlessItStands || fate != Fate::Stands {
-                let again = all.machines[me].run_again(&told.delta, |draft| set(draft, 0, &value)).map_err(refused)?;
+                let again = all.machines[me]
+                    .run_again(&told.delta, |draft| set(draft, 0, &value))
+                    .map_err(refused)?;
                 told = again.1.expect("a SET changes something");
             }
         }
@@ -134,7 +172,11 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
             late.remove(0);
         }
     }
-    if settle(&all.machines, 1)?.len() == 1 { Ok(()) } else { Err("siblings of a sequential client") }
+    if settle(&all.machines, 1)?.len() == 1 {
+        Ok(())
+    } else {
+        Err("siblings of a sequential client")
+    }
 }
 
 /// What coordinators do about a SET NX that others may have run as well.
@@ -148,21 +190,50 @@ struct Conditions {
     replaced_is_won: bool,
 }
 
-const RIGHT: Conditions = Conditions { terms: true, conflicts: true, replaced_is_won: false };
+const RIGHT: Conditions = Conditions {
+    terms: true,
+    conflicts: true,
+    replaced_is_won: false,
+};
 
 #[test]
 fn of_several_set_nx_at_once_at_most_one_is_answered_ok() {
     holds("set nx", 600, |seed| set_nx(seed, RIGHT));
     // Either of the two is enough while what was acknowledged is read before it is evaluated again.
-    holds("set nx, conflicts alone", 600, |seed| set_nx(seed, Conditions { terms: false, ..RIGHT }));
-    holds("set nx, terms alone", 600, |seed| set_nx(seed, Conditions { conflicts: false, ..RIGHT }));
+    holds("set nx, conflicts alone", 600, |seed| {
+        set_nx(
+            seed,
+            Conditions {
+                terms: false,
+                ..RIGHT
+            },
+        )
+    });
+    holds("set nx, terms alone", 600, |seed| {
+        set_nx(
+            seed,
+            Conditions {
+                conflicts: false,
+                ..RIGHT
+            },
+        )
+    });
 }
 
 #[test]
 fn wrong_ways_of_answering_set_nx_are_caught() {
-    let neither = Conditions { terms: false, conflicts: false, ..RIGHT };
-    is_caught("set nx, neither terms nor conflicts", 100, |seed| set_nx(seed, neither));
-    let won = Conditions { replaced_is_won: true, ..RIGHT };
+    let neither = Conditions {
+        terms: false,
+        conflicts: false,
+        ..RIGHT
+    };
+    is_caught("set nx, neither terms nor conflicts", 100, |seed| {
+        set_nx(seed, neither)
+    });
+    let won = Conditions {
+        replaced_is_won: true,
+        ..RIGHT
+    };
     is_caught("set nx, replaced is won", 1_000, |seed| set_nx(seed, won));
 }
 
@@ -193,10 +264,20 @@ fn set_nx(seed: u64, rule: Conditions) -> Outcome {
         step(&mut rng, &mut all, &mut tries[me], me, rule).map_err(refused)?;
     }
     let won = tries.iter().filter(|one| one.answer == Some(true)).count();
-    if won <= 1 { Ok(()) } else { Err("several of them won") }
+    if won <= 1 {
+        Ok(())
+    } else {
+        Err("several of them won")
+    }
 }
 
-fn step(rng: &mut Rng, all: &mut Coordinators, one: &mut Try, me: usize, rule: Conditions) -> Result<(), Fault> {
+fn step(
+    rng: &mut Rng,
+    all: &mut Coordinators,
+    one: &mut Try,
+    me: usize,
+    rule: Conditions,
+) -> Result<(), Fault> {
     if one.answer.is_some() || one.rounds > 6 {
         return Ok(());
     }
@@ -228,7 +309,9 @@ fn step(rng: &mut Rng, all: &mut Coordinators, one: &mut Try, me: usize, rule: C
         Fate::Replaced | Fate::Contested => {
             let again = all.machines[me].run_again(&told.delta, |draft| nx(draft, me))?;
             if let Some(withdrawal) = again.1.as_ref().filter(|_| !again.0) {
-                (0..3).filter(|at| *at != me).try_for_each(|at| all.machines[at].apply(withdrawal).map(drop))?;
+                (0..3)
+                    .filter(|at| *at != me)
+                    .try_for_each(|at| all.machines[at].apply(withdrawal).map(drop))?;
             }
             one.tell(me, again);
         }

@@ -84,7 +84,10 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub fn known(&self, key: u8) -> Known<'_> {
-        Known { clock: &self.clock, clear: self.clears.get(&key) }
+        Known {
+            clock: &self.clock,
+            clear: self.clears.get(&key),
+        }
     }
 }
 
@@ -109,13 +112,22 @@ impl Replica {
     }
 
     pub fn known(&self, key: u8) -> Known<'_> {
-        Known { clock: &self.clock, clear: self.clears.get(&key) }
+        Known {
+            clock: &self.clock,
+            clear: self.clears.get(&key),
+        }
     }
 
     /// The row as a client may see it: without what a clear hides.
     pub fn visible(&self, row: Row) -> Cell {
         let known = self.known(row.0);
-        self.rows.get(&row).into_iter().flat_map(Cell::versions).filter(|v| !known.clears(v.dot)).cloned().collect()
+        self.rows
+            .get(&row)
+            .into_iter()
+            .flat_map(Cell::versions)
+            .filter(|v| !known.clears(v.dot))
+            .cloned()
+            .collect()
     }
 
     /// The visible dots of a row.
@@ -125,7 +137,11 @@ impl Replica {
 
     /// Everything visible.
     pub fn view(&self) -> BTreeMap<Row, Cell> {
-        self.rows.keys().map(|row| (*row, self.visible(*row))).filter(|(_, cell)| !cell.is_empty()).collect()
+        self.rows
+            .keys()
+            .map(|row| (*row, self.visible(*row)))
+            .filter(|(_, cell)| !cell.is_empty())
+            .collect()
     }
 
     // --- what happens here; each returns what the others must hear
@@ -157,8 +173,21 @@ impl Replica {
         dot: Dot,
         clear: Option<Clock>,
     ) -> Delta {
-        let new = [Version { dot, stamp, payload }].into_iter().collect();
-        self.here(Delta { row, clear, change: RowChange { new, superseded: superseded.into() } })
+        let new = [Version {
+            dot,
+            stamp,
+            payload,
+        }]
+        .into_iter()
+        .collect();
+        self.here(Delta {
+            row,
+            clear,
+            change: RowChange {
+                new,
+                superseded: superseded.into(),
+            },
+        })
     }
 
     /// Removes what is visible of a row; nothing if nothing is.
@@ -171,13 +200,20 @@ impl Replica {
         self.here(Delta {
             row,
             clear: None,
-            change: RowChange { new: Default::default(), superseded: superseded.into() },
+            change: RowChange {
+                new: Default::default(),
+                superseded: superseded.into(),
+            },
         })
     }
 
     /// Deletes a whole key: one message, however many rows.
     pub fn clear(&mut self, key: u8) -> Delta {
-        self.here(Delta { row: (key, 0), clear: Some(self.clock.clone()), change: RowChange::default() })
+        self.here(Delta {
+            row: (key, 0),
+            clear: Some(self.clock.clone()),
+            change: RowChange::default(),
+        })
     }
 
     fn here(&mut self, delta: Delta) -> Delta {
@@ -209,20 +245,44 @@ impl Replica {
 
     /// Merges one row; the clocks are joined by whoever compared the whole region.
     pub fn merge_row(&mut self, row: Row, theirs: &Cell, peer: Known<'_>) {
-        self.with_cell(row, |cell, clock, clear| cell.merge(clock, clear, theirs, peer));
+        self.with_cell(row, |cell, clock, clear| {
+            cell.merge(clock, clear, theirs, peer)
+        });
     }
 
     /// Reads a row with a peer's help: asks with the visible dots, applies the answer, sends back what the peer lacks.
     pub fn exchange(&mut self, row: Row, peer: &mut Replica) {
         let asked = self.dots(row);
-        let answer = peer.rows.get(&row).cloned().unwrap_or_default().answer(peer.known(row.0), &asked);
-        let reply = self.rows.get(&row).cloned().unwrap_or_default().reply(self.known(row.0), &answer);
-        self.apply(&Delta { row, clear: None, change: answer.change });
-        peer.apply(&Delta { row, clear: None, change: reply });
+        let answer = peer
+            .rows
+            .get(&row)
+            .cloned()
+            .unwrap_or_default()
+            .answer(peer.known(row.0), &asked);
+        let reply = self
+            .rows
+            .get(&row)
+            .cloned()
+            .unwrap_or_default()
+            .reply(self.known(row.0), &answer);
+        self.apply(&Delta {
+            row,
+            clear: None,
+            change: answer.change,
+        });
+        peer.apply(&Delta {
+            row,
+            clear: None,
+            change: reply,
+        });
     }
 
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot { rows: self.rows.clone(), clock: self.clock.clone(), clears: self.clears.clone() }
+        Snapshot {
+            rows: self.rows.clone(),
+            clock: self.clock.clone(),
+            clears: self.clears.clone(),
+        }
     }
 
     /// A whole sync in one go: rows, then clears, then the clock.
@@ -230,7 +290,11 @@ impl Replica {
         let peer = peer.snapshot();
         let rows: BTreeSet<Row> = self.rows.keys().chain(peer.rows.keys()).copied().collect();
         for row in rows {
-            self.merge_row(row, &peer.rows.get(&row).cloned().unwrap_or_default(), peer.known(row.0));
+            self.merge_row(
+                row,
+                &peer.rows.get(&row).cloned().unwrap_or_default(),
+                peer.known(row.0),
+            );
         }
         self.finish_sync(&peer);
     }
@@ -238,7 +302,9 @@ impl Replica {
     /// The end of a sync of which all rows have been merged.
     pub fn finish_sync(&mut self, peer: &Snapshot) {
         if self.keeping == Keeping::KeepAndSync {
-            peer.clears.iter().for_each(|(key, context)| self.hide(*key, context));
+            peer.clears
+                .iter()
+                .for_each(|(key, context)| self.hide(*key, context));
         }
         self.clock.join(&peer.clock);
         self.forget_spent_clears();
@@ -258,7 +324,9 @@ impl Replica {
 
     /// Removes the rows that a clear hides.
     pub fn sweep(&mut self, key: u8) {
-        let Some(clear) = self.clears.get(&key) else { return };
+        let Some(clear) = self.clears.get(&key) else {
+            return;
+        };
         self.rows
             .iter_mut()
             .filter(|(row, _)| row.0 == key)
@@ -271,7 +339,10 @@ impl Replica {
         let mut clears = mem::take(&mut self.clears);
         clears.retain(|key, clear| {
             let hides = |cell: &Cell| cell.dots().any(|dot| clear.contains(dot));
-            let hides_rows = self.rows.iter().any(|(row, cell)| row.0 == *key && hides(cell));
+            let hides_rows = self
+                .rows
+                .iter()
+                .any(|(row, cell)| row.0 == *key && hides(cell));
             !self.clock.covers(clear) || (hides_rows && self.sweeping != Sweeping::LaterAndCareless)
         });
         self.clears = clears;
@@ -289,7 +360,11 @@ impl Replica {
 
     /// Back to an older state of the disk.
     pub fn roll_back(&mut self, disk: &Snapshot) {
-        let Snapshot { rows, clock, clears } = disk.clone();
+        let Snapshot {
+            rows,
+            clock,
+            clears,
+        } = disk.clone();
         (self.rows, self.clock, self.clears) = (rows, clock, clears);
         self.incarnation += 1;
     }
@@ -306,11 +381,16 @@ impl Ghost {
     /// Takes note of a change that was made. Fails if a dot is given twice.
     pub fn note(&mut self, delta: &Delta) -> Outcome {
         if let Some(context) = &delta.clear {
-            let of_key = |(dot, row): &(&Dot, &Row)| row.0 == delta.row.0 && context.contains(**dot);
-            self.gone.extend(self.created.iter().filter(of_key).map(|(dot, _)| *dot));
+            let of_key =
+                |(dot, row): &(&Dot, &Row)| row.0 == delta.row.0 && context.contains(**dot);
+            self.gone
+                .extend(self.created.iter().filter(of_key).map(|(dot, _)| *dot));
         }
         self.gone.extend(&delta.change.superseded);
-        match delta.dots().find(|dot| self.created.insert(*dot, delta.row).is_some()) {
+        match delta
+            .dots()
+            .find(|dot| self.created.insert(*dot, delta.row).is_some())
+        {
             Some(_) => Err("dot given twice"),
             None => Ok(()),
         }
@@ -318,7 +398,12 @@ impl Ghost {
 
     /// Whether exactly those versions live that nothing superseded.
     pub fn judge(&self, live: &BTreeSet<Dot>) -> Outcome {
-        let wanted: BTreeSet<Dot> = self.created.keys().filter(|dot| !self.gone.contains(dot)).copied().collect();
+        let wanted: BTreeSet<Dot> = self
+            .created
+            .keys()
+            .filter(|dot| !self.gone.contains(dot))
+            .copied()
+            .collect();
         match () {
             () if !wanted.is_subset(live) => Err("lost"),
             () if !live.is_subset(&wanted) => Err("resurrected"),
@@ -338,7 +423,10 @@ pub fn settle(replicas: &mut [Replica]) -> Result<BTreeSet<Dot>, &'static str> {
         }
     }
     let views: Vec<_> = replicas.iter().map(Replica::view).collect();
-    if views.windows(2).any(|pair| pair[0] != pair[1]) || replicas.windows(2).any(|pair| pair[0].clock != pair[1].clock)
+    if views.windows(2).any(|pair| pair[0] != pair[1])
+        || replicas
+            .windows(2)
+            .any(|pair| pair[0].clock != pair[1].clock)
     {
         return Err("diverged");
     }
@@ -347,7 +435,11 @@ pub fn settle(replicas: &mut [Replica]) -> Result<BTreeSet<Dot>, &'static str> {
 
 /// Sends a delta to everyone else: into the network, to arrive whenever it does.
 pub fn broadcast(network: &mut Vec<(usize, Delta)>, from: usize, count: usize, delta: &Delta) {
-    network.extend((0..count).filter(|to| *to != from).map(|to| (to, delta.clone())));
+    network.extend(
+        (0..count)
+            .filter(|to| *to != from)
+            .map(|to| (to, delta.clone())),
+    );
 }
 
 /// Takes one of the messages under way.
@@ -367,6 +459,8 @@ pub fn other(rng: &mut Rng, me: usize, count: usize) -> usize {
 
 /// Two different places of a slice at once.
 pub fn pair<T>(items: &mut [T], a: usize, b: usize) -> (&mut T, &mut T) {
-    let [a, b] = items.get_disjoint_mut([a, b]).expect("two different places");
+    let [a, b] = items
+        .get_disjoint_mut([a, b])
+        .expect("two different places");
     (a, b)
 }

@@ -43,7 +43,9 @@ pub fn fill(wire: &mut Wire) {
         wire.say(line);
     }
     let large: Vec<String> = (0..5_000).map(|member| format!("m{member}")).collect();
-    let words = ["SADD", "large"].into_iter().chain(large.iter().map(String::as_str));
+    let words = ["SADD", "large"]
+        .into_iter()
+        .chain(large.iter().map(String::as_str));
     assert_eq!(wire.call(&words.collect::<Vec<_>>()), Value::Int(5_000));
 }
 
@@ -59,7 +61,14 @@ pub fn seen(wire: &mut Wire) -> BTreeMap<String, String> {
         items.sort();
         seen.insert(line.to_owned(), items.join(" "));
     };
-    for line in ["HGETALL hash", "SMEMBERS set", "GET counter", "EXISTS gone", "SMEMBERS large", "SCARD large"] {
+    for line in [
+        "HGETALL hash",
+        "SMEMBERS set",
+        "GET counter",
+        "EXISTS gone",
+        "SMEMBERS large",
+        "SCARD large",
+    ] {
         say(line);
     }
     (0..300).for_each(|key| say(&format!("GET string:{key}")));
@@ -93,7 +102,8 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without_what_was_deleted() {
+fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without_what_was_deleted()
+{
     let dir = tempfile::tempdir().unwrap();
     let mut old = Node::new(dir.path(), "old", &["--partitions", "16"]);
     let mut wire = old.serve().wire();
@@ -104,21 +114,39 @@ fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without
     let written = wait_for_backup(&mut wire);
     assert_eq!(written.field("stage").text(), "written", "{written:?}");
     let refused = wire.say("DYNAMO.RESTORE nightly");
-    assert!(refused.error().contains("this very cluster") && refused.error().contains("ANEW"), "{refused:?}");
-    assert!(wait_for_backup(&mut wire).field("error").text().contains("this very cluster"));
+    assert!(
+        refused.error().contains("this very cluster") && refused.error().contains("ANEW"),
+        "{refused:?}"
+    );
+    assert!(
+        wait_for_backup(&mut wire)
+            .field("error")
+            .text()
+            .contains("this very cluster")
+    );
     old.kill();
 
     let mut new = Cluster::of(3, &["--partitions", "64"]);
-    copy(&old.dir.join("backups/nightly"), &new.nodes[1].dir.join("backups/nightly"));
+    copy(
+        &old.dir.join("backups/nightly"),
+        &new.nodes[1].dir.join("backups/nightly"),
+    );
     let mut wire = new.nodes[1].wire();
-    assert!(wire.say("DYNAMO.RESTORE weekly").text().contains("there is no backup weekly"));
+    assert!(
+        wire.say("DYNAMO.RESTORE weekly")
+            .text()
+            .contains("there is no backup weekly")
+    );
     assert_eq!(wire.say("DYNAMO.RESTORE nightly"), Value::from("OK"));
     let restored = wait_for_backup(&mut wire);
     assert_eq!(restored.field("stage").text(), "restored", "{restored:?}");
     // Two of three owners have all of it, whichever is asked.
     new.nodes[1].kill();
     for node in [0, 2] {
-        assert!(seen(&mut new.nodes[node].wire()) == before, "at node {node}");
+        assert!(
+            seen(&mut new.nodes[node].wire()) == before,
+            "at node {node}"
+        );
     }
     assert_eq!(new.nodes[0].wire().say("INCR counter"), Value::Int(42));
 }
@@ -130,8 +158,13 @@ fn what_was_deleted_comes_back_when_its_backup_is_written_anew_and_what_is_there
     fill(&mut wire);
     wire.say("SET string:7 seven");
     let before = seen(&mut wire);
-    let run =
-        |words: &[&str]| program().args(words).args(["--port", &cluster.nodes[1].port.to_string()]).output().unwrap();
+    let run = |words: &[&str]| {
+        program()
+            .args(words)
+            .args(["--port", &cluster.nodes[1].port.to_string()])
+            .output()
+            .unwrap()
+    };
     assert_eq!(run(&["backup", "nightly"]).status.code(), Some(0));
     wire.say("SET string:8 later");
     for key in ["hash", "set", "large", "string:7", "string:9"] {
@@ -140,16 +173,28 @@ fn what_was_deleted_comes_back_when_its_backup_is_written_anew_and_what_is_there
     let restored = run(&["restore", "nightly", "anew"]);
     assert_eq!(restored.status.code(), Some(0), "{restored:?}");
     let mut after = seen(&mut cluster.nodes[2].wire());
-    assert_eq!(after.insert("GET string:8".to_owned(), before["GET string:8"].clone()).as_deref(), Some("later"));
+    assert_eq!(
+        after
+            .insert("GET string:8".to_owned(), before["GET string:8"].clone())
+            .as_deref(),
+        Some("later")
+    );
     assert!(after == before, "{after:?}");
     assert_eq!(wire.say("FLUSHALL"), Value::from("OK"));
-    assert_eq!(run(&["restore", "nightly"]).status.code(), Some(1), "all of it would stay deleted");
+    assert_eq!(
+        run(&["restore", "nightly"]).status.code(),
+        Some(1),
+        "all of it would stay deleted"
+    );
     assert_eq!(run(&["restore", "nightly", "anew"]).status.code(), Some(0));
     let after = seen(&mut cluster.nodes[0].wire());
     assert!(after == before, "{after:?}");
     assert!(wire.say("PTTL short").text().parse::<i64>().unwrap() > 0);
     let nowhere = run(&["restore", "weekly"]);
-    assert!(text(&nowhere.stderr).contains("no node has a backup weekly"), "{nowhere:?}");
+    assert!(
+        text(&nowhere.stderr).contains("no node has a backup weekly"),
+        "{nowhere:?}"
+    );
 }
 
 #[test]
@@ -163,11 +208,19 @@ fn a_backup_that_was_restored_and_deleted_again_is_refused_before_anything_is_do
     copy(&old.dir.join("backups/b"), &new.dir.join("backups/b"));
     let mut wire = new.serve().wire();
     for _ in 0..2 {
-        assert_eq!(wire.say("DYNAMO.RESTORE b"), Value::from("OK"), "twice is as good as once");
+        assert_eq!(
+            wire.say("DYNAMO.RESTORE b"),
+            Value::from("OK"),
+            "twice is as good as once"
+        );
         assert_eq!(wait_for_backup(&mut wire).field("stage").text(), "restored");
     }
     wire.say("FLUSHALL");
-    assert!(wire.say("DYNAMO.RESTORE b").error().contains("'DYNAMO.RESTORE b ANEW' writes its keys anew"));
+    assert!(
+        wire.say("DYNAMO.RESTORE b")
+            .error()
+            .contains("'DYNAMO.RESTORE b ANEW' writes its keys anew")
+    );
     assert_eq!(wire.say("DYNAMO.RESTORE b ANEW"), Value::from("OK"));
     wait_for_backup(&mut wire);
     assert_eq!(wire.say("GET string:42"), Value::from("42"));
@@ -176,24 +229,47 @@ fn a_backup_that_was_restored_and_deleted_again_is_refused_before_anything_is_do
 /// Where every key has one owner, all nodes' files are needed.
 #[test]
 fn one_command_backs_up_a_cluster_and_its_files_together_are_restored_into_one_of_another_size() {
-    let words = ["--partitions", "16", "--replicas", "1", "--read-quorum", "1", "--write-quorum", "1"];
+    let words = [
+        "--partitions",
+        "16",
+        "--replicas",
+        "1",
+        "--read-quorum",
+        "1",
+        "--write-quorum",
+        "1",
+    ];
     let mut old = Cluster::of(3, &words);
     let mut wire = old.nodes[0].wire();
     fill(&mut wire);
     let before = seen(&mut wire);
-    let back_up =
-        |port: u16, name: &str| program().args(["backup", name, "--port", &port.to_string()]).output().unwrap();
+    let back_up = |port: u16, name: &str| {
+        program()
+            .args(["backup", name, "--port", &port.to_string()])
+            .output()
+            .unwrap()
+    };
     let made = back_up(old.nodes[1].port, "nightly");
     let told = text(&made.stdout);
-    assert_eq!((made.status.code(), told.matches(" written ").count()), (Some(0), 3), "{told}");
+    assert_eq!(
+        (made.status.code(), told.matches(" written ").count()),
+        (Some(0), 3),
+        "{told}"
+    );
     old.nodes[2].kill();
     let partial = back_up(old.nodes[1].port, "partial");
-    assert!(partial.status.code() == Some(1) && text(&partial.stdout).contains("does not answer"), "{partial:?}");
+    assert!(
+        partial.status.code() == Some(1) && text(&partial.stdout).contains("does not answer"),
+        "{partial:?}"
+    );
 
     let new = Cluster::of(2, &["--partitions", "64"]);
-    old.nodes
-        .iter()
-        .for_each(|node| copy(&node.dir.join("backups/nightly"), &new.nodes[1].dir.join("backups/nightly")));
+    old.nodes.iter().for_each(|node| {
+        copy(
+            &node.dir.join("backups/nightly"),
+            &new.nodes[1].dir.join("backups/nightly"),
+        )
+    });
     let mut wire = new.nodes[1].wire();
     assert_eq!(wire.say("DYNAMO.RESTORE nightly"), Value::from("OK"));
     let restored = wait_for_backup(&mut wire);
@@ -210,7 +286,11 @@ fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
         wires[0].say(&format!("SADD set:{key} {member}"));
         wires[0].say(&format!("SET string:{key} {member}"));
     }
-    let new = Node::new(old.nodes[0].dir.parent().unwrap(), "new", &["--partitions", "64"]);
+    let new = Node::new(
+        old.nodes[0].dir.parent().unwrap(),
+        "new",
+        &["--partitions", "64"],
+    );
     for (at, wire) in wires.iter_mut().enumerate() {
         assert_eq!(wire.say("DYNAMO.WITH W 3 SET last 1"), Value::from("OK"));
         assert_eq!(wire.say("DYNAMO.BACKUP b"), Value::from("OK"));
@@ -218,9 +298,15 @@ fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
         // The first members go, then all of a set, and strings in front, in the middle and behind.
         for key in (0..20).filter(|key| key % 3 == at) {
             wire.say(&format!("DYNAMO.WITH W 3 SREM set:{key} 0 1 2"));
-            wire.say(&format!("DYNAMO.WITH W 3 DEL string:{key} set:{}", (key + 10) % 20));
+            wire.say(&format!(
+                "DYNAMO.WITH W 3 DEL string:{key} set:{}",
+                (key + 10) % 20
+            ));
         }
-        copy(&old.nodes[at].dir.join("backups/b"), &new.dir.join("backups/b"));
+        copy(
+            &old.nodes[at].dir.join("backups/b"),
+            &new.dir.join("backups/b"),
+        );
     }
     // The last file is the latest: it has what there was before the last deletions.
     let mut new = new;
@@ -229,10 +315,22 @@ fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
     assert_eq!(wait_for_backup(&mut wire).field("stage").text(), "restored");
     for key in 0..20 {
         let deleted = key % 3 < 2;
-        assert_eq!(wire.say(&format!("EXISTS string:{key}")), Value::Int(i64::from(!deleted)), "string:{key}");
+        assert_eq!(
+            wire.say(&format!("EXISTS string:{key}")),
+            Value::Int(i64::from(!deleted)),
+            "string:{key}"
+        );
         let emptied = (0..20).any(|by: i32| by % 3 < 2 && (by + 10) % 20 == key);
-        let left = if emptied { 0 } else { 30 - if deleted { 3 } else { 0 } };
-        assert_eq!(wire.say(&format!("SCARD set:{key}")), Value::Int(left), "set:{key}");
+        let left = if emptied {
+            0
+        } else {
+            30 - if deleted { 3 } else { 0 }
+        };
+        assert_eq!(
+            wire.say(&format!("SCARD set:{key}")),
+            Value::Int(left),
+            "set:{key}"
+        );
     }
 }
 
@@ -254,7 +352,10 @@ fn a_new_node_may_find_a_backup_in_its_directory() {
     let mut wire = new.serve().wire();
     wire.say("DYNAMO.RESTORE b");
     let restored = wait_for_backup(&mut wire);
-    assert_eq!((restored.field("stage").text(), wire.say("GET k")), ("restored".to_owned(), Value::from("v")));
+    assert_eq!(
+        (restored.field("stage").text(), wire.say("GET k")),
+        ("restored".to_owned(), Value::from("v"))
+    );
 }
 
 /// No node has to have had everything when its file was written, and a stand-in never has.
@@ -264,7 +365,9 @@ fn keys_are_written_anew_as_the_files_of_all_nodes_have_them_together() {
     let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
     wires[0].say("RPUSH list a b c");
     for key in 0..20 {
-        wires[0].say(&format!("DYNAMO.WITH W 3 SADD set:{key} old gone:0 gone:1 gone:2"));
+        wires[0].say(&format!(
+            "DYNAMO.WITH W 3 SADD set:{key} old gone:0 gone:1 gone:2"
+        ));
     }
     for (at, wire) in wires.iter_mut().enumerate() {
         assert_eq!(wire.say("DYNAMO.BACKUP b"), Value::from("OK"));
@@ -280,7 +383,10 @@ fn keys_are_written_anew_as_the_files_of_all_nodes_have_them_together() {
     // The first file has the least, and the last node need not have any.
     std::fs::remove_dir_all(cluster.nodes[2].dir.join("backups")).unwrap();
     let port = cluster.nodes[2].port.to_string();
-    let run = program().args(["restore", "b", "anew", "--port", &port]).output().unwrap();
+    let run = program()
+        .args(["restore", "b", "anew", "--port", &port])
+        .output()
+        .unwrap();
     assert_eq!(run.status.code(), Some(0), "{run:?}");
     let texts = |reply: Value| match reply {
         Value::Many(items) => items.iter().map(Value::text).collect::<Vec<_>>(),
@@ -291,7 +397,11 @@ fn keys_are_written_anew_as_the_files_of_all_nodes_have_them_together() {
         let mut members = texts(wires[1].say(&format!("SMEMBERS set:{key}")));
         members.sort();
         assert_eq!(members, ["gone:1", "gone:2", "new:0", "old"], "set:{key}");
-        let value = if key == 1 { "mine".to_owned() } else { key.to_string() };
+        let value = if key == 1 {
+            "mine".to_owned()
+        } else {
+            key.to_string()
+        };
         assert_eq!(wires[2].say(&format!("GET string:0:{key}")).text(), value);
     }
 }

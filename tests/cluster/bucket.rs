@@ -17,8 +17,18 @@ use super::process::{Cluster, Node, eventually, program};
 use super::wire::Value;
 
 fn use_bucket(node: &mut Node, bucket: &Mock) {
-    let words = ["--backup-location", "s3://store/shop", "--backup-s3-endpoint", &bucket.endpoint];
-    node.words.extend(words.into_iter().chain(["--backup-s3-part-size", "5mb"]).map(str::to_owned));
+    let words = [
+        "--backup-location",
+        "s3://store/shop",
+        "--backup-s3-endpoint",
+        &bucket.endpoint,
+    ];
+    node.words.extend(
+        words
+            .into_iter()
+            .chain(["--backup-s3-part-size", "5mb"])
+            .map(str::to_owned),
+    );
     let variables = [
         ("AWS_ACCESS_KEY_ID", ACCESS_KEY),
         ("AWS_SECRET_ACCESS_KEY", "hush"),
@@ -26,15 +36,22 @@ fn use_bucket(node: &mut Node, bucket: &Mock) {
         ("NO_PROXY", "*"),
         ("no_proxy", "*"),
     ];
-    node.variables.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    node.variables
+        .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
 }
 
 fn cluster(count: usize, bucket: &Mock, words: &[&str]) -> Cluster {
-    Cluster::placed(count, &[&["--partitions", "16"], words].concat(), |node| use_bucket(node, bucket))
+    Cluster::placed(count, &[&["--partitions", "16"], words].concat(), |node| {
+        use_bucket(node, bucket)
+    })
 }
 
 fn run(node: &Node, line: &str) -> Output {
-    program().args(line.split(' ')).args(["--port", &node.port.to_string()]).output().unwrap()
+    program()
+        .args(line.split(' '))
+        .args(["--port", &node.port.to_string()])
+        .output()
+        .unwrap()
 }
 
 #[track_caller]
@@ -49,10 +66,16 @@ pub fn succeeds(node: &Node, line: &str) -> Output {
 pub fn fails(node: &Node, line: &str, because: &str) {
     let output = run(node, line);
     let error = text(&output.stderr);
-    assert!(output.status.code() == Some(1) && error.contains(because), "{line}: {output:?}");
+    assert!(
+        output.status.code() == Some(1) && error.contains(because),
+        "{line}: {output:?}"
+    );
     assert_eq!(error.lines().count(), 1, "{error}");
     let shown = format!("{output:?}{}", node.log());
-    assert!(!shown.contains("hush") && !shown.contains("X-Amz"), "{shown}");
+    assert!(
+        !shown.contains("hush") && !shown.contains("X-Amz"),
+        "{shown}"
+    );
 }
 
 fn backups(node: &Node) -> Vec<serde_json::Value> {
@@ -60,7 +83,10 @@ fn backups(node: &Node) -> Vec<serde_json::Value> {
 }
 
 fn names(node: &Node) -> Vec<String> {
-    backups(node).iter().map(|backup| backup["name"].as_str().unwrap().to_owned()).collect()
+    backups(node)
+        .iter()
+        .map(|backup| backup["name"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Enough for two parts, with a value that is larger than one.
@@ -69,7 +95,10 @@ fn fill_large(node: &Node) -> Value {
     for key in 0..50 {
         wire.say(&format!("SET small:{key} {key}"));
     }
-    assert_eq!(wire.call(&["SET", "large", &"0123456".repeat(900_000)]), Value::from("OK"));
+    assert_eq!(
+        wire.call(&["SET", "large", &"0123456".repeat(900_000)]),
+        Value::from("OK")
+    );
     wire.say("GET large")
 }
 
@@ -81,27 +110,45 @@ fn a_bucket_is_restored_into_larger_and_smaller_clusters_while_a_client_writes()
     let before = seen(&mut old.nodes[0].wire());
     succeeds(&old.nodes[1], "backup nightly");
     let listed = &backups(&old.nodes[2])[0];
-    assert!(listed["name"] == "nightly" && listed["verified"] == 3 && listed["complete"] == true, "{listed}");
+    assert!(
+        listed["name"] == "nightly" && listed["verified"] == 3 && listed["complete"] == true,
+        "{listed}"
+    );
     fails(&old.nodes[0], "restore nightly", "this very cluster");
     assert!(!old.nodes[0].dir.join("backups").exists());
     drop(old);
 
-    for (count, partitions, line) in [(4, "32", "restore nightly"), (1, "4", "restore nightly anew")] {
+    for (count, partitions, line) in [
+        (4, "32", "restore nightly"),
+        (1, "4", "restore nightly anew"),
+    ] {
         let new = cluster(count, &bucket, &["--partitions", partitions]);
         let (mut wire, mut written) = (new.nodes[count - 1].wire(), 0);
         wire.say("SET string:7 newer");
         std::thread::scope(|scope| {
             let restore = scope.spawn(|| succeeds(&new.nodes[0], line));
             while !restore.is_finished() || written < 40 {
-                assert_eq!(wire.say(&format!("INCR live:{}", written % 40)), Value::Int(written / 40 + 1));
+                assert_eq!(
+                    wire.say(&format!("INCR live:{}", written % 40)),
+                    Value::Int(written / 40 + 1)
+                );
                 written += 1;
             }
         });
-        let counts = (0..40).map(|key| wire.say(&format!("GETDEL live:{key}")).text().parse::<i64>().unwrap());
+        let counts = (0..40).map(|key| {
+            wire.say(&format!("GETDEL live:{key}"))
+                .text()
+                .parse::<i64>()
+                .unwrap()
+        });
         assert_eq!(counts.sum::<i64>(), written);
         assert_eq!(wire.say("GETSET string:7 7"), Value::from("newer"));
         assert!(seen(&mut wire) == before, "{line}");
-        fails(&new.nodes[0], "backup nightly", "another cluster has a backup of this name");
+        fails(
+            &new.nodes[0],
+            "backup nightly",
+            "another cluster has a backup of this name",
+        );
     }
 }
 
@@ -110,9 +157,22 @@ fn a_large_file_moves_in_parts_through_a_bucket_that_fails_each_request_at_first
     let bucket = Mock::start(None);
     let mut attempts = BTreeMap::new();
     bucket.intercept(move |request| {
-        request.query.retain(|name, _| name != "X-Amz-Date" && name != "X-Amz-Signature");
-        let same = (request.method.clone(), request.key.clone(), request.query.clone(), request.range);
-        match (*attempts.entry(same).and_modify(|count| *count += 1).or_insert(1), request.method.as_str()) {
+        request
+            .query
+            .retain(|name, _| name != "X-Amz-Date" && name != "X-Amz-Signature");
+        let same = (
+            request.method.clone(),
+            request.key.clone(),
+            request.query.clone(),
+            request.range,
+        );
+        match (
+            *attempts
+                .entry(same)
+                .and_modify(|count| *count += 1)
+                .or_insert(1),
+            request.method.as_str(),
+        ) {
             (1, "POST") => Some(Fault::Refuse(200, "InternalError")),
             (1, "PUT") => Some(Fault::Refuse(503, "SlowDown")),
             (1, _) | (2, "POST") => Some(Fault::HangUp),
@@ -136,7 +196,10 @@ fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
     let cluster = cluster(1, &bucket, &["--loglevel", "debug"]);
     let node = &cluster.nodes[0];
     succeeds(node, "backup b");
-    let (good, made) = (bucket.state().objects.clone(), node.figure("redynamo_backup_last_success_time_seconds"));
+    let (good, made) = (
+        bucket.state().objects.clone(),
+        node.figure("redynamo_backup_last_success_time_seconds"),
+    );
     fails(node, "backup s3://store/b", "backup-location");
     fails(node, "restore c", "there is no backup c in s3://store/shop");
 
@@ -146,15 +209,28 @@ fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
     for line in ["backup b", "backups", "restore b"] {
         fails(node, line, "403 InvalidAccessKeyId: check the access key");
     }
-    node.wire().call(&["CONFIG", "SET", "backup-s3-access-key", "", "backup-s3-secret-key", ""]);
+    node.wire().call(&[
+        "CONFIG",
+        "SET",
+        "backup-s3-access-key",
+        "",
+        "backup-s3-secret-key",
+        "",
+    ]);
 
     bucket.intercept(|request| {
         *request.body.get_mut(32)? ^= 1;
         None
     });
-    fails(node, "backup b", "is damaged: a frame does not fit its checksum");
+    fails(
+        node,
+        "backup b",
+        "is damaged: a frame does not fit its checksum",
+    );
     fill_large(node);
-    bucket.intercept(|request| (request.query.get("partNumber")? == "2").then_some(Fault::Refuse(507, "Full")));
+    bucket.intercept(|request| {
+        (request.query.get("partNumber")? == "2").then_some(Fault::Refuse(507, "Full"))
+    });
     fails(node, "backup b", "507 Full");
     assert!(bucket.state().uploads.is_empty(), "the upload is aborted");
     bucket.intercept(|request| (request.query.get("partNumber")? == "2").then_some(Fault::HangUp));
@@ -162,11 +238,23 @@ fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
 
     assert!(bucket.state().objects == good);
     assert_eq!(node.figure("redynamo_backup_failed"), 1);
-    assert_eq!(node.figure("redynamo_backup_last_success_time_seconds"), made);
-    assert!(node.figure("redynamo_backup_age_seconds") >= 7, "the retries alone took that long");
+    assert_eq!(
+        node.figure("redynamo_backup_last_success_time_seconds"),
+        made
+    );
+    assert!(
+        node.figure("redynamo_backup_age_seconds") >= 7,
+        "the retries alone took that long"
+    );
     bucket.intercept(|_| None);
     succeeds(node, "backup b");
-    assert_eq!((bucket.data_files().len(), node.figure("redynamo_backup_failed")), (1, 0));
+    assert_eq!(
+        (
+            bucket.data_files().len(),
+            node.figure("redynamo_backup_failed")
+        ),
+        (1, 0)
+    );
 }
 
 #[test]
@@ -175,16 +263,25 @@ fn a_damaged_or_incomplete_backup_changes_nothing_unless_a_partial_restore_is_as
     let (old, new) = (cluster(3, &bucket, &[]), cluster(1, &bucket, &[]));
     let (node, mut wire) = (&new.nodes[0], old.nodes[0].wire());
     for key in 0..50 {
-        assert_eq!(wire.say(&format!("DYNAMO.WITH W 3 SET key:{key} {key}")), Value::from("OK"));
+        assert_eq!(
+            wire.say(&format!("DYNAMO.WITH W 3 SET key:{key} {key}")),
+            Value::from("OK")
+        );
     }
     succeeds(&old.nodes[0], "backup b");
     let files = bucket.data_files();
     bucket.state().objects.get_mut(&files[2]).unwrap().pop();
     for line in ["restore b", "restore b anew"] {
-        fails(node, line, &format!("{} is damaged: it is truncated; add 'partial'", files[2]));
+        fails(
+            node,
+            line,
+            &format!("{} is damaged: it is truncated; add 'partial'", files[2]),
+        );
     }
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(0));
-    assert!(text(&succeeds(node, "restore b partial").stderr).contains("is damaged and was left out"));
+    assert!(
+        text(&succeeds(node, "restore b partial").stderr).contains("is damaged and was left out")
+    );
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(50));
 
     bucket.state().objects.remove(&files[2]);
@@ -196,7 +293,11 @@ fn a_damaged_or_incomplete_backup_changes_nothing_unless_a_partial_restore_is_as
     succeeds(node, "restore b anew partial");
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(50));
     bucket.state().objects.get_mut(&files[0]).unwrap().clear();
-    fails(node, "restore b anew partial", "every file of the backup is damaged");
+    fails(
+        node,
+        "restore b anew partial",
+        "every file of the backup is damaged",
+    );
 }
 
 #[test]
@@ -204,7 +305,14 @@ fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeate
     let bucket = Mock::start(None);
     let old = cluster(1, &bucket, &[]);
     for key in 0..50 {
-        old.nodes[0].wire().call(&["HSET", &format!("key:{key}"), "a", &"x".repeat(100_000), "b", "1"]);
+        old.nodes[0].wire().call(&[
+            "HSET",
+            &format!("key:{key}"),
+            "a",
+            &"x".repeat(100_000),
+            "b",
+            "1",
+        ]);
     }
     succeeds(&old.nodes[0], "backup b");
     for line in ["restore b", "restore b anew"] {
@@ -219,7 +327,10 @@ fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeate
         assert!((1..50).contains(&wire.say("DBSIZE").int()));
         bucket.intercept(|_| None);
         succeeds(&new.nodes[0], line);
-        assert!((0..50).all(|key| wire.say(&format!("HLEN key:{key}")) == Value::Int(2)), "{line}");
+        assert!(
+            (0..50).all(|key| wire.say(&format!("HLEN key:{key}")) == Value::Int(2)),
+            "{line}"
+        );
     }
 }
 
@@ -229,17 +340,33 @@ fn the_certificate_of_a_bucket_is_verified() {
     let chain = vec![CertificateDer::from_pem_file(own.path("node.crt")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(own.path("node.key")).unwrap();
     #[allow(deprecated, reason = "ring is the only provider that is built")]
-    let tls = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let tls = ServerConfig::builder()
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
     let bucket = Mock::start(Some(Arc::new(tls)));
-    let trusting =
-        |authority: &Certificates| cluster(1, &bucket, &["--backup-s3-ca-cert-file", &authority.path("ca.crt")]);
-    fails(&trusting(&other).nodes[0], "backup b", "TLS with the bucket failed");
+    let trusting = |authority: &Certificates| {
+        cluster(
+            1,
+            &bucket,
+            &["--backup-s3-ca-cert-file", &authority.path("ca.crt")],
+        )
+    };
+    fails(
+        &trusting(&other).nodes[0],
+        "backup b",
+        "TLS with the bucket failed",
+    );
     succeeds(&trusting(&own).nodes[0], "backup b");
 }
 
 fn set_schedule(cluster: &Cluster, schedule: &str) {
     for node in &cluster.nodes {
-        assert_eq!(node.wire().call(&["CONFIG", "SET", "backup-schedule", schedule]), Value::from("OK"));
+        assert_eq!(
+            node.wire()
+                .call(&["CONFIG", "SET", "backup-schedule", schedule]),
+            Value::from("OK")
+        );
     }
 }
 
@@ -251,16 +378,25 @@ fn rotate(cluster: &Cluster) {
     set_schedule(cluster, "*/2 * * * * *");
     eventually("a scheduled backup", || names(node).len() > 1);
     let first = names(node).remove(0);
-    eventually("the first one has expired", || !names(node).contains(&first));
+    eventually("the first one has expired", || {
+        !names(node).contains(&first)
+    });
     assert!((2..4).contains(&node.figure("redynamo_backup_age_limit_seconds")));
     set_schedule(cluster, "");
     let is_idle = |node: &Node| node.wire().say("DYNAMO.BACKUP").field("running").int() == 0;
-    eventually("the last one has ended", || cluster.nodes.iter().all(is_idle));
+    eventually("the last one has ended", || {
+        cluster.nodes.iter().all(is_idle)
+    });
     let mut kept = backups(node);
     assert_eq!(kept.pop().unwrap()["name"], "manual");
-    let newest = kept.iter().rfind(|backup| backup["verified"] == cluster.nodes.len() || backup["complete"] == true);
+    let newest = kept
+        .iter()
+        .rfind(|backup| backup["verified"] == cluster.nodes.len() || backup["complete"] == true);
     node.wire().say("DEL key");
-    succeeds(node, &format!("restore {} anew", newest.unwrap()["name"].as_str().unwrap()));
+    succeeds(
+        node,
+        &format!("restore {} anew", newest.unwrap()["name"].as_str().unwrap()),
+    );
     assert_eq!(node.wire().say("GET key"), Value::from("value"));
 }
 
@@ -273,7 +409,15 @@ fn scheduled_backups_rotate_in_a_bucket() {
 #[test]
 fn scheduled_backups_rotate_in_a_shared_directory() {
     let dir = tempfile::tempdir().unwrap();
-    rotate(&Cluster::of(2, &["--backup-keep", "1", "--backup-location", dir.path().to_str().unwrap()]));
+    rotate(&Cluster::of(
+        2,
+        &[
+            "--backup-keep",
+            "1",
+            "--backup-location",
+            dir.path().to_str().unwrap(),
+        ],
+    ));
     assert_eq!(dir.path().join("manual").read_dir().unwrap().count(), 4);
 }
 
@@ -285,5 +429,11 @@ fn scheduled_backups_rotate_in_the_data_directory_and_their_age_survives_a_resta
     assert_eq!(node.dir.join("backups").read_dir().unwrap().count(), 2);
     let made = node.figure("redynamo_backup_last_success_time_seconds");
     node.terminate();
-    assert!(made > 0 && node.serve().figure("redynamo_backup_last_success_time_seconds") == made);
+    assert!(
+        made > 0
+            && node
+                .serve()
+                .figure("redynamo_backup_last_success_time_seconds")
+                == made
+    );
 }

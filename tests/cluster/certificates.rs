@@ -8,7 +8,9 @@ use redynamo::tls::authority::Authority;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
+};
 use tempfile::TempDir;
 
 use super::process::{Node, PATIENCE, free_ports};
@@ -25,7 +27,9 @@ impl Certificates {
     pub fn new() -> Certificates {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create(dir.path()).unwrap();
-        ["node", "app"].iter().for_each(|name| authority.issue(name, 90).unwrap());
+        ["node", "app"]
+            .iter()
+            .for_each(|name| authority.issue(name, 90).unwrap());
         Certificates { dir, authority }
     }
 
@@ -35,15 +39,24 @@ impl Certificates {
 
     /// The names and values of the settings for its files.
     pub fn settings(&self) -> [[String; 2]; 3] {
-        [("tls-cert-file", "node.crt"), ("tls-key-file", "node.key"), ("tls-ca-cert-file", "ca.crt")]
-            .map(|(name, file)| [name.to_owned(), self.path(file)])
+        [
+            ("tls-cert-file", "node.crt"),
+            ("tls-key-file", "node.key"),
+            ("tls-ca-cert-file", "ca.crt"),
+        ]
+        .map(|(name, file)| [name.to_owned(), self.path(file)])
     }
 
     /// Gives a node the files and a port for TLS, which is answered.
     pub fn equip(&self, node: &mut Node) -> u16 {
         let [port] = free_ports();
-        node.words.extend(self.settings().into_iter().flat_map(|[name, path]| [format!("--{name}"), path]));
-        node.words.extend(["--tls-port".to_owned(), port.to_string()]);
+        node.words.extend(
+            self.settings()
+                .into_iter()
+                .flat_map(|[name, path]| [format!("--{name}"), path]),
+        );
+        node.words
+            .extend(["--tls-port".to_owned(), port.to_string()]);
         port
     }
 
@@ -61,14 +74,22 @@ impl Certificates {
         version: &'static SupportedProtocolVersion,
         shown: Option<(&str, &str)>,
     ) -> Arc<ClientConfig> {
-        let certificate = |name: &str| CertificateDer::from_pem_file(self.path(&format!("{name}.crt"))).unwrap();
+        let certificate =
+            |name: &str| CertificateDer::from_pem_file(self.path(&format!("{name}.crt"))).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(certificate("ca")).unwrap();
         #[allow(deprecated, reason = "the provider that redis-rs takes, too")]
-        let builder = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots);
-        let Some((name, key)) = shown else { return Arc::new(builder.with_no_client_auth()) };
+        let builder =
+            ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots);
+        let Some((name, key)) = shown else {
+            return Arc::new(builder.with_no_client_auth());
+        };
         let key = PrivateKeyDer::from_pem_file(self.path(&format!("{key}.key"))).unwrap();
-        let key = builder.crypto_provider().key_provider.load_private_key(key).unwrap();
+        let key = builder
+            .crypto_provider()
+            .key_provider
+            .load_private_key(key)
+            .unwrap();
         let own = SingleCertAndKey::from(CertifiedKey::new(vec![certificate(name)], key));
         Arc::new(builder.with_client_cert_resolver(Arc::new(own)))
     }
@@ -79,7 +100,11 @@ impl Certificates {
 
     /// Runs OpenSSL in the directory.
     pub fn openssl(&self, line: &str) {
-        let done = Command::new("openssl").args(line.split(' ')).current_dir(&self.dir).output().unwrap();
+        let done = Command::new("openssl")
+            .args(line.split(' '))
+            .current_dir(&self.dir)
+            .output()
+            .unwrap();
         assert!(done.status.success(), "{line}: {done:?}");
     }
 }
@@ -87,5 +112,8 @@ impl Certificates {
 pub fn connect(client: &Arc<ClientConfig>, port: u16) -> Encrypted {
     let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    StreamOwned::new(ClientConnection::new(client.clone(), Ipv4Addr::LOCALHOST.into()).unwrap(), socket)
+    StreamOwned::new(
+        ClientConnection::new(client.clone(), Ipv4Addr::LOCALHOST.into()).unwrap(),
+        socket,
+    )
 }

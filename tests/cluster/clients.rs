@@ -8,29 +8,49 @@ use super::wire::{Value, Wire};
 
 /// The first line of what the admin port answers.
 fn asked(node: &Node, path: &str) -> String {
-    node.page(path).lines().next().unwrap_or_default().to_owned()
+    node.page(path)
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 #[test]
 fn a_node_that_waits_to_join_tells_its_clients_and_serves_them_as_soon_as_it_has() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &[]);
-    let mut second = Node::new(parent.path(), "second", &["--join", &format!("127.0.0.1:{}", first.peer_port)]);
+    let mut second = Node::new(
+        parent.path(),
+        "second",
+        &["--join", &format!("127.0.0.1:{}", first.peer_port)],
+    );
     let [face] = free_ports();
-    second.words.extend(["--cluster-port".to_owned(), face.to_string()]);
+    second
+        .words
+        .extend(["--cluster-port".to_owned(), face.to_string()]);
     second.start().wait_until_it_says("Not joined yet");
     let (mut plain, mut clustered) = (second.wire(), Wire::to(face));
     for wire in [&mut plain, &mut clustered] {
         assert_eq!(wire.say("HELLO 3").field("server"), &"redis".into());
         for line in ["PING", "GET k", "SET k v", "CLUSTER SLOTS", "DBSIZE"] {
-            assert_eq!(wire.say(line).error(), "LOADING Redis is loading the dataset in memory", "{line}");
+            assert_eq!(
+                wire.say(line).error(),
+                "LOADING Redis is loading the dataset in memory",
+                "{line}"
+            );
         }
-        assert!(wire.say("INFO").text().contains("\r\nloading:1\r\n"), "ioredis waits while it reads this");
+        assert!(
+            wire.say("INFO").text().contains("\r\nloading:1\r\n"),
+            "ioredis waits while it reads this"
+        );
     }
     for path in ["/ready", "/metrics"] {
         assert!(asked(&second, path).contains("503"), "{path}");
     }
-    assert!(asked(&second, "/health").starts_with("HTTP/1.1 "), "it is alive");
+    assert!(
+        asked(&second, "/health").starts_with("HTTP/1.1 "),
+        "it is alive"
+    );
     first.serve();
     second.wait_until_it_answers();
     for wire in [&mut plain, &mut clustered] {
@@ -47,21 +67,42 @@ fn clients_leave_the_store_the_files_that_it_needs() {
     node.most_files = Some(300);
     node.serve();
     let mut wire = node.wire();
-    assert_eq!(wire.say("CONFIG GET maxclients").field("maxclients"), &"150".into());
-    assert!(node.log().contains("maxclients has been reduced from 10000 to 150"), "{}", node.log());
+    assert_eq!(
+        wire.say("CONFIG GET maxclients").field("maxclients"),
+        &"150".into()
+    );
+    assert!(
+        node.log()
+            .contains("maxclients has been reduced from 10000 to 150"),
+        "{}",
+        node.log()
+    );
     let refused = wire.say("CONFIG SET maxclients 1000").error().to_owned();
-    assert!(refused.ends_with("not able to handle the specified number of clients, try with 150"), "{refused}");
+    assert!(
+        refused.ends_with("not able to handle the specified number of clients, try with 150"),
+        "{refused}"
+    );
     let mut crowd: Vec<Wire> = (0..400).map(|_| node.wire()).collect();
-    let served = crowd.iter_mut().map(|wire| wire.try_call(&["PING"]).is_ok_and(|answer| !answer.is_error()));
+    let served = crowd.iter_mut().map(|wire| {
+        wire.try_call(&["PING"])
+            .is_ok_and(|answer| !answer.is_error())
+    });
     assert_eq!(served.filter(|served| *served).count(), 149);
     let value = "x".repeat(100_000);
     for key in 0..1_000 {
-        assert_eq!(wire.call(&["SET", &format!("key:{key}"), &value]), "OK".into());
+        assert_eq!(
+            wire.call(&["SET", &format!("key:{key}"), &value]),
+            "OK".into()
+        );
     }
     assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
     node.serve();
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(1_000));
-    assert!(!node.log().contains("Too many open files"), "{}", node.log());
+    assert!(
+        !node.log().contains("Too many open files"),
+        "{}",
+        node.log()
+    );
 }
 
 #[test]
@@ -81,23 +122,36 @@ fn what_a_web_page_posts_is_run_at_no_port_and_leaves_a_line_in_the_log() {
     const WARNING: &str = "Possible SECURITY ATTACK detected";
     let parent = tempfile::tempdir().unwrap();
     let [face] = free_ports();
-    let mut node = Node::new(parent.path(), "visited", &["--cluster-port", &face.to_string()]);
+    let mut node = Node::new(
+        parent.path(),
+        "visited",
+        &["--cluster-port", &face.to_string()],
+    );
     node.serve();
     for (port, warned) in [(node.port, 1), (face, 2), (node.peer_port, 2)] {
         let mut page = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
         page.set_read_timeout(Some(PATIENCE)).unwrap();
         let from = page.local_addr().unwrap();
-        page.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET pwned yes\r\n").unwrap();
+        page.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET pwned yes\r\n")
+            .unwrap();
         let mut answer = Vec::new();
         match page.read_to_end(&mut answer) {
             Ok(_) => {}
-            Err(error) => assert_eq!(error.kind(), ErrorKind::ConnectionReset, "port {port} does not close"),
+            Err(error) => assert_eq!(
+                error.kind(),
+                ErrorKind::ConnectionReset,
+                "port {port} does not close"
+            ),
         }
         assert_eq!(answer, b"", "port {port}");
         assert_eq!(node.wire().say("DBSIZE"), Value::Int(0), "port {port}");
         let log = node.log();
         assert_eq!(log.matches(WARNING).count(), warned, "port {port}: {log}");
-        let names_it = |line: &str| line.contains(WARNING) && line.contains(&format!("addr={from}"));
-        assert!(port == node.peer_port || log.lines().any(names_it), "{from}: {log}");
+        let names_it =
+            |line: &str| line.contains(WARNING) && line.contains(&format!("addr={from}"));
+        assert!(
+            port == node.peer_port || log.lines().any(names_it),
+            "{from}: {log}"
+        );
     }
 }

@@ -34,12 +34,18 @@ fn a_queue_that_many_work_on_turns_nobody_away() {
                     while Instant::now() < end {
                         for script in [ADD, WORK] {
                             match wire.call(&["EVAL", script, "0", "x"]) {
-                                Value::Int(number) => done += i64::from(script == WORK && number > 0),
+                                Value::Int(number) => {
+                                    done += i64::from(script == WORK && number > 0)
+                                }
                                 other => panic!("{other:?}"),
                             }
                         }
-                        for look in ["HGETALL jobs:1", "LRANGE jobs:active 0 -1", "ZCARD jobs:done", "XLEN jobs:events"]
-                        {
+                        for look in [
+                            "HGETALL jobs:1",
+                            "LRANGE jobs:active 0 -1",
+                            "ZCARD jobs:done",
+                            "XLEN jobs:events",
+                        ] {
                             let seen = wire.say(look);
                             assert!(!seen.is_error(), "{look}: {seen:?}");
                         }
@@ -48,17 +54,25 @@ fn a_queue_that_many_work_on_turns_nobody_away() {
                 })
             })
             .collect();
-        clients.into_iter().map(|client| client.join().unwrap()).sum()
+        clients
+            .into_iter()
+            .map(|client| client.join().unwrap())
+            .sum()
     });
     assert!(done > 0);
-    assert_eq!(cluster.nodes[0].wire().say("ZCARD jobs:done"), Value::Int(done));
+    assert_eq!(
+        cluster.nodes[0].wire().say("ZCARD jobs:done"),
+        Value::Int(done)
+    );
 }
 
 /// A database is cleared behind all that its nodes were sent before: the more others write, the longer that takes.
 #[test]
 fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
     const AT_ONCE: usize = 100;
-    let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let _alone = ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let cluster = Cluster::of(3, &[]);
     let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     let mut wire = cluster.nodes[0].wire();
@@ -67,13 +81,23 @@ fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
         for client in 0..6 {
             let (mut wire, stop, written) = (cluster.nodes[client % 3].wire(), &stop, &written);
             threads.spawn(move || {
-                let set = |key: usize| request(&["SET", &format!("key:{client}:{}", key % 10_000), &"x".repeat(100)]);
+                let set = |key: usize| {
+                    request(&[
+                        "SET",
+                        &format!("key:{client}:{}", key % 10_000),
+                        &"x".repeat(100),
+                    ])
+                };
                 for first in (0..).step_by(AT_ONCE) {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    let replies = wire.pipeline(&(first..first + AT_ONCE).map(set).collect::<Vec<_>>());
-                    let done = replies.into_iter().filter(|reply| *reply == "OK".into()).count();
+                    let replies =
+                        wire.pipeline(&(first..first + AT_ONCE).map(set).collect::<Vec<_>>());
+                    let done = replies
+                        .into_iter()
+                        .filter(|reply| *reply == "OK".into())
+                        .count();
                     written.fetch_add(done, Ordering::Relaxed);
                 }
             });
@@ -82,12 +106,19 @@ fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
             let (mut wire, mut longest) = (cluster.nodes[0].wire(), Duration::ZERO);
             for line in ["FLUSHALL", "FLUSHDB"].repeat(4) {
                 let (before, began) = (written.load(Ordering::Relaxed), Instant::now());
-                while began.elapsed() < Duration::from_millis(500) || written.load(Ordering::Relaxed) < before + 1_000 {
+                while began.elapsed() < Duration::from_millis(500)
+                    || written.load(Ordering::Relaxed) < before + 1_000
+                {
                     assert!(began.elapsed() < PATIENCE, "nobody writes");
                     sleep(Duration::from_millis(10));
                 }
                 let asked = Instant::now();
-                assert_eq!(wire.say(line), "OK".into(), "{line} after {:?}", asked.elapsed());
+                assert_eq!(
+                    wire.say(line),
+                    "OK".into(),
+                    "{line} after {:?}",
+                    asked.elapsed()
+                );
                 longest = longest.max(asked.elapsed());
             }
             println!(

@@ -30,21 +30,35 @@ impl SmallDisk {
     fn mount(path: &Path, mib: usize) -> Option<SmallDisk> {
         fs::create_dir_all(path).unwrap();
         let size = format!("size={mib}m");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).output();
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
+            .arg(path)
+            .output();
         if !mounted.as_ref().is_ok_and(|output| output.status.success()) {
-            skip(&format!("no file system of a test's own can be mounted here (it takes root): {mounted:?}"));
+            skip(&format!(
+                "no file system of a test's own can be mounted here (it takes root): {mounted:?}"
+            ));
             return None;
         }
-        Some(SmallDisk { path: path.to_owned(), filler: path.join("filler") })
+        Some(SmallDisk {
+            path: path.to_owned(),
+            filler: path.join("filler"),
+        })
     }
 
     /// Fills it until so many bytes are free, and never more than that.
     fn fill(&self, left: usize) {
-        let mut file = File::options().create(true).append(true).open(&self.filler).unwrap();
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.filler)
+            .unwrap();
         let block = vec![1; 64 * 1024];
         loop {
             let stat = rustix::fs::statvfs(&self.path).unwrap();
-            let room = usize::try_from(stat.f_bavail * stat.f_frsize).unwrap().saturating_sub(left);
+            let room = usize::try_from(stat.f_bavail * stat.f_frsize)
+                .unwrap()
+                .saturating_sub(left);
             if room == 0 || file.write_all(&block[..room.min(block.len())]).is_err() {
                 return;
             }
@@ -58,7 +72,10 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.path).status();
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(&self.path)
+            .status();
     }
 }
 
@@ -95,33 +112,50 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 
 fn info(wire: &mut Wire, name: &str) -> String {
     let text = wire.say("INFO everything").text();
-    let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name}:")));
-    line.unwrap_or_else(|| panic!("no {name} in {text}")).to_owned()
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(&format!("{name}:")));
+    line.unwrap_or_else(|| panic!("no {name} in {text}"))
+        .to_owned()
 }
 
 fn takes_writes(port: u16) -> bool {
-    Wire::open(port).and_then(|mut wire| wire.try_call(&["SET", "probe", "x"])).is_ok_and(|reply| !reply.is_error())
+    Wire::open(port)
+        .and_then(|mut wire| wire.try_call(&["SET", "probe", "x"]))
+        .is_ok_and(|reply| !reply.is_error())
 }
 
 /// Everything from `key:0` to `key:count` is there.
 fn check_keys(wire: &mut Wire, count: usize) {
     for n in 0..count {
-        assert_eq!(wire.call(&["STRLEN", &format!("key:{n}")]), Value::Int(4000), "key:{n}, which was acknowledged");
+        assert_eq!(
+            wire.call(&["STRLEN", &format!("key:{n}")]),
+            Value::Int(4000),
+            "key:{n}, which was acknowledged"
+        );
     }
 }
 
 #[test]
 fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
-    let Some((_dir, disk, node)) = on_a_small_disk(128, &["--disk-free-min", "16mb"]) else { return };
-    let files =
-        || fs::read_dir(node.dir.join("backups/b")).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap());
+    let Some((_dir, disk, node)) = on_a_small_disk(128, &["--disk-free-min", "16mb"]) else {
+        return;
+    };
+    let files = || {
+        fs::read_dir(node.dir.join("backups/b"))
+            .unwrap()
+            .map(|file| fs::read(file.unwrap().path()).unwrap())
+    };
     succeeds(&node, "backup b");
     let before: Vec<_> = files().collect();
     for key in 0..40 {
-        node.wire().call(&["SET", &format!("key:{key}"), &"x".repeat(100_000)]);
+        node.wire()
+            .call(&["SET", &format!("key:{key}"), &"x".repeat(100_000)]);
     }
     disk.fill(23 << 20);
-    wait_until("the node has looked at its disk", || (1..24 << 20).contains(&node.figure("redynamo_disk_free_bytes")));
+    wait_until("the node has looked at its disk", || {
+        (1..24 << 20).contains(&node.figure("redynamo_disk_free_bytes"))
+    });
     fails(&node, "backup b", "the disk is too full");
     assert!(files().eq(before) && takes_writes(node.port));
 }
@@ -129,9 +163,17 @@ fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
 #[test]
 fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 2) else { return };
-    let mut node = Node::new(dir.path(), "single", &["--backup-location", disk.path.to_str().unwrap()]);
-    node.serve().wire().call(&["SET", "key", &"x".repeat(500_000)]);
+    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 2) else {
+        return;
+    };
+    let mut node = Node::new(
+        dir.path(),
+        "single",
+        &["--backup-location", disk.path.to_str().unwrap()],
+    );
+    node.serve()
+        .wire()
+        .call(&["SET", "key", &"x".repeat(500_000)]);
     disk.fill(100_000);
     fails(&node, "backup b", "No space left on device");
     assert!(!disk.path.join("b").exists());
@@ -141,31 +183,47 @@ fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
 
 #[test]
 fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
-    let Some((_dir, disk, mut node)) = on_a_small_disk(256, &["--disk-free-min", "0"]) else { return };
+    let Some((_dir, disk, mut node)) = on_a_small_disk(256, &["--disk-free-min", "0"]) else {
+        return;
+    };
     let mut wire = node.wire();
     let mut idle = node.wire();
     assert_eq!(idle.say("PING"), Value::from("PONG"));
-    let sets: Vec<_> = (0..500).map(|n| request(&["SET", &format!("early:{n}"), "x"])).collect();
+    let sets: Vec<_> = (0..500)
+        .map(|n| request(&["SET", &format!("early:{n}"), "x"]))
+        .collect();
     wire.pipeline(&sets);
     disk.fill(MIB);
     let (written, why) = write_until_refused(&mut wire, 0);
-    assert!(why.starts_with("UNKNOWN") || why.starts_with("MISCONF not done"), "{why}");
+    assert!(
+        why.starts_with("UNKNOWN") || why.starts_with("MISCONF not done"),
+        "{why}"
+    );
     // Refused at once, clearly, and as often as one likes; what is stored is read meanwhile.
     let mut wire = node.wire();
     for n in 0..50 {
         let began = Instant::now();
         let refused = wire.call(&["SET", &format!("late:{n}"), "x"]);
-        assert!(refused.error().starts_with("MISCONF not done: "), "{refused:?}");
+        assert!(
+            refused.error().starts_with("MISCONF not done: "),
+            "{refused:?}"
+        );
         assert!(began.elapsed() < Duration::from_secs(5));
         assert_eq!(wire.call(&["GET", &format!("early:{n}")]), Value::from("x"));
     }
     assert_eq!(wire.say("GET late:0"), Value::Nil);
-    assert!(wire.say("DEL early:0").error().starts_with("MISCONF not done: "));
+    assert!(
+        wire.say("DEL early:0")
+            .error()
+            .starts_with("MISCONF not done: ")
+    );
     assert!(wire.say("FLUSHALL").is_error());
     check_keys(&mut wire, written);
     assert_eq!(info(&mut wire, "aof_last_write_status"), "err");
     assert!(info(&mut wire, "writes_refused").contains("takes no more writes"));
-    wait_until("it says so of itself", || *wire.say("DYNAMO.NODES").items()[0].field("counted") == Value::Int(0));
+    wait_until("it says so of itself", || {
+        *wire.say("DYNAMO.NODES").items()[0].field("counted") == Value::Int(0)
+    });
 
     disk.free();
     wait_until("writes are taken again", || takes_writes(node.port));
@@ -190,13 +248,18 @@ fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
 
 #[test]
 fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
-    let Some((_dir, disk, mut node)) = on_a_small_disk(256, &["--disk-free-min", "32mb"]) else { return };
+    let Some((_dir, disk, mut node)) = on_a_small_disk(256, &["--disk-free-min", "32mb"]) else {
+        return;
+    };
     let mut wire = node.wire();
     assert_eq!(wire.say("MSET a 1 b 2 more 3"), Value::from("OK"));
     disk.fill(28 * MIB);
     wait_until("writes are refused", || wire.say("SET more x").is_error());
     let refused = wire.say("INCR n").error().to_owned();
-    assert!(refused.starts_with("MISCONF not done: only ") && refused.contains("disk-free-min"), "{refused}");
+    assert!(
+        refused.starts_with("MISCONF not done: only ") && refused.contains("disk-free-min"),
+        "{refused}"
+    );
     assert_eq!(
         (wire.say("DEL a"), wire.say("GET a"), wire.say("GET b")),
         (Value::Int(1), Value::Nil, Value::from("2"))
@@ -210,12 +273,20 @@ fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
     wait_until("deletions are refused", || wire.say("DEL none").is_error());
     // The operator's way out besides more room.
     assert_eq!(wire.say("CONFIG SET disk-free-min 1mb"), Value::from("OK"));
-    wait_until("writes are taken again", || wire.say("SET more x") == Value::from("OK"));
+    wait_until("writes are taken again", || {
+        wire.say("SET more x") == Value::from("OK")
+    });
     assert_eq!(wire.say("CONFIG SET disk-free-min 32mb"), Value::from("OK"));
     wait_until("writes are refused", || wire.say("SET more y").is_error());
     disk.free();
-    wait_until("writes are taken again", || wire.say("SET more z") == Value::from("OK"));
-    assert!(!node.log().contains("it is opened again"), "nothing has failed:\n{}", node.log());
+    wait_until("writes are taken again", || {
+        wire.say("SET more z") == Value::from("OK")
+    });
+    assert!(
+        !node.log().contains("it is opened again"),
+        "nothing has failed:\n{}",
+        node.log()
+    );
     assert_eq!(node.terminate().code(), Some(0));
 }
 
@@ -226,14 +297,22 @@ fn disk_mb() -> usize {
 
 /// Writes values that cannot be packed, until a node refuses for longer than it takes to make room. Answers how many are there.
 fn write_until_full(wire: &mut Wire, round: u64) -> usize {
-    let (mut rng, mut written, mut refused) = (redynamo::base::rng::Rng::new(round), 0, Instant::now());
+    let (mut rng, mut written, mut refused) =
+        (redynamo::base::rng::Rng::new(round), 0, Instant::now());
     while refused.elapsed() < Duration::from_secs(4) {
         let mut set = |key: usize| {
-            let value: Vec<u8> = (0..500).flat_map(|_| rng.next_u64().to_be_bytes()).collect();
+            let value: Vec<u8> = (0..500)
+                .flat_map(|_| rng.next_u64().to_be_bytes())
+                .collect();
             request(&[b"SET".as_slice(), format!("key:{key}").as_bytes(), &value])
         };
         let requests: Vec<Vec<u8>> = (written..written + 50).map(&mut set).collect();
-        match wire.pipeline(&requests).iter().take_while(|reply| !reply.is_error()).count() {
+        match wire
+            .pipeline(&requests)
+            .iter()
+            .take_while(|reply| !reply.is_error())
+            .count()
+        {
             0 => sleep(Duration::from_millis(100)),
             taken => (written, refused) = (written + taken, Instant::now()),
         }
@@ -243,34 +322,65 @@ fn write_until_full(wire: &mut Wire, round: u64) -> usize {
 
 #[test]
 fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted() {
-    let Some((_dir, _disk, mut node)) = on_a_small_disk(disk_mb(), &[]) else { return };
+    let Some((_dir, _disk, mut node)) = on_a_small_disk(disk_mb(), &[]) else {
+        return;
+    };
     let mut wire = node.wire();
     for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
         let written = write_until_full(&mut wire, round as u64);
         assert!(written > 120 * disk_mb(), "{written} keys of 4 KB");
         let why = wire.say("SET more x").error().to_owned();
         let wanted = "'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 12.5 MB";
-        assert!(why.contains(if disk_mb() == 100 { wanted } else { "'disk-free-min' is 64.0 MB" }), "{why}");
+        assert!(
+            why.contains(if disk_mb() == 100 {
+                wanted
+            } else {
+                "'disk-free-min' is 64.0 MB"
+            }),
+            "{why}"
+        );
         // A restart changes nothing of it, and does no harm.
         assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
         node.serve();
         wire = node.wire();
         match delete {
             "FLUSHALL" => assert_eq!(wire.say("FLUSHALL"), Value::from("OK")),
-            _ => (0..written / 4)
-                .for_each(|key| assert_eq!(wire.call(&["DEL", &format!("key:{key}")]), Value::Int(1), "key:{key}")),
+            _ => (0..written / 4).for_each(|key| {
+                assert_eq!(
+                    wire.call(&["DEL", &format!("key:{key}")]),
+                    Value::Int(1),
+                    "key:{key}"
+                )
+            }),
         }
         let began = Instant::now();
         sleep(Duration::from_secs(1));
-        wait_until("writes are taken again", || !wire.say("SET more x").is_error());
-        println!("after {delete} of {written} keys: {:.1} s", began.elapsed().as_secs_f64());
-        assert!(began.elapsed() < Duration::from_secs(30), "after {:?}", began.elapsed());
+        wait_until("writes are taken again", || {
+            !wire.say("SET more x").is_error()
+        });
+        println!(
+            "after {delete} of {written} keys: {:.1} s",
+            began.elapsed().as_secs_f64()
+        );
+        assert!(
+            began.elapsed() < Duration::from_secs(30),
+            "after {:?}",
+            began.elapsed()
+        );
         if delete == "DEL" {
-            (written / 4..written)
-                .for_each(|key| assert_eq!(wire.call(&["STRLEN", &format!("key:{key}")]), Value::Int(4000)));
+            (written / 4..written).for_each(|key| {
+                assert_eq!(
+                    wire.call(&["STRLEN", &format!("key:{key}")]),
+                    Value::Int(4000)
+                )
+            });
         }
     }
-    assert!(!node.log().contains("it is opened again"), "nothing has failed:\n{}", node.log());
+    assert!(
+        !node.log().contains("it is opened again"),
+        "nothing has failed:\n{}",
+        node.log()
+    );
 }
 
 #[test]
@@ -278,25 +388,43 @@ fn three_full_disks_take_writes_again_after_some_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let mut disks = Vec::new();
     for name in ["node-1", "node-2", "node-3"] {
-        let Some(disk) = SmallDisk::mount(&dir.path().join(name), disk_mb()) else { return };
+        let Some(disk) = SmallDisk::mount(&dir.path().join(name), disk_mb()) else {
+            return;
+        };
         disks.push(disk);
     }
-    let cluster = Cluster::placed(3, &[], |node| node.dir = dir.path().join(&node.name).join("data"));
+    let cluster = Cluster::placed(3, &[], |node| {
+        node.dir = dir.path().join(&node.name).join("data")
+    });
     let mut wire = cluster.nodes[0].wire();
     for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
         let written = write_until_full(&mut wire, 7 + round as u64);
         assert!(written > 100 * disk_mb(), "{written} keys of 4 KB");
         match delete {
             "FLUSHALL" => assert_eq!(wire.say("FLUSHALL"), Value::from("OK")),
-            _ => (0..written / 4)
-                .for_each(|key| assert_eq!(wire.call(&["DEL", &format!("key:{key}")]), Value::Int(1), "key:{key}")),
+            _ => (0..written / 4).for_each(|key| {
+                assert_eq!(
+                    wire.call(&["DEL", &format!("key:{key}")]),
+                    Value::Int(1),
+                    "key:{key}"
+                )
+            }),
         }
         let began = Instant::now();
-        wait_until("all nodes take writes again", || cluster.nodes.iter().all(|node| takes_writes(node.port)));
-        println!("after {delete} of {written} keys: {:.1} s", began.elapsed().as_secs_f64());
+        wait_until("all nodes take writes again", || {
+            cluster.nodes.iter().all(|node| takes_writes(node.port))
+        });
+        println!(
+            "after {delete} of {written} keys: {:.1} s",
+            began.elapsed().as_secs_f64()
+        );
         if delete == "DEL" {
-            (written / 4..written)
-                .for_each(|key| assert_eq!(wire.call(&["STRLEN", &format!("key:{key}")]), Value::Int(4000)));
+            (written / 4..written).for_each(|key| {
+                assert_eq!(
+                    wire.call(&["STRLEN", &format!("key:{key}")]),
+                    Value::Int(4000)
+                )
+            });
         }
     }
 }
@@ -319,9 +447,15 @@ fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_w
     let mut wire = node.serve().wire();
     let value = vec![7; 1 << 20];
     for key in 0..200 {
-        let value: Vec<u8> =
-            value.iter().zip(0u32..).map(|(_, n)| (n.wrapping_mul(2_654_435_761 + key) >> 13) as u8).collect();
-        assert_eq!(wire.call(&[b"SET".as_slice(), format!("key:{key}").as_bytes(), &value]), Value::from("OK"));
+        let value: Vec<u8> = value
+            .iter()
+            .zip(0u32..)
+            .map(|(_, n)| (n.wrapping_mul(2_654_435_761 + key) >> 13) as u8)
+            .collect();
+        assert_eq!(
+            wire.call(&[b"SET".as_slice(), format!("key:{key}").as_bytes(), &value]),
+            Value::from("OK")
+        );
     }
     assert!(size_of(&node.dir) > 100 << 20);
     for key in 0..199 {
@@ -329,12 +463,20 @@ fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_w
     }
     let began = Instant::now();
     while size_of(&node.dir) > 30 << 20 {
-        assert!(began.elapsed() < Duration::from_secs(120), "{} MB are left", size_of(&node.dir) >> 20);
+        assert!(
+            began.elapsed() < Duration::from_secs(120),
+            "{} MB are left",
+            size_of(&node.dir) >> 20
+        );
         sleep(Duration::from_millis(200));
     }
     assert_eq!(wire.say("STRLEN key:199"), Value::Int(1 << 20));
     // Only merging tables gives room back.
-    assert!(node.figure("redynamo_storage_compactions_total") > 0, "{}", node.page("/metrics"));
+    assert!(
+        node.figure("redynamo_storage_compactions_total") > 0,
+        "{}",
+        node.page("/metrics")
+    );
 }
 
 /// Clients that write through every node, and what became of it.
@@ -352,14 +494,17 @@ impl Load {
             let key = format!("load:{name}:{}", done.len());
             let reply = match &mut wire {
                 Some(wire) => Wire::try_call(wire, &["SET", &key, &value]),
-                none => Wire::open(port).and_then(|open| none.insert(open).try_call(&["SET", &key, &value])),
+                none => Wire::open(port)
+                    .and_then(|open| none.insert(open).try_call(&["SET", &key, &value])),
             };
             let outcome = match reply {
                 Ok(Value::Error(why)) => why,
                 Ok(_) => String::new(),
                 Err(error) => error.to_string(),
             };
-            if outcome.starts_with("UNKNOWN") || !outcome.contains("not done") && !outcome.is_empty() {
+            if outcome.starts_with("UNKNOWN")
+                || !outcome.contains("not done") && !outcome.is_empty()
+            {
                 // Connections that were told so may be closed.
                 wire = None;
             }
@@ -375,7 +520,10 @@ fn all_say(cluster: &Cluster, of: &str, what: &[&str], yes: bool) -> bool {
     let value = Value::Int(yes.into());
     cluster.nodes.iter().all(|node| {
         let nodes = node.wire().say("DYNAMO.NODES");
-        let mut named = nodes.items().iter().filter(|standing| standing.field("name").text() == of);
+        let mut named = nodes
+            .items()
+            .iter()
+            .filter(|standing| standing.field("name").text() == of);
         named.all(|standing| what.iter().all(|what| *standing.field(what) == value))
     })
 }
@@ -391,9 +539,13 @@ fn a_disk_of_one_node_of_three_that_runs_low_costs_hardly_an_answer() {
 }
 
 fn full_disk_among_three(words: &[&str], says: &str) {
-    let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let _alone = ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let dir = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 256) else { return };
+    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 256) else {
+        return;
+    };
     let mut cluster = Cluster::placed(3, words, |node| {
         if node.name == "node-2" {
             node.dir = disk.path.join("data");
@@ -401,8 +553,15 @@ fn full_disk_among_three(words: &[&str], says: &str) {
     });
     let ports = cluster.ports();
     // With little room it answers for what it has, and leaves the rest to others.
-    let lost: &[&str] = if words[1] == "0" { &["ready", "counted"] } else { &["ready"] };
-    let load = Load { stop: AtomicBool::new(false), done: Mutex::new(vec![Vec::new(); 6]) };
+    let lost: &[&str] = if words[1] == "0" {
+        &["ready", "counted"]
+    } else {
+        &["ready"]
+    };
+    let load = Load {
+        stop: AtomicBool::new(false),
+        done: Mutex::new(vec![Vec::new(); 6]),
+    };
     let (mut full, mut out, mut freed) = (Instant::now(), Duration::ZERO, Instant::now());
     thread::scope(|scope| {
         for name in 0..6 {
@@ -414,26 +573,49 @@ fn full_disk_among_three(words: &[&str], says: &str) {
             full = Instant::now();
             // The margin's own way is a disk that has little left, not none.
             disk.fill(if words[1] == "0" { 0 } else { 16 * MIB });
-            wait_until("everyone knows that it is sick", || all_say(&cluster, "node-2", lost, false));
+            wait_until("everyone knows that it is sick", || {
+                all_say(&cluster, "node-2", lost, false)
+            });
             out = full.elapsed();
             sleep(Duration::from_secs(8).saturating_sub(out));
             disk.free();
             freed = Instant::now();
-            wait_until("everyone knows that it is well", || all_say(&cluster, "node-2", &["ready", "counted"], true));
+            wait_until("everyone knows that it is well", || {
+                all_say(&cluster, "node-2", &["ready", "counted"], true)
+            });
             sleep(Duration::from_secs(2));
         }));
         load.stop.store(true, Ordering::Relaxed);
         ended.unwrap_or_else(|why| std::panic::resume_unwind(why));
     });
-    assert!(cluster.nodes.iter_mut().all(|node| node.ended().is_none()), "no process has ended");
-    assert!(cluster.nodes[1].log().contains(says), "{}", cluster.nodes[1].log());
-    assert!(out < Duration::from_secs(5), "it left the quorums after {out:?}");
+    assert!(
+        cluster.nodes.iter_mut().all(|node| node.ended().is_none()),
+        "no process has ended"
+    );
+    assert!(
+        cluster.nodes[1].log().contains(says),
+        "{}",
+        cluster.nodes[1].log()
+    );
+    assert!(
+        out < Duration::from_secs(5),
+        "it left the quorums after {out:?}"
+    );
     let done = load.done.into_inner().unwrap();
-    let after = |at: &Instant| at.checked_duration_since(full).map_or(-1, |after| after.as_millis() as i64);
-    let counted = || done.iter().flatten().filter(|(at, ..)| !(0..5_000).contains(&after(at)));
+    let after = |at: &Instant| {
+        at.checked_duration_since(full)
+            .map_or(-1, |after| after.as_millis() as i64)
+    };
+    let counted = || {
+        done.iter()
+            .flatten()
+            .filter(|(at, ..)| !(0..5_000).contains(&after(at)))
+    };
     let failed: Vec<_> = counted().filter(|(_, good, _)| !good).collect();
-    let (all, in_window) =
-        (counted().count(), done.iter().flatten().filter(|(_, good, _)| !good).count() - failed.len());
+    let (all, in_window) = (
+        counted().count(),
+        done.iter().flatten().filter(|(_, good, _)| !good).count() - failed.len(),
+    );
     eprintln!(
         "{all} writes outside of the 5 s after the disk was full, {} failed; {in_window} failed within; out of the quorums \
          after {out:?}; freed after {:?}",
@@ -445,14 +627,24 @@ fn full_disk_among_three(words: &[&str], says: &str) {
         let kind = kinds.entry(why).or_default();
         *kind = (kind.0 + 1, after(at));
     }
-    kinds.iter().for_each(|(why, (count, last))| eprintln!("  {count} times, last after {last} ms: {why}"));
-    assert!(failed.len() * 1000 <= all, "{} of {all} writes failed", failed.len());
+    kinds
+        .iter()
+        .for_each(|(why, (count, last))| eprintln!("  {count} times, last after {last} ms: {why}"));
+    assert!(
+        failed.len() * 1000 <= all,
+        "{} of {all} writes failed",
+        failed.len()
+    );
     cluster.wait_until_whole();
     let mut wire = cluster.nodes[1].wire();
     for (name, ops) in done.iter().enumerate() {
         for (n, (_, good, _)) in ops.iter().enumerate().filter(|(_, (_, good, _))| *good) {
             let held = wire.call(&["STRLEN", &format!("load:{name}:{n}")]);
-            assert_eq!(held, Value::Int(200), "load:{name}:{n} was acknowledged: {good}");
+            assert_eq!(
+                held,
+                Value::Int(200),
+                "load:{name}:{n} was acknowledged: {good}"
+            );
         }
     }
 }
@@ -469,16 +661,32 @@ impl Injection {
     fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Option<Injection> {
         let mut command = Command::new("strace");
         let (trace, inject) = (format!("trace={calls}"), format!("inject={calls}:{fault}"));
-        command.args(["-f", "-qq", "-e", &trace, "-e", &inject, "-p", &pid.to_string()]);
+        command.args([
+            "-f",
+            "-qq",
+            "-e",
+            &trace,
+            "-e",
+            &inject,
+            "-p",
+            &pid.to_string(),
+        ]);
         files.iter().for_each(|file| {
             command.arg("-P").arg(file);
         });
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         let Ok(mut child) = command.spawn() else {
             skip("strace is not installed");
             return None;
         };
-        let traced = || fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("TracerPid:\t0\n");
+        let traced = || {
+            fs::read_to_string(format!("/proc/{pid}/status"))
+                .unwrap()
+                .contains("TracerPid:\t0\n")
+        };
         let began = Instant::now();
         while traced() {
             if child.try_wait().unwrap().is_some() || began.elapsed() > PATIENCE {
@@ -506,34 +714,59 @@ fn a_disk_that_does_not_sync_is_sick_until_it_does() {
     node.serve();
     let mut wire = node.wire();
     assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let Some(broken) = Injection::into(node.pid(), SYNCS, "error=EIO", &[]) else { return };
+    let Some(broken) = Injection::into(node.pid(), SYNCS, "error=EIO", &[]) else {
+        return;
+    };
     let failed = wire.say("SET during x");
     assert!(failed.error().starts_with("UNKNOWN"), "{failed:?}");
     let mut wire = node.wire();
-    wait_until("writes are refused", || wire.say("SET during y").error().starts_with("MISCONF not done"));
+    wait_until("writes are refused", || {
+        wire.say("SET during y")
+            .error()
+            .starts_with("MISCONF not done")
+    });
     assert_eq!(wire.say("GET before"), Value::from("x"));
     sleep(Duration::from_secs(2));
-    assert!(wire.say("SET during y").is_error(), "a disk that does not sync is not taken for well");
+    assert!(
+        wire.say("SET during y").is_error(),
+        "a disk that does not sync is not taken for well"
+    );
     drop(broken);
     wait_until("writes are taken again", || takes_writes(node.port));
-    assert_eq!((wire.say("GET before"), wire.say("SET after x")), (Value::from("x"), Value::from("OK")));
+    assert_eq!(
+        (wire.say("GET before"), wire.say("SET after x")),
+        (Value::from("x"), Value::from("OK"))
+    );
     assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
 }
 
 #[test]
 fn a_disk_that_hangs_ends_the_process_with_a_word_for_whoever_starts_it_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(dir.path(), "single", &["--appendfsync", "always", "--disk-stall-timeout", "2"]);
+    let mut node = Node::new(
+        dir.path(),
+        "single",
+        &["--appendfsync", "always", "--disk-stall-timeout", "2"],
+    );
     node.serve();
     let mut wire = node.wire();
     assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let Some(hanging) = Injection::into(node.pid(), SYNCS, HANGS, &[]) else { return };
+    let Some(hanging) = Injection::into(node.pid(), SYNCS, HANGS, &[]) else {
+        return;
+    };
     let began = Instant::now();
     let unknown = wire.say("SET during x");
     assert!(unknown.error().starts_with("UNKNOWN"), "{unknown:?}");
-    assert!(began.elapsed() < Duration::from_secs(20), "nobody waits for ever");
+    assert!(
+        began.elapsed() < Duration::from_secs(20),
+        "nobody waits for ever"
+    );
     let mut wire = node.wire();
-    assert!(wire.say("SET during y").error().starts_with("MISCONF not done"));
+    assert!(
+        wire.say("SET during y")
+            .error()
+            .starts_with("MISCONF not done")
+    );
     node.wait_until_it_says("cannot be recovered by this process: a write to it does not return");
     // Nothing is left to be traced: what hangs in the disk's queue ends with the process.
     drop(hanging);
@@ -543,16 +776,29 @@ fn a_disk_that_hangs_ends_the_process_with_a_word_for_whoever_starts_it_again() 
 #[test]
 fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_serves() {
     let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(dir.path(), "single", &["--io-threads", "1", "--disk-stall-timeout", "2"]);
+    let mut node = Node::new(
+        dir.path(),
+        "single",
+        &["--io-threads", "1", "--disk-stall-timeout", "2"],
+    );
     node.serve();
     let mut wire = node.wire();
     assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let journal = fs::read_dir(node.dir.join("journal")).unwrap().map(|entry| entry.unwrap().path());
+    let journal = fs::read_dir(node.dir.join("journal"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let journal: Vec<PathBuf> = journal.collect();
-    let Some(hanging) = Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &journal) else { return };
+    let Some(hanging) =
+        Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &journal)
+    else {
+        return;
+    };
     wire.send(&request(&["SET", "during", "x"])).unwrap();
     let began = Instant::now();
-    while !["this process ends", "cannot be recovered by this process"].iter().any(|said| node.log().contains(said)) {
+    while !["this process ends", "cannot be recovered by this process"]
+        .iter()
+        .any(|said| node.log().contains(said))
+    {
         assert!(began.elapsed() < PATIENCE, "{}", node.log());
         sleep(Duration::from_millis(20));
     }

@@ -10,12 +10,17 @@ use super::wire::{Value, Wire, request};
 pub(super) fn cluster_of(count: usize) -> Cluster {
     Cluster::placed(count, &[], |node| {
         let [port] = free_ports();
-        node.words.extend(["--cluster-port".to_owned(), port.to_string()]);
+        node.words
+            .extend(["--cluster-port".to_owned(), port.to_string()]);
     })
 }
 
 fn face_of(node: &Node) -> u16 {
-    let at = node.words.iter().position(|word| word == "--cluster-port").unwrap();
+    let at = node
+        .words
+        .iter()
+        .position(|word| word == "--cluster-port")
+        .unwrap();
     node.words[at + 1].parse().unwrap()
 }
 
@@ -29,20 +34,30 @@ fn slots(wire: &mut Wire) -> Vec<(i64, i64, u16)> {
     let row = |row: &Value| {
         let parts = row.items();
         assert_eq!(parts.len(), 3, "one node for each slot, no replicas");
-        (parts[0].int(), parts[1].int(), parts[2].items()[1].int() as u16)
+        (
+            parts[0].int(),
+            parts[1].int(),
+            parts[2].items()[1].int() as u16,
+        )
     };
     rows.items().iter().map(row).collect()
 }
 
 fn owner(slots: &[(i64, i64, u16)], slot: i64) -> u16 {
-    slots.iter().find(|(first, last, _)| (*first..=*last).contains(&slot)).unwrap().2
+    slots
+        .iter()
+        .find(|(first, last, _)| (*first..=*last).contains(&slot))
+        .unwrap()
+        .2
 }
 
 #[test]
 fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
     let cluster = cluster_of(3);
-    let views: BTreeSet<Vec<(i64, i64, u16)>> =
-        faces(&cluster).into_iter().map(|port| slots(&mut Wire::to(port))).collect();
+    let views: BTreeSet<Vec<(i64, i64, u16)>> = faces(&cluster)
+        .into_iter()
+        .map(|port| slots(&mut Wire::to(port)))
+        .collect();
     assert_eq!(views.len(), 1);
     let view = views.into_iter().next().unwrap();
     let mut next = 0;
@@ -51,20 +66,43 @@ fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
         next = last + 1;
     }
     assert_eq!(next, 16384);
-    assert!(view.windows(2).all(|pair| pair[0].2 != pair[1].2), "neighbours of one node stand together");
+    assert!(
+        view.windows(2).all(|pair| pair[0].2 != pair[1].2),
+        "neighbours of one node stand together"
+    );
     let ports: BTreeSet<u16> = view.iter().map(|row| row.2).collect();
     assert_eq!(ports, faces(&cluster).into_iter().collect());
-    let lines = |port: u16| Wire::to(port).say("CLUSTER NODES").text().replace("myself,", "");
-    assert!(faces(&cluster).into_iter().all(|port| lines(port) == lines(face_of(&cluster.nodes[0]))));
+    let lines = |port: u16| {
+        Wire::to(port)
+            .say("CLUSTER NODES")
+            .text()
+            .replace("myself,", "")
+    };
+    assert!(
+        faces(&cluster)
+            .into_iter()
+            .all(|port| lines(port) == lines(face_of(&cluster.nodes[0])))
+    );
     for node in &cluster.nodes {
         let mut wire = Wire::to(face_of(node));
-        assert!(wire.say("CLUSTER INFO").text().contains("cluster_state:ok\r\n"));
+        assert!(
+            wire.say("CLUSTER INFO")
+                .text()
+                .contains("cluster_state:ok\r\n")
+        );
         let id = wire.say("CLUSTER MYID").text();
-        let mine = format!("{id} 127.0.0.1:{}@{} myself,master - 0 0 ", face_of(node), node.peer_port);
+        let mine = format!(
+            "{id} 127.0.0.1:{}@{} myself,master - 0 0 ",
+            face_of(node),
+            node.peer_port
+        );
         assert!(wire.say("CLUSTER NODES").text().contains(&mine));
         assert_eq!(wire.say("CLUSTER SHARDS").items().len(), 3);
         assert_eq!(wire.say("CLUSTER LINKS").items().len(), 4);
-        assert_eq!(node.wire().say("CLUSTER SLOTS").error(), "ERR This instance has cluster support disabled");
+        assert_eq!(
+            node.wire().say("CLUSTER SLOTS").error(),
+            "ERR This instance has cluster support disabled"
+        );
     }
 }
 
@@ -73,7 +111,8 @@ fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
     let cluster = cluster_of(3);
     let mut plain = cluster.nodes[0].wire();
     let mut keys: BTreeSet<String> = (0..200).map(|number| format!("key:{number}")).collect();
-    keys.iter().for_each(|key| assert_eq!(plain.say(&format!("SET {key} v")), "OK".into()));
+    keys.iter()
+        .for_each(|key| assert_eq!(plain.say(&format!("SET {key} v")), "OK".into()));
     let view = slots(&mut Wire::to(face_of(&cluster.nodes[0])));
     let (mut sum, mut scanned) = (0, BTreeSet::new());
     for port in faces(&cluster) {
@@ -92,22 +131,47 @@ fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
                 break;
             }
         }
-        assert!(keys.iter().all(|key| wire.say(&format!("GET {key}")) == "v".into()), "any node takes any key");
+        assert!(
+            keys.iter()
+                .all(|key| wire.say(&format!("GET {key}")) == "v".into()),
+            "any node takes any key"
+        );
     }
     assert_eq!((sum, scanned), (200, keys.clone()));
     let mut wire = Wire::to(face_of(&cluster.nodes[0]));
     let slot = wire.say("CLUSTER KEYSLOT key:1").int();
-    assert_eq!(wire.say(&format!("CLUSTER COUNTKEYSINSLOT {slot}")), Value::Int(1));
-    assert_eq!(wire.say(&format!("CLUSTER GETKEYSINSLOT {slot} 10")), Value::Many(vec!["key:1".into()]));
-    assert_eq!(wire.say("CLUSTER COUNTKEYSINSLOT 16384").error(), "ERR Invalid slot");
-    assert_eq!(wire.say("CLUSTER GETKEYSINSLOT 1 -1").error(), "ERR Invalid slot or number of keys");
-    assert_eq!(wire.say("MSET a 1 b 2 c 3"), "OK".into(), "also of several slots");
+    assert_eq!(
+        wire.say(&format!("CLUSTER COUNTKEYSINSLOT {slot}")),
+        Value::Int(1)
+    );
+    assert_eq!(
+        wire.say(&format!("CLUSTER GETKEYSINSLOT {slot} 10")),
+        Value::Many(vec!["key:1".into()])
+    );
+    assert_eq!(
+        wire.say("CLUSTER COUNTKEYSINSLOT 16384").error(),
+        "ERR Invalid slot"
+    );
+    assert_eq!(
+        wire.say("CLUSTER GETKEYSINSLOT 1 -1").error(),
+        "ERR Invalid slot or number of keys"
+    );
+    assert_eq!(
+        wire.say("MSET a 1 b 2 c 3"),
+        "OK".into(),
+        "also of several slots"
+    );
     keys.extend(["a", "b", "c"].map(str::to_owned));
     assert_eq!(plain.say("DBSIZE").int(), keys.len() as i64);
     wire.say("FLUSHDB");
     let left = plain.say("DBSIZE").int();
-    assert!(0 < left && left < keys.len() as i64, "only what it answers for: {left}");
-    faces(&cluster).into_iter().for_each(|port| drop(Wire::to(port).say("FLUSHALL")));
+    assert!(
+        0 < left && left < keys.len() as i64,
+        "only what it answers for: {left}"
+    );
+    faces(&cluster)
+        .into_iter()
+        .for_each(|port| drop(Wire::to(port).say("FLUSHALL")));
     assert_eq!(plain.say("DBSIZE"), Value::Int(0));
 }
 
@@ -115,12 +179,17 @@ fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
 #[test]
 fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are() {
     let mut cluster = cluster_of(3);
-    let [one, other, dead] = faces(&cluster)[..] else { panic!("three nodes") };
+    let [one, other, dead] = faces(&cluster)[..] else {
+        panic!("three nodes")
+    };
     let before = slots(&mut Wire::to(one));
     let mut wires = [one, other].map(Wire::to);
     for wire in &mut wires {
         wire.say("HELLO 3");
-        assert_eq!(wire.say("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip"), "OK".into());
+        assert_eq!(
+            wire.say("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip"),
+            "OK".into()
+        );
     }
     cluster.nodes[2].kill();
     let notices = wires.each_mut().map(|wire| wire.read().unwrap());
@@ -129,19 +198,35 @@ fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are
     let after = slots(&mut Wire::to(one));
     let mut moved = 0;
     for entry in notices[0].items()[2].items() {
-        let [from, to, runs] = entry.items() else { panic!("{entry:?}") };
+        let [from, to, runs] = entry.items() else {
+            panic!("{entry:?}")
+        };
         assert_eq!(from.text(), format!("127.0.0.1:{dead}"));
         for run in runs.text().split(',') {
             let (first, last) = run.split_once('-').unwrap();
             for slot in first.parse::<i64>().unwrap()..=last.parse().unwrap() {
-                assert_eq!((owner(&before, slot), to.text()), (dead, format!("127.0.0.1:{}", owner(&after, slot))));
+                assert_eq!(
+                    (owner(&before, slot), to.text()),
+                    (dead, format!("127.0.0.1:{}", owner(&after, slot)))
+                );
                 moved += 1;
             }
         }
     }
-    assert_eq!(moved, before.iter().filter(|run| run.2 == dead).map(|run| run.1 - run.0 + 1).sum::<i64>());
+    assert_eq!(
+        moved,
+        before
+            .iter()
+            .filter(|run| run.2 == dead)
+            .map(|run| run.1 - run.0 + 1)
+            .sum::<i64>()
+    );
     for wire in &mut wires {
-        assert_eq!(wire.say("SET key:1 v"), "OK".into(), "it needs no MOVED any more");
+        assert_eq!(
+            wire.say("SET key:1 v"),
+            "OK".into(),
+            "it needs no MOVED any more"
+        );
     }
     cluster.nodes[2].serve();
     until_moved(&mut wires[0], "GET key:1");
@@ -156,7 +241,10 @@ struct GoRedis {
 
 impl GoRedis {
     fn to(port: u16) -> GoRedis {
-        GoRedis { wires: BTreeMap::new(), slots: slots(&mut Wire::to(port)) }
+        GoRedis {
+            wires: BTreeMap::new(),
+            slots: slots(&mut Wire::to(port)),
+        }
     }
 
     /// Asks a node, which may be gone.
@@ -166,13 +254,20 @@ impl GoRedis {
             None => {
                 let mut wire = Wire::open(port)?;
                 wire.try_call(&["HELLO", "3"])?;
-                wire.try_call(&["CLIENT", "MAINT_NOTIFICATIONS", "ON", "moving-endpoint-type", "internal-ip"])?;
+                wire.try_call(&[
+                    "CLIENT",
+                    "MAINT_NOTIFICATIONS",
+                    "ON",
+                    "moving-endpoint-type",
+                    "internal-ip",
+                ])?;
                 wire
             }
         };
         wire.send(&request(&line.split(' ').collect::<Vec<_>>()))?;
         let mut answer = wire.read()?;
-        while matches!(&answer, Value::Many(notice) if notice.first() == Some(&"SMIGRATED".into())) {
+        while matches!(&answer, Value::Many(notice) if notice.first() == Some(&"SMIGRATED".into()))
+        {
             answer = wire.read()?;
         }
         self.wires.insert(port, wire);
@@ -202,23 +297,43 @@ fn who_heeds_none_of_the_notices_that_it_asked_for_finds_the_keys_of_a_dead_node
     let mut plain = Wire::to(faces(&cluster)[0]);
     let keys: Vec<(String, i64)> = (0..60)
         .map(|number| format!("key:{number}"))
-        .map(|key| (key.clone(), plain.say(&format!("CLUSTER KEYSLOT {key}")).int()))
+        .map(|key| {
+            (
+                key.clone(),
+                plain.say(&format!("CLUSTER KEYSLOT {key}")).int(),
+            )
+        })
         .collect();
     let mut client = GoRedis::to(faces(&cluster)[0]);
-    keys.iter().for_each(|(key, slot)| assert_eq!(client.get(key, *slot), Ok(Value::Nil)));
+    keys.iter()
+        .for_each(|(key, slot)| assert_eq!(client.get(key, *slot), Ok(Value::Nil)));
     cluster.nodes[2].kill();
     let began = Instant::now();
-    while keys.iter().filter(|(key, slot)| client.get(key, *slot).is_err()).count() > 0 {
-        assert!(began.elapsed() < Duration::from_secs(20), "its keys are not found");
+    while keys
+        .iter()
+        .filter(|(key, slot)| client.get(key, *slot).is_err())
+        .count()
+        > 0
+    {
+        assert!(
+            began.elapsed() < Duration::from_secs(20),
+            "its keys are not found"
+        );
     }
 }
 
 #[test]
 fn cluster_clients_are_told_the_port_that_is_announced() {
-    let announced = ["--cluster-announce-port", "1234", "--cluster-announce-ip", "10.0.0.7"];
+    let announced = [
+        "--cluster-announce-port",
+        "1234",
+        "--cluster-announce-ip",
+        "10.0.0.7",
+    ];
     let cluster = Cluster::placed(1, &announced, |node| {
         let [port] = free_ports();
-        node.words.extend(["--cluster-port".to_owned(), port.to_string()]);
+        node.words
+            .extend(["--cluster-port".to_owned(), port.to_string()]);
     });
     let mut wire = Wire::to(face_of(&cluster.nodes[0]));
     assert_eq!(slots(&mut wire), [(0, 16383, 1234)]);
@@ -243,10 +358,18 @@ fn until_moved(wire: &mut Wire, line: &str) -> String {
 fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
     let mut cluster = cluster_of(3);
     let (survivor, other) = (face_of(&cluster.nodes[0]), face_of(&cluster.nodes[1]));
-    let (mut wire, mut unaware, mut plain) = (Wire::to(survivor), Wire::to(survivor), cluster.nodes[0].wire());
+    let (mut wire, mut unaware, mut plain) = (
+        Wire::to(survivor),
+        Wire::to(survivor),
+        cluster.nodes[0].wire(),
+    );
     let (mut queueing, mut piping) = (Wire::to(survivor), Wire::to(survivor));
     for number in 0..20 {
-        assert_eq!(wire.say(&format!("SET key:{number} v")), "OK".into(), "nothing has changed yet");
+        assert_eq!(
+            wire.say(&format!("SET key:{number} v")),
+            "OK".into(),
+            "nothing has changed yet"
+        );
     }
     queueing.say("MULTI");
     cluster.nodes[2].kill();
@@ -258,19 +381,44 @@ fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
         assert_eq!(wire.say(&format!("GET key:{number}")), "v".into(), "once");
     }
     assert!(view.iter().all(|row| row.2 == survivor || row.2 == other));
-    assert_eq!(unaware.say("PING"), "PONG".into(), "what names no key is answered");
+    assert_eq!(
+        unaware.say("PING"),
+        "PONG".into(),
+        "what names no key is answered"
+    );
     assert!(unaware.say("GET key:1").is_error());
     let gets: Vec<Vec<u8>> = (0..5).map(|_| request(&["GET", "key:1"])).collect();
-    assert!(piping.pipeline(&gets).iter().all(|value| *value == "v".into()), "not in a pipeline");
-    assert_eq!(queueing.say("GET key:1"), "QUEUED".into(), "nor in a transaction");
+    assert!(
+        piping
+            .pipeline(&gets)
+            .iter()
+            .all(|value| *value == "v".into()),
+        "not in a pipeline"
+    );
+    assert_eq!(
+        queueing.say("GET key:1"),
+        "QUEUED".into(),
+        "nor in a transaction"
+    );
     assert_eq!(queueing.say("EXEC"), Value::Many(vec!["v".into()]));
     assert_eq!(plain.say("GET key:1"), "v".into(), "nor on the plain face");
     let mut newcomer = Wire::to(survivor);
-    assert_eq!(newcomer.say("GET key:1"), "v".into(), "who comes now is told by the slots it asks for");
+    assert_eq!(
+        newcomer.say("GET key:1"),
+        "v".into(),
+        "who comes now is told by the slots it asks for"
+    );
     cluster.nodes[2].serve();
     cluster.wait_until_whole();
     until_moved(&mut wire, "GET key:1");
-    assert_eq!(slots(&mut wire).iter().map(|row| row.2).collect::<BTreeSet<_>>().len(), 3);
+    assert_eq!(
+        slots(&mut wire)
+            .iter()
+            .map(|row| row.2)
+            .collect::<BTreeSet<_>>()
+            .len(),
+        3
+    );
 }
 
 /// It may have asked the dead one for the slots, and have given up: redis-rs then dialled that for as long as it lived.

@@ -14,11 +14,16 @@ fn at(node: &Node) -> String {
 fn wait_for_value(node: &mut Node, key: &str, wanted: &str) {
     let began = Instant::now();
     loop {
-        let read = super::wire::Wire::open(node.port).and_then(|mut wire| wire.try_call(&["GET", key]));
+        let read =
+            super::wire::Wire::open(node.port).and_then(|mut wire| wire.try_call(&["GET", key]));
         if read.as_ref().is_ok_and(|read| *read == Value::from(wanted)) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE && node.ended().is_none(), "{read:?}, {}", node.log());
+        assert!(
+            began.elapsed() < PATIENCE && node.ended().is_none(),
+            "{read:?}, {}",
+            node.log()
+        );
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }
@@ -28,7 +33,8 @@ fn founded_by_the_first(parent: &std::path::Path) -> [Node; 3] {
     let mut first = Node::new(parent, "first", &[]);
     first.serve();
     let join = at(&first);
-    let [mut second, mut third] = ["second", "third"].map(|name| Node::new(parent, name, &["--join", &join]));
+    let [mut second, mut third] =
+        ["second", "third"].map(|name| Node::new(parent, name, &["--join", &join]));
     second.serve();
     third.serve();
     assert_eq!(first.wire().say("SET k v"), Value::from("OK"));
@@ -43,7 +49,11 @@ fn the_first_node_that_lost_its_disk_returns_to_its_cluster_though_it_is_told_of
     fs::remove_dir_all(&first.dir).unwrap();
     first.serve();
     wait_for_value(&mut first, "k", "v");
-    assert!(first.log().contains("this node begins anew, and joins"), "{}", first.log());
+    assert!(
+        first.log().contains("this node begins anew, and joins"),
+        "{}",
+        first.log()
+    );
     let nodes = second.wire().say("DYNAMO.NODES");
     assert_eq!(nodes.items().len(), 3, "{nodes:?}");
     assert_eq!(first.terminate().code(), Some(0), "{}", first.log());
@@ -53,18 +63,30 @@ fn the_first_node_that_lost_its_disk_returns_to_its_cluster_though_it_is_told_of
 fn a_second_truth_that_was_written_to_is_not_served_and_not_thrown_away() {
     let parent = tempfile::tempdir().unwrap();
     let [mut first, mut second, mut third] = founded_by_the_first(parent.path());
-    [&mut first, &mut second, &mut third].into_iter().for_each(Node::kill);
+    [&mut first, &mut second, &mut third]
+        .into_iter()
+        .for_each(Node::kill);
     fs::remove_dir_all(&first.dir).unwrap();
     first.serve();
-    assert_eq!(first.wire().say("SET other truth"), Value::from("OK"), "the others are not there to be found");
+    assert_eq!(
+        first.wire().say("SET other truth"),
+        Value::from("OK"),
+        "the others are not there to be found"
+    );
     second.start();
     third.start();
     for _ in 0..2 {
         assert_eq!(first.wait_for_the_end().code(), Some(1));
         let log = first.log();
         let line = log.trim_end().lines().last().unwrap();
-        assert!(line.starts_with("This node is in two clusters (cluster id "), "{line}");
-        assert!(line.contains(&format!("--join {}", at(&second))) || line.contains("--join 127.0.0.1:"), "{line}");
+        assert!(
+            line.starts_with("This node is in two clusters (cluster id "),
+            "{line}"
+        );
+        assert!(
+            line.contains(&format!("--join {}", at(&second))) || line.contains("--join 127.0.0.1:"),
+            "{line}"
+        );
         // Nor is it served when a supervisor starts it again.
         first.start();
     }
@@ -93,7 +115,10 @@ fn a_node_that_was_alone_joins_when_it_is_told_to_if_it_is_empty_and_else_names_
     assert_eq!(used.start().wait_for_the_end().code(), Some(1));
     let log = used.log();
     let line = log.trim_end().lines().last().unwrap();
-    assert!(line.contains("cluster id ") && line.contains(" is not ") && line.contains("holds data"), "{line}");
+    assert!(
+        line.contains("cluster id ") && line.contains(" is not ") && line.contains("holds data"),
+        "{line}"
+    );
     // Also if whom it is to join is there only later.
     first.kill();
     used.serve();
@@ -111,14 +136,19 @@ fn nodes_that_are_all_told_the_same_addresses_found_one_cluster_and_return_to_it
         node.words = vec!["--join".to_owned(), join.clone()];
         node.start();
     });
-    nodes.iter_mut().for_each(|node| node.wait_until_it_answers());
+    nodes
+        .iter_mut()
+        .for_each(|node| node.wait_until_it_answers());
     assert_eq!(nodes[0].wire().say("SET k v"), Value::from("OK"));
     assert_eq!(nodes[2].wire().say("DYNAMO.NODES").items().len(), 3);
     nodes[0].kill();
     fs::remove_dir_all(&nodes[0].dir).unwrap();
     nodes[0].serve();
     wait_for_value(&mut nodes[0], "k", "v");
-    let founded: usize = nodes.iter().map(|node| node.log().matches("Founded cluster").count()).sum();
+    let founded: usize = nodes
+        .iter()
+        .map(|node| node.log().matches("Founded cluster").count())
+        .sum();
     assert_eq!(founded, 1);
 }
 
@@ -129,10 +159,23 @@ fn who_cannot_join_hears_what_is_wrong_with_the_address_or_the_secret() {
     first.serve();
     for (name, to, secret, why) in [
         ("clients", first.port, "right", "this is a port for clients"),
-        ("secret", first.peer_port, "wrong", "the two sides do not have the same 'cluster-secret'"),
+        (
+            "secret",
+            first.peer_port,
+            "wrong",
+            "the two sides do not have the same 'cluster-secret'",
+        ),
     ] {
-        let mut node =
-            Node::new(parent.path(), name, &["--join", &format!("127.0.0.1:{to}"), "--cluster-secret", secret]);
+        let mut node = Node::new(
+            parent.path(),
+            name,
+            &[
+                "--join",
+                &format!("127.0.0.1:{to}"),
+                "--cluster-secret",
+                secret,
+            ],
+        );
         node.start().wait_until_it_says("Not joined yet");
         assert!(node.log().contains(why), "{}", node.log());
         assert_eq!(node.terminate().code(), Some(0));

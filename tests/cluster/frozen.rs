@@ -55,7 +55,10 @@ const SEEN: [(&str, &str); 20] = [
     ("ZRANGE zset 0 -1 WITHSCORES", "[one 1.5 two 2]"),
     ("GEOHASH places Palermo", "[sqc8b49rny0]"),
     ("LRANGE list 0 -1", "[two three]"),
-    ("XRANGE stream - +", "[[5-1 [field value]] [6-1 [field value]]]"),
+    (
+        "XRANGE stream - +",
+        "[[5-1 [field value]] [6-1 [field value]]]",
+    ),
     ("XPENDING stream group", "[1 5-1 5-1 [[reader 1]]]"),
     ("GET gone", "nil"),
     ("EVALSHA 4cb5ac448c57471a44fc5a20f471368d8655fa8c 0", "42"),
@@ -66,8 +69,16 @@ const SEEN: [(&str, &str); 20] = [
 ];
 
 fn unpack(archive: &str, into: &Path) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen").join(archive);
-    let done = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status().unwrap();
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/frozen")
+        .join(archive);
+    let done = Command::new("tar")
+        .arg("-xzf")
+        .arg(archive)
+        .arg("-C")
+        .arg(into)
+        .status()
+        .unwrap();
     assert!(done.success());
 }
 
@@ -83,7 +94,10 @@ fn shown(value: &Value) -> String {
     match value {
         Value::Nil => "nil".to_owned(),
         Value::Int(number) => number.to_string(),
-        Value::Many(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(" ")),
+        Value::Many(items) => format!(
+            "[{}]",
+            items.iter().map(shown).collect::<Vec<_>>().join(" ")
+        ),
         Value::Error(text) => format!("-{text}"),
         text @ Value::Text(_) => text.text(),
     }
@@ -113,7 +127,13 @@ fn freeze(place: &Path, archive: &Path) {
         assert!(!reply.is_error(), "{line}: {reply:?}");
     }
     assert_eq!(node.terminate().code(), Some(0));
-    let tar = Command::new("tar").args(["--sparse", "-czf"]).arg(archive).arg("-C").arg(place).arg("frozen").status();
+    let tar = Command::new("tar")
+        .args(["--sparse", "-czf"])
+        .arg(archive)
+        .arg("-C")
+        .arg(place)
+        .arg("frozen")
+        .status();
     assert!(tar.unwrap().success());
 }
 
@@ -134,13 +154,19 @@ fn read_and_write(frames: &str, features: u64) -> usize {
     for line in frames.lines() {
         let (kind, hex) = line.split_once(' ').unwrap();
         let digits = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        let frame: Bytes = (0..hex.len()).step_by(2).map(digits).collect::<Vec<u8>>().into();
+        let frame: Bytes = (0..hex.len())
+            .step_by(2)
+            .map(digits)
+            .collect::<Vec<u8>>()
+            .into();
         let mut again = BytesMut::new();
         match kind {
-            "request" => {
-                Request::read(frame.clone()).unwrap_or_else(|error| panic!("{line}: {error}")).put(features, &mut again)
-            }
-            _ => Response::read(frame.clone()).unwrap_or_else(|error| panic!("{line}: {error}")).put(&mut again),
+            "request" => Request::read(frame.clone())
+                .unwrap_or_else(|error| panic!("{line}: {error}"))
+                .put(features, &mut again),
+            _ => Response::read(frame.clone())
+                .unwrap_or_else(|error| panic!("{line}: {error}"))
+                .put(&mut again),
         }
         assert_eq!(again, frame, "{line}");
         seen += 1;

@@ -57,7 +57,15 @@ const LEFT_OUT: &[&str] = &[
 ];
 
 /// Answered at length, or with the loss of all keys that others are to meet: seldom.
-const SELDOM: &[&str] = &["COMMAND", "COMMAND|DOCS", "COMMAND|INFO", "COMMAND|LIST", "FLUSHALL", "FLUSHDB", "SAVE"];
+const SELDOM: &[&str] = &[
+    "COMMAND",
+    "COMMAND|DOCS",
+    "COMMAND|INFO",
+    "COMMAND|LIST",
+    "FLUSHALL",
+    "FLUSHDB",
+    "SAVE",
+];
 
 /// Requests between two looks at whether all were answered.
 const BATCH: usize = 50;
@@ -66,7 +74,11 @@ const CONNECTIONS: u64 = 4;
 const MAY_GROW: u64 = 512 << 20;
 
 fn requests() -> u64 {
-    let ordinary = if cfg!(debug_assertions) { 10_000 } else { 100_000 };
+    let ordinary = if cfg!(debug_assertions) {
+        10_000
+    } else {
+        100_000
+    };
     std::env::var("REDYNAMO_FUZZ").map_or(ordinary, |text| text.parse().unwrap())
 }
 
@@ -81,9 +93,15 @@ fn three_nodes_answer_every_made_up_request_once_and_stay_well() {
 }
 
 fn stays_well(nodes: usize, requests: u64, seed: u64) {
-    let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let _alone = ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let cluster = Cluster::of(nodes, &["--maxmemory", "128mb"]);
-    let before: Vec<u64> = cluster.nodes.iter().map(|node| node.resident_bytes()).collect();
+    let before: Vec<u64> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.resident_bytes())
+        .collect();
     let ports = cluster.ports();
     let began = Instant::now();
     let errors: u64 = thread::scope(|scope| {
@@ -94,11 +112,19 @@ fn stays_well(nodes: usize, requests: u64, seed: u64) {
             })
             .collect();
         let junk = seed + CONNECTIONS;
-        let spoilers = (0..requests / 200).map(|round| (ports[round as usize % ports.len()], junk + round));
+        let spoilers =
+            (0..requests / 200).map(|round| (ports[round as usize % ports.len()], junk + round));
         spoilers.for_each(|(port, seed)| spoil(port, seed));
-        players.into_iter().map(|player| player.join().unwrap()).sum()
+        players
+            .into_iter()
+            .map(|player| player.join().unwrap())
+            .sum()
     });
-    let after: Vec<u64> = cluster.nodes.iter().map(|node| node.resident_bytes()).collect();
+    let after: Vec<u64> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.resident_bytes())
+        .collect();
     let mib = |bytes: &[u64]| bytes.iter().map(|bytes| bytes >> 20).collect::<Vec<_>>();
     eprintln!(
         "{nodes} nodes: {requests} requests in {:?}, {errors} answered by an error; MiB before {:?}, after {:?}",
@@ -108,7 +134,11 @@ fn stays_well(nodes: usize, requests: u64, seed: u64) {
     );
     for (node, (before, after)) in cluster.nodes.iter().zip(before.iter().zip(&after)) {
         assert!(!node.log().contains("panicked"), "{}", node.log());
-        assert!(*after < before + MAY_GROW, "{} grew from {before} to {after} bytes", node.name);
+        assert!(
+            *after < before + MAY_GROW,
+            "{} grew from {before} to {after} bytes",
+            node.name
+        );
         let mut wire = node.wire();
         assert_eq!(wire.say("SET well yes"), Value::from("OK"));
         assert_eq!(wire.say("GET well"), Value::from("yes"));
@@ -118,12 +148,19 @@ fn stays_well(nodes: usize, requests: u64, seed: u64) {
 
 /// Sends requests and counts replies; answers how many were errors.
 fn play(port: u16, seed: u64, requests: u64) -> u64 {
-    let mut author = Author { rng: Rng::new(seed), contexts: Vec::new() };
+    let mut author = Author {
+        rng: Rng::new(seed),
+        contexts: Vec::new(),
+    };
     let mut wire = Wire::to(port);
     let mut writer = wire.writer();
     let (post, letters) = mpsc::channel::<Vec<u8>>();
     // Written from a thread of its own: a node does not read while its replies are not read.
-    let sending = thread::spawn(move || letters.iter().try_for_each(|bytes| writer.write_all(&bytes)));
+    let sending = thread::spawn(move || {
+        letters
+            .iter()
+            .try_for_each(|bytes| writer.write_all(&bytes))
+    });
     let (mut errors, mut sent) = (0, 0);
     while sent < requests {
         let batch: Vec<Vec<u8>> = (0..BATCH).map(|_| author.request()).collect();
@@ -139,10 +176,19 @@ fn play(port: u16, seed: u64, requests: u64) -> u64 {
             match wire.read() {
                 Ok(Value::Text(text)) if text == marker.as_bytes() => break,
                 Ok(reply) => replies.push(reply),
-                Err(error) => panic!("{marker}: {error} after {} replies to {}", replies.len(), shown(&batch)),
+                Err(error) => panic!(
+                    "{marker}: {error} after {} replies to {}",
+                    replies.len(),
+                    shown(&batch)
+                ),
             }
         }
-        assert_eq!(replies.len(), batch.len() + 1, "{marker}: {}", shown(&batch));
+        assert_eq!(
+            replies.len(),
+            batch.len() + 1,
+            "{marker}: {}",
+            shown(&batch)
+        );
         errors += replies.iter().filter(|reply| reply.is_error()).count() as u64;
         replies.iter().for_each(|reply| author.learn(reply));
         sent += BATCH as u64;
@@ -153,15 +199,23 @@ fn play(port: u16, seed: u64, requests: u64) -> u64 {
 }
 
 fn shown(batch: &[Vec<u8>]) -> String {
-    batch.iter().map(|request| format!("\n  {}", request.escape_ascii())).collect()
+    batch
+        .iter()
+        .map(|request| format!("\n  {}", request.escape_ascii()))
+        .collect()
 }
 
 /// Sends some requests and then what is none, and reads to the end: there must be one.
 fn spoil(port: u16, seed: u64) {
-    let mut author = Author { rng: Rng::new(seed), contexts: Vec::new() };
+    let mut author = Author {
+        rng: Rng::new(seed),
+        contexts: Vec::new(),
+    };
     let mut wire = Wire::to(port);
     let mut writer = wire.writer();
-    let mut bytes: Vec<u8> = (0..author.rng.below(4)).flat_map(|_| author.request()).collect();
+    let mut bytes: Vec<u8> = (0..author.rng.below(4))
+        .flat_map(|_| author.request())
+        .collect();
     bytes.extend(author.junk());
     for piece in author.pieces(bytes) {
         // Refused before it was whole.
@@ -173,7 +227,14 @@ fn spoil(port: u16, seed: u64) {
     loop {
         match wire.read() {
             Ok(_) => {}
-            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => return,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+                ) =>
+            {
+                return;
+            }
             Err(error) => panic!("seed {seed}: {error}"),
         }
     }
@@ -313,7 +374,9 @@ impl Author {
     }
 
     fn spec(&mut self) -> &'static Spec {
-        let all: Vec<&Spec> = everything().filter(|spec| !LEFT_OUT.contains(&full_name(spec).as_str())).collect();
+        let all: Vec<&Spec> = everything()
+            .filter(|spec| !LEFT_OUT.contains(&full_name(spec).as_str()))
+            .collect();
         loop {
             let spec = *self.rng.pick(&all).unwrap();
             if !SELDOM.contains(&full_name(spec).as_str()) || self.rng.chance(0.05) {
@@ -353,7 +416,9 @@ impl Author {
 
     /// One that a node gave, as it is or spoilt, or one out of thin air.
     fn context(&mut self) -> Vec<u8> {
-        let Some(mut context) = self.rng.pick(&self.contexts).cloned() else { return self.bytes(30) };
+        let Some(mut context) = self.rng.pick(&self.contexts).cloned() else {
+            return self.bytes(30);
+        };
         if self.rng.chance(0.3) {
             let at = self.below(context.len());
             context[at] = context[at].wrapping_add(1);
@@ -388,7 +453,10 @@ impl Author {
         };
         let end: &[u8] = if self.rng.chance(0.5) { b"\n" } else { b"\r\n" };
         // What is no request gets no reply.
-        let nothing = *self.rng.pick(&["", "\r\n", "*0\r\n", "*-1\r\n", "\n"]).unwrap();
+        let nothing = *self
+            .rng
+            .pick(&["", "\r\n", "*0\r\n", "*-1\r\n", "\n"])
+            .unwrap();
         [nothing.as_bytes(), &line, end].concat()
     }
 
@@ -423,13 +491,21 @@ impl Author {
             "CLIENT REPLY MAYBE",
         ];
         let line = self.rng.pick(&lines).unwrap();
-        line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
+        line.split(' ')
+            .map(|word| word.as_bytes().to_vec())
+            .collect()
     }
 
     fn with_prefix(&mut self) -> Vec<Vec<u8>> {
-        let quorum = *self.rng.pick(&["R 1", "W 1", "R 3 W 3", "R 255", "W 0", "R x", ""]).unwrap();
+        let quorum = *self
+            .rng
+            .pick(&["R 1", "W 1", "R 3 W 3", "R 255", "W 0", "R x", ""])
+            .unwrap();
         let prefix = format!("DYNAMO.WITH {quorum}");
-        let mut words: Vec<Vec<u8>> = prefix.split_whitespace().map(|word| word.as_bytes().to_vec()).collect();
+        let mut words: Vec<Vec<u8>> = prefix
+            .split_whitespace()
+            .map(|word| word.as_bytes().to_vec())
+            .collect();
         words.extend(self.command());
         words
     }
@@ -491,7 +567,11 @@ impl Author {
 }
 
 fn full_name(spec: &Spec) -> String {
-    if spec.container.is_empty() { spec.name.to_owned() } else { format!("{}|{}", spec.container, spec.name) }
+    if spec.container.is_empty() {
+        spec.name.to_owned()
+    } else {
+        format!("{}|{}", spec.container, spec.name)
+    }
 }
 
 #[test]
@@ -500,7 +580,11 @@ fn what_is_left_out_by_name_exists_and_everything_else_is_made_up_sooner_or_late
     for name in LEFT_OUT.iter().chain(SELDOM) {
         assert!(names.iter().any(|known| known == name), "{name}");
     }
-    let mut author = Author { rng: Rng::new(1), contexts: Vec::new() };
-    let made: std::collections::BTreeSet<String> = (0..200_000).map(|_| full_name(author.spec())).collect();
+    let mut author = Author {
+        rng: Rng::new(1),
+        contexts: Vec::new(),
+    };
+    let made: std::collections::BTreeSet<String> =
+        (0..200_000).map(|_| full_name(author.spec())).collect();
     assert_eq!(made.len() + LEFT_OUT.len(), names.len());
 }

@@ -24,7 +24,11 @@ const CLIENTS: u64 = 4;
 const AT_ONCE: u64 = 500;
 
 /// Keys unless the environment asks for more.
-const ORDINARY: u64 = if cfg!(debug_assertions) { 10_000 } else { 40_000 };
+const ORDINARY: u64 = if cfg!(debug_assertions) {
+    10_000
+} else {
+    40_000
+};
 
 fn keys() -> u64 {
     std::env::var("REDYNAMO_GROW_KEYS").map_or(ORDINARY, |text| text.parse().unwrap())
@@ -32,7 +36,9 @@ fn keys() -> u64 {
 
 fn sizes() -> Vec<usize> {
     let text = std::env::var("REDYNAMO_GROW_TO").unwrap_or_else(|_| "2 3 5 3".to_owned());
-    text.split_whitespace().map(|size| size.parse().unwrap()).collect()
+    text.split_whitespace()
+        .map(|size| size.parse().unwrap())
+        .collect()
 }
 
 /// How much longer a change may take than with the ordinary number of keys.
@@ -52,7 +58,12 @@ struct Growing {
 impl Growing {
     fn of_one() -> Growing {
         let dir = tempfile::tempdir().unwrap();
-        let mut growing = Growing { nodes: Vec::new(), made: 0, dir, ports: Arc::default() };
+        let mut growing = Growing {
+            nodes: Vec::new(),
+            made: 0,
+            dir,
+            ports: Arc::default(),
+        };
         growing.add(&[]);
         growing
     }
@@ -61,7 +72,10 @@ impl Growing {
         self.made += 1;
         let mut node = Node::new(self.dir.path(), &format!("node-{}", self.made), words);
         if let Some(first) = self.nodes.first() {
-            node.words.extend(["--join".to_owned(), format!("127.0.0.1:{}", first.peer_port)]);
+            node.words.extend([
+                "--join".to_owned(),
+                format!("127.0.0.1:{}", first.peer_port),
+            ]);
         }
         node.serve();
         self.ports.lock().unwrap().push(node.port);
@@ -79,10 +93,15 @@ impl Growing {
         for at in 0..self.nodes.len() {
             loop {
                 let layout = self.layout(at);
-                if layout.field("version").int() >= version && *layout.field("change") == Value::Nil {
+                if layout.field("version").int() >= version && *layout.field("change") == Value::Nil
+                {
                     break;
                 }
-                assert!(began.elapsed() < PATIENCE * 5 + longer(), "{}: {layout:?}", self.nodes[at].name);
+                assert!(
+                    began.elapsed() < PATIENCE * 5 + longer(),
+                    "{}: {layout:?}",
+                    self.nodes[at].name
+                );
                 sleep(Duration::from_millis(50));
             }
         }
@@ -106,24 +125,41 @@ impl Growing {
         }
         for leaving in count..before {
             let name = &self.nodes[leaving].name;
-            assert_eq!(self.nodes[0].wire().say(&format!("DYNAMO.LAYOUT STAGE LEAVE {name}")), Value::from("OK"));
+            assert_eq!(
+                self.nodes[0]
+                    .wire()
+                    .say(&format!("DYNAMO.LAYOUT STAGE LEAVE {name}")),
+                Value::from("OK")
+            );
         }
         let (teller, began) = (count.min(before) - 1, Instant::now());
         self.wait_until_staged(teller, before.abs_diff(count));
         let plan = self.nodes[teller].wire().say("DYNAMO.LAYOUT PLAN");
-        let (moved, least) = (plan.field("partitions-moved").int() as f64, plan.field("least-possible").int() as f64);
-        assert_eq!(self.nodes[teller].wire().say("DYNAMO.LAYOUT COMMIT"), Value::from("OK"));
+        let (moved, least) = (
+            plan.field("partitions-moved").int() as f64,
+            plan.field("least-possible").int() as f64,
+        );
+        assert_eq!(
+            self.nodes[teller].wire().say("DYNAMO.LAYOUT COMMIT"),
+            Value::from("OK")
+        );
         while self.nodes.len() > count {
             let mut gone = self.nodes.pop().unwrap();
             // It gives away and forgets all that it had first.
             while gone.ended().is_none() && began.elapsed() < longer() {
                 sleep(Duration::from_millis(20));
             }
-            assert!(gone.wait_for_the_end().success(), "{} did not leave in order", gone.name);
+            assert!(
+                gone.wait_for_the_end().success(),
+                "{} did not leave in order",
+                gone.name
+            );
             self.ports.lock().unwrap().retain(|port| *port != gone.port);
         }
         self.wait_for(version + 1);
-        let rows: i64 = (0..self.nodes.len()).map(|at| self.pulled_rows(at, version + 1)).sum();
+        let rows: i64 = (0..self.nodes.len())
+            .map(|at| self.pulled_rows(at, version + 1))
+            .sum();
         let partitions = self.layout(0).field("partitions").int() as f64;
         let due = least / partitions * keys() as f64;
         let took = began.elapsed().as_secs_f64();
@@ -135,7 +171,11 @@ impl Growing {
 
     fn pulled_rows(&self, at: usize, version: i64) -> i64 {
         let transfers = self.nodes[at].wire().say("DYNAMO.TRANSFERS");
-        if transfers.field("pulled-for").int() == version { transfers.field("pulled-rows").int() } else { 0 }
+        if transfers.field("pulled-for").int() == version {
+            transfers.field("pulled-rows").int()
+        } else {
+            0
+        }
     }
 }
 
@@ -161,7 +201,12 @@ impl Told {
         let mut times = std::mem::take(&mut *self.times.lock().unwrap());
         times.sort();
         let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize].as_secs_f64() * 1e3;
-        println!("{during}: {} commands, p50 {:.2} ms, p99 {:.2} ms", times.len(), at(0.5), at(0.99));
+        println!(
+            "{during}: {} commands, p50 {:.2} ms, p99 {:.2} ms",
+            times.len(),
+            at(0.5),
+            at(0.99)
+        );
         at(0.99)
     }
 }
@@ -180,13 +225,21 @@ impl Load {
             })
         });
         let clients = clients.collect();
-        Load { stop, clients, told }
+        Load {
+            stop,
+            clients,
+            told,
+        }
     }
 
     /// Ends it; answers what every key holds that was written meanwhile.
     fn end(self) -> BTreeMap<u64, u64> {
         self.stop.store(true, Ordering::Relaxed);
-        let written = self.clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
+        let written = self
+            .clients
+            .into_iter()
+            .flat_map(|client| client.join().unwrap())
+            .collect();
         println!(
             "{} commands were answered only when they were tried again",
             self.told.retried.load(Ordering::Relaxed)
@@ -208,17 +261,32 @@ struct Client {
 
 impl Client {
     fn new(name: u64, ports: Arc<Mutex<Vec<u16>>>, told: Arc<Told>) -> Client {
-        Client { name, ports, told, rng: Rng::new(name), wire: None, written: BTreeMap::new(), turn: 0 }
+        Client {
+            name,
+            ports,
+            told,
+            rng: Rng::new(name),
+            wire: None,
+            written: BTreeMap::new(),
+            turn: 0,
+        }
     }
 
     fn step(&mut self) {
         let key = self.rng.below(keys() / CLIENTS) * CLIENTS + self.name;
         let expected = self.written.get(&key).copied().unwrap_or_default();
         let seen = self.ask(&["GET", &format!("key:{key}")]);
-        assert_eq!(seen, Value::from(value(key, expected).as_str()), "key {key}");
+        assert_eq!(
+            seen,
+            Value::from(value(key, expected).as_str()),
+            "key {key}"
+        );
         if self.rng.chance(0.5) {
             self.turn += 1;
-            assert_eq!(self.ask(&["SET", &format!("key:{key}"), &value(key, self.turn)]), Value::from("OK"));
+            assert_eq!(
+                self.ask(&["SET", &format!("key:{key}"), &value(key, self.turn)]),
+                Value::from("OK")
+            );
             self.written.insert(key, self.turn);
         }
         sleep(Duration::from_millis(2));
@@ -230,12 +298,17 @@ impl Client {
         loop {
             if self.wire.is_none() || self.rng.chance(0.02) {
                 let ports = self.ports.lock().unwrap().clone();
-                self.wire = self.rng.pick(&ports).and_then(|port| Wire::open(*port).ok());
+                self.wire = self
+                    .rng
+                    .pick(&ports)
+                    .and_then(|port| Wire::open(*port).ok());
             }
             let answer = self.wire.as_mut().map(|wire| wire.try_call(words));
             match answer {
                 Some(Ok(Value::Error(why))) => {
-                    let may = ["NOREPLICAS", "UNKNOWN", "UNAVAILABLE"].iter().any(|code| why.starts_with(code));
+                    let may = ["NOREPLICAS", "UNKNOWN", "UNAVAILABLE"]
+                        .iter()
+                        .any(|code| why.starts_with(code));
                     assert!(may, "{words:?}: {why}");
                     self.wire = None;
                 }
@@ -259,15 +332,24 @@ fn value(key: u64, turn: u64) -> String {
 fn fill(wire: &mut Wire) {
     for from in (0..keys()).step_by(AT_ONCE as usize) {
         let some = from..(from + AT_ONCE).min(keys());
-        let sets: Vec<_> = some.map(|key| request(&["SET", &format!("key:{key}"), &value(key, 0)])).collect();
-        assert!(wire.pipeline(&sets).iter().all(|reply| *reply == Value::from("OK")));
+        let sets: Vec<_> = some
+            .map(|key| request(&["SET", &format!("key:{key}"), &value(key, 0)]))
+            .collect();
+        assert!(
+            wire.pipeline(&sets)
+                .iter()
+                .all(|reply| *reply == Value::from("OK"))
+        );
     }
 }
 
 fn check(wire: &mut Wire, written: &BTreeMap<u64, u64>) {
     for from in (0..keys()).step_by(AT_ONCE as usize) {
         let some: Vec<u64> = (from..(from + AT_ONCE).min(keys())).collect();
-        let gets: Vec<_> = some.iter().map(|key| request(&["GET", &format!("key:{key}")])).collect();
+        let gets: Vec<_> = some
+            .iter()
+            .map(|key| request(&["GET", &format!("key:{key}")]))
+            .collect();
         for (key, seen) in some.iter().zip(wire.pipeline(&gets)) {
             let expected = value(*key, written.get(key).copied().unwrap_or_default());
             assert_eq!(seen, Value::from(expected.as_str()), "key {key}");
@@ -283,7 +365,9 @@ fn calm() -> Duration {
 /// A leaving node may hear of its own removal before it exits, which must not be an error.
 #[test]
 fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
-    let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let _alone = ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let mut cluster = Growing::of_one();
     fill(&mut cluster.nodes[0].wire());
     let load = Load::begin(&cluster.ports);
@@ -302,24 +386,44 @@ fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
         );
         assert!(slower <= most, "commands took {slower} times as long");
         before = after;
-        assert!(partitions <= 1.1, "{partitions} times as many partitions as had to");
+        assert!(
+            partitions <= 1.1,
+            "{partitions} times as many partitions as had to"
+        );
         // What is written meanwhile is on its way to some when they compare.
         assert!(rows <= 1.2, "{rows} times as many rows as had to");
     }
     let written = load.end();
-    cluster.nodes.iter().for_each(|node| check(&mut node.wire(), &written));
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| check(&mut node.wire(), &written));
 }
 
 #[test]
 fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
     let mut cluster = Growing::of_one();
-    let sets: Vec<_> = (0..200).map(|key| request(&["SET", &format!("key:{key}"), "1"])).collect();
-    assert!(cluster.nodes[0].wire().pipeline(&sets).iter().all(|reply| *reply == Value::from("OK")));
+    let sets: Vec<_> = (0..200)
+        .map(|key| request(&["SET", &format!("key:{key}"), "1"]))
+        .collect();
+    assert!(
+        cluster.nodes[0]
+            .wire()
+            .pipeline(&sets)
+            .iter()
+            .all(|reply| *reply == Value::from("OK"))
+    );
     (0..3).for_each(|_| cluster.add(&[]));
     // One change for each that came, or one for several.
     let began = Instant::now();
-    let owns =
-        |layout: &Value| layout.field("nodes").items().iter().filter(|node| node.field("owned").int() > 0).count();
+    let owns = |layout: &Value| {
+        layout
+            .field("nodes")
+            .items()
+            .iter()
+            .filter(|node| node.field("owned").int() > 0)
+            .count()
+    };
     while owns(&cluster.layout(0)) < 4 {
         assert!(began.elapsed() < PATIENCE, "{:?}", cluster.layout(0));
         sleep(Duration::from_millis(50));
@@ -332,19 +436,35 @@ fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
     let replace = "DYNAMO.REPLACE node-2 node-5";
     let began = Instant::now();
     while let Value::Error(why) = cluster.nodes[0].wire().say(replace) {
-        assert!(why.contains("is live") && began.elapsed() < PATIENCE, "{why}");
+        assert!(
+            why.contains("is live") && began.elapsed() < PATIENCE,
+            "{why}"
+        );
         sleep(Duration::from_millis(100));
     }
     let gone = cluster.nodes.remove(1);
     cluster.wait_for(version + 1);
     for node in &cluster.nodes {
-        let gets: Vec<_> = (0..200).map(|key| request(&["GET", &format!("key:{key}")])).collect();
-        assert!(node.wire().pipeline(&gets).iter().all(|reply| *reply == Value::from("1")), "{}", node.name);
+        let gets: Vec<_> = (0..200)
+            .map(|key| request(&["GET", &format!("key:{key}")]))
+            .collect();
+        assert!(
+            node.wire()
+                .pipeline(&gets)
+                .iter()
+                .all(|reply| *reply == Value::from("1")),
+            "{}",
+            node.name
+        );
     }
     let mut gone = gone;
     gone.start();
     assert!(!gone.wait_for_the_end().success());
-    assert!(gone.log().contains("was removed from its cluster"), "{}", gone.log());
+    assert!(
+        gone.log().contains("was removed from its cluster"),
+        "{}",
+        gone.log()
+    );
 }
 
 #[test]
@@ -372,11 +492,19 @@ fn a_drained_node_that_joins_again_takes_its_share_again() {
         let began = Instant::now();
         // The layout before it may be on its way still.
         while wire.say(&format!("DYNAMO.{order}")) != Value::from("OK") {
-            assert!(began.elapsed() < PATIENCE, "{order}: {:?}", wire.say("DYNAMO.LAYOUT"));
+            assert!(
+                began.elapsed() < PATIENCE,
+                "{order}: {:?}",
+                wire.say("DYNAMO.LAYOUT")
+            );
             sleep(Duration::from_millis(50));
         }
         while (owned(&mut wire) > 0) != owns {
-            assert!(began.elapsed() < PATIENCE, "{order}: {:?}", wire.say("DYNAMO.LAYOUT"));
+            assert!(
+                began.elapsed() < PATIENCE,
+                "{order}: {:?}",
+                wire.say("DYNAMO.LAYOUT")
+            );
             sleep(Duration::from_millis(50));
         }
     }

@@ -23,7 +23,11 @@ const LOGS: u64 = 5;
 const GRACE: Duration = Duration::from_secs(3);
 
 fn keys() -> u64 {
-    let ordinary = if cfg!(debug_assertions) { 10_000 } else { 40_000 };
+    let ordinary = if cfg!(debug_assertions) {
+        10_000
+    } else {
+        40_000
+    };
     std::env::var("REDYNAMO_KILL_KEYS").map_or(ordinary, |text| text.parse().unwrap())
 }
 
@@ -79,8 +83,12 @@ struct Library(redis::Connection);
 impl Library {
     fn open(port: u16) -> Option<Library> {
         let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
-        let connection = client.get_connection_with_timeout(Duration::from_secs(5)).ok()?;
-        connection.set_read_timeout(Some(super::wire::PATIENCE)).unwrap();
+        let connection = client
+            .get_connection_with_timeout(Duration::from_secs(5))
+            .ok()?;
+        connection
+            .set_read_timeout(Some(super::wire::PATIENCE))
+            .unwrap();
         Some(Library(connection))
     }
 }
@@ -98,7 +106,10 @@ impl Client for Library {
                 Ok(_) => outcomes.push(Outcome::Done),
                 Err(error) => match error.code() {
                     Some(code) => {
-                        outcomes.push(Outcome::of_error(&format!("{code} {}", error.detail().unwrap_or_default())));
+                        outcomes.push(Outcome::of_error(&format!(
+                            "{code} {}",
+                            error.detail().unwrap_or_default()
+                        )));
                     }
                     None => {
                         // What was not sent is another client's to try.
@@ -127,8 +138,8 @@ impl Client for Pipeline {
                 Err(error) => Outcome::Unknown(error.to_string()),
             });
         }
-        let good =
-            sent.is_ok() && !matches!(outcomes.last(), Some(Outcome::Unknown(why)) if !why.starts_with("UNKNOWN"));
+        let good = sent.is_ok()
+            && !matches!(outcomes.last(), Some(Outcome::Unknown(why)) if !why.starts_with("UNKNOWN"));
         (outcomes, good)
     }
 }
@@ -139,10 +150,22 @@ impl Op {
             Op::Set(id) => vec!["SET".to_owned(), set_key(name, *id), set_value(name, *id)],
             Op::Pair(id) => {
                 let [one, other] = pair_keys(name, *id);
-                vec!["MSET".to_owned(), one, set_value(name, *id), other, set_value(name, *id)]
+                vec![
+                    "MSET".to_owned(),
+                    one,
+                    set_value(name, *id),
+                    other,
+                    set_value(name, *id),
+                ]
             }
-            Op::Rewrite { key, version } => vec!["SET".to_owned(), rewritten_key(name, *key), version.to_string()],
-            Op::Append { key, id } => vec!["APPEND".to_owned(), log_key(name, *key), format!("{id} ")],
+            Op::Rewrite { key, version } => vec![
+                "SET".to_owned(),
+                rewritten_key(name, *key),
+                version.to_string(),
+            ],
+            Op::Append { key, id } => {
+                vec!["APPEND".to_owned(), log_key(name, *key), format!("{id} ")]
+            }
             Op::Increment(counter) => vec!["INCR".to_owned(), counter_key(*counter)],
         }
     }
@@ -214,10 +237,16 @@ impl Worker<'_> {
                 ops.push(Op::Pair(id));
             }
             if id % 10 == 5 {
-                ops.push(Op::Append { key: rng.below(LOGS), id });
+                ops.push(Op::Append {
+                    key: rng.below(LOGS),
+                    id,
+                });
             }
             if id % 5 == 0 {
-                ops.push(Op::Rewrite { key: rng.below(REWRITTEN), version: id + 1 });
+                ops.push(Op::Rewrite {
+                    key: rng.below(REWRITTEN),
+                    version: id + 1,
+                });
             }
         }
         let mut at = 0;
@@ -230,7 +259,10 @@ impl Worker<'_> {
             }
             let failed = outcomes.iter().any(|outcome| *outcome != Outcome::Done);
             at += outcomes.len();
-            batch.iter().zip(outcomes).for_each(|(op, outcome)| self.note(*op, outcome));
+            batch
+                .iter()
+                .zip(outcomes)
+                .for_each(|(op, outcome)| self.note(*op, outcome));
             done.fetch_add(16, Ordering::Relaxed);
             if failed {
                 sleep(Duration::from_millis(20));
@@ -250,7 +282,9 @@ impl Worker<'_> {
             let port = self.ports[(self.name + self.away) % self.ports.len()];
             self.client = match self.name / self.ports.len() % 2 {
                 0 => Library::open(port).map(|client| Box::new(client) as Box<dyn Client>),
-                _ => Wire::open(port).ok().map(|wire| Box::new(Pipeline(wire)) as Box<dyn Client>),
+                _ => Wire::open(port)
+                    .ok()
+                    .map(|wire| Box::new(Pipeline(wire)) as Box<dyn Client>),
             };
             if self.client.is_none() {
                 assert!(began.elapsed() < PATIENCE, "no node accepts connections");
@@ -268,7 +302,12 @@ impl Worker<'_> {
         match op {
             Op::Set(id) => self.journal.sets.push((id, outcome)),
             Op::Pair(id) => self.journal.pairs.push((id, outcome)),
-            Op::Append { key, id } => self.journal.appended.entry(key).or_default().push((id, outcome)),
+            Op::Append { key, id } => self
+                .journal
+                .appended
+                .entry(key)
+                .or_default()
+                .push((id, outcome)),
             Op::Rewrite { key, version } => {
                 let versions = self.journal.rewritten.entry(key).or_default();
                 match outcome {
@@ -291,7 +330,9 @@ impl Worker<'_> {
 
 #[test]
 fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_killed_and_return() {
-    let _alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let _alone = ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let mut cluster = Cluster::of(3, &[]);
     let began = Instant::now();
     let (journals, deaths) = write_while_nodes_die(&mut cluster);
@@ -306,13 +347,26 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
     });
     let checked = began.elapsed();
     wait_until_replicas_agree(&cluster, &journals);
-    eprintln!("wrote for {wrote:?}, had checked after {checked:?}, replicas agreed after {:?}", began.elapsed());
-    let is_late = |at: &Instant| !deaths.iter().any(|death| at >= death && at.duration_since(*death) <= GRACE);
+    eprintln!(
+        "wrote for {wrote:?}, had checked after {checked:?}, replicas agreed after {:?}",
+        began.elapsed()
+    );
+    let is_late = |at: &Instant| {
+        !deaths
+            .iter()
+            .any(|death| at >= death && at.duration_since(*death) <= GRACE)
+    };
     let failures = journals.iter().flat_map(|journal| &journal.failures);
-    let late: Vec<_> =
-        failures.filter(|(at, _)| is_late(at)).map(|(at, why)| (at.duration_since(began), why)).collect();
+    let late: Vec<_> = failures
+        .filter(|(at, _)| is_late(at))
+        .map(|(at, why)| (at.duration_since(began), why))
+        .collect();
     // A machine that is busy with something else answers too late now and then, whoever is alive.
-    assert!(late.len() as u64 <= keys() / 1000, "deaths at {:?}, failures at {late:?}", since(&deaths, began));
+    assert!(
+        late.len() as u64 <= keys() / 1000,
+        "deaths at {:?}, failures at {late:?}",
+        since(&deaths, began)
+    );
 }
 
 /// Every client's journal, and when nodes died.
@@ -331,7 +385,16 @@ fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<Journal>, Vec<Instant>) 
                     increments: vec![(0, 0); COUNTERS],
                     failures: Vec::new(),
                 };
-                scope.spawn(move || Worker { name, ports, away: 0, client: None, journal }.work(share, done))
+                scope.spawn(move || {
+                    Worker {
+                        name,
+                        ports,
+                        away: 0,
+                        client: None,
+                        journal,
+                    }
+                    .work(share, done)
+                })
             })
             .collect();
         let mut deaths = Vec::new();
@@ -345,7 +408,13 @@ fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<Journal>, Vec<Instant>) 
             node.serve();
             cluster.wait_until_whole();
         }
-        (workers.into_iter().map(|worker| worker.join().unwrap()).collect(), deaths)
+        (
+            workers
+                .into_iter()
+                .map(|worker| worker.join().unwrap())
+                .collect(),
+            deaths,
+        )
     })
 }
 
@@ -356,19 +425,36 @@ fn wait_for(done: &AtomicU64, wanted: u64) {
         if now != last.1 {
             last = (Instant::now(), now);
         }
-        assert!(last.0.elapsed() < PATIENCE, "nothing was done for {PATIENCE:?}, after {now} of {wanted}");
+        assert!(
+            last.0.elapsed() < PATIENCE,
+            "nothing was done for {PATIENCE:?}, after {now} of {wanted}"
+        );
         sleep(Duration::from_millis(2));
     }
 }
 
 fn since(deaths: &[Instant], began: Instant) -> Vec<Duration> {
-    deaths.iter().map(|death| death.duration_since(began)).collect()
+    deaths
+        .iter()
+        .map(|death| death.duration_since(began))
+        .collect()
 }
 
 fn report(journals: &[Journal], deaths: &[Instant]) {
-    let sets = || journals.iter().flat_map(|journal| journal.sets.iter().chain(&journal.pairs));
-    let count = |wanted: fn(&Outcome) -> bool| sets().filter(|(_, outcome)| wanted(outcome)).count();
-    let increments = |of: fn(&(u64, u64)) -> u64| journals.iter().flat_map(|j| &j.increments).map(of).sum::<u64>();
+    let sets = || {
+        journals
+            .iter()
+            .flat_map(|journal| journal.sets.iter().chain(&journal.pairs))
+    };
+    let count =
+        |wanted: fn(&Outcome) -> bool| sets().filter(|(_, outcome)| wanted(outcome)).count();
+    let increments = |of: fn(&(u64, u64)) -> u64| {
+        journals
+            .iter()
+            .flat_map(|j| &j.increments)
+            .map(of)
+            .sum::<u64>()
+    };
     eprintln!(
         "writes: {} acknowledged, {} refused, {} unknown; increments: {} acknowledged, {} unknown",
         count(|outcome| *outcome == Outcome::Done),
@@ -395,9 +481,13 @@ fn check(port: u16, journals: &[Journal]) {
     let mut wire = Wire::to(port);
     let mut wrong = Vec::new();
     for (name, journal) in journals.iter().enumerate() {
-        let sets = journal.sets.iter().map(|(id, outcome)| (set_key(name, *id), id, outcome));
+        let sets = journal
+            .sets
+            .iter()
+            .map(|(id, outcome)| (set_key(name, *id), id, outcome));
         let pairs = journal.pairs.iter();
-        let pairs = pairs.flat_map(|(id, outcome)| pair_keys(name, *id).map(|key| (key, id, outcome)));
+        let pairs =
+            pairs.flat_map(|(id, outcome)| pair_keys(name, *id).map(|key| (key, id, outcome)));
         let once: Vec<_> = sets.chain(pairs).collect();
         for sets in once.chunks(1000) {
             let values = get(&mut wire, sets.iter().map(|(key, ..)| key.clone()));
@@ -413,18 +503,32 @@ fn check(port: u16, journals: &[Journal]) {
                 }
             }
         }
-        let values = get(&mut wire, journal.rewritten.keys().map(|key| rewritten_key(name, *key)));
+        let values = get(
+            &mut wire,
+            journal
+                .rewritten
+                .keys()
+                .map(|key| rewritten_key(name, *key)),
+        );
         for ((key, versions), value) in journal.rewritten.iter().zip(values) {
             let version = value.map_or(0, |text| text.parse().unwrap());
             if version != versions.acknowledged && !versions.unknown.contains(&version) {
-                let Versions { acknowledged, unknown } = versions;
+                let Versions {
+                    acknowledged,
+                    unknown,
+                } = versions;
                 let key = rewritten_key(name, *key);
-                wrong.push(format!("{key}: version {version}, acknowledged {acknowledged}, unknown {unknown:?}"));
+                wrong.push(format!(
+                    "{key}: version {version}, acknowledged {acknowledged}, unknown {unknown:?}"
+                ));
             }
         }
     }
     for (name, journal) in journals.iter().enumerate() {
-        let values = get(&mut wire, journal.appended.keys().map(|key| log_key(name, *key)));
+        let values = get(
+            &mut wire,
+            journal.appended.keys().map(|key| log_key(name, *key)),
+        );
         for ((key, appended), value) in journal.appended.iter().zip(values) {
             let held = value.unwrap_or_default();
             if let Some(why) = misfit(&held, appended) {
@@ -434,11 +538,22 @@ fn check(port: u16, journals: &[Journal]) {
     }
     let values = get(&mut wire, (0..COUNTERS).map(counter_key));
     for (counter, value) in values.into_iter().enumerate() {
-        let sum = |of: fn(&(u64, u64)) -> u64| journals.iter().map(|j| of(&j.increments[counter])).sum::<u64>();
-        let (acknowledged, unknown) = (sum(|(acknowledged, _)| *acknowledged), sum(|(_, unknown)| *unknown));
+        let sum = |of: fn(&(u64, u64)) -> u64| {
+            journals
+                .iter()
+                .map(|j| of(&j.increments[counter]))
+                .sum::<u64>()
+        };
+        let (acknowledged, unknown) = (
+            sum(|(acknowledged, _)| *acknowledged),
+            sum(|(_, unknown)| *unknown),
+        );
         let value = value.map_or(0, |text| text.parse::<u64>().unwrap());
         if value < acknowledged || value > acknowledged + unknown {
-            wrong.push(format!("{}: {value}, of {acknowledged} and perhaps {unknown}", counter_key(counter)));
+            wrong.push(format!(
+                "{}: {value}, of {acknowledged} and perhaps {unknown}",
+                counter_key(counter)
+            ));
         }
     }
     assert!(
@@ -451,17 +566,23 @@ fn check(port: u16, journals: &[Journal]) {
 
 /// What is wrong with a log: everything acknowledged is in it, in order and once, and nothing that was refused.
 fn misfit(held: &str, appended: &[(u64, Outcome)]) -> Option<String> {
-    let mut rest = held.split_whitespace().map(|word| word.parse::<u64>().unwrap()).peekable();
+    let mut rest = held
+        .split_whitespace()
+        .map(|word| word.parse::<u64>().unwrap())
+        .peekable();
     for (id, outcome) in appended {
         match outcome {
-            Outcome::Done if rest.next() != Some(*id) => return Some(format!("{id} is not where it should be")),
+            Outcome::Done if rest.next() != Some(*id) => {
+                return Some(format!("{id} is not where it should be"));
+            }
             Outcome::Done | Outcome::Refused(_) => {}
             Outcome::Unknown(_) => {
                 rest.next_if_eq(id);
             }
         }
     }
-    rest.next().map(|id| format!("{id} should not be there, or only once"))
+    rest.next()
+        .map(|id| format!("{id} should not be there, or only once"))
 }
 
 /// Asks again for what too few replicas answered in time: that says nothing of what is there.
@@ -474,20 +595,35 @@ fn get(wire: &mut Wire, keys: impl Iterator<Item = String>) -> Vec<Option<String
             *value = wire.pipeline(std::slice::from_ref(request)).remove(0);
         }
     }
-    values.into_iter().map(|value| (value != Value::Nil).then(|| value.text())).collect()
+    values
+        .into_iter()
+        .map(|value| (value != Value::Nil).then(|| value.text()))
+        .collect()
 }
 
 /// Waits until the owners of a sample of keys hold the very same versions.
 fn wait_until_replicas_agree(cluster: &Cluster, journals: &[Journal]) {
     let mut wire = cluster.nodes[0].wire();
     let sets = journals.iter().enumerate().flat_map(|(name, journal)| {
-        let acknowledged = journal.sets.iter().filter(|(_, outcome)| *outcome == Outcome::Done);
-        acknowledged.step_by(50).map(move |(id, _)| set_key(name, *id))
+        let acknowledged = journal
+            .sets
+            .iter()
+            .filter(|(_, outcome)| *outcome == Outcome::Done);
+        acknowledged
+            .step_by(50)
+            .map(move |(id, _)| set_key(name, *id))
     });
     let rewritten = journals.iter().enumerate();
-    let rewritten =
-        rewritten.flat_map(|(name, journal)| journal.rewritten.keys().map(move |key| rewritten_key(name, *key)));
-    let mut left: Vec<String> = sets.chain(rewritten).chain((0..COUNTERS).map(counter_key)).collect();
+    let rewritten = rewritten.flat_map(|(name, journal)| {
+        journal
+            .rewritten
+            .keys()
+            .map(move |key| rewritten_key(name, *key))
+    });
+    let mut left: Vec<String> = sets
+        .chain(rewritten)
+        .chain((0..COUNTERS).map(counter_key))
+        .collect();
     let began = Instant::now();
     loop {
         left.retain(|key| {
@@ -497,9 +633,16 @@ fn wait_until_replicas_agree(cluster: &Cluster, journals: &[Journal]) {
         if left.is_empty() {
             return;
         }
-        let first =
-            left.iter().take(5).map(|key| (key, holdings(&wire.call(&["DYNAMO.WHERE", key])))).collect::<Vec<_>>();
-        assert!(began.elapsed() < PATIENCE, "{} keys differ between their owners: {first:?}", left.len());
+        let first = left
+            .iter()
+            .take(5)
+            .map(|key| (key, holdings(&wire.call(&["DYNAMO.WHERE", key]))))
+            .collect::<Vec<_>>();
+        assert!(
+            began.elapsed() < PATIENCE,
+            "{} keys differ between their owners: {first:?}",
+            left.len()
+        );
         sleep(Duration::from_millis(100));
     }
 }

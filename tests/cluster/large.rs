@@ -16,14 +16,25 @@ fn fill(wire: &mut Wire) {
     let numbers: Vec<usize> = (0..ELEMENTS).collect();
     for some in numbers.chunks(1_000) {
         let words = |head: [&str; 2], each: fn(&usize) -> Vec<String>| -> Vec<u8> {
-            request(&head.map(str::to_owned).into_iter().chain(some.iter().flat_map(each)).collect::<Vec<_>>())
+            request(
+                &head
+                    .map(str::to_owned)
+                    .into_iter()
+                    .chain(some.iter().flat_map(each))
+                    .collect::<Vec<_>>(),
+            )
         };
         let mut requests = vec![
             words(["SADD", "s"], |n| vec![format!("member {n}")]),
             words(["HSET", "h"], |n| vec![format!("field {n}"), n.to_string()]),
-            words(["ZADD", "z"], |n| vec![n.to_string(), format!("member {n}")]),
+            words(["ZADD", "z"], |n| {
+                vec![n.to_string(), format!("member {n}")]
+            }),
         ];
-        requests.extend(some.iter().map(|n| request(&["XADD", "x", &format!("{}-0", n + 1), "f", &n.to_string()])));
+        requests.extend(
+            some.iter()
+                .map(|n| request(&["XADD", "x", &format!("{}-0", n + 1), "f", &n.to_string()])),
+        );
         assert!(!wire.pipeline(&requests).iter().any(Value::is_error));
     }
 }
@@ -57,25 +68,65 @@ fn large_collections_come_whole_and_in_their_place_through_every_node() {
             let echoes = [&replies[0], &replies[4], &replies[7], &replies[10]].map(Value::text);
             assert_eq!(echoes, ["one", "two", "three", "four"]);
             let members: BTreeSet<String> = replies[1].items().iter().map(Value::text).collect();
-            assert_eq!((replies[1].items().len(), members.len()), (ELEMENTS, ELEMENTS));
-            assert_eq!((replies[2].items().len(), replies[3].items().len()), (2 * ELEMENTS, ELEMENTS));
+            assert_eq!(
+                (replies[1].items().len(), members.len()),
+                (ELEMENTS, ELEMENTS)
+            );
+            assert_eq!(
+                (replies[2].items().len(), replies[3].items().len()),
+                (2 * ELEMENTS, ELEMENTS)
+            );
             let pair = |pair: &[Value]| pair[0].text() == format!("field {}", pair[1].text());
             assert!(replies[2].items().chunks(2).all(pair));
             assert_eq!(replies[6].items().len(), 10);
-            let ids = |reply: &Value| reply.items().iter().map(|entry| entry.items()[0].text()).collect::<Vec<_>>();
-            assert_eq!(ids(&replies[5]), (1..=ELEMENTS).map(|n| format!("{n}-0")).collect::<Vec<_>>());
-            assert_eq!(ids(&replies[11]), (1..=ELEMENTS).rev().map(|n| format!("{n}-0")).collect::<Vec<_>>());
-            assert_eq!(ids(&replies[12]), (5_001..=10_000).rev().map(|n| format!("{n}-0")).collect::<Vec<_>>());
-            assert_eq!(ids(&replies[13]), (11..=5_010).map(|n| format!("{n}-0")).collect::<Vec<_>>());
+            let ids = |reply: &Value| {
+                reply
+                    .items()
+                    .iter()
+                    .map(|entry| entry.items()[0].text())
+                    .collect::<Vec<_>>()
+            };
+            assert_eq!(
+                ids(&replies[5]),
+                (1..=ELEMENTS).map(|n| format!("{n}-0")).collect::<Vec<_>>()
+            );
+            assert_eq!(
+                ids(&replies[11]),
+                (1..=ELEMENTS)
+                    .rev()
+                    .map(|n| format!("{n}-0"))
+                    .collect::<Vec<_>>()
+            );
+            assert_eq!(
+                ids(&replies[12]),
+                (5_001..=10_000)
+                    .rev()
+                    .map(|n| format!("{n}-0"))
+                    .collect::<Vec<_>>()
+            );
+            assert_eq!(
+                ids(&replies[13]),
+                (11..=5_010).map(|n| format!("{n}-0")).collect::<Vec<_>>()
+            );
             let ranked: Vec<String> = replies[8].items().iter().map(Value::text).collect();
-            assert_eq!(ranked, (0..ELEMENTS).map(|n| format!("member {n}")).collect::<Vec<_>>());
+            assert_eq!(
+                ranked,
+                (0..ELEMENTS)
+                    .map(|n| format!("member {n}"))
+                    .collect::<Vec<_>>()
+            );
             let nested = |pair: &Value| pair.items().iter().map(Value::text).collect::<Vec<_>>();
             let scored = replies[9].items();
             let scored: Vec<Vec<String>> = match *protocol {
-                "2" => scored.chunks(2).map(|pair| pair.iter().map(Value::text).collect()).collect(),
+                "2" => scored
+                    .chunks(2)
+                    .map(|pair| pair.iter().map(Value::text).collect())
+                    .collect(),
                 _ => scored.iter().map(nested).collect(),
             };
-            let wanted = (2..=10_000).rev().map(|n| vec![format!("member {n}"), n.to_string()]);
+            let wanted = (2..=10_000)
+                .rev()
+                .map(|n| vec![format!("member {n}"), n.to_string()]);
             assert_eq!(scored, wanted.collect::<Vec<_>>());
         }
     }
@@ -86,7 +137,13 @@ fn large_collections_come_whole_and_in_their_place_through_every_node() {
 fn streams_of_any_length_are_read_together_through_every_node() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
-    for (key, entries) in [("a", ELEMENTS), ("b", ELEMENTS), ("c", 2), ("{a}", ELEMENTS), ("{a}short", 3)] {
+    for (key, entries) in [
+        ("a", ELEMENTS),
+        ("b", ELEMENTS),
+        ("c", 2),
+        ("{a}", ELEMENTS),
+        ("{a}short", 3),
+    ] {
         let add = |n| request(&["XADD", key, &format!("{n}-0"), "f", &format!("{key} {n}")]);
         let requests: Vec<Vec<u8>> = (1..=entries).map(add).collect();
         assert!(!wire.pipeline(&requests).iter().any(Value::is_error));
@@ -102,23 +159,43 @@ fn streams_of_any_length_are_read_together_through_every_node() {
                 "XREAD STREAMS {a}short {a} 0 1000-0",
                 "ECHO two",
             ];
-            let replies = wire.pipeline(&lines.map(|line| request(&line.split(' ').collect::<Vec<_>>())));
+            let replies =
+                wire.pipeline(&lines.map(|line| request(&line.split(' ').collect::<Vec<_>>())));
             assert_eq!([&replies[0], &replies[4]].map(Value::text), ["one", "two"]);
             let read = |reply: &Value| -> Vec<(String, usize, String)> {
                 let named = |name: &Value, entries: &Value| {
-                    let last = entries.items().last().map(|entry| entry.items()[1].items()[1].text());
+                    let last = entries
+                        .items()
+                        .last()
+                        .map(|entry| entry.items()[1].items()[1].text());
                     (name.text(), entries.items().len(), last.unwrap_or_default())
                 };
                 match protocol {
-                    "2" => reply.items().iter().map(|pair| named(&pair.items()[0], &pair.items()[1])).collect(),
-                    _ => reply.items().chunks(2).map(|pair| named(&pair[0], &pair[1])).collect(),
+                    "2" => reply
+                        .items()
+                        .iter()
+                        .map(|pair| named(&pair.items()[0], &pair.items()[1]))
+                        .collect(),
+                    _ => reply
+                        .items()
+                        .chunks(2)
+                        .map(|pair| named(&pair[0], &pair[1]))
+                        .collect(),
                 }
             };
-            let stream = |name: &str, count, last: usize| (name.to_owned(), count, format!("{name} {last}"));
+            let stream =
+                |name: &str, count, last: usize| (name.to_owned(), count, format!("{name} {last}"));
             assert_eq!(read(&replies[1]), [stream("a", ELEMENTS, ELEMENTS)]);
-            let several = [stream("a", ELEMENTS, ELEMENTS), stream("c", 1, 2), stream("b", 1, ELEMENTS)];
+            let several = [
+                stream("a", ELEMENTS, ELEMENTS),
+                stream("c", 1, 2),
+                stream("b", 1, ELEMENTS),
+            ];
             assert_eq!(read(&replies[2]), several);
-            let of_one_slot = [stream("{a}short", 3, 3), stream("{a}", ELEMENTS - 1_000, ELEMENTS)];
+            let of_one_slot = [
+                stream("{a}short", 3, 3),
+                stream("{a}", ELEMENTS - 1_000, ELEMENTS),
+            ];
             assert_eq!(read(&replies[3]), of_one_slot);
         }
     }
@@ -136,16 +213,23 @@ fn scans_of_large_collections_are_complete_while_they_change() {
             while !stop.load(Ordering::Relaxed) {
                 number += 1;
                 let (new, old) = (format!("new {number}"), format!("new {}", number / 2));
-                let changes =
-                    [["SADD", "s", &new].to_vec(), ["SREM", "s", &old].to_vec(), ["HSET", "h", &new, "0"].to_vec()];
+                let changes = [
+                    ["SADD", "s", &new].to_vec(),
+                    ["SREM", "s", &old].to_vec(),
+                    ["HSET", "h", &new, "0"].to_vec(),
+                ];
                 let requests: Vec<Vec<u8>> = changes.iter().map(|words| request(words)).collect();
                 assert!(!wire.pipeline(&requests).iter().any(Value::is_error));
             }
         });
         for node in &cluster.nodes {
-            for (command, key, each, name) in [("SSCAN", "s", 1, "member"), ("HSCAN", "h", 2, "field")] {
+            for (command, key, each, name) in
+                [("SSCAN", "s", 1, "member"), ("HSCAN", "h", 2, "field")]
+            {
                 let found = scanned(&mut node.wire(), command, key, each);
-                let missing = (0..ELEMENTS).map(|n| format!("{name} {n}")).find(|member| !found.contains(member));
+                let missing = (0..ELEMENTS)
+                    .map(|n| format!("{name} {n}"))
+                    .find(|member| !found.contains(member));
                 assert_eq!(missing, None, "{command} through {}", node.name);
             }
         }
@@ -157,7 +241,13 @@ fn scanned(wire: &mut Wire, command: &str, key: &str, each: usize) -> BTreeSet<S
     let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
     loop {
         let reply = wire.call(&[command, key, &cursor, "COUNT", "500"]);
-        found.extend(reply.items()[1].items().iter().step_by(each).map(Value::text));
+        found.extend(
+            reply.items()[1]
+                .items()
+                .iter()
+                .step_by(each)
+                .map(Value::text),
+        );
         cursor = reply.items()[0].text();
         if cursor == "0" {
             return found;
@@ -174,10 +264,19 @@ fn a_reply_whose_rest_is_lost_ends_the_connection() {
     let mut wire = cluster.nodes[0].wire();
     for some in (0..MEMBERS).collect::<Vec<_>>().chunks(500) {
         let members = some.iter().map(|n| format!("{n} {text}"));
-        wire.call(&["SADD".to_owned(), "s".to_owned()].into_iter().chain(members).collect::<Vec<_>>());
+        wire.call(
+            &["SADD".to_owned(), "s".to_owned()]
+                .into_iter()
+                .chain(members)
+                .collect::<Vec<_>>(),
+        );
     }
     let holder = coordinator(&wire.say("DYNAMO.WHERE s")).unwrap();
-    let holder = cluster.nodes.iter().position(|node| node.name == holder).unwrap();
+    let holder = cluster
+        .nodes
+        .iter()
+        .position(|node| node.name == holder)
+        .unwrap();
     let port = cluster.nodes[(holder + 1) % 3].port;
     assert_eq!(Wire::to(port).say("SMEMBERS s").items().len(), MEMBERS);
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -190,5 +289,9 @@ fn a_reply_whose_rest_is_lost_ends_the_connection() {
     // An end or a reset, but no silence.
     let ended = stream.read_to_end(&mut rest);
     assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset));
-    assert!(rest.len() < MEMBERS * text.len(), "{} bytes came", rest.len());
+    assert!(
+        rest.len() < MEMBERS * text.len(),
+        "{} bytes came",
+        rest.len()
+    );
 }

@@ -15,14 +15,35 @@ const GRACE: Duration = Duration::from_millis(6_500);
 fn a_running_cluster_changes_to_tls_and_to_another_secret_and_no_command_fails() {
     let certificates = Certificates::new();
     // Every write needs all links.
-    let cluster = Cluster::of(3, &["--cluster-secret", "old", "--write-quorum", "3", "--peer-timeout-ms", "10000"]);
-    let plain_links = || cluster.nodes.iter().map(|node| node.figure("redynamo_unencrypted_links")).sum::<u64>();
+    let cluster = Cluster::of(
+        3,
+        &[
+            "--cluster-secret",
+            "old",
+            "--write-quorum",
+            "3",
+            "--peer-timeout-ms",
+            "10000",
+        ],
+    );
+    let plain_links = || {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| node.figure("redynamo_unencrypted_links"))
+            .sum::<u64>()
+    };
     eventually("each has a link from both others", || plain_links() == 6);
     let mut wires: Vec<_> = cluster.nodes.iter().map(Node::wire).collect();
     let mut waiting: Vec<_> = cluster.nodes.iter().map(Node::wire).collect();
-    waiting.iter_mut().for_each(|wire| wire.send(&request(&["BLPOP", "queue", "0"])).unwrap());
+    waiting
+        .iter_mut()
+        .for_each(|wire| wire.send(&request(&["BLPOP", "queue", "0"])).unwrap());
     let steps = [
-        &format!("{} tls-cluster optional", certificates.settings().concat().join(" ")),
+        &format!(
+            "{} tls-cluster optional",
+            certificates.settings().concat().join(" ")
+        ),
         "tls-cluster yes",
         "cluster-secret-alternate new",
         "cluster-secret new cluster-secret-alternate old",
@@ -30,49 +51,97 @@ fn a_running_cluster_changes_to_tls_and_to_another_secret_and_no_command_fails()
     ];
     scope(|scope| {
         let changing = scope.spawn(|| {
-            for (step, node) in steps.iter().flat_map(|step| cluster.nodes.iter().map(move |node| (step, node))) {
-                let words: Vec<&str> = ["CONFIG", "SET"].into_iter().chain(step.split(' ')).collect();
+            for (step, node) in steps
+                .iter()
+                .flat_map(|step| cluster.nodes.iter().map(move |node| (step, node)))
+            {
+                let words: Vec<&str> = ["CONFIG", "SET"]
+                    .into_iter()
+                    .chain(step.split(' '))
+                    .collect();
                 assert_eq!(node.wire().call(&words), "OK".into(), "{step}");
                 sleep(Duration::from_millis(300));
             }
             sleep(GRACE);
         });
-        let increments: Vec<_> = (0..12).map(|key| request(&["INCR", &key.to_string()])).collect();
+        let increments: Vec<_> = (0..12)
+            .map(|key| request(&["INCR", &key.to_string()]))
+            .collect();
         for round in (1..).take_while(|_| !changing.is_finished()) {
-            assert_eq!(wires[round as usize % 3].pipeline(&increments), vec![Value::Int(round); 12]);
+            assert_eq!(
+                wires[round as usize % 3].pipeline(&increments),
+                vec![Value::Int(round); 12]
+            );
             sleep(Duration::from_millis(1));
         }
     });
     assert_eq!(plain_links(), 0);
     wires[0].say("RPUSH queue a a a");
-    waiting.iter_mut().for_each(|wire| assert_eq!(wire.read().unwrap().items()[1], "a".into()));
-    assert!(wires[0].call(&["CONFIG", "SET", "cluster-secret", ""]).error().ends_with("but not removed"));
+    waiting
+        .iter_mut()
+        .for_each(|wire| assert_eq!(wire.read().unwrap().items()[1], "a".into()));
+    assert!(
+        wires[0]
+            .call(&["CONFIG", "SET", "cluster-secret", ""])
+            .error()
+            .ends_with("but not removed")
+    );
 }
 
 #[test]
 fn a_node_that_is_left_with_the_old_secret_loses_its_links() {
     let cluster = Cluster::of(2, &["--cluster-secret", "old"]);
-    ok(&mut cluster.nodes[0].wire(), &["CONFIG SET cluster-secret new"]);
-    cluster.nodes.iter().for_each(|node| node.wait_until_it_says("do not have the same 'cluster-secret'"));
+    ok(
+        &mut cluster.nodes[0].wire(),
+        &["CONFIG SET cluster-secret new"],
+    );
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| node.wait_until_it_says("do not have the same 'cluster-secret'"));
 }
 
 #[test]
 fn a_node_needs_both_a_certificate_of_the_authority_and_the_secret() {
     let (ours, theirs) = (Certificates::new(), Certificates::new());
     // The stranger trusts us; we do not trust it.
-    let both = [&ours, &theirs].map(|each| std::fs::read(each.path("ca.crt")).unwrap()).concat();
+    let both = [&ours, &theirs]
+        .map(|each| std::fs::read(each.path("ca.crt")).unwrap())
+        .concat();
     std::fs::write(theirs.path("ca.crt"), both).unwrap();
     let (first, _) = ours.node(&["--tls-cluster", "yes", "--cluster-secret", "right"]);
     let seed = format!("127.0.0.1:{}", first.peer_port);
     for (name, certificates, tls, secret, said) in [
-        ("plain", &ours, "no", "right", "the two sides differ in 'tls-cluster'"),
+        (
+            "plain",
+            &ours,
+            "no",
+            "right",
+            "the two sides differ in 'tls-cluster'",
+        ),
         ("stranger", &theirs, "yes", "right", "TLS failed"),
-        ("guesser", &ours, "yes", "wrong", "do not have the same 'cluster-secret'"),
+        (
+            "guesser",
+            &ours,
+            "yes",
+            "wrong",
+            "do not have the same 'cluster-secret'",
+        ),
         ("member", &ours, "yes", "right", "Joined cluster"),
     ] {
         assert_eq!(first.wire().say("DYNAMO.NODES").items().len(), 1);
-        let mut node =
-            Node::new(ours.dir.path(), name, &["--join", &seed, "--tls-cluster", tls, "--cluster-secret", secret]);
+        let mut node = Node::new(
+            ours.dir.path(),
+            name,
+            &[
+                "--join",
+                &seed,
+                "--tls-cluster",
+                tls,
+                "--cluster-secret",
+                secret,
+            ],
+        );
         certificates.equip(&mut node);
         node.start().wait_until_it_says(said);
     }

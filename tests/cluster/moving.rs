@@ -17,17 +17,35 @@ impl Guided {
     fn to(port: u16) -> Guided {
         let mut wire = Wire::to(port);
         wire.say("HELLO 3");
-        assert_eq!(wire.say("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip"), "OK".into());
+        assert_eq!(
+            wire.say("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip"),
+            "OK".into()
+        );
         Guided { wire, moves: 0 }
     }
 
     fn say(&mut self, line: &str) -> Value {
         let first = self.wire.say(line);
-        let Value::Many(notice) = &first else { return first };
-        assert_eq!((&notice[0], &notice[2]), (&"MOVING".into(), &Value::Int(8)), "{notice:?}");
+        let Value::Many(notice) = &first else {
+            return first;
+        };
+        assert_eq!(
+            (&notice[0], &notice[2]),
+            (&"MOVING".into(), &Value::Int(8)),
+            "{notice:?}"
+        );
         let reply = self.wire.read().unwrap();
-        let port = notice[3].text().rsplit_once(':').unwrap().1.parse().unwrap();
-        *self = Guided { moves: self.moves + 1, ..Guided::to(port) };
+        let port = notice[3]
+            .text()
+            .rsplit_once(':')
+            .unwrap()
+            .1
+            .parse()
+            .unwrap();
+        *self = Guided {
+            moves: self.moves + 1,
+            ..Guided::to(port)
+        };
         reply
     }
 }
@@ -45,8 +63,14 @@ fn who_asks_to_be_told_notices_nothing_of_a_rolling_restart() {
                     let (mut client, mut count) = (Guided::to(port), 0);
                     while !done.load(Ordering::Relaxed) {
                         count += 1;
-                        assert_eq!(client.say(&format!("INCR count:{number}")), Value::Int(count));
-                        assert_eq!(client.say(&format!("GET count:{number}")), count.to_string().as_str().into());
+                        assert_eq!(
+                            client.say(&format!("INCR count:{number}")),
+                            Value::Int(count)
+                        );
+                        assert_eq!(
+                            client.say(&format!("GET count:{number}")),
+                            count.to_string().as_str().into()
+                        );
                     }
                     client.moves
                 })
@@ -60,7 +84,10 @@ fn who_asks_to_be_told_notices_nothing_of_a_rolling_restart() {
         }
         cluster.wait_until_whole();
         done.store(true, Ordering::Relaxed);
-        let moves: usize = clients.into_iter().map(|client| client.join().unwrap()).sum();
+        let moves: usize = clients
+            .into_iter()
+            .map(|client| client.join().unwrap())
+            .sum();
         assert!(moves >= 6, "only {moves} times did anybody go elsewhere");
     });
 }
@@ -72,8 +99,21 @@ fn a_node_has_ended_in_time_though_a_client_stays() {
     cluster.wait_until_whole();
     let stays = Guided::to(cluster.nodes[1].port);
     let began = Instant::now();
-    assert_eq!(cluster.nodes[1].terminate().code(), Some(0), "{}", cluster.nodes[1].log());
-    assert!(began.elapsed() < Duration::from_secs(10), "{}", cluster.nodes[1].log());
-    assert!(cluster.nodes[1].log().contains("Not all clients that were told to go elsewhere have gone"));
+    assert_eq!(
+        cluster.nodes[1].terminate().code(),
+        Some(0),
+        "{}",
+        cluster.nodes[1].log()
+    );
+    assert!(
+        began.elapsed() < Duration::from_secs(10),
+        "{}",
+        cluster.nodes[1].log()
+    );
+    assert!(
+        cluster.nodes[1]
+            .log()
+            .contains("Not all clients that were told to go elsewhere have gone")
+    );
     drop(stays);
 }

@@ -16,7 +16,10 @@ const LOOK: Duration = Duration::from_millis(50);
 fn redynamo(port: u16, words: &[&str]) -> Command {
     let mut command = program();
     command.args(words).args(["--port", &port.to_string()]);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -25,7 +28,12 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn staged(wire: &mut Wire) -> Vec<String> {
-    wire.say("DYNAMO.LAYOUT").field("staged").items().iter().map(Value::text).collect()
+    wire.say("DYNAMO.LAYOUT")
+        .field("staged")
+        .items()
+        .iter()
+        .map(Value::text)
+        .collect()
 }
 
 /// Waits until no node knows of a change that is staged or on its way.
@@ -33,8 +41,14 @@ fn wait_until_calm(cluster: &Cluster) {
     let began = Instant::now();
     for node in &cluster.nodes {
         let mut wire = node.wire();
-        while *wire.say("DYNAMO.LAYOUT").field("change") != Value::Nil || !staged(&mut wire).is_empty() {
-            assert!(began.elapsed() < PATIENCE, "{:?}", wire.say("DYNAMO.LAYOUT"));
+        while *wire.say("DYNAMO.LAYOUT").field("change") != Value::Nil
+            || !staged(&mut wire).is_empty()
+        {
+            assert!(
+                began.elapsed() < PATIENCE,
+                "{:?}",
+                wire.say("DYNAMO.LAYOUT")
+            );
             sleep(LOOK);
         }
     }
@@ -75,24 +89,44 @@ impl Turnstile {
             }
             let _ = node.shutdown(std::net::Shutdown::Both);
         });
-        Turnstile { port, held, go, gone }
+        Turnstile {
+            port,
+            held,
+            go,
+            gone,
+        }
     }
 }
 
 /// Has two nodes be told of a change each before either can hear of the other's: one by the command line, one by a client.
 fn collide(cluster: &Cluster, round: u32) -> Output {
-    let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
+    let [first, second, _] = &cluster.nodes[..] else {
+        panic!("three nodes")
+    };
     let weight = (round + 2).to_string();
     let mut rival = first.wire();
     let turnstile = Turnstile::before(second.port, "DYNAMO.weight");
-    let order = redynamo(turnstile.port, &["weight", "node-3", &weight, "--yes"]).spawn().unwrap();
+    let order = redynamo(turnstile.port, &["weight", "node-3", &weight, "--yes"])
+        .spawn()
+        .unwrap();
     turnstile.held.recv_timeout(PATIENCE).unwrap();
-    [first, second].iter().for_each(|node| signal(node.pid(), "STOP"));
-    rival.send(&request(&["DYNAMO.WEIGHT", "node-1", &weight])).unwrap();
+    [first, second]
+        .iter()
+        .for_each(|node| signal(node.pid(), "STOP"));
+    rival
+        .send(&request(&["DYNAMO.WEIGHT", "node-1", &weight]))
+        .unwrap();
     turnstile.go.send(()).unwrap();
     turnstile.gone.recv_timeout(PATIENCE).unwrap();
     let pids = [first, second].map(|node| node.pid().to_string());
-    assert!(Command::new("kill").arg("-CONT").args(&pids).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .arg("-CONT")
+            .args(&pids)
+            .status()
+            .unwrap()
+            .success()
+    );
     rival.read().unwrap();
     order.wait_with_output().unwrap()
 }
@@ -108,7 +142,11 @@ fn of_two_changes_at_once_the_one_that_lost_is_told_so_and_stays_staged() {
         let wish = format!("JOIN node-3 WEIGHT {} ZONE default", round + 2);
         let is_staged = staged(&mut wire).contains(&wish);
         assert_eq!(output.status.code(), Some(is_staged.into()), "{said}{told}");
-        assert_eq!(said.contains("is in force, and none is on its way"), !is_staged, "{said}{told}");
+        assert_eq!(
+            said.contains("is in force, and none is on its way"),
+            !is_staged,
+            "{said}{told}"
+        );
         if told.contains(&format!("and won. Still staged: {wish}")) {
             break;
         }
@@ -116,7 +154,9 @@ fn of_two_changes_at_once_the_one_that_lost_is_told_so_and_stays_staged() {
         assert_eq!(wire.say("DYNAMO.LAYOUT REVERT"), Value::from("OK"));
         wait_until_calm(&cluster);
     }
-    let output = redynamo(cluster.nodes[1].port, &["layout", "commit", "--yes"]).output().unwrap();
+    let output = redynamo(cluster.nodes[1].port, &["layout", "commit", "--yes"])
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", text(&output.stderr));
     assert_eq!(staged(&mut wire), Vec::<String>::new());
 }
@@ -132,14 +172,22 @@ impl Told {
     fn of(cluster: &Cluster, line: &str) -> Told {
         let words: Vec<&str> = line.split(' ').collect();
         let output = redynamo(cluster.nodes[0].port, &words).output().unwrap();
-        Told { code: output.status.code(), said: text(&output.stdout), complained: text(&output.stderr) }
+        Told {
+            code: output.status.code(),
+            said: text(&output.stdout),
+            complained: text(&output.stderr),
+        }
     }
 
     /// It did what it was told, and said this among others.
     fn did(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let told = Told::of(cluster, line);
         let well = told.code == Some(0) && told.said.contains(wanted);
-        assert!(well, "{line}: {:?}\n{}{}", told.code, told.said, told.complained);
+        assert!(
+            well,
+            "{line}: {:?}\n{}{}",
+            told.code, told.said, told.complained
+        );
         told
     }
 
@@ -147,18 +195,26 @@ impl Told {
     fn refused(cluster: &Cluster, line: &str, why: &str) {
         let told = Told::of(cluster, line);
         let well = told.code == Some(1) && told.complained.contains(why);
-        assert!(well, "{line}: {:?}\n{}{}", told.code, told.said, told.complained);
+        assert!(
+            well,
+            "{line}: {:?}\n{}{}",
+            told.code, told.said, told.complained
+        );
     }
 
     fn json(cluster: &Cluster, line: &str) -> serde_json::Value {
         let told = Told::did(cluster, &format!("{line} --json"), "");
-        serde_json::from_str(&told.said).unwrap_or_else(|error| panic!("{line}: {error} in {}", told.said))
+        serde_json::from_str(&told.said)
+            .unwrap_or_else(|error| panic!("{line}: {error} in {}", told.said))
     }
 
     /// The same as [`Told::did`], as soon as a node that was killed is taken for dead.
     fn did_when_dead(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let began = Instant::now();
-        while Told::of(cluster, &line.replace(" --yes", "")).complained.contains("is live") {
+        while Told::of(cluster, &line.replace(" --yes", ""))
+            .complained
+            .contains("is live")
+        {
             assert!(began.elapsed() < PATIENCE, "{line}");
             sleep(LOOK);
         }
@@ -168,13 +224,23 @@ impl Told {
 
 /// The same as `redynamo status`, for whoever has redis-cli only.
 fn status(cluster: &Cluster) -> Vec<String> {
-    cluster.nodes[1].wire().say("DYNAMO.STATUS").items().iter().map(Value::text).collect()
+    cluster.nodes[1]
+        .wire()
+        .say("DYNAMO.STATUS")
+        .items()
+        .iter()
+        .map(Value::text)
+        .collect()
 }
 
 /// How many partitions a node owns.
 fn owned(cluster: &Cluster, node: &str) -> i64 {
     let layout = cluster.nodes[0].wire().say("DYNAMO.LAYOUT");
-    let found = layout.field("nodes").items().iter().find(|one| one.field("node").text() == node);
+    let found = layout
+        .field("nodes")
+        .items()
+        .iter()
+        .find(|one| one.field("node").text() == node);
     found.map_or(-1, |one| one.field("owned").int())
 }
 
@@ -187,17 +253,36 @@ fn the_command_line_leads_a_cluster_through_its_life() {
     Told::did(&cluster, "status", "3 of 3 nodes answer");
     assert_eq!(Told::json(&cluster, "status")["nodes"][2]["state"], "live");
     let lines = status(&cluster);
-    assert!(lines[0].contains("3 of 3 nodes answer") && lines[1].starts_with("NODE  "), "{lines:?}");
-    assert!((1..=3).all(|node| lines[node + 1].starts_with(&format!("node-{node}  live "))), "{lines:?}");
+    assert!(
+        lines[0].contains("3 of 3 nodes answer") && lines[1].starts_with("NODE  "),
+        "{lines:?}"
+    );
+    assert!(
+        (1..=3).all(|node| lines[node + 1].starts_with(&format!("node-{node}  live "))),
+        "{lines:?}"
+    );
     Told::did(&cluster, "layout", "node-3");
     Told::did(&cluster, "where k", "node-3");
-    assert_eq!(Told::json(&cluster, "where k")["nodes"].as_array().unwrap().len(), 3);
+    assert_eq!(
+        Told::json(&cluster, "where k")["nodes"]
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
     Told::did(&cluster, "sync", "pairs");
     Told::did(&cluster, "sync now", "32");
     Told::did(&cluster, "transfers", IN_FORCE);
 
     let first = format!("127.0.0.1:{}", cluster.nodes[0].peer_port);
-    let words = ["--partitions", "16", "--join-staged", "yes", "--join", &first];
+    let words = [
+        "--partitions",
+        "16",
+        "--join-staged",
+        "yes",
+        "--join",
+        &first,
+    ];
     let mut fourth = Node::new(cluster.nodes[0].dir.parent().unwrap(), "node-4", &words);
     fourth.serve();
     let began = Instant::now();
@@ -205,26 +290,48 @@ fn the_command_line_leads_a_cluster_through_its_life() {
         assert!(began.elapsed() < PATIENCE, "node-4 does not want to join");
         sleep(LOOK);
     }
-    Told::refused(&cluster, "join node-4", "nobody is there to be asked: say --yes");
+    Told::refused(
+        &cluster,
+        "join node-4",
+        "nobody is there to be asked: say --yes",
+    );
     assert_eq!(owned(&cluster, "node-4"), 0);
     Told::did(&cluster, "join node-4 --yes", IN_FORCE);
     assert!(owned(&cluster, "node-4") > 0);
 
     Told::did(&cluster, "layout stage drain node-4", "OK");
-    assert_eq!(Told::json(&cluster, "layout plan")["changes"][0], "JOIN node-4 WEIGHT 0 ZONE default");
+    assert_eq!(
+        Told::json(&cluster, "layout plan")["changes"][0],
+        "JOIN node-4 WEIGHT 0 ZONE default"
+    );
     Told::did(&cluster, "layout revert", "OK");
     Told::refused(&cluster, "layout commit --yes", "nothing is staged");
-    let moved = Told::json(&cluster, "drain node-4 --yes")["partitions-moved"].as_i64().unwrap();
+    let moved = Told::json(&cluster, "drain node-4 --yes")["partitions-moved"]
+        .as_i64()
+        .unwrap();
     assert!(moved > 0 && owned(&cluster, "node-4") == 0, "{moved}");
 
     Told::refused(&cluster, "remove node-3 --yes", "is live");
     Told::refused(&cluster, "leave nobody --yes", "there is no node nobody");
     cluster.nodes[2].kill();
-    assert!(status(&cluster).iter().any(|line| line.starts_with("BAD   node-3 does not answer")));
+    assert!(
+        status(&cluster)
+            .iter()
+            .any(|line| line.starts_with("BAD   node-3 does not answer"))
+    );
     let plan = Told::did_when_dead(&cluster, "replace node-3 node-4 --yes", IN_FORCE).said;
-    assert!(plan.contains("REMOVE node-3") && plan.contains("JOIN node-4 "), "{plan}");
-    assert!(!plan.contains("JOIN node-3"), "who is dead does not join: {plan}");
-    assert_eq!((owned(&cluster, "node-3"), owned(&cluster, "node-4")), (-1, 16));
+    assert!(
+        plan.contains("REMOVE node-3") && plan.contains("JOIN node-4 "),
+        "{plan}"
+    );
+    assert!(
+        !plan.contains("JOIN node-3"),
+        "who is dead does not join: {plan}"
+    );
+    assert_eq!(
+        (owned(&cluster, "node-3"), owned(&cluster, "node-4")),
+        (-1, 16)
+    );
     Told::did(&cluster, "leave node-4 --yes", IN_FORCE);
     assert!(fourth.wait_for_the_end().success());
     cluster.nodes[1].kill();
@@ -249,7 +356,9 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
             assert!(owned(&cluster, "node-4") > 0);
         }
         let (began, mut wire) = (Instant::now(), cluster.nodes[0].wire());
-        while *wire.say("DYNAMO.LAYOUT").field("change") == Value::Nil && owned(&cluster, "node-4") <= 0 {
+        while *wire.say("DYNAMO.LAYOUT").field("change") == Value::Nil
+            && owned(&cluster, "node-4") <= 0
+        {
             assert!(began.elapsed() < PATIENCE, "node-4 does not join");
         }
         let told = Told::did(&cluster, "leave node-4 --yes", IN_FORCE);
@@ -271,18 +380,33 @@ fn who_asks_a_node_without_its_password_is_told_where_to_put_it() {
     for subcommand in ["status", "layout"] {
         let ask = |words: &[&str], variable: Option<&str>| {
             let mut command = redynamo(node.port, &[&[subcommand], words].concat());
-            command.env_remove("REDISCLI_AUTH").envs(variable.map(|password| ("REDISCLI_AUTH", password)));
+            command
+                .env_remove("REDISCLI_AUTH")
+                .envs(variable.map(|password| ("REDISCLI_AUTH", password)));
             let output = command.output().unwrap();
-            (output.status.code(), text(&output.stdout), text(&output.stderr))
+            (
+                output.status.code(),
+                text(&output.stdout),
+                text(&output.stderr),
+            )
         };
         for (variable, why) in [(None, none), (Some("guess"), wrong)] {
             let (code, said, complained) = ask(&[], variable);
-            assert!(code == Some(1) && complained.contains(why), "{subcommand}: {code:?}\n{said}{complained}");
+            assert!(
+                code == Some(1) && complained.contains(why),
+                "{subcommand}: {code:?}\n{said}{complained}"
+            );
         }
         // What it says to do helps.
-        for (words, variable) in [(&["--requirepass", "secret"][..], None), (&[], Some("secret"))] {
+        for (words, variable) in [
+            (&["--requirepass", "secret"][..], None),
+            (&[], Some("secret")),
+        ] {
             let (code, said, complained) = ask(words, variable);
-            assert!(code == Some(0) && said.contains("locked"), "{subcommand}: {code:?}\n{said}{complained}");
+            assert!(
+                code == Some(0) && said.contains("locked"),
+                "{subcommand}: {code:?}\n{said}{complained}"
+            );
         }
     }
 }
@@ -298,6 +422,12 @@ fn top_ends_where_there_is_no_terminal_and_names_what_prints_the_same_once() {
     // One that goes on has no exit code.
     let _ = top.kill();
     let output = top.wait_with_output().unwrap();
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), String::new()));
-    assert_eq!(text(&output.stderr), "'redynamo top' draws on a terminal; 'redynamo status' prints it once\n");
+    assert_eq!(
+        (output.status.code(), text(&output.stdout)),
+        (Some(1), String::new())
+    );
+    assert_eq!(
+        text(&output.stderr),
+        "'redynamo top' draws on a terminal; 'redynamo status' prints it once\n"
+    );
 }

@@ -18,13 +18,24 @@ fn replies_to_a_deep_pipeline_come_in_order_whoever_coordinates() {
     for node in &cluster.nodes {
         let mut wire = node.wire();
         let name = &node.name;
-        let sets: Vec<_> = (0..DEPTH).map(|n| request(&["SET", &format!("{name}:{n}"), &n.to_string()])).collect();
-        assert!(wire.pipeline(&sets).iter().all(|reply| *reply == Value::from("OK")));
+        let sets: Vec<_> = (0..DEPTH)
+            .map(|n| request(&["SET", &format!("{name}:{n}"), &n.to_string()]))
+            .collect();
+        assert!(
+            wire.pipeline(&sets)
+                .iter()
+                .all(|reply| *reply == Value::from("OK"))
+        );
         // Answered at once, at another node, by all nodes, by the connection itself: in one pipeline.
         let mixed: Vec<_> = (0..DEPTH)
             .map(|n| match n % 7 {
                 0 => request(&["ECHO", &n.to_string()]),
-                1 => request(&["MGET", &format!("{name}:{n}"), &format!("{name}:{}", n - 1), "nothing"]),
+                1 => request(&[
+                    "MGET",
+                    &format!("{name}:{n}"),
+                    &format!("{name}:{}", n - 1),
+                    "nothing",
+                ]),
                 2 => request(&["NOSUCH", &n.to_string()]),
                 _ => request(&["GET", &format!("{name}:{n}")]),
             })
@@ -44,28 +55,55 @@ fn replies_to_a_deep_pipeline_come_in_order_whoever_coordinates() {
 /// asks of others is done meanwhile.
 #[test]
 fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
-    let patient = ["--peer-timeout-ms", "60000", "--failure-timeout-ms", "60000", "--read-quorum", "1"];
+    let patient = [
+        "--peer-timeout-ms",
+        "60000",
+        "--failure-timeout-ms",
+        "60000",
+        "--read-quorum",
+        "1",
+    ];
     let cluster = Cluster::of(3, &patient);
     let keys: Vec<String> = (0..100).map(|n| format!("key:{n}")).collect();
-    let (held, free): (Vec<_>, Vec<_>) = keys.iter().partition(|key| coordinator_of(&cluster, key) == 2);
+    let (held, free): (Vec<_>, Vec<_>) = keys
+        .iter()
+        .partition(|key| coordinator_of(&cluster, key) == 2);
     assert!(!held.is_empty() && free.len() > 20, "{held:?}");
     let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
     signal(cluster.nodes[2].pid(), "STOP");
     let asked = [&held[..1], &free, &held[1..]].concat();
-    let requests: Vec<_> = asked.iter().enumerate().map(|(n, key)| request(&["INCRBY", key, &n.to_string()])).collect();
+    let requests: Vec<_> = asked
+        .iter()
+        .enumerate()
+        .map(|(n, key)| request(&["INCRBY", key, &n.to_string()]))
+        .collect();
     wire.send(&requests.concat()).unwrap();
-    let (exist, began) = ([vec!["EXISTS"], free.iter().map(|key| key.as_str()).collect()].concat(), Instant::now());
+    let (exist, began) = (
+        [
+            vec!["EXISTS"],
+            free.iter().map(|key| key.as_str()).collect(),
+        ]
+        .concat(),
+        Instant::now(),
+    );
     while other.call(&exist) != Value::Int(free.len() as i64) {
         assert!(began.elapsed() < PATIENCE, "they wait for the first one");
         thread::sleep(Duration::from_millis(10));
     }
     let socket = wire.writer();
     socket.set_nonblocking(true).unwrap();
-    assert_eq!(socket.peek(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock, "a reply has overtaken the first");
+    assert_eq!(
+        socket.peek(&mut [0]).unwrap_err().kind(),
+        ErrorKind::WouldBlock,
+        "a reply has overtaken the first"
+    );
     socket.set_nonblocking(false).unwrap();
     signal(cluster.nodes[2].pid(), "CONT");
     let replies: Vec<_> = asked.iter().map(|_| wire.read().unwrap()).collect();
-    assert_eq!(replies, (0..asked.len() as i64).map(Value::Int).collect::<Vec<_>>());
+    assert_eq!(
+        replies,
+        (0..asked.len() as i64).map(Value::Int).collect::<Vec<_>>()
+    );
 }
 
 /// A reply that is read while it is written, from another node or as part of a transaction, stands where it belongs.
@@ -73,7 +111,9 @@ fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
 fn replies_longer_than_the_buffer_stand_in_their_place() {
     const MEMBERS: usize = 30_000;
     let cluster = Cluster::of(2, &[]);
-    let names: Vec<String> = (0..MEMBERS).map(|n| format!("a member with the number {n}")).collect();
+    let names: Vec<String> = (0..MEMBERS)
+        .map(|n| format!("a member with the number {n}"))
+        .collect();
     let mut wire = cluster.nodes[0].wire();
     for some in names.chunks(1_000) {
         let mut args = vec!["SADD", "long"];
@@ -90,15 +130,26 @@ fn replies_longer_than_the_buffer_stand_in_their_place() {
         "SCARD long",
         "EXEC",
     ];
-    let asked: Vec<_> = asked.iter().map(|line| request(&line.split(' ').collect::<Vec<_>>())).collect();
+    let asked: Vec<_> = asked
+        .iter()
+        .map(|line| request(&line.split(' ').collect::<Vec<_>>()))
+        .collect();
     for node in &cluster.nodes {
         let replies = node.wire().pipeline(&asked);
-        assert_eq!((&replies[0], &replies[2]), (&Value::from("before"), &Value::from("between")));
-        let Value::Many(executed) = &replies[7] else { panic!("{:?}", replies[7]) };
+        assert_eq!(
+            (&replies[0], &replies[2]),
+            (&Value::from("before"), &Value::from("between"))
+        );
+        let Value::Many(executed) = &replies[7] else {
+            panic!("{:?}", replies[7])
+        };
         assert_eq!(executed[1], Value::Int(MEMBERS as i64));
         for reply in [&replies[1], &replies[3], &executed[0]] {
-            let Value::Many(members) = reply else { panic!("{reply:?}") };
-            let there: std::collections::HashSet<_> = members.iter().map(|member| format!("{member:?}")).collect();
+            let Value::Many(members) = reply else {
+                panic!("{reply:?}")
+            };
+            let there: std::collections::HashSet<_> =
+                members.iter().map(|member| format!("{member:?}")).collect();
             assert_eq!((members.len(), there.len()), (MEMBERS, MEMBERS));
         }
     }
@@ -133,11 +184,17 @@ impl Model {
                 (request(&["SET", &name(at), &number]), Value::from("OK"))
             }
             2 | 3 => {
-                let next = self.0[at].as_ref().map_or(0, |text| text.parse::<i64>().unwrap()) + 1;
+                let next = self.0[at]
+                    .as_ref()
+                    .map_or(0, |text| text.parse::<i64>().unwrap())
+                    + 1;
                 self.0[at] = Some(next.to_string());
                 (request(&["INCR", &name(at)]), Value::Int(next))
             }
-            4 => (request(&["DEL", &name(at)]), Value::Int(self.0[at].take().map_or(0, |_| 1))),
+            4 => (
+                request(&["DEL", &name(at)]),
+                Value::Int(self.0[at].take().map_or(0, |_| 1)),
+            ),
             5 => {
                 let due = Value::Many(vec![shown(&self.0[at]), shown(&self.0[other])]);
                 (request(&["MGET", &name(at), &name(other)]), due)
@@ -150,7 +207,10 @@ impl Model {
             7 => {
                 self.0[at] = Some(number.clone());
                 self.0[other] = Some("7".to_owned());
-                (request(&["MSET", &name(at), &number, &name(other), "7"]), Value::from("OK"))
+                (
+                    request(&["MSET", &name(at), &number, &name(other), "7"]),
+                    Value::from("OK"),
+                )
             }
             _ => (request(&["GET", &name(at)]), shown(&self.0[at])),
         }
@@ -161,11 +221,19 @@ fn follow_a_model(port: u16, owner: u64) {
     let (mut rng, mut model, mut wire) = (Rng::new(owner), Model(vec![None; 5]), Wire::to(port));
     let rounds = if cfg!(debug_assertions) { 3 } else { 10 };
     for round in 0..rounds {
-        let (requests, due): (Vec<_>, Vec<_>) = (0..DEPTH).map(|_| model.step(owner, &mut rng)).unzip();
+        let (requests, due): (Vec<_>, Vec<_>) =
+            (0..DEPTH).map(|_| model.step(owner, &mut rng)).unzip();
         for (n, reply) in wire.pipeline(&requests).into_iter().enumerate() {
-            let before: Vec<_> =
-                requests[n.saturating_sub(12)..=n].iter().map(|one| one.escape_ascii().to_string()).collect();
-            assert_eq!(reply, due[n], "round {round}, owner {owner}, after\n{}", before.join("\n"));
+            let before: Vec<_> = requests[n.saturating_sub(12)..=n]
+                .iter()
+                .map(|one| one.escape_ascii().to_string())
+                .collect();
+            assert_eq!(
+                reply,
+                due[n],
+                "round {round}, owner {owner}, after\n{}",
+                before.join("\n")
+            );
         }
     }
 }
@@ -190,7 +258,11 @@ fn increments_of_many_connections_answer_every_number_once() {
                 scope.spawn(move || Wire::to(port).pipeline(&vec![request(&["INCR", "n"]); DEPTH]))
             })
             .collect();
-        counters.into_iter().flat_map(|counter| counter.join().unwrap()).map(|reply| reply.int()).collect()
+        counters
+            .into_iter()
+            .flat_map(|counter| counter.join().unwrap())
+            .map(|reply| reply.int())
+            .collect()
     });
     answers.sort_unstable();
     assert_eq!(answers, (1..=6 * DEPTH as i64).collect::<Vec<_>>());
@@ -210,16 +282,28 @@ fn a_client_that_wants_no_replies_gets_none_and_everything_is_done() {
     requests.push(request(&["INCR", "n"]));
     wire.send(&requests.concat()).unwrap();
     assert_eq!(wire.read().unwrap(), Value::from("OK"), "of ON");
-    assert_eq!(wire.read().unwrap(), Value::Int(3), "the one after what was skipped");
-    let exist: Vec<_> = (0..DEPTH).map(|n| request(&["EXISTS", &format!("k{n}")])).collect();
-    assert!(wire.pipeline(&exist).iter().all(|reply| *reply == Value::Int(1)));
+    assert_eq!(
+        wire.read().unwrap(),
+        Value::Int(3),
+        "the one after what was skipped"
+    );
+    let exist: Vec<_> = (0..DEPTH)
+        .map(|n| request(&["EXISTS", &format!("k{n}")]))
+        .collect();
+    assert!(
+        wire.pipeline(&exist)
+            .iter()
+            .all(|reply| *reply == Value::Int(1))
+    );
 }
 
 #[test]
 fn big_values_pass_through_any_node_in_pieces() {
     let cluster = Cluster::of(3, &[]);
     let mut rng = Rng::new(1);
-    let big: Vec<u8> = (0..(50 << 20) / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+    let big: Vec<u8> = (0..(50 << 20) / 8)
+        .flat_map(|_| rng.next_u64().to_le_bytes())
+        .collect();
     // Over each node, so that at least two of them forward.
     for (at, node) in cluster.nodes.iter().enumerate() {
         let wire = &mut node.wire();
@@ -229,7 +313,11 @@ fn big_values_pass_through_any_node_in_pieces() {
         }
         assert_eq!(wire.read().unwrap(), Value::from("OK"), "{}", node.name);
         let reader = &cluster.nodes[(at + 1) % 3];
-        assert!(reader.wire().say("GET big") == Value::Text(big.clone()), "through {}", reader.name);
+        assert!(
+            reader.wire().say("GET big") == Value::Text(big.clone()),
+            "through {}",
+            reader.name
+        );
         assert_eq!(node.wire().say("STRLEN big"), Value::Int(big.len() as i64));
         assert_eq!(node.wire().say("DEL big"), Value::Int(1));
     }

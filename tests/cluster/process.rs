@@ -28,7 +28,9 @@ pub static ALONE: Mutex<()> = Mutex::new(());
 /// Ports that nobody listens on, below those that the system takes for outgoing connections: a node that is down for a
 /// moment must find its ports free when it returns.
 pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
-    let mut given = GIVEN.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut given = GIVEN
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let mut held = Vec::new();
     let mut next = 10_000 + (std::process::id() % 1_800) as u16 * 12;
     while held.len() < COUNT {
@@ -82,13 +84,29 @@ impl Node {
     /// Starts the process; whether it serves is not waited for.
     pub fn start(&mut self) -> &mut Node {
         assert!(self.child.is_none(), "{} runs", self.name);
-        let log = File::options().create(true).append(true).open(&self.log).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .unwrap();
         let mut command = self.most_files.map_or_else(program, program_with_files);
         command.args(["--bind", "127.0.0.1", "--node-name", &self.name]);
-        command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
-        command.args(["--admin-port", &self.admin_port.to_string()]).arg("--dir").arg(&self.dir).args(&self.words);
+        command.args([
+            "--port",
+            &self.port.to_string(),
+            "--peer-port",
+            &self.peer_port.to_string(),
+        ]);
+        command
+            .args(["--admin-port", &self.admin_port.to_string()])
+            .arg("--dir")
+            .arg(&self.dir)
+            .args(&self.words);
         command.envs(self.variables.iter().cloned());
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
         self.child = Some(command.spawn().unwrap());
         self
     }
@@ -103,14 +121,21 @@ impl Node {
         let began = Instant::now();
         loop {
             if let Ok(mut wire) = Wire::open(self.port)
-                && wire.try_call(&["PING"]).is_ok_and(|answer| !is_starting(&answer))
+                && wire
+                    .try_call(&["PING"])
+                    .is_ok_and(|answer| !is_starting(&answer))
             {
                 return;
             }
             if let Some(status) = self.ended() {
                 panic!("{} ended with {status}:\n{}", self.name, self.log());
             }
-            assert!(began.elapsed() < PATIENCE, "{} does not answer:\n{}", self.name, self.log());
+            assert!(
+                began.elapsed() < PATIENCE,
+                "{} does not answer:\n{}",
+                self.name,
+                self.log()
+            );
             sleep(Duration::from_millis(10));
         }
     }
@@ -123,7 +148,9 @@ impl Node {
 
     /// Its exit status, if it has ended by itself.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().and_then(|child| child.try_wait().unwrap())
+        self.child
+            .as_mut()
+            .and_then(|child| child.try_wait().unwrap())
     }
 
     /// SIGKILL.
@@ -170,7 +197,11 @@ impl Node {
     pub fn wait_until_it_says(&self, wanted: &str) {
         let began = Instant::now();
         while !self.log().contains(wanted) {
-            assert!(began.elapsed() < PATIENCE, "'{wanted}' was not said in:\n{}", self.log());
+            assert!(
+                began.elapsed() < PATIENCE,
+                "'{wanted}' was not said in:\n{}",
+                self.log()
+            );
             sleep(Duration::from_millis(10));
         }
     }
@@ -192,15 +223,25 @@ impl Node {
     /// A figure as Prometheus reads it, by its name and labels.
     pub fn figure(&self, name: &str) -> u64 {
         let page = self.page("/metrics");
-        let found = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+        let found = page
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         found.unwrap_or_else(|| panic!("no {name} in {page}"))
     }
 
     /// Memory that is in use by the process, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
+        let line = status
+            .lines()
+            .find(|line| line.starts_with("VmRSS:"))
+            .unwrap();
+        line.split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+            * 1024
     }
 }
 
@@ -220,7 +261,9 @@ impl Drop for Node {
 fn program_with_files(most: u32) -> Command {
     let program = program();
     let mut command = without_settings(Command::new("sh"));
-    command.args(["-c", &format!("ulimit -n {most} && exec \"$0\" \"$@\"")]).arg(program.get_program());
+    command
+        .args(["-c", &format!("ulimit -n {most} && exec \"$0\" \"$@\"")])
+        .arg(program.get_program());
     command
 }
 
@@ -240,7 +283,13 @@ pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
 
 /// Sends a signal by name.
 pub fn signal(pid: u32, name: &str) {
-    assert!(Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args([&format!("-{name}"), &pid.to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Nodes that know each other.
@@ -262,7 +311,10 @@ impl Cluster {
         for number in 1..=count {
             let mut node = Node::new(dir.path(), &format!("node-{number}"), words);
             if let Some(first) = nodes.first() {
-                node.words.extend(["--join".to_owned(), format!("127.0.0.1:{}", first.peer_port)]);
+                node.words.extend([
+                    "--join".to_owned(),
+                    format!("127.0.0.1:{}", first.peer_port),
+                ]);
             }
             place(&mut node);
             node.serve();
@@ -295,16 +347,26 @@ impl Cluster {
         let keys: Vec<String> = (0..40).map(|key| format!("probe:{key}")).collect();
         let mut opinions = BTreeSet::new();
         for node in &self.nodes {
-            let mut wire = Wire::open(node.port).map_err(|error| format!("{}: {error}", node.name))?;
+            let mut wire =
+                Wire::open(node.port).map_err(|error| format!("{}: {error}", node.name))?;
             let mut opinion = Vec::new();
             for key in &keys {
-                let place = wire.try_call(&["DYNAMO.WHERE", key]).map_err(|error| format!("{}: {error}", node.name))?;
+                let place = wire
+                    .try_call(&["DYNAMO.WHERE", key])
+                    .map_err(|error| format!("{}: {error}", node.name))?;
                 opinion.push(coordinator(&place)?);
             }
             opinions.insert(opinion);
         }
         let everyone: BTreeSet<&String> = opinions.iter().flatten().collect();
         let whole = opinions.len() == 1 && everyone.len() == self.nodes.len();
-        if whole { Ok(()) } else { Err(format!("{} opinions, {everyone:?} coordinate", opinions.len())) }
+        if whole {
+            Ok(())
+        } else {
+            Err(format!(
+                "{} opinions, {everyone:?} coordinate",
+                opinions.len()
+            ))
+        }
     }
 }

@@ -32,13 +32,19 @@ fn a_message_reaches_the_subscribers_of_every_node_once_and_in_its_publishers_or
             assert_eq!(heard, Value::Int(2), "it counts this node's own");
         }
         for wire in &mut all {
-            let texts: Vec<String> = (0..50).map(|_| words(&wire.read().unwrap()).pop().unwrap()).collect();
+            let texts: Vec<String> = (0..50)
+                .map(|_| words(&wire.read().unwrap()).pop().unwrap())
+                .collect();
             let expected: Vec<String> = (0..50).map(|number| format!("{at}:{number}")).collect();
             assert_eq!(texts, expected);
         }
     }
     for wire in &mut all {
-        assert_eq!(words(&wire.say("PING end")), ["pong", "end"], "nothing came twice");
+        assert_eq!(
+            words(&wire.say("PING end")),
+            ["pong", "end"],
+            "nothing came twice"
+        );
     }
 }
 
@@ -54,30 +60,52 @@ fn a_message_to_a_shard_channel_reaches_its_subscribers_at_every_node_once_and_n
         let mut publisher = Wire::to(port);
         for number in 0..20 {
             let heard = publisher.say(&format!("SPUBLISH news {port}:{number}"));
-            assert_eq!(heard, Value::Int(2), "it counts this node's own, one at each face");
+            assert_eq!(
+                heard,
+                Value::Int(2),
+                "it counts this node's own, one at each face"
+            );
         }
         for wire in &mut all {
             for number in 0..20 {
                 let heard = words(&wire.read().unwrap());
-                assert_eq!(heard, ["smessage".to_owned(), "news".to_owned(), format!("{port}:{number}")]);
+                assert_eq!(
+                    heard,
+                    [
+                        "smessage".to_owned(),
+                        "news".to_owned(),
+                        format!("{port}:{number}")
+                    ]
+                );
             }
         }
     }
     for wire in all.iter_mut().chain(&mut others) {
-        assert_eq!(words(&wire.say("PING end")), ["pong", "end"], "nothing came twice, nor to whom it is not for");
+        assert_eq!(
+            words(&wire.say("PING end")),
+            ["pong", "end"],
+            "nothing came twice, nor to whom it is not for"
+        );
     }
 }
 
 #[test]
 fn who_listens_anywhere_is_counted_everywhere_on_the_plain_face() {
     let cluster = Cluster::of(3, &[]);
-    let _listeners = (listeners(cluster.ports(), "SUBSCRIBE a"), listeners(cluster.ports(), "PSUBSCRIBE b*"));
+    let _listeners = (
+        listeners(cluster.ports(), "SUBSCRIBE a"),
+        listeners(cluster.ports(), "PSUBSCRIBE b*"),
+    );
     let _one = listeners(cluster.ports(), "SSUBSCRIBE c").pop();
     for node in &cluster.nodes {
         let mut wire = node.wire();
         assert_eq!(words(&wire.say("PUBSUB CHANNELS")), ["a"]);
         assert_eq!(words(&wire.say("PUBSUB NUMSUB a x")), ["a", "3", "x", "0"]);
-        assert_eq!(wire.say("PUBSUB NUMPAT"), Value::Int(1), "patterns, not who listens to them");
+        assert_eq!(
+            wire.say("PUBSUB NUMPAT"),
+            Value::Int(1),
+            "patterns, not who listens to them"
+        );
     }
 }
 
@@ -89,13 +117,19 @@ fn a_change_is_told_of_by_its_coordinator_to_subscribers_of_every_node() {
     for number in 0..20 {
         writer.say(&format!("SET key:{number} v"));
         for wire in &mut all {
-            assert_eq!(words(&wire.read().unwrap())[2..], ["__keyevent@0__:set".to_owned(), format!("key:{number}")]);
+            assert_eq!(
+                words(&wire.read().unwrap())[2..],
+                ["__keyevent@0__:set".to_owned(), format!("key:{number}")]
+            );
         }
     }
     writer.say("PEXPIRE key:1 20");
     for wire in &mut all {
         for event in ["expire", "expired"] {
-            assert_eq!(words(&wire.read().unwrap())[2..], [format!("__keyevent@0__:{event}"), "key:1".to_owned()]);
+            assert_eq!(
+                words(&wire.read().unwrap())[2..],
+                [format!("__keyevent@0__:{event}"), "key:1".to_owned()]
+            );
         }
     }
 }

@@ -17,18 +17,30 @@ fn wire(cluster: &Cluster, at: usize, db: u8) -> Wire {
 }
 
 fn fill(cluster: &Cluster, db: u8) {
-    let sets: Vec<_> = (0..KEYS).map(|key| request(&["SET", &format!("key:{key}"), "1"])).collect();
-    assert!(wire(cluster, 0, db).pipeline(&sets).iter().all(|reply| *reply == Value::from("OK")));
+    let sets: Vec<_> = (0..KEYS)
+        .map(|key| request(&["SET", &format!("key:{key}"), "1"]))
+        .collect();
+    assert!(
+        wire(cluster, 0, db)
+            .pipeline(&sets)
+            .iter()
+            .all(|reply| *reply == Value::from("OK"))
+    );
 }
 
 /// How many keys of a database a node finds, once it can say so of all.
 fn found(cluster: &Cluster, at: usize, db: u8) -> usize {
-    let gets: Vec<_> = (0..KEYS).map(|key| request(&["GET", &format!("key:{key}")])).collect();
+    let gets: Vec<_> = (0..KEYS)
+        .map(|key| request(&["GET", &format!("key:{key}")]))
+        .collect();
     let began = Instant::now();
     loop {
         let told = wire(cluster, at, db).pipeline(&gets);
         if !told.iter().any(Value::is_error) {
-            return told.iter().filter(|reply| **reply == Value::from("1")).count();
+            return told
+                .iter()
+                .filter(|reply| **reply == Value::from("1"))
+                .count();
         }
         assert!(began.elapsed() < PATIENCE, "{told:?}");
         sleep(Duration::from_millis(50));
@@ -38,8 +50,14 @@ fn found(cluster: &Cluster, at: usize, db: u8) -> usize {
 /// How many nodes own a key, and how many of them have it; nobody else may be asked for it.
 fn copies(cluster: &Cluster, db: u8, key: usize) -> (usize, usize) {
     let place = wire(cluster, 0, db).say(&format!("DYNAMO.WHERE key:{key}"));
-    let owners = place.field("nodes").items().iter().filter(|node| *node.field("role") == Value::from("owner"));
-    let holds = |node: &&&Value| *node.field("holds") != Value::Nil && !node.field("holds").items().is_empty();
+    let owners = place
+        .field("nodes")
+        .items()
+        .iter()
+        .filter(|node| *node.field("role") == Value::from("owner"));
+    let holds = |node: &&&Value| {
+        *node.field("holds") != Value::Nil && !node.field("holds").items().is_empty()
+    };
     let owners: Vec<&Value> = owners.collect();
     (owners.len(), owners.iter().filter(holds).count())
 }
@@ -48,7 +66,11 @@ fn wait_until_nothing_changes(cluster: &Cluster) {
     let began = Instant::now();
     for node in &cluster.nodes {
         while *node.wire().say("DYNAMO.LAYOUT").field("change") != Value::Nil {
-            assert!(began.elapsed() < PATIENCE, "{:?}", node.wire().say("DYNAMO.LAYOUT"));
+            assert!(
+                began.elapsed() < PATIENCE,
+                "{:?}",
+                node.wire().say("DYNAMO.LAYOUT")
+            );
             sleep(Duration::from_millis(50));
         }
     }
@@ -56,14 +78,26 @@ fn wait_until_nothing_changes(cluster: &Cluster) {
 
 /// How many regions all nodes together have handed to their owners and forgotten.
 fn given_back(cluster: &Cluster) -> usize {
-    let count = |text: String| text.lines().find_map(|line| line.strip_prefix("regions_given_back:")?.parse().ok());
-    let each = cluster.nodes.iter().map(|node| count(node.wire().say("INFO everything").text()));
-    each.map(|count: Option<usize>| count.expect("a number")).sum()
+    let count = |text: String| {
+        text.lines()
+            .find_map(|line| line.strip_prefix("regions_given_back:")?.parse().ok())
+    };
+    let each = cluster
+        .nodes
+        .iter()
+        .map(|node| count(node.wire().say("INFO everything").text()));
+    each.map(|count: Option<usize>| count.expect("a number"))
+        .sum()
 }
 
 /// How many partitions the keys lie in.
 fn partitions_in_use(cluster: &Cluster) -> usize {
-    let place = |key| wire(cluster, 0, 0).say(&format!("DYNAMO.WHERE key:{key}")).field("partition").int();
+    let place = |key| {
+        wire(cluster, 0, 0)
+            .say(&format!("DYNAMO.WHERE key:{key}"))
+            .field("partition")
+            .int()
+    };
     (0..KEYS).map(place).collect::<BTreeSet<i64>>().len()
 }
 
@@ -71,12 +105,29 @@ fn partitions_in_use(cluster: &Cluster) -> usize {
 fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
     let mut cluster = Cluster::of(5, &[]);
     [0, 5, 7].into_iter().for_each(|db| fill(&cluster, db));
-    assert!([0, 5, 7].iter().all(|db| copies(&cluster, *db, 1) == (3, 3)));
+    assert!(
+        [0, 5, 7]
+            .iter()
+            .all(|db| copies(&cluster, *db, 1) == (3, 3))
+    );
     let first = || cluster.nodes[1].wire();
-    assert_eq!(first().say("DYNAMO.LAYOUT STAGE REPLICAS 1 DB 5"), Value::from("OK"));
-    assert_eq!(first().say("DYNAMO.LAYOUT STAGE REPLICAS 5 DB 7"), Value::from("OK"));
-    let staged = first().say("DYNAMO.LAYOUT").field("staged").items().to_vec();
-    assert_eq!(staged, ["REPLICAS 1 DB 5", "REPLICAS 5 DB 7"].map(Value::from));
+    assert_eq!(
+        first().say("DYNAMO.LAYOUT STAGE REPLICAS 1 DB 5"),
+        Value::from("OK")
+    );
+    assert_eq!(
+        first().say("DYNAMO.LAYOUT STAGE REPLICAS 5 DB 7"),
+        Value::from("OK")
+    );
+    let staged = first()
+        .say("DYNAMO.LAYOUT")
+        .field("staged")
+        .items()
+        .to_vec();
+    assert_eq!(
+        staged,
+        ["REPLICAS 1 DB 5", "REPLICAS 5 DB 7"].map(Value::from)
+    );
     let plan = first().say("DYNAMO.LAYOUT PLAN");
     let partitions = first().say("DYNAMO.LAYOUT").field("partitions").int();
     assert_eq!(
@@ -88,15 +139,33 @@ fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
     assert_eq!(first().say("DYNAMO.LAYOUT COMMIT"), Value::from("OK"));
     wait_until_nothing_changes(&cluster);
     for (db, owners) in [(0, 3), (5, 1), (7, 5)] {
-        assert!((0..KEYS).step_by(29).all(|key| copies(&cluster, db, key) == (owners, owners)), "database {db}");
-        assert!((0..5).all(|at| found(&cluster, at, db) == KEYS), "database {db}");
+        assert!(
+            (0..KEYS)
+                .step_by(29)
+                .all(|key| copies(&cluster, db, key) == (owners, owners)),
+            "database {db}"
+        );
+        assert!(
+            (0..5).all(|at| found(&cluster, at, db) == KEYS),
+            "database {db}"
+        );
     }
-    assert!(first().say("INFO everything").text().contains("\r\ndatabase_replicas:5=1,7=5\r\n"));
+    assert!(
+        first()
+            .say("INFO everything")
+            .text()
+            .contains("\r\ndatabase_replicas:5=1,7=5\r\n")
+    );
 
     // Former owners keep what they had until the one that is left has it all, and longer if it dies before.
     let began = Instant::now();
     while given_back(&cluster) < before + 2 * partitions_in_use(&cluster) {
-        assert!(began.elapsed() < PATIENCE, "{} of {}", given_back(&cluster) - before, 2 * partitions_in_use(&cluster));
+        assert!(
+            began.elapsed() < PATIENCE,
+            "{} of {}",
+            given_back(&cluster) - before,
+            2 * partitions_in_use(&cluster)
+        );
         sleep(Duration::from_millis(50));
     }
 
@@ -112,7 +181,14 @@ fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
     cluster.wait_until_whole();
     assert_eq!([0, 5, 7].map(|db| found(&cluster, 0, db)), [KEYS; 3]);
 
-    assert_eq!(cluster.nodes[3].wire().say("DYNAMO.REPLICAS - DB 5"), Value::from("OK"));
+    assert_eq!(
+        cluster.nodes[3].wire().say("DYNAMO.REPLICAS - DB 5"),
+        Value::from("OK")
+    );
     wait_until_nothing_changes(&cluster);
-    assert!((0..KEYS).step_by(29).all(|key| copies(&cluster, 5, key) == (3, 3)));
+    assert!(
+        (0..KEYS)
+            .step_by(29)
+            .all(|key| copies(&cluster, 5, key) == (3, 3))
+    );
 }

@@ -49,8 +49,14 @@ fn a_node_that_syncs_every_write_keeps_everything_however_it_ends() {
 fn keeps_everything(fsync: &str, end: End) {
     let (mut node, _dir) = one_node(&["--appendfsync", fsync]);
     let mut wire = node.wire();
-    let sets: Vec<_> = (0..KEYS).map(|n| request(&["SET", &format!("key:{n}"), &format!("value {n}")])).collect();
-    assert!(wire.pipeline(&sets).iter().all(|reply| *reply == Value::from("OK")));
+    let sets: Vec<_> = (0..KEYS)
+        .map(|n| request(&["SET", &format!("key:{n}"), &format!("value {n}")]))
+        .collect();
+    assert!(
+        wire.pipeline(&sets)
+            .iter()
+            .all(|reply| *reply == Value::from("OK"))
+    );
     for line in [
         "SET lasting x EX 1000",
         "SET lasting-still x EX 1000",
@@ -69,7 +75,10 @@ fn keeps_everything(fsync: &str, end: End) {
         assert!(!wire.say(line).is_error(), "{line}");
     }
     let big = vec![b'x'; 3 << 20];
-    assert_eq!(wire.call(&[b"SET".as_slice(), b"big", &big]), Value::from("OK"));
+    assert_eq!(
+        wire.call(&[b"SET".as_slice(), b"big", &big]),
+        Value::from("OK")
+    );
     let before = facts(&mut wire);
     let ends = wire.say("PEXPIRETIME lasting");
     wire.say("SET fleeting x PX 100");
@@ -87,7 +96,9 @@ fn keeps_everything(fsync: &str, end: End) {
     assert_eq!(wire.say("TTL lasting-still"), Value::Int(-1));
     assert_eq!(wire.say("GET deleted"), Value::Nil);
     assert_eq!(wire.say("GET big"), Value::Text(big));
-    let gets: Vec<_> = (0..KEYS).map(|n| request(&["GET", &format!("key:{n}")])).collect();
+    let gets: Vec<_> = (0..KEYS)
+        .map(|n| request(&["GET", &format!("key:{n}")]))
+        .collect();
     for (n, value) in wire.pipeline(&gets).into_iter().enumerate() {
         assert_eq!(value, Value::from(format!("value {n}").as_str()));
     }
@@ -97,7 +108,10 @@ fn keeps_everything(fsync: &str, end: End) {
     assert_eq!(wire.say("SET key:0 again"), Value::from("OK"));
     assert_eq!(wire.say("GET key:0"), Value::from("again"));
     wire.say("SELECT 9");
-    assert_eq!((wire.say("GET there"), wire.say("DBSIZE")), (Value::from("nine"), Value::Int(1)));
+    assert_eq!(
+        (wire.say("GET there"), wire.say("DBSIZE")),
+        (Value::from("nine"), Value::Int(1))
+    );
 }
 
 /// What must be the same before and after: counts, the keys of a scan, siblings with their dots.
@@ -133,12 +147,20 @@ fn a_node_stays_the_same_actor_however_it_ends_and_gives_no_dot_twice() {
         for n in 0..3 {
             wire.say(&format!("SET k {n}"));
             let siblings = wire.say("DYNAMO.GET k").field("siblings").clone();
-            let [sibling] = siblings.items() else { panic!("{siblings:?}") };
-            dots.push((sibling.field("actor").text(), sibling.field("counter").int()));
+            let [sibling] = siblings.items() else {
+                panic!("{siblings:?}")
+            };
+            dots.push((
+                sibling.field("actor").text(),
+                sibling.field("counter").int(),
+            ));
         }
         begin_again(&mut node, end);
     }
-    assert!(dots.iter().all(|(actor, _)| *actor == dots[0].0), "{dots:?}");
+    assert!(
+        dots.iter().all(|(actor, _)| *actor == dots[0].0),
+        "{dots:?}"
+    );
     assert!(dots.is_sorted_by(|a, b| a.1 < b.1), "{dots:?}");
 }
 
@@ -147,13 +169,18 @@ fn what_was_flushed_does_not_return() {
     for end in [End::Terminated, End::Killed] {
         let (mut node, _dir) = one_node(&[]);
         let mut wire = node.wire();
-        let sets: Vec<_> = (0..KEYS).map(|n| request(&["SET", &format!("key:{n}"), "x"])).collect();
+        let sets: Vec<_> = (0..KEYS)
+            .map(|n| request(&["SET", &format!("key:{n}"), "x"]))
+            .collect();
         wire.pipeline(&sets);
         assert_eq!(wire.say("FLUSHALL"), Value::from("OK"));
         wire.say("SET after x");
         begin_again(&mut node, end);
         let mut wire = node.wire();
-        assert_eq!((wire.say("DBSIZE"), scan(&mut wire)), (Value::Int(1), vec!["after".to_owned()]));
+        assert_eq!(
+            (wire.say("DBSIZE"), scan(&mut wire)),
+            (Value::Int(1), vec!["after".to_owned()])
+        );
     }
 }
 
@@ -172,7 +199,10 @@ fn a_node_that_returns_answers_nobody_before_it_knows_who_is_there() {
             }
         };
         for n in 0..200 {
-            assert_eq!(wire.call(&["SET", &format!("key:{n}"), "x"]), Value::from("OK"));
+            assert_eq!(
+                wire.call(&["SET", &format!("key:{n}"), "x"]),
+                Value::from("OK")
+            );
         }
         cluster.wait_until_whole();
     }
@@ -182,9 +212,20 @@ fn a_node_that_returns_answers_nobody_before_it_knows_who_is_there() {
 fn a_cluster_of_which_all_nodes_stopped_serves_again_with_everything() {
     let mut cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
-    let sets: Vec<_> = (0..KEYS).map(|n| request(&["SET", &format!("key:{n}"), &n.to_string()])).collect();
-    let refused: Vec<Value> = wire.pipeline(&sets).into_iter().filter(|reply| *reply != Value::from("OK")).collect();
-    assert!(refused.is_empty(), "{} of {KEYS}: {:?}", refused.len(), refused[0]);
+    let sets: Vec<_> = (0..KEYS)
+        .map(|n| request(&["SET", &format!("key:{n}"), &n.to_string()]))
+        .collect();
+    let refused: Vec<Value> = wire
+        .pipeline(&sets)
+        .into_iter()
+        .filter(|reply| *reply != Value::from("OK"))
+        .collect();
+    assert!(
+        refused.is_empty(),
+        "{} of {KEYS}: {:?}",
+        refused.len(),
+        refused[0]
+    );
     for end in [End::Terminated, End::Killed] {
         for node in &mut cluster.nodes {
             match end {
@@ -195,12 +236,17 @@ fn a_cluster_of_which_all_nodes_stopped_serves_again_with_everything() {
         cluster.nodes.iter_mut().for_each(|node| {
             node.start();
         });
-        cluster.nodes.iter_mut().for_each(Node::wait_until_it_answers);
+        cluster
+            .nodes
+            .iter_mut()
+            .for_each(Node::wait_until_it_answers);
         cluster.wait_until_whole();
         for node in &cluster.nodes {
             let mut wire = node.wire();
             assert_eq!(wire.say("DBSIZE"), Value::Int(KEYS as i64), "{end:?}");
-            let gets: Vec<_> = (0..KEYS).map(|n| request(&["GET", &format!("key:{n}")])).collect();
+            let gets: Vec<_> = (0..KEYS)
+                .map(|n| request(&["GET", &format!("key:{n}")]))
+                .collect();
             for (n, value) in wire.pipeline(&gets).into_iter().enumerate() {
                 assert_eq!(value, Value::from(n.to_string().as_str()));
             }
@@ -233,32 +279,65 @@ fn nodes_that_return_at_other_addresses_find_each_other_where_they_once_joined()
 /// Whether a node takes another one for live.
 fn sees(node: &Node, other: &str) -> bool {
     let nodes = node.wire().say("DYNAMO.NODES");
-    let found = nodes.items().iter().find(|one| one.field("name").text() == other).unwrap();
+    let found = nodes
+        .items()
+        .iter()
+        .find(|one| one.field("name").text() == other)
+        .unwrap();
     ["1", "t"].contains(&found.field("live").text().as_str())
 }
 
 fn wait_until(node: &Node, other: &str, live: bool) {
     let began = Instant::now();
     while sees(node, other) != live {
-        assert!(began.elapsed() < PATIENCE, "{} sees {other} otherwise", node.name);
+        assert!(
+            began.elapsed() < PATIENCE,
+            "{} sees {other} otherwise",
+            node.name
+        );
         sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
 fn a_node_that_stops_gives_owners_first_what_it_kept_for_them() {
-    let words = ["--partitions", "16", "--replicas", "2", "--write-quorum", "1", "--read-quorum", "1"];
+    let words = [
+        "--partitions",
+        "16",
+        "--replicas",
+        "2",
+        "--write-quorum",
+        "1",
+        "--read-quorum",
+        "1",
+    ];
     let mut cluster = Cluster::of(3, &words);
-    let [first, second, third] = &mut cluster.nodes[..] else { panic!("three nodes") };
+    let [first, second, third] = &mut cluster.nodes[..] else {
+        panic!("three nodes")
+    };
     third.kill();
     wait_until(first, "node-3", false);
     let value = "x".repeat(1_000);
-    let sets: Vec<_> = (0..6_000).map(|key| request(&["SET", &format!("key:{key}"), &value])).collect();
-    assert!(first.wire().pipeline(&sets).iter().all(|reply| *reply == Value::from("OK")));
+    let sets: Vec<_> = (0..6_000)
+        .map(|key| request(&["SET", &format!("key:{key}"), &value]))
+        .collect();
+    assert!(
+        first
+            .wire()
+            .pipeline(&sets)
+            .iter()
+            .all(|reply| *reply == Value::from("OK"))
+    );
     let kept = |node: &Node| node.wire().say("DYNAMO.HINTS").field("count").int();
     assert!(kept(first) > 500, "{}", kept(first));
     assert!(first.terminate().success());
-    assert!(first.log().contains("hints stay here for owners that are away"), "{}", first.log());
+    assert!(
+        first
+            .log()
+            .contains("hints stay here for owners that are away"),
+        "{}",
+        first.log()
+    );
 
     first.serve();
     assert!(kept(first) > 500, "{}", kept(first));

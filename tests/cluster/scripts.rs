@@ -12,7 +12,9 @@ const ADD: &str = "return redis.call('INCRBY', KEYS[1], ARGV[1])";
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 fn library(answer: &str) -> String {
-    format!("#!lua name=mine\nredis.register_function('answer', function(keys, args) return '{answer}' end)")
+    format!(
+        "#!lua name=mine\nredis.register_function('answer', function(keys, args) return '{answer}' end)"
+    )
 }
 
 /// A node that has heard of a replaced function must reload it before the next call.
@@ -24,7 +26,10 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
     assert_eq!(wires[1].call(&["EVAL", "return 'met'", "0"]), "met".into());
     let met = redynamo::base::sha1::sha1_hex(b"return 'met'");
     for (at, wire) in wires.iter_mut().enumerate() {
-        assert_eq!(wire.call(&["EVALSHA", &loaded, "1", "sum", "2"]), Value::Int(2 * (at as i64 + 1)));
+        assert_eq!(
+            wire.call(&["EVALSHA", &loaded, "1", "sum", "2"]),
+            Value::Int(2 * (at as i64 + 1))
+        );
         assert_eq!(wire.call(&["EVALSHA", &met, "0"]), "met".into());
         assert_eq!(
             wire.call(&["SCRIPT", "EXISTS", &loaded, &met, "x"]),
@@ -34,7 +39,10 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
     // A library that was replaced is the new one at once, wherever it is called.
     for round in 0..6 {
         let answer = format!("answer {round}");
-        assert_eq!(wires[round % 2].call(&["FUNCTION", "LOAD", "REPLACE", &library(&answer)]), "mine".into());
+        assert_eq!(
+            wires[round % 2].call(&["FUNCTION", "LOAD", "REPLACE", &library(&answer)]),
+            "mine".into()
+        );
         for wire in &mut wires {
             assert_eq!(wire.call(&["FCALL", "ANSWER", "0"]), answer.as_str().into());
         }
@@ -45,18 +53,30 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
     late.serve();
     cluster.nodes.push(late);
     let mut wire = cluster.nodes[2].wire();
-    assert_eq!(wire.call(&["EVALSHA", &loaded, "1", "sum", "4"]), Value::Int(8));
+    assert_eq!(
+        wire.call(&["EVALSHA", &loaded, "1", "sum", "4"]),
+        Value::Int(8)
+    );
     assert_eq!(wire.call(&["FCALL", "answer", "0"]), "answer 5".into());
     // None of it is a key of anybody's.
-    assert_eq!(wire.say("SCAN 0 COUNT 100").items()[1], Value::Many(vec!["sum".into()]));
+    assert_eq!(
+        wire.say("SCAN 0 COUNT 100").items()[1],
+        Value::Many(vec!["sum".into()])
+    );
     assert!(!wire.say("INFO keyspace").text().contains("db255"));
     assert_eq!(wire.say("FLUSHALL"), "OK".into());
     assert_eq!(wire.call(&["FCALL", "answer", "0"]), "answer 5".into());
     assert_eq!(wires[0].say("SCRIPT FLUSH"), "OK".into());
     assert_eq!(wires[1].say("FUNCTION FLUSH"), "OK".into());
     for node in &cluster.nodes {
-        assert_eq!(node.wire().call(&["EVALSHA", &loaded, "1", "sum", "2"]), Value::Error(NO_SCRIPT.into()));
-        assert_eq!(node.wire().say("FCALL answer 0"), Value::Error("ERR Function not found".into()));
+        assert_eq!(
+            node.wire().call(&["EVALSHA", &loaded, "1", "sum", "2"]),
+            Value::Error(NO_SCRIPT.into())
+        );
+        assert_eq!(
+            node.wire().say("FCALL answer 0"),
+            Value::Error("ERR Function not found".into())
+        );
     }
 }
 
@@ -71,17 +91,38 @@ fn a_script_reaches_every_key_from_every_node() {
     let undeclared = "redis.call('SET', '{u}x', ARGV[1]) return redis.call('INCR', '{u}x')";
     for (at, node) in cluster.nodes.iter().enumerate() {
         let (mut wire, at) = (node.wire(), at.to_string());
-        assert_eq!(wire.call(&["EVAL", inside, "1", "{k}", &at]), at.as_str().into());
+        assert_eq!(
+            wire.call(&["EVAL", inside, "1", "{k}", &at]),
+            at.as_str().into()
+        );
         assert_eq!(wire.call(&["EVAL", outside, "0", &at]), at.as_str().into());
-        assert_eq!(wire.call(&["EVAL", outside, "1", "{k}", &at]), at.as_str().into());
-        assert_eq!(wire.call(&["EVAL", undeclared, "0", &at]), Value::Int(at.parse::<i64>().unwrap() + 1));
+        assert_eq!(
+            wire.call(&["EVAL", outside, "1", "{k}", &at]),
+            at.as_str().into()
+        );
+        assert_eq!(
+            wire.call(&["EVAL", undeclared, "0", &at]),
+            Value::Int(at.parse::<i64>().unwrap() + 1)
+        );
         let keys: Vec<String> = (1..=20).map(|key| format!("far{key}")).collect();
         let all = wire.say(&format!("MGET {}", keys.join(" ")));
-        assert!(all.items().iter().all(|value| *value == at.as_str().into()), "{all:?}");
+        assert!(
+            all.items().iter().all(|value| *value == at.as_str().into()),
+            "{all:?}"
+        );
     }
-    let warned = cluster.nodes.iter().filter(|node| node.log().contains("uses keys of several slots")).count();
+    let warned = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.log().contains("uses keys of several slots"))
+        .count();
     assert_eq!(warned, 3);
-    assert!(cluster.nodes.iter().all(|node| node.log().matches("uses keys of several slots").count() == 1));
+    assert!(
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.log().matches("uses keys of several slots").count() == 1)
+    );
 }
 
 #[test]
@@ -94,9 +135,15 @@ fn scripts_in_a_transaction_are_done_with_the_rest_of_it() {
         for script in [ADD, far] {
             wire.say("MULTI");
             wire.say("SET {t}a 1");
-            assert_eq!(wire.call(&["EVAL", script, "1", "{t}a", "1"]), "QUEUED".into());
+            assert_eq!(
+                wire.call(&["EVAL", script, "1", "{t}a", "1"]),
+                "QUEUED".into()
+            );
             wire.say("GET {t}a");
-            assert_eq!(wire.say("EXEC"), Value::Many(vec!["OK".into(), Value::Int(2), "2".into()]));
+            assert_eq!(
+                wire.say("EXEC"),
+                Value::Many(vec!["OK".into(), Value::Int(2), "2".into()])
+            );
         }
     }
     let stop = Instant::now() + Duration::from_secs(2);
@@ -133,7 +180,15 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
                 let end = Instant::now() + Duration::from_secs(4);
                 while Instant::now() < end {
                     number += 1;
-                    let done = wire.call(&["EVAL", SET_ALL, "3", &keys[0], &keys[1], &keys[2], &number.to_string()]);
+                    let done = wire.call(&[
+                        "EVAL",
+                        SET_ALL,
+                        "3",
+                        &keys[0],
+                        &keys[1],
+                        &keys[2],
+                        &number.to_string(),
+                    ]);
                     if !done.is_error() {
                         last = number;
                     }
@@ -145,9 +200,19 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
             writing.join().unwrap()
         });
         let seen = Wire::to(asked).say(&format!("MGET {}", keys.join(" ")));
-        let numbers: Vec<u64> = seen.items().iter().map(|value| value.text().parse().unwrap()).collect();
-        assert!(numbers.iter().all(|number| number == &numbers[0]), "{numbers:?} is not whole");
-        assert!(numbers[0] >= acknowledged, "{acknowledged} was acknowledged, {numbers:?} is there");
+        let numbers: Vec<u64> = seen
+            .items()
+            .iter()
+            .map(|value| value.text().parse().unwrap())
+            .collect();
+        assert!(
+            numbers.iter().all(|number| number == &numbers[0]),
+            "{numbers:?} is not whole"
+        );
+        assert!(
+            numbers[0] >= acknowledged,
+            "{acknowledged} was acknowledged, {numbers:?} is there"
+        );
         cluster.nodes[victim].serve();
         cluster.wait_until_whole();
     }
@@ -161,10 +226,15 @@ fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
     let cluster = Cluster::of(3, &[]);
     let (mut wire, mut looking) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
     let keys: Vec<String> = (0..200).map(|n| format!("far{n}")).collect();
-    let (here, elsewhere): (Vec<_>, Vec<_>) = keys.iter().partition(|key| coordinator_of(&cluster, key) == 0);
+    let (here, elsewhere): (Vec<_>, Vec<_>) = keys
+        .iter()
+        .partition(|key| coordinator_of(&cluster, key) == 0);
     for keys in [here, elsewhere] {
         let (count, last) = (keys.len().to_string(), keys[keys.len() - 1]);
-        let call: Vec<&str> = ["EVAL", MANY, &count].into_iter().chain(keys.iter().map(|key| key.as_str())).collect();
+        let call: Vec<&str> = ["EVAL", MANY, &count]
+            .into_iter()
+            .chain(keys.iter().map(|key| key.as_str()))
+            .collect();
         wire.send(&request(&call)).unwrap();
         while looking.call(&["GET", last]) == Value::Nil {}
         let others = || cluster.nodes[1..].iter().map(Node::pid);
@@ -178,7 +248,10 @@ fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
             });
             assert_eq!(wire.read().unwrap(), "all".into());
             let answered = Instant::now();
-            assert!(answered > waking.join().unwrap(), "it was done before they were stopped");
+            assert!(
+                answered > waking.join().unwrap(),
+                "it was done before they were stopped"
+            );
         });
         assert_eq!(looking.call(&["GET", last]), "60".into());
         cluster.wait_until_whole();
@@ -194,7 +267,10 @@ fn finished_by_another(stop: impl Fn(&mut Node), resume: impl Fn(&mut Node)) -> 
     let (mut cluster, mut twice) = (Cluster::of(3, &[]), 0);
     for victim in 0..3 {
         let keys: Vec<String> = (0..1500).map(|n| format!("{victim}:{n}")).collect();
-        let call: Vec<&str> = ["EVAL", COUNT, "1500"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+        let call: Vec<&str> = ["EVAL", COUNT, "1500"]
+            .into_iter()
+            .chain(keys.iter().map(String::as_str))
+            .collect();
         let mut asked = cluster.nodes[victim].wire();
         let mut looking = cluster.nodes[(victim + 1) % 3].wire();
         asked.send(&request(&call)).unwrap();
@@ -212,7 +288,12 @@ fn finished_by_another(stop: impl Fn(&mut Node), resume: impl Fn(&mut Node)) -> 
         for (n, key) in keys.iter().enumerate() {
             let list = looking.call(&["LRANGE", key, "0", "-1"]);
             assert!(!list.items().is_empty(), "{key} is missing");
-            assert!(list.items().iter().all(|item| *item == n.to_string().as_str().into()), "{key}: {list:?}");
+            assert!(
+                list.items()
+                    .iter()
+                    .all(|item| *item == n.to_string().as_str().into()),
+                "{key}: {list:?}"
+            );
             twice += list.items().len() - 1;
         }
     }
@@ -247,23 +328,50 @@ fn a_script_whose_node_stands_still_is_finished_once() {
 /// taken for dead.
 #[test]
 fn a_script_that_does_not_end_is_ended() {
-    let cluster = Cluster::of(3, &["--busy-reply-threshold", "100", "--script-timeout-ms", "4000"]);
+    let cluster = Cluster::of(
+        3,
+        &[
+            "--busy-reply-threshold",
+            "100",
+            "--script-timeout-ms",
+            "4000",
+        ],
+    );
     let holder = &cluster.nodes[coordinator_of(&cluster, "{b}")];
     let mut asked = cluster.nodes[0].wire();
-    assert_eq!(asked.say("SCRIPT KILL"), Value::Error("NOTBUSY No scripts in execution right now.".into()));
+    assert_eq!(
+        asked.say("SCRIPT KILL"),
+        Value::Error("NOTBUSY No scripts in execution right now.".into())
+    );
     for (script, killed) in [
-        ("redis.call('GET', KEYS[1]) while true do pcall(function() while true do end end) end", true),
-        ("redis.call('SET', KEYS[1], 'half') while true do pcall(error) end", false),
+        (
+            "redis.call('GET', KEYS[1]) while true do pcall(function() while true do end end) end",
+            true,
+        ),
+        (
+            "redis.call('SET', KEYS[1], 'half') while true do pcall(error) end",
+            false,
+        ),
     ] {
         let mut caught = holder.wire();
-        caught.send(&request(&["EVAL", script, "1", "{b}k"])).unwrap();
+        caught
+            .send(&request(&["EVAL", script, "1", "{b}k"]))
+            .unwrap();
         let began = Instant::now();
-        while !matches!(asked.say("GET {b}k"), Value::Error(said) if said.starts_with("BUSY Redis is busy")) {
-            assert!(began.elapsed() < Duration::from_secs(8), "{:?}", (caught.read(), asked.say("GET {b}k")));
+        while !matches!(asked.say("GET {b}k"), Value::Error(said) if said.starts_with("BUSY Redis is busy"))
+        {
+            assert!(
+                began.elapsed() < Duration::from_secs(8),
+                "{:?}",
+                (caught.read(), asked.say("GET {b}k"))
+            );
         }
         for node in &cluster.nodes {
             let mut wire = node.wire();
-            assert_eq!((wire.say("PING"), wire.say("SET other 1")), ("PONG".into(), "OK".into()));
+            assert_eq!(
+                (wire.say("PING"), wire.say("SET other 1")),
+                ("PONG".into(), "OK".into())
+            );
         }
         match killed {
             true => {
@@ -273,7 +381,13 @@ fn a_script_that_does_not_end_is_ended() {
             }
             false => {
                 assert!(asked.say("SCRIPT KILL").error().starts_with("UNKILLABLE"));
-                assert!(caught.read().unwrap().error().contains("longer than script-timeout-ms"));
+                assert!(
+                    caught
+                        .read()
+                        .unwrap()
+                        .error()
+                        .contains("longer than script-timeout-ms")
+                );
             }
         }
         assert_eq!(asked.say("GET {b}k"), Value::Nil);
@@ -287,13 +401,20 @@ fn monitors_are_shown_what_a_script_has_had_done() {
     assert_eq!(watching.say("MONITOR"), "OK".into());
     asking.call(&["EVAL", "redis.call('SET', KEYS[1], 'v')", "1", "k1"]);
     // The keys of this one lie in several partitions: it begins in one, and again when it turns out that that is not enough.
-    asking.call(&["EVAL", "for n = 1, 9 do redis.call('SET', 'k' .. n, 'v') end", "0"]);
+    asking.call(&[
+        "EVAL",
+        "for n = 1, 9 do redis.call('SET', 'k' .. n, 'v') end",
+        "0",
+    ]);
     asking.call(&["PING", "end"]);
     let lines: Vec<String> = std::iter::repeat_with(|| watching.read().unwrap().text())
         .take_while(|line| !line.contains(r#""PING" "end""#))
         .map(|line| line.split_once(" [0 ").unwrap().1.to_owned())
         .collect();
-    assert!(lines[0].starts_with("127.0.0.1:") && lines[0].contains("\"EVAL\""), "{lines:#?}");
+    assert!(
+        lines[0].starts_with("127.0.0.1:") && lines[0].contains("\"EVAL\""),
+        "{lines:#?}"
+    );
     assert_eq!(lines[1], r#"lua] "SET" "k1" "v""#);
     assert!(lines[2].contains("\"EVAL\""), "{lines:#?}");
     assert_eq!(lines.last().unwrap(), r#"lua] "SET" "k9" "v""#);

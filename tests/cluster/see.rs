@@ -33,17 +33,34 @@ const LEFT_OUT: [&str; 14] = [
 fn said(steps: &Value) -> Vec<String> {
     let steps: Vec<&[Value]> = steps.items().iter().map(Value::items).collect();
     assert!(steps.is_sorted_by_key(|step| step[0].int()), "{steps:?}");
-    steps.iter().map(|step| format!("{}: {}", step[1].text(), step[2].text())).collect()
+    steps
+        .iter()
+        .map(|step| format!("{}: {}", step[1].text(), step[2].text()))
+        .collect()
 }
 
 fn position(steps: &[String], what: &str) -> usize {
-    steps.iter().position(|step| step.contains(what)).unwrap_or_else(|| panic!("'{what}' in {steps:#?}"))
+    steps
+        .iter()
+        .position(|step| step.contains(what))
+        .unwrap_or_else(|| panic!("'{what}' in {steps:#?}"))
 }
 
 #[test]
 fn a_command_is_explained_at_whichever_node_it_arrives() {
-    let cluster = Cluster::of(3, &["--replicas", "3", "--read-quorum", "2", "--write-quorum", "2"]);
-    let coordinator = super::place::coordinator(&cluster.nodes[0].wire().say("DYNAMO.WHERE k")).unwrap();
+    let cluster = Cluster::of(
+        3,
+        &[
+            "--replicas",
+            "3",
+            "--read-quorum",
+            "2",
+            "--write-quorum",
+            "2",
+        ],
+    );
+    let coordinator =
+        super::place::coordinator(&cluster.nodes[0].wire().say("DYNAMO.WHERE k")).unwrap();
     for node in &cluster.nodes {
         let mut wire = node.wire();
         let set = wire.say("DYNAMO.TRACE SET k v");
@@ -62,8 +79,15 @@ fn a_command_is_explained_at_whichever_node_it_arrives() {
         ];
         let places = order.map(|what| position(&steps, what));
         assert!(places.is_sorted(), "{steps:#?}");
-        assert_eq!(steps.iter().any(|step| step.contains("sends it on to")), node.name != coordinator, "{steps:#?}");
-        assert!(steps[places[1]].starts_with(&format!("{coordinator}: ")), "{steps:#?}");
+        assert_eq!(
+            steps.iter().any(|step| step.contains("sends it on to")),
+            node.name != coordinator,
+            "{steps:#?}"
+        );
+        assert!(
+            steps[places[1]].starts_with(&format!("{coordinator}: ")),
+            "{steps:#?}"
+        );
 
         let get = wire.say("DYNAMO.TRACE R 3 GET k");
         let steps = said(get.field("steps"));
@@ -76,7 +100,10 @@ fn a_command_is_explained_at_whichever_node_it_arrives() {
 
 #[test]
 fn slow_commands_carry_what_became_of_them_wherever_that_was() {
-    let cluster = Cluster::of(3, &["--slowlog-log-slower-than", "0", "--slowlog-trace", "yes"]);
+    let cluster = Cluster::of(
+        3,
+        &["--slowlog-log-slower-than", "0", "--slowlog-trace", "yes"],
+    );
     for node in &cluster.nodes {
         let mut wire = node.wire();
         wire.say("SET k v");
@@ -99,15 +126,20 @@ fn collector() -> (String, Receiver<Vec<serde_json::Value>>) {
             let mut length = 0;
             let mut line = String::new();
             while lines.read_line(&mut line).unwrap() > 2 {
-                length = line.strip_prefix("Content-Length: ").map_or(length, |text| text.trim().parse().unwrap());
+                length = line
+                    .strip_prefix("Content-Length: ")
+                    .map_or(length, |text| text.trim().parse().unwrap());
                 line.clear();
             }
             let mut letter = vec![0; length];
             lines.read_exact(&mut letter).unwrap();
-            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                .unwrap();
             let letter: serde_json::Value = serde_json::from_slice(&letter).unwrap();
             let nodes = letter["resourceSpans"].as_array().unwrap().iter();
-            let spans = nodes.flat_map(|node| node["scopeSpans"][0]["spans"].as_array().unwrap().clone());
+            let spans =
+                nodes.flat_map(|node| node["scopeSpans"][0]["spans"].as_array().unwrap().clone());
             if tell.send(spans.collect()).is_err() {
                 return;
             }
@@ -117,7 +149,10 @@ fn collector() -> (String, Receiver<Vec<serde_json::Value>>) {
 }
 
 fn now_ns() -> u128 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_nanos()
 }
 
 #[test]
@@ -135,12 +170,24 @@ fn spans_lie_between_a_request_and_its_reply() {
         let letter = letters.recv_timeout(PATIENCE).unwrap();
         spans.extend(letter.into_iter().filter(|span| span["name"] == "set"));
     }
-    let at = |span: &serde_json::Value, name: &str| span[name].as_str().unwrap().parse::<u128>().unwrap();
+    let at = |span: &serde_json::Value, name: &str| {
+        span[name].as_str().unwrap().parse::<u128>().unwrap()
+    };
     for span in &spans {
         let (first, last) = (at(span, "startTimeUnixNano"), at(span, "endTimeUnixNano"));
-        assert!(began <= first && first <= last && last <= ended, "{began} to {ended}: {span:#}");
+        assert!(
+            began <= first && first <= last && last <= ended,
+            "{began} to {ended}: {span:#}"
+        );
     }
-    assert_eq!(spans.iter().filter(|span| span["parentSpanId"] == "").count(), 2, "{spans:#?}");
+    assert_eq!(
+        spans
+            .iter()
+            .filter(|span| span["parentSpanId"] == "")
+            .count(),
+        2,
+        "{spans:#?}"
+    );
 }
 
 #[test]
@@ -148,15 +195,22 @@ fn no_key_and_no_value_is_logged_unless_details_are_asked_for() {
     const SECRET: &str = "tell-nobody";
     let mut cluster = Cluster::of(3, &[]);
     let listed = cluster.nodes[0].wire().say("COMMAND LIST");
-    let names: Vec<String> =
-        listed.items().iter().map(Value::text).filter(|name| !LEFT_OUT.contains(&name.as_str())).collect();
+    let names: Vec<String> = listed
+        .items()
+        .iter()
+        .map(Value::text)
+        .filter(|name| !LEFT_OUT.contains(&name.as_str()))
+        .collect();
     assert!(names.len() > 150, "{names:?}");
     for (at, name) in names.iter().enumerate() {
         for count in 0..4 {
             let mut call: Vec<String> = name.split('|').map(str::to_owned).collect();
             call.extend((0..count).map(|n| format!("{SECRET}-{n}")));
-            let mut wire =
-                Wire::dial(([127, 0, 0, 1], cluster.nodes[at % 3].port).into(), Duration::from_millis(300)).unwrap();
+            let mut wire = Wire::dial(
+                ([127, 0, 0, 1], cluster.nodes[at % 3].port).into(),
+                Duration::from_millis(300),
+            )
+            .unwrap();
             // Whoever gets no answer has asked for something to come: what matters is what is said of it.
             let _ = wire.try_call(&call);
         }
@@ -176,22 +230,43 @@ fn no_key_and_no_value_is_logged_unless_details_are_asked_for() {
 
 #[test]
 fn nobody_is_woken_by_a_start_a_join_or_a_stop() {
-    let mut cluster = Cluster::of(3, &["--save", "", "--pidfile", "/nowhere/redynamo.pid", "--replicas", "2"]);
+    let mut cluster = Cluster::of(
+        3,
+        &[
+            "--save",
+            "",
+            "--pidfile",
+            "/nowhere/redynamo.pid",
+            "--replicas",
+            "2",
+        ],
+    );
     cluster.nodes[0].wire().say("MSET a 1 b 2 c 3");
     while let Some(mut node) = cluster.nodes.pop() {
         assert!(node.terminate().success());
         let log = node.log();
-        assert!(log.contains("Ready to accept connections") && log.contains("bye bye"), "{log}");
+        assert!(
+            log.contains("Ready to accept connections") && log.contains("bye bye"),
+            "{log}"
+        );
         // Whoever stays cannot tell that it was meant to go.
-        let of_others = |line: &&str| line.contains("is down") || line.contains("This node is alone");
-        let warnings: Vec<&str> =
-            log.lines().filter(|line| line.contains(" # ")).filter(|line| !of_others(line)).collect();
+        let of_others =
+            |line: &&str| line.contains("is down") || line.contains("This node is alone");
+        let warnings: Vec<&str> = log
+            .lines()
+            .filter(|line| line.contains(" # "))
+            .filter(|line| !of_others(line))
+            .collect();
         assert!(warnings.is_empty(), "{warnings:#?}");
     }
 }
 
 fn shown(words: &[&str], port: u16) -> (Output, String) {
-    let output = program().args(words).args(["--port", &port.to_string()]).output().unwrap();
+    let output = program()
+        .args(words)
+        .args(["--port", &port.to_string()])
+        .output()
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     (output, text)
 }
@@ -204,7 +279,11 @@ fn the_terminal_shows_a_cluster_and_says_what_is_wrong_with_it() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains("3 of 3 nodes answer"), "{text}");
     let (_, text) = shown(&["doctor"], port);
-    for line in ["ok    all nodes answer", "ok    all nodes reach each other", "ok    the clocks agree"] {
+    for line in [
+        "ok    all nodes answer",
+        "ok    all nodes reach each other",
+        "ok    the clocks agree",
+    ] {
         assert!(text.contains(line), "{line} in\n{text}");
     }
     cluster.nodes[2].kill();
@@ -220,7 +299,10 @@ fn the_terminal_shows_a_cluster_and_says_what_is_wrong_with_it() {
     let (_, json) = shown(&["status", "--json"], port);
     let json: serde_json::Value = json.parse().unwrap();
     assert_eq!(json["nodes"][2]["answers"], false);
-    cluster.nodes.iter_mut().for_each(super::process::Node::kill);
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(super::process::Node::kill);
     let (output, _) = shown(&["status"], port);
     assert!(!output.status.success() && !output.stderr.is_empty());
 }
@@ -234,10 +316,26 @@ struct Screen {
 
 impl Screen {
     fn of(words: &str) -> Screen {
-        let line = format!("stty rows 40 cols 140; exec {} {words}", program().get_program().display());
+        let line = format!(
+            "stty rows 40 cols 140; exec {} {words}",
+            program().get_program().display()
+        );
         let mut script = Command::new("script");
-        script.args(["--quiet", "--return", "--flush", "--command", &line, "/dev/null"]).env("TERM", "xterm");
-        let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        script
+            .args([
+                "--quiet",
+                "--return",
+                "--flush",
+                "--command",
+                &line,
+                "/dev/null",
+            ])
+            .env("TERM", "xterm");
+        let mut child = script
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let (keys, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         let drawn = Arc::<Mutex<Vec<u8>>>::default();
         let kept = drawn.clone();
@@ -251,12 +349,23 @@ impl Screen {
     }
 
     fn wait_for(&self, wanted: &str) {
-        wait_until(|| String::from_utf8_lossy(&self.drawn.lock().unwrap()).contains(wanted), wanted);
+        wait_until(
+            || String::from_utf8_lossy(&self.drawn.lock().unwrap()).contains(wanted),
+            wanted,
+        );
     }
 
     fn press_q(mut self) {
         self.keys.write_all(b"q").unwrap();
-        wait_until(|| self.child.try_wait().unwrap().is_some_and(|status| status.success()), "its end");
+        wait_until(
+            || {
+                self.child
+                    .try_wait()
+                    .unwrap()
+                    .is_some_and(|status| status.success())
+            },
+            "its end",
+        );
     }
 }
 
@@ -287,7 +396,10 @@ fn top_shows_a_cluster_in_a_terminal_and_ends_while_its_node_hangs() {
     screen.press_q();
     let (output, said) = shown(&["doctor"], cluster.nodes[1].port);
     assert!(!output.status.success());
-    assert!(said.contains("node-1 does not answer: it takes connections, and is silent for 2 s"), "{said}");
+    assert!(
+        said.contains("node-1 does not answer: it takes connections, and is silent for 2 s"),
+        "{said}"
+    );
     let screen = Screen::of(&words);
     screen.wait_for("asking");
     screen.press_q();
@@ -304,9 +416,16 @@ fn keys_that_all_nodes_count_add_up_to_what_the_cluster_has() {
     // Nodes learn of each other's keys about once a second, and must not add those to their own.
     for node in &cluster.nodes {
         let mut wire = node.wire();
-        wait_until(|| wire.say("INFO keyspace").text().contains("db0:keys=280,"), "a node that knows of all keys");
+        wait_until(
+            || wire.say("INFO keyspace").text().contains("db0:keys=280,"),
+            "a node that knows of all keys",
+        );
     }
-    let counted: Vec<u64> = cluster.nodes.iter().map(|node| node.figure("redis_db_keys{db=\"db0\"}")).collect();
+    let counted: Vec<u64> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.figure("redis_db_keys{db=\"db0\"}"))
+        .collect();
     assert_eq!(wire.say("DBSIZE"), Value::Int(280));
     assert_eq!(counted.iter().sum::<u64>(), 280, "{counted:?}");
 }

@@ -26,8 +26,14 @@ fn fails(dir: &Path, words: &[&str]) -> String {
 /// The one line of what was said that has `wanted`; it must be the only one that complains.
 fn complaint<'s>(said: &'s str, wanted: &str) -> &'s str {
     let complaints: Vec<&str> = said.lines().filter(|line| line.contains(wanted)).collect();
-    let [one] = complaints[..] else { panic!("{} lines with '{wanted}' in:\n{said}", complaints.len()) };
-    assert_eq!(said.trim_end().lines().last(), Some(one), "something is said after it:\n{said}");
+    let [one] = complaints[..] else {
+        panic!("{} lines with '{wanted}' in:\n{said}", complaints.len())
+    };
+    assert_eq!(
+        said.trim_end().lines().last(),
+        Some(one),
+        "something is said after it:\n{said}"
+    );
     one
 }
 
@@ -38,7 +44,10 @@ fn used_directory() -> (tempfile::TempDir, PathBuf) {
     node.serve();
     let mut wire = node.wire();
     for n in 0..100 {
-        assert_eq!(wire.call(&["SET", &format!("key:{n}"), "value"]), Value::from("OK"));
+        assert_eq!(
+            wire.call(&["SET", &format!("key:{n}"), "value"]),
+            Value::from("OK")
+        );
     }
     assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
     let dir = node.dir.clone();
@@ -53,9 +62,15 @@ fn a_port_in_use_is_named() {
     for directive in ["--port", "--peer-port", "--admin-port"] {
         let said = fails(&dir.path().join("data"), &[directive, &port]);
         let line = complaint(&said, "Could not listen on");
-        assert!(line.contains(&format!("127.0.0.1:{port}")) && line.contains("in use"), "{line}");
+        assert!(
+            line.contains(&format!("127.0.0.1:{port}")) && line.contains("in use"),
+            "{line}"
+        );
     }
-    assert!(!dir.path().join("data").exists(), "a directory was made for nothing");
+    assert!(
+        !dir.path().join("data").exists(),
+        "a directory was made for nothing"
+    );
 }
 
 #[test]
@@ -64,7 +79,10 @@ fn a_directory_in_use_is_named_and_its_owner_goes_on() {
     let mut node = Node::new(parent.path(), "owner", &[]);
     node.serve();
     let said = fails(&node.dir, &[]);
-    complaint(&said, &format!("{} is in use by another process", node.dir.display()));
+    complaint(
+        &said,
+        &format!("{} is in use by another process", node.dir.display()),
+    );
     assert_eq!(node.wire().say("PING"), Value::from("PONG"));
 }
 
@@ -73,7 +91,10 @@ fn a_directory_in_which_somebody_else_has_files_of_our_names_is_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("rows")).unwrap();
     fs::write(dir.path().join("rows/letter.txt"), "dear").unwrap();
-    complaint(&fails(dir.path(), &[]), "is not a redynamo data directory, and has a 'rows'");
+    complaint(
+        &fails(dir.path(), &[]),
+        "is not a redynamo data directory, and has a 'rows'",
+    );
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     let file = dir.path().join("rows/letter.txt");
     assert!(fails(&file, &[]).contains("letter.txt"));
@@ -82,18 +103,36 @@ fn a_directory_in_which_somebody_else_has_files_of_our_names_is_left_alone() {
 #[test]
 fn the_first_start_takes_no_offence_at_other_files_nor_at_its_own_log_and_pid_file() {
     let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(dir.path(), "data", &["--logfile", "redis.log", "--pidfile", "redis.pid"]);
+    let mut node = Node::new(
+        dir.path(),
+        "data",
+        &["--logfile", "redis.log", "--pidfile", "redis.pid"],
+    );
     fs::create_dir(&node.dir).unwrap();
     fs::write(node.dir.join("dump.rdb"), "REDIS0011").unwrap();
     fs::write(node.dir.join("letter.txt"), "dear").unwrap();
     for _ in 0..2 {
         node.serve();
-        assert_eq!(fs::read_to_string(node.dir.join("redis.pid")).unwrap().trim(), node.pid().to_string());
+        assert_eq!(
+            fs::read_to_string(node.dir.join("redis.pid"))
+                .unwrap()
+                .trim(),
+            node.pid().to_string()
+        );
         assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
     }
     let log = fs::read_to_string(node.dir.join("redis.log")).unwrap();
-    assert_eq!(log.matches("Ready to accept connections").count(), 2, "{log}");
-    assert_eq!(log.matches("has a dump.rdb: what a Redis saved is not read here").count(), 1, "{log}");
+    assert_eq!(
+        log.matches("Ready to accept connections").count(),
+        2,
+        "{log}"
+    );
+    assert_eq!(
+        log.matches("has a dump.rdb: what a Redis saved is not read here")
+            .count(),
+        1,
+        "{log}"
+    );
     assert_eq!(fs::read(node.dir.join("letter.txt")).unwrap(), b"dear");
 }
 
@@ -105,7 +144,12 @@ fn a_damaged_directory_is_named() {
         let sound = fs::read(&path).unwrap();
         let mut flipped = sound.clone();
         flipped[sound.len() / 2] ^= 0x20;
-        for broken in [&sound[..sound.len() / 2], &[], &flipped, b"\xff\xfe nonsense"] {
+        for broken in [
+            &sound[..sound.len() / 2],
+            &[],
+            &flipped,
+            b"\xff\xfe nonsense",
+        ] {
             fs::write(&path, broken).unwrap();
             let said = fails(&dir, &[]);
             assert!(complaint(&said, "damaged").contains(what), "{file}: {said}");
@@ -131,7 +175,10 @@ fn damaged_files_of_the_engine_are_told_or_harmless_but_never_wrong_answers() {
             fs::remove_dir_all(&dir).unwrap();
             copy(&sound, &dir);
             fs::write(&file, broken).unwrap();
-            told += u32::from(is_told_or_harmless(&dir, &format!("{} {how}", name.display())));
+            told += u32::from(is_told_or_harmless(
+                &dir,
+                &format!("{} {how}", name.display()),
+            ));
         }
     }
     assert!(told > 0, "no damage was noticed at all");
@@ -141,7 +188,9 @@ fn damaged_files_of_the_engine_are_told_or_harmless_but_never_wrong_answers() {
 fn damages(sound: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let half = &sound[..sound.len() / 2];
     let mut garbled = sound.to_vec();
-    garbled.iter_mut().for_each(|byte| *byte = byte.wrapping_mul(31).wrapping_add(7));
+    garbled
+        .iter_mut()
+        .for_each(|byte| *byte = byte.wrapping_mul(31).wrapping_add(7));
     vec![("cut in half", half.to_vec()), ("garbled", garbled)]
 }
 
@@ -157,7 +206,10 @@ fn is_told_or_harmless(dir: &Path, damage: &str) -> bool {
             assert_eq!(status.code(), Some(1), "{damage}: {said}");
             assert!(!said.contains("panicked"), "{damage}: {said}");
             let last = said.trim_end().lines().last().unwrap_or_default();
-            assert!(last.contains(&dir.display().to_string()) || last.contains("damaged"), "{damage}: {said}");
+            assert!(
+                last.contains(&dir.display().to_string()) || last.contains("damaged"),
+                "{damage}: {said}"
+            );
             return true;
         }
         if node.log()[before..].contains("Ready to accept connections") {
@@ -165,7 +217,12 @@ fn is_told_or_harmless(dir: &Path, damage: &str) -> bool {
         }
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    assert_eq!(node.wire().say("DBSIZE"), Value::Int(100), "{damage}: {}", node.log());
+    assert_eq!(
+        node.wire().say("DBSIZE"),
+        Value::Int(100),
+        "{damage}: {}",
+        node.log()
+    );
     false
 }
 
@@ -193,11 +250,21 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn a_format_of_the_future_is_told_from_damage() {
     let (_parent, dir) = used_directory();
-    let body = format!("redynamo data directory\nformat {}\ncreated by 9.0.0\n", FORMAT_VERSION + 1);
-    fs::write(dir.join("FORMAT"), format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()))).unwrap();
+    let body = format!(
+        "redynamo data directory\nformat {}\ncreated by 9.0.0\n",
+        FORMAT_VERSION + 1
+    );
+    fs::write(
+        dir.join("FORMAT"),
+        format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes())),
+    )
+    .unwrap();
     let said = fails(&dir, &[]);
     let line = complaint(&said, &format!("has data format {}", FORMAT_VERSION + 1));
-    assert!(line.contains(&format!("knows up to {FORMAT_VERSION}")), "{line}");
+    assert!(
+        line.contains(&format!("knows up to {FORMAT_VERSION}")),
+        "{line}"
+    );
 }
 
 #[test]
@@ -206,7 +273,11 @@ fn a_copied_directory_is_served_by_a_new_actor() {
     copy(&dir, &parent.path().join("copied"));
     let mut node = Node::new(parent.path(), "copied", &[]);
     node.serve();
-    assert!(node.log().contains("takes a new actor id"), "{}", node.log());
+    assert!(
+        node.log().contains("takes a new actor id"),
+        "{}",
+        node.log()
+    );
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(100));
 }
 
@@ -220,7 +291,13 @@ fn fewer_databases_than_hold_keys_are_refused() {
     wire.say("SET k v");
     assert_eq!(node.terminate().code(), Some(0));
     let said = fails(&node.dir, &["--databases", "4"]);
-    assert!(said.lines().last().unwrap().contains("database 9 holds keys: 'databases' must be at least 10"), "{said}");
+    assert!(
+        said.lines()
+            .last()
+            .unwrap()
+            .contains("database 9 holds keys: 'databases' must be at least 10"),
+        "{said}"
+    );
 }
 
 #[test]
@@ -234,33 +311,64 @@ fn whoever_cannot_join_says_why_tries_for_ever_and_ends_in_order_when_told() {
     for (name, words, why) in [
         ("unreachable", vec!["--join", &nobody], "refused"),
         ("no-secret", vec!["--join", &seed], "secret"),
-        ("wrong-secret", vec!["--join", &seed, "--cluster-secret", "wrong"], "secret"),
+        (
+            "wrong-secret",
+            vec!["--join", &seed, "--cluster-secret", "wrong"],
+            "secret",
+        ),
         (
             "other-name",
-            vec!["--join", &seed, "--cluster-secret", "right", "--cluster-name", "other"],
+            vec![
+                "--join",
+                &seed,
+                "--cluster-secret",
+                "right",
+                "--cluster-name",
+                "other",
+            ],
             "'redynamo', not 'other'",
         ),
-        ("first", vec!["--join", &seed, "--cluster-secret", "right"], "taken"),
+        (
+            "first",
+            vec!["--join", &seed, "--cluster-secret", "right"],
+            "taken",
+        ),
     ] {
         let below = parent.path().join(format!("case {name}"));
         fs::create_dir(&below).unwrap();
         let mut node = Node::new(&below, name, &words);
-        node.start().wait_until_it_says("Not joined yet, trying again");
+        node.start()
+            .wait_until_it_says("Not joined yet, trying again");
         let log = node.log();
-        let line = log.lines().find(|line| line.contains("Not joined yet")).unwrap();
+        let line = log
+            .lines()
+            .find(|line| line.contains("Not joined yet"))
+            .unwrap();
         assert!(line.contains(why), "{name}: {line}");
-        assert_eq!(log.matches("Not joined yet").count(), 1, "{name} repeats itself: {log}");
+        assert_eq!(
+            log.matches("Not joined yet").count(),
+            1,
+            "{name} repeats itself: {log}"
+        );
         assert_eq!(node.terminate().code(), Some(0), "{name}: {}", node.log());
     }
     assert!(!first.log().contains("panicked"));
-    assert_eq!(first.wire().say("SET k v"), Value::from("OK"), "nobody who was refused counts");
+    assert_eq!(
+        first.wire().say("SET k v"),
+        Value::from("OK"),
+        "nobody who was refused counts"
+    );
 }
 
 #[test]
 fn a_node_joins_as_soon_as_there_is_somebody_to_join() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &[]);
-    let mut second = Node::new(parent.path(), "second", &["--join", &format!("127.0.0.1:{}", first.peer_port)]);
+    let mut second = Node::new(
+        parent.path(),
+        "second",
+        &["--join", &format!("127.0.0.1:{}", first.peer_port)],
+    );
     second.start().wait_until_it_says("Not joined yet");
     first.serve();
     second.wait_until_it_answers();
@@ -279,13 +387,28 @@ fn a_node_tells_its_supervisor_when_it_serves_and_keeps_its_pid_file_until_it_en
         let length = supervisor.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
-    let words = ["--supervised", "systemd", "--pidfile", pid_file.to_str().unwrap()];
+    let words = [
+        "--supervised",
+        "systemd",
+        "--pidfile",
+        pid_file.to_str().unwrap(),
+    ];
     let mut node = Node::new(dir.path(), "supervised", &words);
-    node.variables.push(("NOTIFY_SOCKET".to_owned(), path.to_str().unwrap().to_owned()));
+    node.variables.push((
+        "NOTIFY_SOCKET".to_owned(),
+        path.to_str().unwrap().to_owned(),
+    ));
     node.start();
     assert!(heard().starts_with("READY=1\n"));
-    assert_eq!(node.wire().say("PING"), Value::from("PONG"), "it serves when it says so");
-    assert_eq!(fs::read_to_string(&pid_file).unwrap(), format!("{}\n", node.pid()));
+    assert_eq!(
+        node.wire().say("PING"),
+        Value::from("PONG"),
+        "it serves when it says so"
+    );
+    assert_eq!(
+        fs::read_to_string(&pid_file).unwrap(),
+        format!("{}\n", node.pid())
+    );
     assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
     assert!(heard().starts_with("STOPPING=1\n"));
     assert!(!pid_file.exists());
@@ -294,8 +417,14 @@ fn a_node_tells_its_supervisor_when_it_serves_and_keeps_its_pid_file_until_it_en
 #[test]
 fn a_command_that_does_not_exist_cannot_be_renamed() {
     let dir = tempfile::tempdir().unwrap();
-    let said = fails(&dir.path().join("data"), &["--rename-command", "gat", "get2"]);
-    assert!(complaint(&said, "rename-command").contains("rename-command gat \"get2\": there is no such command"));
+    let said = fails(
+        &dir.path().join("data"),
+        &["--rename-command", "gat", "get2"],
+    );
+    assert!(
+        complaint(&said, "rename-command")
+            .contains("rename-command gat \"get2\": there is no such command")
+    );
 }
 
 #[test]
@@ -303,15 +432,31 @@ fn a_renamed_command_is_sent_on_to_nodes_that_know_it_by_its_own_name() {
     let mut cluster = Cluster::of(3, &[]);
     let renamed = &mut cluster.nodes[0];
     renamed.terminate();
-    renamed.words.extend(["--rename-command", "get", "fetch", "--rename-command", "set", ""].map(str::to_owned));
+    renamed.words.extend(
+        [
+            "--rename-command",
+            "get",
+            "fetch",
+            "--rename-command",
+            "set",
+            "",
+        ]
+        .map(str::to_owned),
+    );
     renamed.serve();
     cluster.wait_until_whole();
     let (mut renamed, mut other) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
     for key in (0..20).map(|n| format!("key:{n}")) {
         assert_eq!(other.call(&["SET", &key, "v"]), Value::from("OK"));
         assert_eq!(renamed.call(&["FETCH", &key]), Value::from("v"));
-        for refused in [renamed.call(&["GET", &key]), renamed.call(&["SET", &key, "w"])] {
-            assert!(refused.error().starts_with("ERR unknown command"), "{refused:?}");
+        for refused in [
+            renamed.call(&["GET", &key]),
+            renamed.call(&["SET", &key, "w"]),
+        ] {
+            assert!(
+                refused.error().starts_with("ERR unknown command"),
+                "{refused:?}"
+            );
         }
     }
 }
@@ -324,11 +469,15 @@ fn who_has_had_a_node_end_may_start_it_again_at_once() {
     for round in 1..=5 {
         let mut node = Node::new(parent.path(), "data", &[]);
         if let Some(last) = nodes.last() {
-            [node.port, node.peer_port, node.admin_port] = [last.port, last.peer_port, last.admin_port];
+            [node.port, node.peer_port, node.admin_port] =
+                [last.port, last.peer_port, last.admin_port];
         }
         let mut wire = node.serve().wire();
         assert_eq!(wire.say("INCR rounds"), Value::Int(round));
-        assert!(wire.try_call(&["SHUTDOWN"]).is_err(), "it says nothing, and the connection ends");
+        assert!(
+            wire.try_call(&["SHUTDOWN"]).is_err(),
+            "it says nothing, and the connection ends"
+        );
         nodes.push(node);
     }
 }

@@ -7,13 +7,18 @@ use super::process::{Cluster, PATIENCE};
 use super::wire::{Value, Wire, request};
 
 fn begin(wire: &mut Wire, line: &str) {
-    wire.send(&request(&line.split(' ').collect::<Vec<_>>())).unwrap();
+    wire.send(&request(&line.split(' ').collect::<Vec<_>>()))
+        .unwrap();
 }
 
 /// Waits until so many clients of a node wait.
 fn until_waiting(wire: &mut Wire, count: usize) {
     let began = Instant::now();
-    while !wire.say("INFO clients").text().contains(&format!("blocked_clients:{count}\r\n")) {
+    while !wire
+        .say("INFO clients")
+        .text()
+        .contains(&format!("blocked_clients:{count}\r\n"))
+    {
         assert!(began.elapsed() < PATIENCE, "{:?}", wire.say("INFO clients"));
         sleep(Duration::from_millis(2));
     }
@@ -35,15 +40,27 @@ fn who_reads_at_one_node_is_told_what_is_added_at_another() {
         let (mut reader, mut other, mut adder) = (reading.wire(), reading.wire(), adding.wire());
         let (one, two) = (format!("s{round}"), format!("t{round}"));
         adder.say(&format!("XADD {one} 1-0 f old"));
-        begin(&mut reader, &format!("XREAD BLOCK 0 STREAMS {two} {one} $ $"));
+        begin(
+            &mut reader,
+            &format!("XREAD BLOCK 0 STREAMS {two} {one} $ $"),
+        );
         until_waiting(&mut other, 1);
         adder.say(&format!("XADD {one} 2-0 f new"));
-        assert_eq!(reader.read().unwrap(), of_stream(&one, vec![entry("2-0", "new")]));
+        assert_eq!(
+            reader.read().unwrap(),
+            of_stream(&one, vec![entry("2-0", "new")])
+        );
         begin(&mut reader, &format!("XREAD BLOCK 0 STREAMS {two} +"));
         until_waiting(&mut other, 1);
         adder.say(&format!("XADD {two} 7-0 f last"));
-        assert_eq!(reader.read().unwrap(), of_stream(&two, vec![entry("7-0", "last")]));
-        assert_eq!(reader.say(&format!("XREAD STREAMS {one} +")), of_stream(&one, vec![entry("2-0", "new")]));
+        assert_eq!(
+            reader.read().unwrap(),
+            of_stream(&two, vec![entry("7-0", "last")])
+        );
+        assert_eq!(
+            reader.say(&format!("XREAD STREAMS {one} +")),
+            of_stream(&one, vec![entry("2-0", "new")])
+        );
     }
 }
 
@@ -57,10 +74,13 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
             threads.spawn(move || {
                 let (mut wire, mut ids) = (node.wire(), Vec::new());
                 loop {
-                    let line = format!("XREADGROUP GROUP g reader{number} COUNT 2 BLOCK 0 STREAMS s >");
+                    let line =
+                        format!("XREADGROUP GROUP g reader{number} COUNT 2 BLOCK 0 STREAMS s >");
                     let reply = wire.say(&line);
                     let entries = reply.items()[0].items()[1].items();
-                    let values = entries.iter().map(|entry| entry.items()[1].items()[1].text());
+                    let values = entries
+                        .iter()
+                        .map(|entry| entry.items()[1].items()[1].text());
                     ids.extend(values.clone().filter(|value| value != "end"));
                     if values.into_iter().any(|value| value == "end") {
                         return ids;
@@ -76,7 +96,10 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
             wires[0].say("XADD s * f end");
             sleep(Duration::from_millis(5));
         }
-        readers.into_iter().flat_map(|reader| reader.join().unwrap()).collect::<Vec<String>>()
+        readers
+            .into_iter()
+            .flat_map(|reader| reader.join().unwrap())
+            .collect::<Vec<String>>()
     });
     let mut numbers: Vec<usize> = read.iter().map(|value| value.parse().unwrap()).collect();
     numbers.sort_unstable();
@@ -87,8 +110,11 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
 #[test]
 fn who_waits_in_a_group_that_goes_is_told_so() {
     let cluster = Cluster::of(3, &[]);
-    let gone =
-        |name: &str| format!("NOGROUP No such key '{name}' or consumer group 'g' in XREADGROUP with GROUP option");
+    let gone = |name: &str| {
+        format!(
+            "NOGROUP No such key '{name}' or consumer group 'g' in XREADGROUP with GROUP option"
+        )
+    };
     let wrong = || "WRONGTYPE Operation against a key holding the wrong kind of value".to_owned();
     for (at, node) in cluster.nodes.iter().enumerate() {
         let (mut reader, mut other) = (node.wire(), cluster.nodes[(at + 1) % 3].wire());
@@ -103,7 +129,10 @@ fn who_waits_in_a_group_that_goes_is_told_so() {
         for (end, error) in ends {
             other.say(&format!("DEL {name}"));
             other.say(&format!("XGROUP CREATE {name} g $ MKSTREAM"));
-            begin(&mut reader, &format!("XREADGROUP GROUP g alice BLOCK 0 STREAMS {name} >"));
+            begin(
+                &mut reader,
+                &format!("XREADGROUP GROUP g alice BLOCK 0 STREAMS {name} >"),
+            );
             until_waiting(&mut node.wire(), 1);
             assert!(!other.say(&end).is_error());
             assert_eq!(reader.read().unwrap(), Value::Error(error), "{end}");
@@ -117,10 +146,16 @@ fn who_waits_for_entries_can_be_woken_without_any() {
     let node = &cluster.nodes[0];
     let (mut reader, mut other) = (node.wire(), node.wire());
     let id = reader.say("CLIENT ID").int();
-    for (how, told) in [("TIMEOUT", Value::Nil), ("ERROR", Value::Error(UNBLOCKED.into()))] {
+    for (how, told) in [
+        ("TIMEOUT", Value::Nil),
+        ("ERROR", Value::Error(UNBLOCKED.into())),
+    ] {
         begin(&mut reader, "XREAD BLOCK 0 STREAMS a b $ $");
         until_waiting(&mut other, 1);
-        assert_eq!(other.say(&format!("CLIENT UNBLOCK {id} {how}")), Value::Int(1));
+        assert_eq!(
+            other.say(&format!("CLIENT UNBLOCK {id} {how}")),
+            Value::Int(1)
+        );
         assert_eq!(reader.read().unwrap(), told);
     }
 }

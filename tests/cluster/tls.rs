@@ -17,7 +17,10 @@ use super::wire::{Value, Wire, request};
 
 /// The user that a client is; none if it does not get in.
 fn user_of(client: &Arc<ClientConfig>, port: u16) -> Option<String> {
-    Wire::new(connect(client, port)).try_call(&["ACL", "WHOAMI"]).ok().map(|user| user.text())
+    Wire::new(connect(client, port))
+        .try_call(&["ACL", "WHOAMI"])
+        .ok()
+        .map(|user| user.text())
 }
 
 #[test]
@@ -27,13 +30,26 @@ fn a_certificate_must_be_of_the_authority_in_time_and_the_clients_own() {
     let (node, port) = ours.node(&[]);
     // Its authority has the name of ours.
     let foreign = theirs.path("app");
-    let shown =
-        [Some(("app", "app")), None, Some((&*foreign, &*foreign)), Some(("expired", "expired")), Some(("app", "node"))];
+    let shown = [
+        Some(("app", "app")),
+        None,
+        Some((&*foreign, &*foreign)),
+        Some(("expired", "expired")),
+        Some(("app", "node")),
+    ];
     for (setting, admitted) in [("yes", 1), ("optional", 2), ("no", 5)] {
-        ok(&mut node.wire(), &[&format!("CONFIG SET tls-auth-clients {setting}")]);
+        ok(
+            &mut node.wire(),
+            &[&format!("CONFIG SET tls-auth-clients {setting}")],
+        );
         for version in [&TLS12, &TLS13] {
-            let got_in = shown.map(|shown| user_of(&ours.client_of(version, shown), port).is_some());
-            assert_eq!(got_in, [0, 1, 2, 3, 4].map(|at| at < admitted), "{setting} {version:?}");
+            let got_in =
+                shown.map(|shown| user_of(&ours.client_of(version, shown), port).is_some());
+            assert_eq!(
+                got_in,
+                [0, 1, 2, 3, 4].map(|at| at < admitted),
+                "{setting} {version:?}"
+            );
         }
     }
 }
@@ -46,8 +62,16 @@ fn a_certificate_names_its_user_while_that_is_on() {
     assert_eq!(user("app"), "default");
     ok(&mut node.wire(), &["CONFIG SET tls-auth-clients-user CN"]);
     assert_eq!([user("app"), user("node")], ["app", "default"]);
-    assert!(Wire::new(connect(&certificates.client(Some("app")), port)).say("GET k").error().starts_with("NOPERM"));
-    assert_eq!(node.wire().say("ACL LOG").items()[1].field("reason"), &"tls-cert".into());
+    assert!(
+        Wire::new(connect(&certificates.client(Some("app")), port))
+            .say("GET k")
+            .error()
+            .starts_with("NOPERM")
+    );
+    assert_eq!(
+        node.wire().say("ACL LOG").items()[1].field("reason"),
+        &"tls-cert".into()
+    );
     ok(&mut node.wire(), &["ACL SETUSER app off"]);
     assert_eq!(user("app"), "default");
 }
@@ -56,7 +80,8 @@ fn a_certificate_names_its_user_while_that_is_on() {
 fn a_client_on_the_wrong_kind_of_port_is_closed_with_one_line() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&[]);
-    let lines = |cause: &str, count| eventually(cause, || node.log().matches(cause).count() == count);
+    let lines =
+        |cause: &str, count| eventually(cause, || node.log().matches(cause).count() == count);
     for (count, plain) in (1..).zip([node.port, node.admin_port, node.peer_port]) {
         assert_eq!(user_of(&certificates.client(None), plain), None);
         lines("it speaks TLS, and this port does not", count);
@@ -68,10 +93,16 @@ fn a_client_on_the_wrong_kind_of_port_is_closed_with_one_line() {
         assert!(is_closed(&mut wire));
         lines("it does not speak TLS, and this port requires it", count);
     }
-    let (mut https, mut page) = (connect(&certificates.client(None), node.admin_port), String::new());
+    let (mut https, mut page) = (
+        connect(&certificates.client(None), node.admin_port),
+        String::new(),
+    );
     https.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
     https.read_to_string(&mut page).unwrap();
-    assert!(page.contains("\nredynamo_tls_handshakes_failed_total 5\n"), "{page}");
+    assert!(
+        page.contains("\nredynamo_tls_handshakes_failed_total 5\n"),
+        "{page}"
+    );
 }
 
 #[test]
@@ -97,17 +128,35 @@ fn pipelines_large_replies_and_messages_arrive_whole() {
 fn versions_suites_and_sessions_are_as_they_are_set() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--tls-auth-clients", "no"]);
-    let (old, new) = (certificates.client_of(&TLS12, None), certificates.client(None));
+    let (old, new) = (
+        certificates.client_of(&TLS12, None),
+        certificates.client(None),
+    );
     let session = |client| {
         let mut stream = connect(client, port);
-        Wire::new(&mut stream).try_call(&["PING"]).ok().map(|_| stream.conn)
+        Wire::new(&mut stream)
+            .try_call(&["PING"])
+            .ok()
+            .map(|_| stream.conn)
     };
-    let resumes = |client| [0, 1].map(|_| session(client).unwrap().handshake_kind() == Some(HandshakeKind::Resumed));
+    let resumes = |client| {
+        [0, 1].map(|_| session(client).unwrap().handshake_kind() == Some(HandshakeKind::Resumed))
+    };
     assert_eq!([resumes(&old), resumes(&new)], [[false, true]; 2]);
-    ok(&mut node.wire(), &["CONFIG SET tls-session-caching no tls-protocols TLSv1.3 tls-prefer-server-ciphers yes"]);
+    ok(
+        &mut node.wire(),
+        &["CONFIG SET tls-session-caching no tls-protocols TLSv1.3 tls-prefer-server-ciphers yes"],
+    );
     assert!(session(&old).is_none() && resumes(&new) == [false; 2]);
-    ok(&mut node.wire(), &["CONFIG SET tls-ciphersuites TLS_CHACHA20_POLY1305_SHA256:TLS_AES_256_GCM_SHA384"]);
-    let suite = session(&new).unwrap().negotiated_cipher_suite().unwrap().suite();
+    ok(
+        &mut node.wire(),
+        &["CONFIG SET tls-ciphersuites TLS_CHACHA20_POLY1305_SHA256:TLS_AES_256_GCM_SHA384"],
+    );
+    let suite = session(&new)
+        .unwrap()
+        .negotiated_cipher_suite()
+        .unwrap()
+        .suite();
     assert_eq!(suite, rustls::CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
 }
 
@@ -117,13 +166,24 @@ fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connecti
     certificates.authority.issue("node", 20).unwrap();
     let (node, port) = certificates.node(&["--tls-auth-clients", "no"]);
     let doctor = || {
-        let words = ["doctor", "--tls", "-p", &port.to_string(), "--cacert", &certificates.path("ca.crt")];
+        let words = [
+            "doctor",
+            "--tls",
+            "-p",
+            &port.to_string(),
+            "--cacert",
+            &certificates.path("ca.crt"),
+        ];
         String::from_utf8(program().args(words).output().unwrap().stdout).unwrap()
     };
     let ends = || node.figure("redynamo_tls_certificate_expiry_time_seconds");
     let (before, mut open) = (ends(), connect(&certificates.client(None), port));
     Wire::new(&mut open).say("PING");
-    assert!(doctor().contains("warn  the certificate of data expires in "), "{}", doctor());
+    assert!(
+        doctor().contains("warn  the certificate of data expires in "),
+        "{}",
+        doctor()
+    );
 
     fs::copy(certificates.path("app.crt"), certificates.path("node.crt")).unwrap();
     node.wait_until_it_says("the former ones stay in use");
@@ -135,7 +195,10 @@ fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connecti
     for stream in [&mut open, &mut later] {
         assert_eq!(Wire::new(stream).say("PING"), "PONG".into());
     }
-    assert_ne!(open.conn.peer_certificates(), later.conn.peer_certificates());
+    assert_ne!(
+        open.conn.peer_certificates(),
+        later.conn.peer_certificates()
+    );
 }
 
 #[test]
@@ -143,26 +206,61 @@ fn wrong_files_are_refused_with_their_cause_at_the_start_and_later() {
     let (certificates, strangers) = (Certificates::new(), Certificates::new());
     certificates.authority.issue("old", -3).unwrap();
     let whole = fs::read_to_string(certificates.path("node.crt")).unwrap();
-    fs::write(certificates.path("cut.crt"), format!("\n\n{}", &whole[..200])).unwrap();
+    fs::write(
+        certificates.path("cut.crt"),
+        format!("\n\n{}", &whole[..200]),
+    )
+    .unwrap();
     let (node, port) = certificates.node(&["--tls-cluster", "yes"]);
     for (certificate, key, cause) in [
         ("node.crt", "none.key", "none.key: No such file"),
         ("node.crt", "ca.crt", "ca.crt: it holds no private key"),
         ("node.key", "node.key", "node.key: it holds no certificate"),
-        ("cut.crt", "node.key", "cut.crt: the certificate that begins in line 3 is damaged"),
-        ("node.crt", "app.key", "node.crt: the certificate does not match the key in"),
-        ("old.crt", "old.key", "old.crt: the certificate expired at 2"),
-        (&strangers.path("app.crt"), &strangers.path("app.key"), "app.crt: other nodes would refuse it"),
+        (
+            "cut.crt",
+            "node.key",
+            "cut.crt: the certificate that begins in line 3 is damaged",
+        ),
+        (
+            "node.crt",
+            "app.key",
+            "node.crt: the certificate does not match the key in",
+        ),
+        (
+            "old.crt",
+            "old.key",
+            "old.crt: the certificate expired at 2",
+        ),
+        (
+            &strangers.path("app.crt"),
+            &strangers.path("app.key"),
+            "app.crt: other nodes would refuse it",
+        ),
     ] {
         let [certificate, key] = [certificate, key].map(|name| certificates.path(name));
-        let refused = node.wire().call(&["CONFIG", "SET", "tls-cert-file", &certificate, "tls-key-file", &key]);
+        let refused = node.wire().call(&[
+            "CONFIG",
+            "SET",
+            "tls-cert-file",
+            &certificate,
+            "tls-key-file",
+            &key,
+        ]);
         assert!(refused.error().contains(cause), "{refused:?}");
-        assert_eq!(node.wire().say("CONFIG GET tls-key-file").items()[1].text(), certificates.path("node.key"));
+        assert_eq!(
+            node.wire().say("CONFIG GET tls-key-file").items()[1].text(),
+            certificates.path("node.key")
+        );
         assert!(user_of(&certificates.client(Some("app")), port).is_some());
 
         let mut other = Node::new(certificates.dir.path(), "other", &["--tls-cluster", "yes"]);
         certificates.equip(&mut other);
-        other.words.extend(["--tls-cert-file".to_owned(), certificate, "--tls-key-file".to_owned(), key]);
+        other.words.extend([
+            "--tls-cert-file".to_owned(),
+            certificate,
+            "--tls-key-file".to_owned(),
+            key,
+        ]);
         assert!(!other.start().wait_for_the_end().success() && other.log().contains(cause));
     }
 }
@@ -175,7 +273,9 @@ fn files_that_openssl_makes_are_taken() {
     let made = Certificates::new();
     // Two authorities of one name. Before OpenSSL 3.2 what they sign in this way is of version 1.
     for name in ["good", "evil"] {
-        made.openssl(&format!("req -x509 -newkey rsa:2048 -nodes -subj /CN=root -keyout {name}.key -out {name}.crt"));
+        made.openssl(&format!(
+            "req -x509 -newkey rsa:2048 -nodes -subj /CN=root -keyout {name}.key -out {name}.crt"
+        ));
         made.openssl("req -new -key app.key -subj /O=Test/CN=app -out app.csr");
         made.openssl(&format!(
             "x509 -req -in app.csr -CA {name}.crt -CAkey {name}.key -set_serial 1 -out by-{name}.crt"
@@ -195,18 +295,32 @@ fn files_that_openssl_makes_are_taken() {
             ("by-good", "node"),
             ("good", "evil"),
         ];
-        let got_in = shown.map(|shown| user_of(&made.client_of(version, Some(shown)), port).is_some());
+        let got_in =
+            shown.map(|shown| user_of(&made.client_of(version, Some(shown)), port).is_some());
         assert_eq!(got_in, [true, true, false, false, false, false]);
     }
 
     made.openssl("pkcs8 -topk8 -in node.key -out locked.key -passout pass:sesame");
-    let pasted = fs::read_to_string(made.path("locked.key")).unwrap().replace('\n', " \r\n    ");
+    let pasted = fs::read_to_string(made.path("locked.key"))
+        .unwrap()
+        .replace('\n', " \r\n    ");
     fs::write(made.path("locked.key"), format!("\u{feff}{pasted}")).unwrap();
     let set = |password| {
-        node.wire().call(&["CONFIG", "SET", "tls-key-file", &made.path("locked.key"), "tls-key-file-pass", password])
+        node.wire().call(&[
+            "CONFIG",
+            "SET",
+            "tls-key-file",
+            &made.path("locked.key"),
+            "tls-key-file-pass",
+            password,
+        ])
     };
     assert!(set("").error().ends_with("no password is set for it"));
-    assert!(set("wrong").error().ends_with("the password does not decrypt the key"));
+    assert!(
+        set("wrong")
+            .error()
+            .ends_with("the password does not decrypt the key")
+    );
     assert_eq!(set("sesame"), "OK".into());
 }
 
@@ -227,17 +341,38 @@ fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
         ("subjectAltName=DNS:pinned", false),
     ] {
         fs::write(made.path("pinned.ext"), extensions).unwrap();
-        made.openssl("x509 -req -in pinned.csr -signkey app.key -extfile pinned.ext -out pinned.crt");
+        made.openssl(
+            "x509 -req -in pinned.csr -signkey app.key -extfile pinned.ext -out pinned.crt",
+        );
         let sign = "x509 -req -in admin.csr -CA pinned.crt -CAkey app.key -set_serial 1";
         made.openssl(&format!("{sign} -out v1.crt"));
         made.openssl(&format!("{sign} -extfile admin.ext -out v3.crt"));
-        let verify = ["verify", "-CAfile", &made.path("pinned.crt"), &made.path("v3.crt")];
-        let by_openssl = Command::new("openssl").args(verify).output().unwrap().status.success();
+        let verify = [
+            "verify",
+            "-CAfile",
+            &made.path("pinned.crt"),
+            &made.path("v3.crt"),
+        ];
+        let by_openssl = Command::new("openssl")
+            .args(verify)
+            .output()
+            .unwrap()
+            .status
+            .success();
         assert_eq!(by_openssl, is_authority, "OpenSSL, {extensions}");
         let (node, port) = made.node(&[]);
-        assert_eq!(node.wire().call(&["CONFIG", "SET", "tls-ca-cert-file", &made.path("pinned.crt")]), "OK".into());
+        assert_eq!(
+            node.wire().call(&[
+                "CONFIG",
+                "SET",
+                "tls-ca-cert-file",
+                &made.path("pinned.crt")
+            ]),
+            "OK".into()
+        );
         let shown = [("pinned", "app"), ("v1", "node"), ("v3", "node")];
-        let got_in = shown.map(|shown| user_of(&made.client_of(&TLS13, Some(shown)), port).is_some());
+        let got_in =
+            shown.map(|shown| user_of(&made.client_of(&TLS13, Some(shown)), port).is_some());
         assert_eq!(got_in, [true, is_authority, is_authority], "{extensions}");
     }
 }
@@ -245,13 +380,21 @@ fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
 #[test]
 fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
     let (certificates, ports) = (Certificates::new(), Mutex::new(Vec::new()));
-    let cluster = Cluster::placed(2, &[], |node| ports.lock().unwrap().push(certificates.equip(node)));
+    let cluster = Cluster::placed(2, &[], |node| {
+        ports.lock().unwrap().push(certificates.equip(node))
+    });
     let ports = ports.into_inner().unwrap();
     let mut wire = Wire::new(connect(&certificates.client(Some("app")), ports[0]));
     wire.say("HELLO 3");
-    assert_eq!(wire.say("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip"), "OK".into());
+    assert_eq!(
+        wire.say("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip"),
+        "OK".into()
+    );
     super::process::signal(cluster.nodes[0].pid(), "TERM");
-    assert_eq!(wire.read().unwrap().items()[3], Value::from(&*format!("127.0.0.1:{}", ports[1])));
+    assert_eq!(
+        wire.read().unwrap().items()[3],
+        Value::from(&*format!("127.0.0.1:{}", ports[1]))
+    );
 }
 
 #[test]
@@ -269,21 +412,49 @@ fn redis_rs_connects_as_a_user_with_and_without_a_certificate_plain_and_as_a_clu
     ];
     let _cluster = Cluster::placed(3, &words, |node| {
         let [face] = free_ports();
-        node.words.extend(["--cluster-port".to_owned(), face.to_string()]);
+        node.words
+            .extend(["--cluster-port".to_owned(), face.to_string()]);
         *ports.lock().unwrap() = [certificates.equip(node), face];
     });
-    let [plain, face] = ports.into_inner().unwrap().map(|port| format!("rediss://app:pw@127.0.0.1:{port}"));
+    let [plain, face] = ports
+        .into_inner()
+        .unwrap()
+        .map(|port| format!("rediss://app:pw@127.0.0.1:{port}"));
     let read = |name| fs::read(certificates.path(name)).unwrap();
     fn works(connection: &mut impl Commands) {
         for key in (0..20).map(|n| format!("app:{n}")) {
             connection.set::<_, _, ()>(&key, &key).unwrap();
             assert_eq!(connection.get::<_, String>(&key).unwrap(), key);
         }
-        assert_eq!(connection.get::<_, ()>("other").unwrap_err().code(), Some("NOPERM"));
+        assert_eq!(
+            connection.get::<_, ()>("other").unwrap_err().code(),
+            Some("NOPERM")
+        );
     }
-    for client_tls in [None, Some(ClientTlsConfig { client_cert: read("app.crt"), client_key: read("app.key") })] {
-        let files = TlsCertificates { client_tls, root_cert: Some(read("ca.crt")) };
-        works(&mut redis::Client::build_with_tls(&*plain, files.clone()).unwrap().get_connection().unwrap());
-        works(&mut ClusterClientBuilder::new([&*face]).certs(files).build().unwrap().get_connection().unwrap());
+    for client_tls in [
+        None,
+        Some(ClientTlsConfig {
+            client_cert: read("app.crt"),
+            client_key: read("app.key"),
+        }),
+    ] {
+        let files = TlsCertificates {
+            client_tls,
+            root_cert: Some(read("ca.crt")),
+        };
+        works(
+            &mut redis::Client::build_with_tls(&*plain, files.clone())
+                .unwrap()
+                .get_connection()
+                .unwrap(),
+        );
+        works(
+            &mut ClusterClientBuilder::new([&*face])
+                .certs(files)
+                .build()
+                .unwrap()
+                .get_connection()
+                .unwrap(),
+        );
     }
 }

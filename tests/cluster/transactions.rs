@@ -15,7 +15,11 @@ fn say_all(wire: &mut Wire, lines: &[&str]) -> Value {
 /// The number of the node that coordinates a key.
 pub(super) fn coordinator_of(cluster: &Cluster, key: &str) -> usize {
     let name = coordinator(&cluster.nodes[0].wire().say(&format!("DYNAMO.WHERE {key}"))).unwrap();
-    cluster.nodes.iter().position(|node| node.name == name).unwrap()
+    cluster
+        .nodes
+        .iter()
+        .position(|node| node.name == name)
+        .unwrap()
 }
 
 #[test]
@@ -24,13 +28,25 @@ fn a_transaction_sent_to_any_node_is_done_as_one() {
     for (at, node) in cluster.nodes.iter().enumerate() {
         let mut wire = node.wire();
         let tag = format!("{{t{at}}}");
-        let lines =
-            ["MULTI", &format!("SET {tag}a 1"), &format!("INCR {tag}a"), "PING", &format!("GET {tag}a"), "EXEC"];
+        let lines = [
+            "MULTI",
+            &format!("SET {tag}a 1"),
+            &format!("INCR {tag}a"),
+            "PING",
+            &format!("GET {tag}a"),
+            "EXEC",
+        ];
         let replies = say_all(&mut wire, &lines);
-        assert_eq!(replies, Value::Many(vec!["OK".into(), Value::Int(2), "PONG".into(), "2".into()]));
+        assert_eq!(
+            replies,
+            Value::Many(vec!["OK".into(), Value::Int(2), "PONG".into(), "2".into()])
+        );
         let lines = ["MULTI", "SET x 1", "SET y 2", "MGET x y", "EXEC"];
         let both = Value::Many(vec!["1".into(), "2".into()]);
-        assert_eq!(say_all(&mut wire, &lines), Value::Many(vec!["OK".into(), "OK".into(), both]));
+        assert_eq!(
+            say_all(&mut wire, &lines),
+            Value::Many(vec!["OK".into(), "OK".into(), both])
+        );
     }
 }
 
@@ -43,7 +59,13 @@ fn a_watched_key_that_changed_through_another_node_stops_the_transaction() {
             other.say(&format!("SET {key} 1"));
             wire.say(&format!("WATCH {key}"));
             other.say(&format!("SET {key} 1"));
-            assert_eq!(say_all(&mut wire, &["MULTI", &format!("SET {written} wrong"), "EXEC"]), Value::Nil);
+            assert_eq!(
+                say_all(
+                    &mut wire,
+                    &["MULTI", &format!("SET {written} wrong"), "EXEC"]
+                ),
+                Value::Nil
+            );
             assert_eq!(wire.say(&format!("GET {written}")), Value::Nil);
             wire.say(&format!("WATCH {key}"));
             let done = say_all(&mut wire, &["MULTI", &format!("GET {key}"), "EXEC"]);
@@ -65,14 +87,25 @@ fn a_watched_collection_of_which_another_client_changed_one_element_stops_the_tr
         ("SADD elsewhere a b", "SADD elsewhere c", "elsewhere"),
     ];
     for (at, (made, changed, key)) in changes.into_iter().enumerate() {
-        let (mut wire, mut other) = (cluster.nodes[at % 3].wire(), cluster.nodes[(at + 1) % 3].wire());
+        let (mut wire, mut other) = (
+            cluster.nodes[at % 3].wire(),
+            cluster.nodes[(at + 1) % 3].wire(),
+        );
         wire.say(&format!("DEL {key}"));
         wire.say(made);
         wire.say(&format!("WATCH {key}"));
-        assert_eq!(say_all(&mut wire, &["MULTI", "SET {k}done 1", "EXEC"]), Value::Many(vec!["OK".into()]), "{made}");
+        assert_eq!(
+            say_all(&mut wire, &["MULTI", "SET {k}done 1", "EXEC"]),
+            Value::Many(vec!["OK".into()]),
+            "{made}"
+        );
         wire.say(&format!("WATCH {key}"));
         assert!(!other.say(changed).is_error());
-        assert_eq!(say_all(&mut wire, &["MULTI", "SET {k}done 2", "EXEC"]), Value::Nil, "{changed}");
+        assert_eq!(
+            say_all(&mut wire, &["MULTI", "SET {k}done 2", "EXEC"]),
+            Value::Nil,
+            "{changed}"
+        );
         assert_eq!(wire.say("GET {k}done"), "1".into());
     }
 }
@@ -102,7 +135,10 @@ fn optimistic_increments_through_all_nodes_lose_none() {
     });
     let mut wire = cluster.nodes[0].wire();
     let sum = (3 * EACH).to_string();
-    assert_eq!(wire.say("MGET {c}n {c}check"), Value::Many(vec![sum.as_str().into(), sum.as_str().into()]));
+    assert_eq!(
+        wire.say("MGET {c}n {c}check"),
+        Value::Many(vec![sum.as_str().into(), sum.as_str().into()])
+    );
 }
 
 #[test]
@@ -113,8 +149,16 @@ fn readers_never_see_half_of_a_transaction_of_one_slot() {
         threads.spawn(|| {
             let mut wire = cluster.nodes[1].wire();
             for number in 0..300 {
-                let lines = ["MULTI", &format!("SET {{h}}a {number}"), &format!("SET {{h}}b {number}"), "EXEC"];
-                assert_eq!(say_all(&mut wire, &lines), Value::Many(vec!["OK".into(), "OK".into()]));
+                let lines = [
+                    "MULTI",
+                    &format!("SET {{h}}a {number}"),
+                    &format!("SET {{h}}b {number}"),
+                    "EXEC",
+                ];
+                assert_eq!(
+                    say_all(&mut wire, &lines),
+                    Value::Many(vec!["OK".into(), "OK".into()])
+                );
             }
             stop.store(true, Ordering::Relaxed);
         });
@@ -164,9 +208,19 @@ fn a_coordinator_that_dies_leaves_all_of_a_transaction_or_nothing() {
         assert_ne!(port, asked);
         let mut wire = Wire::to(asked);
         let seen = wire.say(&format!("MGET {tag}a {tag}b {tag}c"));
-        let numbers: Vec<u64> = seen.items().iter().map(|value| value.text().parse().unwrap()).collect();
-        assert!(numbers.iter().all(|number| number == &numbers[0]), "{numbers:?} is not whole");
-        assert!(numbers[0] >= acknowledged, "{acknowledged} was acknowledged, {numbers:?} is there");
+        let numbers: Vec<u64> = seen
+            .items()
+            .iter()
+            .map(|value| value.text().parse().unwrap())
+            .collect();
+        assert!(
+            numbers.iter().all(|number| number == &numbers[0]),
+            "{numbers:?} is not whole"
+        );
+        assert!(
+            numbers[0] >= acknowledged,
+            "{acknowledged} was acknowledged, {numbers:?} is there"
+        );
         cluster.nodes[victim].serve();
         cluster.wait_until_whole();
         let began = Instant::now();
@@ -199,7 +253,10 @@ fn pipelines_around_transactions_are_answered_in_order() {
                 .chain([format!("GET {key}")])
             })
             .collect();
-        let requests: Vec<Vec<u8>> = lines.iter().map(|line| request(&line.split(' ').collect::<Vec<_>>())).collect();
+        let requests: Vec<Vec<u8>> = lines
+            .iter()
+            .map(|line| request(&line.split(' ').collect::<Vec<_>>()))
+            .collect();
         let replies = wire.pipeline(&requests);
         for (number, replies) in replies.chunks(6).enumerate() {
             let next = (number + 1).to_string();
@@ -216,8 +273,15 @@ fn a_flush_and_what_follows_it_in_a_pipeline_keep_their_order() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     for round in 0..20 {
-        let lines = ["FLUSHALL".to_owned(), format!("SET f{round} 1"), format!("GET f{round}")];
-        let requests: Vec<Vec<u8>> = lines.iter().map(|line| request(&line.split(' ').collect::<Vec<_>>())).collect();
+        let lines = [
+            "FLUSHALL".to_owned(),
+            format!("SET f{round} 1"),
+            format!("GET f{round}"),
+        ];
+        let requests: Vec<Vec<u8>> = lines
+            .iter()
+            .map(|line| request(&line.split(' ').collect::<Vec<_>>()))
+            .collect();
         assert_eq!(wire.pipeline(&requests)[2], "1".into());
     }
 }
@@ -233,7 +297,12 @@ fn a_transaction_of_many_slots_waits_for_them_side_by_side_and_keeps_the_order_o
             let key = format!("m{}", number % 200);
             requests.push(request(&["INCR", &key]));
         }
-        requests.extend([request(&["DBSIZE"]), request(&["FLUSHALL"]), request(&["GET", "m1"]), request(&["EXEC"])]);
+        requests.extend([
+            request(&["DBSIZE"]),
+            request(&["FLUSHALL"]),
+            request(&["GET", "m1"]),
+            request(&["EXEC"]),
+        ]);
         let replies = wire.pipeline(&requests);
         let done = replies.last().unwrap().items();
         for (number, reply) in done[..600].iter().enumerate() {

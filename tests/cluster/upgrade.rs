@@ -34,7 +34,10 @@ struct Line {
 impl Line {
     fn over(stream: TcpStream) -> Line {
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        Line { stream, input: BytesMut::new() }
+        Line {
+            stream,
+            input: BytesMut::new(),
+        }
     }
 
     fn say(&mut self, id: u64, body: &[u8]) {
@@ -93,8 +96,15 @@ impl Program {
         let inner = Reader::new(own.clone().into()).bytes().unwrap();
         put_bytes(&mut longer, &[&inner[..], self.more].concat());
         let (version, cluster_name) = (self.version, "redynamo".into());
-        Step::Hello(Hello { version, cluster_name, cluster: None, member, seeks: String::new(), nonce: [7; 16] })
-            .put(&mut all);
+        Step::Hello(Hello {
+            version,
+            cluster_name,
+            cluster: None,
+            member,
+            seeks: String::new(),
+            nonce: [7; 16],
+        })
+        .put(&mut all);
         let at = all.windows(own.len()).position(|part| part == own).unwrap();
         [&all[..at], &longer, &all[at + own.len()..]].concat()
     }
@@ -104,10 +114,14 @@ impl Program {
         let mut line = Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap());
         let hello = self.hello(own_port);
         line.say(0, &hello);
-        let Step::Challenge { nonce, proof } = line.hear_step() else { panic!("a challenge") };
+        let Step::Challenge { nonce, proof } = line.hear_step() else {
+            panic!("a challenge")
+        };
         assert!(secret().accepts(&proof, Side::Acceptor, &hello, &nonce));
         line.step(&Step::Proof(secret().proof(Side::Dialler, &hello, &nonce)));
-        let Step::Welcome { membership, .. } = line.hear_step() else { panic!("a welcome") };
+        let Step::Welcome { membership, .. } = line.hear_step() else {
+            panic!("a welcome")
+        };
         membership
     }
 }
@@ -117,16 +131,30 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
     for stream in listener.incoming() {
         let mut line = Line::over(stream.unwrap());
         let Some(hello) = line.hear() else { continue };
-        line.step(&Step::Challenge { nonce: [9; 16], proof: secret().proof(Side::Acceptor, &hello.body, &[9; 16]) });
-        let Step::Proof(proof) = line.hear_step() else { panic!("a proof") };
+        line.step(&Step::Challenge {
+            nonce: [9; 16],
+            proof: secret().proof(Side::Acceptor, &hello.body, &[9; 16]),
+        });
+        let Step::Proof(proof) = line.hear_step() else {
+            panic!("a proof")
+        };
         assert!(secret().accepts(&proof, Side::Dialler, &hello.body, &[9; 16]));
-        line.step(&Step::Welcome { membership: membership.clone(), former: None });
+        line.step(&Step::Welcome {
+            membership: membership.clone(),
+            former: None,
+        });
         while let Some(Frame { id, body }) = line.hear() {
             let response = match Request::read(body.clone()).unwrap() {
                 // It coordinates nothing.
-                Request::Ping { digest, .. } => {
-                    Response::Pong { digest, health: Health { ready: false, counted: true }, now_ms: 0, outlook: None }
-                }
+                Request::Ping { digest, .. } => Response::Pong {
+                    digest,
+                    health: Health {
+                        ready: false,
+                        counted: true,
+                    },
+                    now_ms: 0,
+                    outlook: None,
+                },
                 Request::Members(members) => Response::Members(members),
                 Request::Apply { delta, .. } if delta.region.db == Db(0) => {
                     if told.send(body).is_err() {
@@ -156,11 +184,16 @@ fn told_to(program: &Program) -> Bytes {
     thread::spawn(move || serve(&listener, &membership, &told));
     let (mut wire, began) = (node.wire(), Instant::now());
     loop {
-        ["MULTI", "SET k 1", "SET k 2", "EXEC"].iter().for_each(|line| drop(wire.say(line)));
+        ["MULTI", "SET k 1", "SET k 2", "EXEC"]
+            .iter()
+            .for_each(|line| drop(wire.say(line)));
         if let Ok(delta) = deltas.try_recv() {
             return delta;
         }
-        assert!(began.elapsed() < PATIENCE, "nothing is told to the other node");
+        assert!(
+            began.elapsed() < PATIENCE,
+            "nothing is told to the other node"
+        );
     }
 }
 
@@ -173,7 +206,11 @@ fn written_for(features: u64, body: &Bytes) -> BytesMut {
 
 #[test]
 fn a_node_of_the_program_before_is_told_what_it_can_read() {
-    let before = Program { version: VERSION - 1, features: 0b1, more: b"" };
+    let before = Program {
+        version: VERSION - 1,
+        features: 0b1,
+        more: b"",
+    };
     let body = told_to(&before);
     assert_eq!(written_for(0b1, &body), body);
     assert_ne!(written_for(FEATURES, &body), body, "this program says more");
@@ -181,9 +218,15 @@ fn a_node_of_the_program_before_is_told_what_it_can_read() {
 
 #[test]
 fn a_node_of_the_next_program_is_admitted_whatever_more_it_says() {
-    let next = Program { version: VERSION + 1, features: u64::MAX, more: b"more" };
+    let next = Program {
+        version: VERSION + 1,
+        features: u64::MAX,
+        more: b"more",
+    };
     let body = told_to(&next);
     assert_eq!(written_for(FEATURES, &body), body);
-    let Ok(Request::Apply { delta, .. }) = Request::read(body) else { panic!("a delta") };
+    let Ok(Request::Apply { delta, .. }) = Request::read(body) else {
+        panic!("a delta")
+    };
     assert!(delta.first.is_some(), "the key was written twice");
 }

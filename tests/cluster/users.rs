@@ -7,7 +7,9 @@ use super::wire::{Value, Wire, request};
 
 /// Says each line, and expects `OK`.
 pub fn ok(wire: &mut Wire, lines: &[&str]) {
-    lines.iter().for_each(|line| assert_eq!(wire.say(line), "OK".into(), "{line}"));
+    lines
+        .iter()
+        .for_each(|line| assert_eq!(wire.say(line), "OK".into(), "{line}"));
 }
 
 fn login(node: &Node, user_and_password: &str) -> Option<Wire> {
@@ -17,7 +19,8 @@ fn login(node: &Node, user_and_password: &str) -> Option<Wire> {
 
 /// Whether the node closes a connection that has sent nothing more.
 pub fn is_closed(wire: &mut Wire) -> bool {
-    wire.read().is_err_and(|error| error.kind() != std::io::ErrorKind::WouldBlock)
+    wire.read()
+        .is_err_and(|error| error.kind() != std::io::ErrorKind::WouldBlock)
 }
 
 #[test]
@@ -25,21 +28,44 @@ fn a_change_holds_on_all_nodes_when_it_is_answered_also_for_clients_that_wait_or
     let cluster = Cluster::of(3, &["--peer-timeout-ms", "10000"]);
     let mut admin = cluster.nodes[0].wire();
     ok(&mut admin, &["ACL SETUSER app on >pw ~app:* &news +@all"]);
-    let [mut idle, mut listening, mut waiting] = [1, 2, 2].map(|at| login(&cluster.nodes[at], "app pw").unwrap());
+    let [mut idle, mut listening, mut waiting] =
+        [1, 2, 2].map(|at| login(&cluster.nodes[at], "app pw").unwrap());
     ok(&mut idle, &["SET app:1 v"]);
-    assert_eq!(idle.say("GET other").error(), "NOPERM No permissions to access a key");
+    assert_eq!(
+        idle.say("GET other").error(),
+        "NOPERM No permissions to access a key"
+    );
     listening.say("SUBSCRIBE news");
-    waiting.send(&request(&["BLPOP", "app:queue", "0"])).unwrap();
-    eventually("it waits", || cluster.nodes[2].wire().say("INFO clients").text().contains("blocked_clients:1"));
+    waiting
+        .send(&request(&["BLPOP", "app:queue", "0"]))
+        .unwrap();
+    eventually("it waits", || {
+        cluster.nodes[2]
+            .wire()
+            .say("INFO clients")
+            .text()
+            .contains("blocked_clients:1")
+    });
 
     ok(&mut admin, &["ACL SETUSER app -@write resetchannels"]);
     assert!(idle.say("SET app:1 w").error().starts_with("NOPERM"));
     assert!(is_closed(&mut listening));
-    assert_eq!(waiting.read().unwrap().error(), "NOPERM User app has no permissions to run the 'blpop' command");
-    assert_eq!(cluster.nodes[1].figure("redynamo_access_denied_total{reason=\"key\"}"), 1);
+    assert_eq!(
+        waiting.read().unwrap().error(),
+        "NOPERM User app has no permissions to run the 'blpop' command"
+    );
+    assert_eq!(
+        cluster.nodes[1].figure("redynamo_access_denied_total{reason=\"key\"}"),
+        1
+    );
 
     assert_eq!(admin.say("ACL DELUSER app"), Value::Int(1));
-    assert!(cluster.nodes.iter().all(|node| login(node, "app pw").is_none()));
+    assert!(
+        cluster
+            .nodes
+            .iter()
+            .all(|node| login(node, "app pw").is_none())
+    );
     assert!(is_closed(&mut idle) && is_closed(&mut waiting));
 }
 
@@ -48,21 +74,46 @@ fn scripts_have_their_users_rights_wherever_they_run() {
     let cluster = Cluster::of(3, &["--peer-timeout-ms", "10000"]);
     let mut admin = cluster.nodes[0].wire();
     ok(&mut admin, &["ACL SETUSER app on >pw ~app* +@all db=0"]);
-    let library =
-        "#!lua name=lib\nredis.register_function('put', function(_, a) return redis.call('SET', a[1], 1) end)";
+    let library = "#!lua name=lib\nredis.register_function('put', function(_, a) return redis.call('SET', a[1], 1) end)";
     assert_eq!(admin.call(&["FUNCTION", "LOAD", library]), "lib".into());
     let mut app = login(&cluster.nodes[1], "app pw").unwrap();
     let put = "redis.call('GET', KEYS[1]) return redis.call('SET', ARGV[1], 1)";
-    let refused = |reply: &Value| assert!(reply.error().contains("ACL failure in script: No permissions"), "{reply:?}");
+    let refused = |reply: &Value| {
+        assert!(
+            reply
+                .error()
+                .contains("ACL failure in script: No permissions"),
+            "{reply:?}"
+        )
+    };
     // Each node coordinates some of these slots.
     for tag in 0..20 {
-        let (own, beside, far) = (format!("app{{{tag}}}"), format!("secret{{{tag}}}"), format!("secret:{tag}"));
+        let (own, beside, far) = (
+            format!("app{{{tag}}}"),
+            format!("secret{{{tag}}}"),
+            format!("secret:{tag}"),
+        );
         assert_eq!(app.call(&["EVAL", put, "1", &own, &own]), "OK".into());
-        assert_eq!(app.call(&["EVAL", "return redis.acl_check_cmd('GET', ARGV[1])", "1", &own, &beside]), Value::Nil);
+        assert_eq!(
+            app.call(&[
+                "EVAL",
+                "return redis.acl_check_cmd('GET', ARGV[1])",
+                "1",
+                &own,
+                &beside
+            ]),
+            Value::Nil
+        );
         refused(&app.call(&["EVAL", put, "1", &own, &beside]));
         refused(&app.call(&["EVAL", put, "2", &own, "app:elsewhere", &far]));
         refused(&app.call(&["FCALL", "put", "0", &beside]));
-        refused(&app.call(&["EVAL", "return redis.call('DYNAMO.WITH', 'SET', ARGV[1], 1)", "1", &own, &far]));
+        refused(&app.call(&[
+            "EVAL",
+            "return redis.call('DYNAMO.WITH', 'SET', ARGV[1], 1)",
+            "1",
+            &own,
+            &far,
+        ]));
         refused(&app.call(&["EVAL", "return redis.call('SELECT', 1)", "1", &own]));
         ok(&mut app, &["MULTI"]);
         app.call(&["EVAL", put, "1", &own, &own]);
@@ -72,17 +123,25 @@ fn scripts_have_their_users_rights_wherever_they_run() {
         refused(&replies.items()[1]);
     }
     assert!(admin.say("KEYS secret*").items().is_empty());
-    let behind_prefix = app.call(&["EVAL", "return redis.call('DYNAMO.WITH', 'AUTH', 'default', '')", "0"]);
+    let behind_prefix = app.call(&[
+        "EVAL",
+        "return redis.call('DYNAMO.WITH', 'AUTH', 'default', '')",
+        "0",
+    ]);
     assert!(behind_prefix.error().contains("not allowed from script"));
 }
 
 #[test]
 fn a_transaction_is_checked_in_the_databases_that_it_selects() {
     let cluster = Cluster::of(1, &[]);
-    ok(&mut cluster.nodes[0].wire(), &["ACL SETUSER app on >pw +@all %R~* db=0,1 (+set ~* db=1)"]);
+    ok(
+        &mut cluster.nodes[0].wire(),
+        &["ACL SETUSER app on >pw +@all %R~* db=0,1 (+set ~* db=1)"],
+    );
     let mut app = login(&cluster.nodes[0], "app pw").unwrap();
     for (db, is_done) in [(1, true), (0, false)] {
-        let replies = ["MULTI", &format!("SELECT {db}"), "SET k v", "EXEC"].map(|line| app.say(line));
+        let replies =
+            ["MULTI", &format!("SELECT {db}"), "SET k v", "EXEC"].map(|line| app.say(line));
         assert_eq!(!replies[3].is_error(), is_done, "{replies:?}");
     }
 }
@@ -94,16 +153,30 @@ fn a_node_that_returns_or_joins_has_the_users_before_it_serves() {
     cluster.nodes[1].kill();
     let mut admin = cluster.nodes[0].wire();
     admin.say("ACL DELUSER old");
-    ok(&mut admin, &["ACL SETUSER new on >pw", "ACL SETUSER default >hush"]);
+    ok(
+        &mut admin,
+        &["ACL SETUSER new on >pw", "ACL SETUSER default >hush"],
+    );
     cluster.nodes.iter_mut().for_each(Node::kill);
 
     // This client comes while the node cannot know that there is a password.
     let dir = tempfile::tempdir().unwrap();
     let seed = format!("127.0.0.1:{}", cluster.nodes[0].peer_port);
-    let mut joiner = Node::new(dir.path(), "joiner", &["--join", &seed, "--user", "old on >pw"]);
+    let mut joiner = Node::new(
+        dir.path(),
+        "joiner",
+        &["--join", &seed, "--user", "old on >pw"],
+    );
     joiner.start().wait_until_it_says("Not joined yet");
     let mut early = [joiner.wire(), joiner.wire(), joiner.wire()];
-    for line in ["CONFIG GET dir", "ACL SETUSER mine on nopass", "SUBSCRIBE c", "MONITOR", "SHUTDOWN", "AUTH hush"] {
+    for line in [
+        "CONFIG GET dir",
+        "ACL SETUSER mine on nopass",
+        "SUBSCRIBE c",
+        "MONITOR",
+        "SHUTDOWN",
+        "AUTH hush",
+    ] {
         assert!(early[0].say(line).error().starts_with("LOADING"), "{line}");
     }
     early[1].say("RESET");
@@ -117,7 +190,11 @@ fn a_node_that_returns_or_joins_has_the_users_before_it_serves() {
     }
     for node in [&cluster.nodes[0], &cluster.nodes[1], &joiner] {
         node.wait_until_it_says("Ready to accept");
-        assert!(login(node, "old pw").is_none() && login(node, "new pw").is_some(), "{}", node.name);
+        assert!(
+            login(node, "old pw").is_none() && login(node, "new pw").is_some(),
+            "{}",
+            node.name
+        );
         assert!(node.wire().say("GET k").error().starts_with("NOAUTH"));
     }
 }
@@ -142,16 +219,39 @@ fn an_edited_file_changes_users_and_an_old_one_undoes_nothing() {
     assert!(!node.start().wait_for_the_end().success() && node.log().contains(cause));
 
     fs::write(&file, "user a on >1\n").unwrap();
-    ok(&mut node.serve().wire(), &["ACL LOAD", "ACL SETUSER c on >1", "ACL SAVE", "ACL SETUSER b on >1", "ACL LOAD"]);
+    ok(
+        &mut node.serve().wire(),
+        &[
+            "ACL LOAD",
+            "ACL SETUSER c on >1",
+            "ACL SAVE",
+            "ACL SETUSER b on >1",
+            "ACL LOAD",
+        ],
+    );
     assert_eq!(known(&node), [true, false, false, true]);
 }
 
 #[test]
 fn requirepass_is_of_one_node_and_no_other_node_takes_it_away() {
     let cluster = Cluster::of(2, &[]);
-    ok(&mut cluster.nodes[1].wire(), &["CONFIG SET requirepass hush"]);
-    ok(&mut cluster.nodes[0].wire(), &["SET k v", "ACL SETUSER default -flushall"]);
+    ok(
+        &mut cluster.nodes[1].wire(),
+        &["CONFIG SET requirepass hush"],
+    );
+    ok(
+        &mut cluster.nodes[0].wire(),
+        &["SET k v", "ACL SETUSER default -flushall"],
+    );
     let mut wire = login(&cluster.nodes[1], "hush").unwrap();
-    eventually("the change is there", || wire.say("ACL DRYRUN default FLUSHALL") != "OK".into());
-    assert!(cluster.nodes[1].wire().say("GET k").error().starts_with("NOAUTH"));
+    eventually("the change is there", || {
+        wire.say("ACL DRYRUN default FLUSHALL") != "OK".into()
+    });
+    assert!(
+        cluster.nodes[1]
+            .wire()
+            .say("GET k")
+            .error()
+            .starts_with("NOAUTH")
+    );
 }

@@ -6,7 +6,11 @@ use super::wire::Value;
 
 /// The program, with an environment without settings. `REDYNAMO=path` tests another build.
 pub fn program() -> Command {
-    without_settings(Command::new(std::env::var("REDYNAMO").as_deref().unwrap_or(env!("CARGO_BIN_EXE_redynamo"))))
+    without_settings(Command::new(
+        std::env::var("REDYNAMO")
+            .as_deref()
+            .unwrap_or(env!("CARGO_BIN_EXE_redynamo")),
+    ))
 }
 
 /// Takes settings out of what a command inherits.
@@ -21,13 +25,17 @@ pub fn without_settings(mut command: Command) -> Command {
 
 /// The name of a key's coordinator; an error if one of its owners is not alive.
 pub fn coordinator(place: &Value) -> Result<String, String> {
-    let Value::Many(_) = place else { return Err(format!("{place:?}")) };
+    let Value::Many(_) = place else {
+        return Err(format!("{place:?}"));
+    };
     let nodes = place.field("nodes").items();
     if let Some(dead) = nodes.iter().find(|node| !is_true(node.field("live"))) {
         return Err(format!("{} is not alive", dead.field("name").text()));
     }
     let found = nodes.iter().find(|node| is_true(node.field("coordinator")));
-    found.map(|node| node.field("name").text()).ok_or_else(|| "no coordinator".to_owned())
+    found
+        .map(|node| node.field("name").text())
+        .ok_or_else(|| "no coordinator".to_owned())
 }
 
 fn is_true(value: &Value) -> bool {
@@ -36,7 +44,11 @@ fn is_true(value: &Value) -> bool {
 
 /// What each owner of a key holds of it: dots, in order; none of an owner that does not answer.
 pub fn holdings(place: &Value) -> Vec<Option<Vec<String>>> {
-    let owners = place.field("nodes").items().iter().filter(|node| node.field("role").text() == "owner");
+    let owners = place
+        .field("nodes")
+        .items()
+        .iter()
+        .filter(|node| node.field("role").text() == "owner");
     let dots = |held: &Value| match held {
         Value::Nil => None,
         held => {

@@ -57,7 +57,10 @@ impl Value {
     /// The value of a map's key.
     pub fn field(&self, name: &str) -> &Value {
         let pairs = self.items().chunks_exact(2);
-        let found = pairs.filter(|pair| pair[0] == Value::Text(name.as_bytes().to_vec())).map(|pair| &pair[1]).next();
+        let found = pairs
+            .filter(|pair| pair[0] == Value::Text(name.as_bytes().to_vec()))
+            .map(|pair| &pair[1])
+            .next();
         found.unwrap_or_else(|| panic!("no field {name} in {self:?}"))
     }
 }
@@ -103,13 +106,18 @@ impl Wire {
 
 impl<S: Read + Write> Wire<S> {
     pub fn new(stream: S) -> Wire<S> {
-        Wire { stream: BufReader::with_capacity(64 * 1024, stream) }
+        Wire {
+            stream: BufReader::with_capacity(64 * 1024, stream),
+        }
     }
 
     /// One command, one reply.
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Value {
         self.try_call(args).unwrap_or_else(|error| {
-            let shown: Vec<_> = args.iter().map(|arg| String::from_utf8_lossy(arg.as_ref()).into_owned()).collect();
+            let shown: Vec<_> = args
+                .iter()
+                .map(|arg| String::from_utf8_lossy(arg.as_ref()).into_owned())
+                .collect();
             panic!("{shown:?}: {error}")
         })
     }
@@ -138,10 +146,15 @@ impl<S: Read + Write> Wire<S> {
     pub fn read(&mut self) -> Result<Value> {
         let mut line = Vec::new();
         self.stream.read_until(b'\n', &mut line)?;
-        let Some(line) = line.strip_suffix(b"\r\n") else { return Err(ErrorKind::UnexpectedEof.into()) };
+        let Some(line) = line.strip_suffix(b"\r\n") else {
+            return Err(ErrorKind::UnexpectedEof.into());
+        };
         let (mark, rest) = line.split_first().ok_or(ErrorKind::InvalidData)?;
         let text = String::from_utf8_lossy(rest).into_owned();
-        let number = || text.parse::<i64>().map_err(|_| Error::new(ErrorKind::InvalidData, text.clone()));
+        let number = || {
+            text.parse::<i64>()
+                .map_err(|_| Error::new(ErrorKind::InvalidData, text.clone()))
+        };
         match mark {
             b'+' | b',' | b'#' | b'(' => Ok(Value::Text(rest.to_vec())),
             b'-' => Ok(Value::Error(text)),
@@ -150,12 +163,17 @@ impl<S: Read + Write> Wire<S> {
             b'$' | b'=' | b'!' => self.bulk(number()?),
             b'*' | b'~' | b'>' => self.many(number()?),
             b'%' => self.many(number()? * 2),
-            _ => Err(Error::new(ErrorKind::InvalidData, format!("a reply that begins {:?}", char::from(*mark)))),
+            _ => Err(Error::new(
+                ErrorKind::InvalidData,
+                format!("a reply that begins {:?}", char::from(*mark)),
+            )),
         }
     }
 
     fn bulk(&mut self, length: i64) -> Result<Value> {
-        let Ok(length) = usize::try_from(length) else { return Ok(Value::Nil) };
+        let Ok(length) = usize::try_from(length) else {
+            return Ok(Value::Nil);
+        };
         let mut bytes = vec![0; length + 2];
         self.stream.read_exact(&mut bytes)?;
         bytes.truncate(length);
@@ -166,7 +184,10 @@ impl<S: Read + Write> Wire<S> {
         if count < 0 {
             return Ok(Value::Nil);
         }
-        (0..count).map(|_| self.read()).collect::<Result<_>>().map(Value::Many)
+        (0..count)
+            .map(|_| self.read())
+            .collect::<Result<_>>()
+            .map(Value::Many)
     }
 }
 

@@ -19,12 +19,24 @@ fn replay(server: &Server, dialogue: &str) -> String {
     let mut replayed = String::new();
     for line in dialogue.lines().filter(|line| !line.starts_with(' ')) {
         replayed += &format!("{line}\n");
-        let Some((name, command)) = line.split_once("> ") else { continue };
-        let protocol = if name.ends_with('3') { Protocol::Resp3 } else { Protocol::Resp2 };
-        let connection = connections.entry(name).or_insert_with(|| server.connect(protocol));
+        let Some((name, command)) = line.split_once("> ") else {
+            continue;
+        };
+        let protocol = if name.ends_with('3') {
+            Protocol::Resp3
+        } else {
+            Protocol::Resp2
+        };
+        let connection = connections
+            .entry(name)
+            .or_insert_with(|| server.connect(protocol));
         let reply = match connection.try_call(&words(command)) {
             // What follows in an entry are times and addresses.
-            Ok(reply) => String::from_utf8_lossy(&reply).split("age-seconds").next().unwrap().replace("\r\n", "¶"),
+            Ok(reply) => String::from_utf8_lossy(&reply)
+                .split("age-seconds")
+                .next()
+                .unwrap()
+                .replace("\r\n", "¶"),
             Err(_) => "closed".to_owned(),
         };
         replayed += &format!("  {reply}\n");
@@ -46,15 +58,22 @@ fn users_are_answered_byte_for_byte_as_by_redis_7_2() {
     }
     for server in redis.into_iter().chain([Server::ours()]) {
         let replayed = replay(&server, &dialogue);
-        let differing: Vec<_> =
-            (1..).zip(dialogue.lines().zip(replayed.lines())).filter(|(_, (a, b))| a != b).collect();
+        let differing: Vec<_> = (1..)
+            .zip(dialogue.lines().zip(replayed.lines()))
+            .filter(|(_, (a, b))| a != b)
+            .collect();
         assert!(differing.is_empty(), "{differing:#?}");
     }
 }
 
 /// What `ACL DRYRUN` says, without what differs between Redis 7.0 and 7.2: how the user is named, and a key after a zero byte.
 fn verdict(reply: &Bytes) -> String {
-    let said = Frame::parse(reply).text().rsplit("permissions").next().unwrap().to_owned();
+    let said = Frame::parse(reply)
+        .text()
+        .rsplit("permissions")
+        .next()
+        .unwrap()
+        .to_owned();
     match (said.find('\0'), said.rfind('\'')) {
         (Some(zero), Some(quote)) => [&said[..zero], &said[quote..]].concat(),
         _ => said,
@@ -67,13 +86,20 @@ fn calls_need_the_rights_that_they_need_in_redis() {
     let Some(redis) = Server::redis() else { return };
     let ours = Server::ours();
     let [mut real, mut own] = [&redis, &ours].map(|server| server.connect(Protocol::Resp2));
-    let users =
-        ["+@all", "+@all %R~*", "+@all %W~*", "+@all %R~* %W~*", "~* +@read +@fast -@hash", "~* +@write -@slow +@set"];
+    let users = [
+        "+@all",
+        "+@all %R~*",
+        "+@all %W~*",
+        "+@all %R~* %W~*",
+        "~* +@read +@fast -@hash",
+        "~* +@write -@slow +@set",
+    ];
     for (name, rules) in users.iter().enumerate() {
         let set = words(&format!("ACL SETUSER {name} {rules}"));
         assert_eq!(real.call(&set), own.call(&set));
     }
-    let mut caller = Caller::new(|name| real.call(&words(&format!("COMMAND INFO {name}"))).len() > 20);
+    let mut caller =
+        Caller::new(|name| real.call(&words(&format!("COMMAND INFO {name}"))).len() > 20);
     let mut differing = BTreeMap::new();
     for seed in 0..10_000 {
         caller.begin(seed);
@@ -86,12 +112,16 @@ fn calls_need_the_rights_that_they_need_in_redis() {
         {
             continue;
         }
-        let asked: Vec<_> =
-            (0..users.len()).map(|name| [words(&format!("ACL DRYRUN {name}")), call.clone()].concat()).collect();
-        let [theirs, mine] =
-            [&mut real, &mut own].map(|to| to.pipeline(&asked).iter().map(verdict).collect::<Vec<_>>());
+        let asked: Vec<_> = (0..users.len())
+            .map(|name| [words(&format!("ACL DRYRUN {name}")), call.clone()].concat())
+            .collect();
+        let [theirs, mine] = [&mut real, &mut own]
+            .map(|to| to.pipeline(&asked).iter().map(verdict).collect::<Vec<_>>());
         if theirs != mine {
-            differing.insert(call[0].clone(), format!("{call:?}: {theirs:?} and {mine:?}"));
+            differing.insert(
+                call[0].clone(),
+                format!("{call:?}: {theirs:?} and {mine:?}"),
+            );
         }
     }
     assert!(differing.is_empty(), "{differing:#?}");

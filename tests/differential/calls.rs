@@ -16,7 +16,10 @@ use redynamo::commands::{all, resolve};
 const LEFT_OUT: &[(&str, &str)] = &[
     ("SCAN", "walks all keys, in an order of its own"),
     ("KEYS", "walks all keys"),
-    ("DBSIZE", "counts what has expired until somebody asks for it"),
+    (
+        "DBSIZE",
+        "counts what has expired until somebody asks for it",
+    ),
     ("RANDOMKEY", "is random"),
     ("FLUSHDB", "leaves nothing to compare"),
     ("FLUSHALL", "leaves nothing to compare"),
@@ -49,16 +52,45 @@ const KEYS: &[(char, &str)] = &[
     ('x', "stream"),
 ];
 
-const ODD: &[&str] = &["", "x", "-1", "nx", "9223372036854775808", "COUNT", "1.5", "+1", "007", "-0", "\r\n"];
-const NUMBERS: &[&str] = &["0", "1", "2", "3", "5", "17", "100", "-1", "-2", "-3", "-100"];
+const ODD: &[&str] = &[
+    "",
+    "x",
+    "-1",
+    "nx",
+    "9223372036854775808",
+    "COUNT",
+    "1.5",
+    "+1",
+    "007",
+    "-0",
+    "\r\n",
+];
+const NUMBERS: &[&str] = &[
+    "0", "1", "2", "3", "5", "17", "100", "-1", "-2", "-3", "-100",
+];
 const COUNTS: &[&str] = &["1", "2", "3", "10", "0", "1"];
-const LARGE: &[&str] = &["9223372036854775807", "-9223372036854775808", "4611686018427387904", "-4611686018427387904"];
-const FLOATS: &[&str] = &["0", "1", "-1", "2.5", "0.1", "3", "-7.25", "1e3", "5.0e-3", "10", "inf", "-inf", "nan"];
-const TEXTS: &[&str] = &["a", "b", "c", "d", "e", "f", "1", "2", "10", "-5", "0.5", "", "a b", "\0\u{ff}", LONG];
+const LARGE: &[&str] = &[
+    "9223372036854775807",
+    "-9223372036854775808",
+    "4611686018427387904",
+    "-4611686018427387904",
+];
+const FLOATS: &[&str] = &[
+    "0", "1", "-1", "2.5", "0.1", "3", "-7.25", "1e3", "5.0e-3", "10", "inf", "-inf", "nan",
+];
+const TEXTS: &[&str] = &[
+    "a", "b", "c", "d", "e", "f", "1", "2", "10", "-5", "0.5", "", "a b", "\0\u{ff}", LONG,
+];
 const LONG: &str = "a text that is longer than what Redis keeps in its compact encodings, which are of up to 64 bytes";
-const BOUNDS: &[&str] = &["-inf", "+inf", "0", "(0", "1", "(1", "2.5", "-7.25", "10", "(1e3", "x"];
-const NAMES: &[&str] = &["-", "+", "-", "+", "[a", "(b", "[c", "(e", "[2", "(", "a", "[a b"];
-const IDS: &[&str] = &["0", "0-1", "1-1", "2", "2-7", "3-0", "4", "5-5", "8", "13", "21", "34-1", "55"];
+const BOUNDS: &[&str] = &[
+    "-inf", "+inf", "0", "(0", "1", "(1", "2.5", "-7.25", "10", "(1e3", "x",
+];
+const NAMES: &[&str] = &[
+    "-", "+", "-", "+", "[a", "(b", "[c", "(e", "[2", "(", "a", "[a b",
+];
+const IDS: &[&str] = &[
+    "0", "0-1", "1-1", "2", "2-7", "3-0", "4", "5-5", "8", "13", "21", "34-1", "55",
+];
 
 /// Draws calls; all of a sequence from the same few keys.
 pub struct Caller {
@@ -82,19 +114,33 @@ impl Caller {
     /// One that draws from what `knows` knows.
     pub fn new(mut knows: impl FnMut(&str) -> bool) -> Caller {
         let called = |spec: &&'static Spec| {
-            let of_data = matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo;
+            let of_data =
+                matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo;
             let name = spec.full_name().to_uppercase();
             of_data && !LEFT_OUT.iter().any(|(left_out, _)| *left_out == name) && knows(&name)
         };
-        let specs = all().flat_map(|spec| std::iter::once(spec).chain(spec.children)).filter(called);
+        let specs = all()
+            .flat_map(|spec| std::iter::once(spec).chain(spec.children))
+            .filter(called);
         let specs = specs.map(|spec| (spec, parse(spec))).collect();
-        Caller { rng: Rng::new(0), specs, begin: String::new(), times: None, next: VecDeque::new(), lives: 0 }
+        Caller {
+            rng: Rng::new(0),
+            specs,
+            begin: String::new(),
+            times: None,
+            next: VecDeque::new(),
+            lives: 0,
+        }
     }
 
     /// Begins the sequence of a seed. The keys of every other one lie in one slot.
     pub fn begin(&mut self, seed: u64) {
         (self.rng, self.next, self.lives) = (Rng::new(seed), VecDeque::new(), 0);
-        self.begin = if seed.is_multiple_of(2) { format!("{{{seed}}}") } else { format!("{seed}:") };
+        self.begin = if seed.is_multiple_of(2) {
+            format!("{{{seed}}}")
+        } else {
+            format!("{seed}:")
+        };
     }
 
     /// A call. From Redis 7.2 on a consumer is there as soon as it asks for something: so it is made before.
@@ -111,17 +157,28 @@ impl Caller {
         let (spec, arguments) = self.rng.pick(&self.specs).cloned().expect("a table");
         if spec.name == "ZADD" && self.rng.chance(0.3) {
             let members = [self.one_of(TEXTS), self.one_of(TEXTS)];
-            let scored = members.into_iter().flat_map(|member| ["0".to_owned(), member]);
-            return ["zadd".to_owned(), self.key_of('y')].into_iter().chain(scored).collect();
+            let scored = members
+                .into_iter()
+                .flat_map(|member| ["0".to_owned(), member]);
+            return ["zadd".to_owned(), self.key_of('y')]
+                .into_iter()
+                .chain(scored)
+                .collect();
         }
         self.times = None;
         let mut words: Vec<String> = spec.full_name().split('|').map(str::to_owned).collect();
         let own = words.len();
-        arguments.iter().for_each(|argument| self.put(spec, argument, &mut words));
+        arguments
+            .iter()
+            .for_each(|argument| self.put(spec, argument, &mut words));
         self.bound(spec, &mut words);
         if !is_delicate(spec) && self.rng.chance(0.04) {
             // Any number may pass for a time to wait.
-            let odd = if spec.waits.is_some() { "x".to_owned() } else { self.one_of(ODD) };
+            let odd = if spec.waits.is_some() {
+                "x".to_owned()
+            } else {
+                self.one_of(ODD)
+            };
             self.spoil(own, &mut words, odd);
         }
         words
@@ -170,12 +227,19 @@ impl Caller {
             }
             match argument.kind {
                 Kind::PureToken => {}
-                Kind::Block => argument.arguments.iter().for_each(|part| self.put(spec, part, words)),
+                Kind::Block => argument
+                    .arguments
+                    .iter()
+                    .for_each(|part| self.put(spec, part, words)),
                 Kind::OneOf => {
                     let all = &argument.arguments;
                     let chosen = self.rng.below(all.len() as u64) as usize;
                     // Of ids that Redis makes up no two are the same, and what `~` removes depends on how it stores them.
-                    let chosen = if matches!(all[chosen].token, Some("*" | "~")) { 1 - chosen } else { chosen };
+                    let chosen = if matches!(all[chosen].token, Some("*" | "~")) {
+                        1 - chosen
+                    } else {
+                        chosen
+                    };
                     self.put(spec, &all[chosen].clone(), words);
                 }
                 _ => {
@@ -200,26 +264,45 @@ impl Caller {
         let pool = match (argument.kind, spec.group, name) {
             // Without a star nothing is sorted, and sets have orders of their own.
             (Kind::Pattern, ..) if argument.token == Some("BY") => &["*", "w_*", "h*->a"][..],
-            (Kind::Pattern, ..) if spec.name.starts_with("SORT") => &["#", "*", "w_*", "h*->a", "x"],
+            (Kind::Pattern, ..) if spec.name.starts_with("SORT") => {
+                &["#", "*", "w_*", "h*->a", "x"]
+            }
             (Kind::Pattern, ..) => &["*", "a*", "[ab]*", "?", "\\*", "[^a]"][..],
-            (Kind::UnixTime, _, "unix-time-seconds") => &["33177117420", "40000000000", "1", "35000000000"],
+            (Kind::UnixTime, _, "unix-time-seconds") => {
+                &["33177117420", "40000000000", "1", "35000000000"]
+            }
             (Kind::UnixTime, ..) => &["33177117420123", "40000000000000", "1", "35000000000500"],
             (_, _, "cursor") => &["0"],
             (_, _, "count") if spec.name.ends_with("SCAN") || spec.name == "SPOP" => &["1000"],
             (_, _, "count") if is_delicate(spec) => &["0", "1", "2", "3", "100", "-1", "-5"],
             (_, _, "timeout") => &["0.001", "0.001", "0.001", "-1", "x"],
             (_, Group::Stream, "milliseconds") => &["1"],
-            (_, _, "seconds" | "milliseconds") if self.rng.chance(0.6) => return self.life(name == "milliseconds"),
+            (_, _, "seconds" | "milliseconds") if self.rng.chance(0.6) => {
+                return self.life(name == "milliseconds");
+            }
             (_, _, "seconds" | "milliseconds") => &["0", "-1"],
             (_, _, "destination-db") => &["0", "0", "1", "99"],
-            (_, Group::Bitmap | Group::String, "offset") => &["0", "1", "3", "7", "8", "30", "100", "#1", "-1"],
+            (_, Group::Bitmap | Group::String, "offset") => {
+                &["0", "1", "3", "7", "8", "30", "100", "#1", "-1"]
+            }
             (_, Group::Bitmap, "bit" | "value") if spec.name != "BITFIELD" => &["0", "1", "1", "2"],
             (_, _, "longitude") => &["13.361389", "15.087269", "2.349014", "-122.4", "180", "181"],
-            (_, _, "latitude") => &["38.115556", "37.502669", "48.864716", "0", "85.05112878", "86"],
-            (_, _, "radius" | "width" | "height") => &["0", "1", "100", "200.5", "3000", "1000000", "-1"],
+            (_, _, "latitude") => &[
+                "38.115556",
+                "37.502669",
+                "48.864716",
+                "0",
+                "85.05112878",
+                "86",
+            ],
+            (_, _, "radius" | "width" | "height") => {
+                &["0", "1", "100", "200.5", "3000", "1000000", "-1"]
+            }
             (_, _, "score" | "weight") => FLOATS,
             (_, _, "min" | "max") => BOUNDS,
-            (_, _, "encoding") => &["i5", "u8", "u3", "i64", "u63", "u64", "i16", "u1", "i0", "x"],
+            (_, _, "encoding") => &[
+                "i5", "u8", "u3", "i64", "u63", "u64", "i16", "u1", "i0", "x",
+            ],
             (_, _, "increment") if argument.kind == Kind::Double => FLOATS,
             (_, _, "increment" | "decrement" | "value") if self.rng.chance(0.1) => LARGE,
             (_, _, "increment" | "decrement") => NUMBERS,
@@ -227,7 +310,11 @@ impl Caller {
             (_, Group::Stream, "id") if spec.name == "XADD" => return self.new_id(),
             (_, Group::Stream, "start") if self.rng.chance(0.3) => &["-", "(2-7", "+", "(4"],
             (_, Group::Stream, "end") if self.rng.chance(0.3) => &["+", "(5-5", "-", "(21"],
-            (_, Group::Stream, "id" | "start" | "end" | "last-id" | "lastid" | "max-deleted-id") => IDS,
+            (
+                _,
+                Group::Stream,
+                "id" | "start" | "end" | "last-id" | "lastid" | "max-deleted-id",
+            ) => IDS,
             (_, Group::Stream, "threshold") => &["0", "1", "3", "5-5", "10", "4"],
             (_, Group::Stream, "group") => &["g", "g", "g", "other"],
             (_, Group::Stream, "consumer") => &["alice", "bob"],
@@ -242,9 +329,15 @@ impl Caller {
 
     /// A key that holds what the command is about, or, seldom, any other.
     fn key(&mut self, spec: &Spec) -> String {
-        let own = KEYS.iter().find(|(_, group)| *group == spec.group.name()).map(|(kind, _)| *kind);
+        let own = KEYS
+            .iter()
+            .find(|(_, group)| *group == spec.group.name())
+            .map(|(kind, _)| *kind);
         let any = self.rng.pick(KEYS).map(|(kind, _)| *kind);
-        let kind = own.filter(|_| !self.rng.chance(0.05)).or(any).unwrap_or('s');
+        let kind = own
+            .filter(|_| !self.rng.chance(0.05))
+            .or(any)
+            .unwrap_or('s');
         self.key_of(kind)
     }
 
@@ -258,7 +351,12 @@ impl Caller {
         self.lives += 1;
         let apart = if self.rng.chance(0.5) { APART } else { -APART };
         let seconds = LIFE + apart * self.lives;
-        (if in_milliseconds { seconds * 1_000 } else { seconds }).to_string()
+        (if in_milliseconds {
+            seconds * 1_000
+        } else {
+            seconds
+        })
+        .to_string()
     }
 
     /// Ids that grow, mostly.
@@ -279,21 +377,30 @@ impl Caller {
 fn consumers(call: &[Bytes]) -> Vec<Vec<Bytes>> {
     let make = |key: &Bytes, group: &Bytes, consumer: &Bytes| {
         let words = ["XGROUP", "CREATECONSUMER"].map(|word| Bytes::from_static(word.as_bytes()));
-        words.into_iter().chain([key, group, consumer].map(Bytes::clone)).collect()
+        words
+            .into_iter()
+            .chain([key, group, consumer].map(Bytes::clone))
+            .collect()
     };
     let asks = resolve(call).map(|spec| (spec.name, spec.keys.positions(call)));
     match (asks, call) {
-        (Ok(("XCLAIM" | "XAUTOCLAIM", _)), [_, key, group, consumer, ..]) => vec![make(key, group, consumer)],
-        (Ok(("XREADGROUP", keys)), [_, _, group, consumer, ..]) => {
-            keys.into_iter().map(|at| make(&call[at], group, consumer)).collect()
+        (Ok(("XCLAIM" | "XAUTOCLAIM", _)), [_, key, group, consumer, ..]) => {
+            vec![make(key, group, consumer)]
         }
+        (Ok(("XREADGROUP", keys)), [_, _, group, consumer, ..]) => keys
+            .into_iter()
+            .map(|at| make(&call[at], group, consumer))
+            .collect(),
         _ => Vec::new(),
     }
 }
 
 /// Whether each call comes behind those that make its consumers.
 pub fn makes_consumers(calls: &[Vec<Bytes>]) -> bool {
-    calls.iter().enumerate().all(|(at, call)| calls[..at].ends_with(&consumers(call)))
+    calls
+        .iter()
+        .enumerate()
+        .all(|(at, call)| calls[..at].ends_with(&consumers(call)))
 }
 
 /// Whether a call with any other word may take what is random, or give what nobody can hold.

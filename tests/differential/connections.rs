@@ -10,7 +10,10 @@ use super::servers::Server;
 
 /// Redis, where it is installed, and this program with the same settings.
 fn both(words: &[&str]) -> Vec<Server> {
-    Server::redis_with(words).into_iter().chain([Server::ours_with(words)]).collect()
+    Server::redis_with(words)
+        .into_iter()
+        .chain([Server::ours_with(words)])
+        .collect()
 }
 
 /// Bytes that come until the server ends the connection, or resets it: then it had read nothing of what came last.
@@ -28,9 +31,13 @@ fn rest(stream: &mut TcpStream) -> Vec<u8> {
 fn a_whole_pipeline_may_be_sent_before_the_first_reply_is_read() {
     const COUNT: usize = 500_000;
     for server in both(&[]) {
-        server.connect(Protocol::Resp2).call(&words(&format!("SET key:1 {}", "x".repeat(100))));
+        server
+            .connect(Protocol::Resp2)
+            .call(&words(&format!("SET key:1 {}", "x".repeat(100))));
         let mut stream = server.dial();
-        stream.write_all(&b"*2\r\n$3\r\nGET\r\n$5\r\nkey:1\r\n".repeat(COUNT)).expect("it reads on");
+        stream
+            .write_all(&b"*2\r\n$3\r\nGET\r\n$5\r\nkey:1\r\n".repeat(COUNT))
+            .expect("it reads on");
         let reply = format!("$100\r\n{}\r\n", "x".repeat(100)).into_bytes();
         let mut replies = vec![0; reply.len() * 1_000];
         for _ in 0..COUNT / 1_000 {
@@ -38,20 +45,37 @@ fn a_whole_pipeline_may_be_sent_before_the_first_reply_is_read() {
             assert!(replies.chunks(reply.len()).all(|one| one == reply));
         }
         stream.write_all(b"PING\r\n").unwrap();
-        assert_eq!(stream.read(&mut replies).unwrap(), 7, "it goes on as before");
+        assert_eq!(
+            stream.read(&mut replies).unwrap(),
+            7,
+            "it goes on as before"
+        );
     }
 }
 
 #[test]
 fn who_leaves_more_unread_than_its_limit_is_disconnected() {
     for server in both(&["--client-output-buffer-limit", "normal 1mb 0 0"]) {
-        server.connect(Protocol::Resp2).call(&words(&format!("SET key:1 {}", "x".repeat(1_000))));
+        server
+            .connect(Protocol::Resp2)
+            .call(&words(&format!("SET key:1 {}", "x".repeat(1_000))));
         let mut stream = server.dial();
         let requests = b"*2\r\n$3\r\nGET\r\n$5\r\nkey:1\r\n".repeat(1_000);
         let ended = (0..500).find_map(|_| stream.write_all(&requests).err());
-        let ended = ended.expect("half a gigabyte of replies is too much").kind();
-        assert!(matches!(ended, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{ended}");
-        assert_eq!(server.connect(Protocol::Resp2).call(&words("PING")).as_ref(), b"+PONG\r\n");
+        let ended = ended
+            .expect("half a gigabyte of replies is too much")
+            .kind();
+        assert!(
+            matches!(ended, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe),
+            "{ended}"
+        );
+        assert_eq!(
+            server
+                .connect(Protocol::Resp2)
+                .call(&words("PING"))
+                .as_ref(),
+            b"+PONG\r\n"
+        );
     }
 }
 
@@ -72,10 +96,21 @@ fn a_request_of_a_web_page_is_not_answered_and_what_is_in_it_is_not_run() {
             stream.write_all(request.as_bytes()).unwrap();
             assert_eq!(rest(&mut stream), b"", "{request}");
         }
-        assert_eq!(server.connect(Protocol::Resp2).call(&words("GET pwned")).as_ref(), b"$-1\r\n");
+        assert_eq!(
+            server
+                .connect(Protocol::Resp2)
+                .call(&words("GET pwned"))
+                .as_ref(),
+            b"$-1\r\n"
+        );
         let mut stream = server.dial();
-        stream.write_all(b"HOST localhost\r\nSET hosts 1\r\nQUIT\r\n").unwrap();
-        assert!(rest(&mut stream).ends_with(b"+OK\r\n+OK\r\n"), "it takes more than a word that looks like it");
+        stream
+            .write_all(b"HOST localhost\r\nSET hosts 1\r\nQUIT\r\n")
+            .unwrap();
+        assert!(
+            rest(&mut stream).ends_with(b"+OK\r\n+OK\r\n"),
+            "it takes more than a word that looks like it"
+        );
     }
 }
 
@@ -90,7 +125,10 @@ fn a_request_may_have_more_than_a_million_arguments() {
         assert_eq!(&reply, b":0\r\n");
         let mut stream = server.dial();
         stream.write_all(b"*2147483648\r\n").unwrap();
-        assert_eq!(rest(&mut stream), b"-ERR Protocol error: invalid multibulk length\r\n");
+        assert_eq!(
+            rest(&mut stream),
+            b"-ERR Protocol error: invalid multibulk length\r\n"
+        );
     }
 }
 
@@ -99,9 +137,16 @@ fn a_request_may_have_more_than_a_million_arguments() {
 fn who_is_still_writing_when_it_is_refused_reads_why() {
     let strict = Server::ours_with(&["--proto-max-bulk-len", "1mb"]);
     let mut stream = strict.dial();
-    stream.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000000\r\n").unwrap();
-    stream.write_all(&vec![b'x'; 20_000_000]).expect("it is read to its end");
-    assert_eq!(rest(&mut stream), b"-ERR Protocol error: invalid bulk length\r\n");
+    stream
+        .write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000000\r\n")
+        .unwrap();
+    stream
+        .write_all(&vec![b'x'; 20_000_000])
+        .expect("it is read to its end");
+    assert_eq!(
+        rest(&mut stream),
+        b"-ERR Protocol error: invalid bulk length\r\n"
+    );
     let small = Server::ours_with(&["--maxclients", "2"]);
     let (_held, mut last) = ([small.dial(), small.dial()], small.dial());
     last.write_all(&b"PING\r\n".repeat(1_000)).unwrap();

@@ -16,39 +16,109 @@ pub struct Difference {
     why: &'static str,
 }
 
-const ENCODING: &str = "nothing is kept in Redis' encodings: the answer is that of a string written whole";
+const ENCODING: &str =
+    "nothing is kept in Redis' encodings: the answer is that of a string written whole";
 const DAMAGED: &str = "what is damaged is found before something is added to it";
 const CURSOR: &str = "a cursor is a token and below 2^63, where clients that read it as a signed number are safe; \
                       what we never gave out is refused rather than wrapped around";
 
 const WORDS: &str = "help is drawn from the tables, in our own words";
 const LATER: &str = "Redis 7.2 brought it, the one compared with is 7.0";
-const DEPTH: &str = "each level takes room on the stack of a thread that serves clients: 200 are enough";
+const DEPTH: &str =
+    "each level takes room on the stack of a thread that serves clients: 200 are enough";
 const TRACKING: &str = "values must not be kept by clients that would never be told of a change";
 
 const DIFFERENCES: &[Difference] = &[
-    Difference { line: "PFADD runs a", ours: "-INVALIDOBJ Corrupted HLL object detected\r\n", why: DAMAGED },
-    Difference { line: "EVAL 'local t = {} t[1] = t return {pcall(cjson.encode, t)}' 0", ours: "*2\r\n", why: DEPTH },
+    Difference {
+        line: "PFADD runs a",
+        ours: "-INVALIDOBJ Corrupted HLL object detected\r\n",
+        why: DAMAGED,
+    },
+    Difference {
+        line: "EVAL 'local t = {} t[1] = t return {pcall(cjson.encode, t)}' 0",
+        ours: "*2\r\n",
+        why: DEPTH,
+    },
     Difference {
         line: r#"EVAL 'return redis.call("BLPOP", KEYS[1], 0)' 1 waited"#,
         ours: "*2\r\n$6\r\nwaited\r\n$1\r\na\r\n",
         why: LATER,
     },
-    Difference { line: r#"EVAL 'return redis.call("BLPOP", KEYS[1], 0)' 1 {waited}"#, ours: "", why: LATER },
-    Difference { line: "OBJECT HELP", ours: "*11\r\n+OBJECT <subcommand> [<arg> [value]", why: WORDS },
-    Difference { line: "OBJECT help", ours: "*11\r\n+OBJECT <subcommand> [<arg> [value]", why: WORDS },
-    Difference { line: "CLIENT HELP", ours: "*39\r\n+CLIENT <subcommand> [<arg> [value]", why: WORDS },
-    Difference { line: "CLIENT NO-TOUCH on", ours: "+OK\r\n", why: LATER },
-    Difference { line: "CLIENT SETINFO lib-name library", ours: "+OK\r\n", why: LATER },
-    Difference { line: "CLIENT TRACKING on", ours: "-ERR CLIENT TRACKING is not supported", why: TRACKING },
-    Difference { line: "OBJECT ENCODING appended", ours: "$3\r\nint\r\n", why: ENCODING },
-    Difference { line: "OBJECT ENCODING ranged", ours: "$6\r\nembstr\r\n", why: ENCODING },
-    Difference { line: "OBJECT ENCODING floated", ours: "$3\r\nint\r\n", why: ENCODING },
-    Difference { line: "OBJECT REFCOUNT floated", ours: ":2147483647\r\n", why: ENCODING },
-    Difference { line: "SCAN -1 MATCH nothing", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Difference { line: "SCAN +0 COUNT 1000", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Difference { line: "SCAN '' COUNT 1000", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Difference { line: "SCAN 18446744073709551615 MATCH nothing", ours: "-ERR invalid cursor\r\n", why: CURSOR },
+    Difference {
+        line: r#"EVAL 'return redis.call("BLPOP", KEYS[1], 0)' 1 {waited}"#,
+        ours: "",
+        why: LATER,
+    },
+    Difference {
+        line: "OBJECT HELP",
+        ours: "*11\r\n+OBJECT <subcommand> [<arg> [value]",
+        why: WORDS,
+    },
+    Difference {
+        line: "OBJECT help",
+        ours: "*11\r\n+OBJECT <subcommand> [<arg> [value]",
+        why: WORDS,
+    },
+    Difference {
+        line: "CLIENT HELP",
+        ours: "*39\r\n+CLIENT <subcommand> [<arg> [value]",
+        why: WORDS,
+    },
+    Difference {
+        line: "CLIENT NO-TOUCH on",
+        ours: "+OK\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "CLIENT SETINFO lib-name library",
+        ours: "+OK\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "CLIENT TRACKING on",
+        ours: "-ERR CLIENT TRACKING is not supported",
+        why: TRACKING,
+    },
+    Difference {
+        line: "OBJECT ENCODING appended",
+        ours: "$3\r\nint\r\n",
+        why: ENCODING,
+    },
+    Difference {
+        line: "OBJECT ENCODING ranged",
+        ours: "$6\r\nembstr\r\n",
+        why: ENCODING,
+    },
+    Difference {
+        line: "OBJECT ENCODING floated",
+        ours: "$3\r\nint\r\n",
+        why: ENCODING,
+    },
+    Difference {
+        line: "OBJECT REFCOUNT floated",
+        ours: ":2147483647\r\n",
+        why: ENCODING,
+    },
+    Difference {
+        line: "SCAN -1 MATCH nothing",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Difference {
+        line: "SCAN +0 COUNT 1000",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Difference {
+        line: "SCAN '' COUNT 1000",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Difference {
+        line: "SCAN 18446744073709551615 MATCH nothing",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
     Difference {
         line: "SWAPDB 0 1",
         ours: "-ERR SWAPDB is not supported",
@@ -64,22 +134,66 @@ const DIFFERENCES: &[Difference] = &[
         ours: "-ERR syntax error\r\n",
         why: "an option is its whole word; Redis reads some up to a NUL byte",
     },
-    Difference { line: "ZRANK r d WITHSCORE", ours: "*2\r\n:3\r\n", why: LATER },
-    Difference { line: "ZREVRANK r none WITHSCORE", ours: "", why: LATER },
-    Difference { line: "ZRANK r d SCORE", ours: "-ERR syntax error\r\n", why: LATER },
-    Difference { line: "WAITAOF 0 0 0", ours: "*2\r\n", why: LATER },
-    Difference { line: "XADD full 5-* f v", ours: "-ERR The ID specified in XADD is equal", why: LATER },
-    Difference { line: "XSETID t 10-0", ours: "-ERR The ID specified in XSETID is smaller than current", why: LATER },
-    Difference { line: "XREAD STREAMS a b 0", ours: "-ERR Unbalanced 'xread' list of streams", why: LATER },
-    Difference { line: "LREM r -9223372036854775808 a", ours: "-ERR value is out of range, value must", why: LATER },
+    Difference {
+        line: "ZRANK r d WITHSCORE",
+        ours: "*2\r\n:3\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "ZREVRANK r none WITHSCORE",
+        ours: "",
+        why: LATER,
+    },
+    Difference {
+        line: "ZRANK r d SCORE",
+        ours: "-ERR syntax error\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "WAITAOF 0 0 0",
+        ours: "*2\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "XADD full 5-* f v",
+        ours: "-ERR The ID specified in XADD is equal",
+        why: LATER,
+    },
+    Difference {
+        line: "XSETID t 10-0",
+        ours: "-ERR The ID specified in XSETID is smaller than current",
+        why: LATER,
+    },
+    Difference {
+        line: "XREAD STREAMS a b 0",
+        ours: "-ERR Unbalanced 'xread' list of streams",
+        why: LATER,
+    },
+    Difference {
+        line: "LREM r -9223372036854775808 a",
+        ours: "-ERR value is out of range, value must",
+        why: LATER,
+    },
     Difference {
         line: "LPOS p 3 RANK -9223372036854775808",
         ours: "-ERR value is out of range, value must",
         why: LATER,
     },
-    Difference { line: "BLPOP none 99999999999999999999", ours: "-ERR timeout is out of range\r\n", why: LATER },
-    Difference { line: "BLPOP none inf", ours: "-ERR timeout is out of range\r\n", why: LATER },
-    Difference { line: "BLPOP none 1e400", ours: "-ERR timeout is not a float or out of range\r\n", why: LATER },
+    Difference {
+        line: "BLPOP none 99999999999999999999",
+        ours: "-ERR timeout is out of range\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "BLPOP none inf",
+        ours: "-ERR timeout is out of range\r\n",
+        why: LATER,
+    },
+    Difference {
+        line: "BLPOP none 1e400",
+        ours: "-ERR timeout is not a float or out of range\r\n",
+        why: LATER,
+    },
     Difference {
         line: "XREADGROUP GROUP g carol COUNT 1 STREAMS a b >",
         ours: "-ERR Unbalanced 'xreadgroup' list of streams",
@@ -102,29 +216,100 @@ struct Explained {
 
 const GIVEN: &str = "Redis 8 believes no group to have been given more than there ever was, and knows the lag of an \
                      empty stream";
-const SLOTS: &str = "keys of several slots are asked one after the other, each for all that concerns it";
+const SLOTS: &str =
+    "keys of several slots are asked one after the other, each for all that concerns it";
 
 const EXPLAINED: &[Explained] = &[
-    Explained { name: "XINFO|GROUPS", redis: "*", ours: "*", why: GIVEN },
-    Explained { name: "XINFO|STREAM", redis: "*", ours: "*", why: GIVEN },
-    Explained { name: "SSCAN", redis: "-WRONGTYPE", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Explained { name: "HSCAN", redis: "-WRONGTYPE", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Explained { name: "ZSCAN", redis: "-WRONGTYPE", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Explained { name: "PFADD", redis: ":", ours: "-INVALIDOBJ", why: DAMAGED },
-    Explained { name: "XREADGROUP", redis: "-ERR Invalid stream ID", ours: "-NOGROUP", why: SLOTS },
+    Explained {
+        name: "XINFO|GROUPS",
+        redis: "*",
+        ours: "*",
+        why: GIVEN,
+    },
+    Explained {
+        name: "XINFO|STREAM",
+        redis: "*",
+        ours: "*",
+        why: GIVEN,
+    },
+    Explained {
+        name: "SSCAN",
+        redis: "-WRONGTYPE",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Explained {
+        name: "HSCAN",
+        redis: "-WRONGTYPE",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Explained {
+        name: "ZSCAN",
+        redis: "-WRONGTYPE",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Explained {
+        name: "PFADD",
+        redis: ":",
+        ours: "-INVALIDOBJ",
+        why: DAMAGED,
+    },
+    Explained {
+        name: "XREADGROUP",
+        redis: "-ERR Invalid stream ID",
+        ours: "-NOGROUP",
+        why: SLOTS,
+    },
     Explained {
         name: "XSETID",
         redis: "+OK",
         ours: "-ERR The ID specified in XSETID is smaller than current",
         why: LATER,
     },
-    Explained { name: "SSCAN", redis: "*2\r\n", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Explained { name: "HSCAN", redis: "*2\r\n", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Explained { name: "ZSCAN", redis: "*2\r\n", ours: "-ERR invalid cursor\r\n", why: CURSOR },
-    Explained { name: "", redis: "-ERR timeout is negative", ours: "-ERR timeout is out of range", why: LATER },
-    Explained { name: "ZRANK", redis: "-ERR wrong number of arguments", ours: "", why: LATER },
-    Explained { name: "ZREVRANK", redis: "-ERR wrong number of arguments", ours: "", why: LATER },
-    Explained { name: "XREAD", redis: "-ERR Unbalanced XREAD list", ours: "-ERR Unbalanced 'xread' list", why: LATER },
+    Explained {
+        name: "SSCAN",
+        redis: "*2\r\n",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Explained {
+        name: "HSCAN",
+        redis: "*2\r\n",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Explained {
+        name: "ZSCAN",
+        redis: "*2\r\n",
+        ours: "-ERR invalid cursor\r\n",
+        why: CURSOR,
+    },
+    Explained {
+        name: "",
+        redis: "-ERR timeout is negative",
+        ours: "-ERR timeout is out of range",
+        why: LATER,
+    },
+    Explained {
+        name: "ZRANK",
+        redis: "-ERR wrong number of arguments",
+        ours: "",
+        why: LATER,
+    },
+    Explained {
+        name: "ZREVRANK",
+        redis: "-ERR wrong number of arguments",
+        ours: "",
+        why: LATER,
+    },
+    Explained {
+        name: "XREAD",
+        redis: "-ERR Unbalanced XREAD list",
+        ours: "-ERR Unbalanced 'xread' list",
+        why: LATER,
+    },
     Explained {
         name: "XREADGROUP",
         redis: "-ERR Unbalanced XREAD list",
@@ -135,7 +320,9 @@ const EXPLAINED: &[Explained] = &[
 
 /// Whether it is known that and why a call is answered otherwise.
 pub fn explains(before: &[Vec<Bytes>], args: &[Bytes], redis: &[u8], ours: &[u8]) -> bool {
-    let name = resolve(args).map(|spec| spec.full_name()).unwrap_or_default();
+    let name = resolve(args)
+        .map(|spec| spec.full_name())
+        .unwrap_or_default();
     EXPLAINED.iter().any(|explained| {
         applies(explained.why, before, args)
             && (explained.name.is_empty() || name.eq_ignore_ascii_case(explained.name))
@@ -149,9 +336,17 @@ pub fn explains(before: &[Vec<Bytes>], args: &[Bytes], redis: &[u8], ours: &[u8]
 fn differ_in_progress_only(name: &str, redis: &[u8], ours: &[u8]) -> bool {
     // Since when a consumer has got nothing is told from Redis 7.2 on.
     let names: [&[u8]; 3] = [b"entries-read", b"lag", b"active-time"];
-    let rest = |reply: &[u8]| names.iter().fold(Frame::parse(reply), |frame, name| frame.without(name));
+    let rest = |reply: &[u8]| {
+        names
+            .iter()
+            .fold(Frame::parse(reply), |frame, name| frame.without(name))
+    };
     let (redis, ours) = (rest(redis), rest(ours));
-    if name.eq_ignore_ascii_case("XINFO|STREAM") { redis.shape() == ours.shape() } else { redis == ours }
+    if name.eq_ignore_ascii_case("XINFO|STREAM") {
+        redis.shape() == ours.shape()
+    } else {
+        redis == ours
+    }
 }
 
 /// Whether a reason can be one here: a HyperLogLog is damaged by what changes bytes of it, and keys with a tag share a slot.
@@ -159,8 +354,13 @@ fn applies(why: &str, before: &[Vec<Bytes>], args: &[Bytes]) -> bool {
     const DAMAGES: [&str; 5] = ["APPEND", "SETRANGE", "SETBIT", "BITFIELD", "BITOP"];
     let damages = |call: &Vec<Bytes>| resolve(call).is_ok_and(|spec| DAMAGES.contains(&spec.name));
     match why {
-        DAMAGED => before.iter().any(|call| damages(call) && args.get(1).is_some_and(|key| call.contains(key))),
-        GIVEN => before.iter().any(|call| call.first().is_some_and(|name| name.eq_ignore_ascii_case(b"xgroup"))),
+        DAMAGED => before
+            .iter()
+            .any(|call| damages(call) && args.get(1).is_some_and(|key| call.contains(key))),
+        GIVEN => before.iter().any(|call| {
+            call.first()
+                .is_some_and(|name| name.eq_ignore_ascii_case(b"xgroup"))
+        }),
         SLOTS => !args.iter().any(|arg| arg.starts_with(b"{")),
         _ => true,
     }
@@ -168,7 +368,9 @@ fn applies(why: &str, before: &[Vec<Bytes>], args: &[Bytes]) -> bool {
 
 /// The difference that a line is known for.
 pub fn of(line: &str) -> Option<&'static Difference> {
-    DIFFERENCES.iter().find(|difference| difference.line == line)
+    DIFFERENCES
+        .iter()
+        .find(|difference| difference.line == line)
 }
 
 impl Difference {
@@ -176,7 +378,12 @@ impl Difference {
     pub fn check(&self, redis: &[u8], ours: &[u8]) -> Option<String> {
         let as_said = redis != ours && ours.starts_with(self.ours.as_bytes());
         let shown = String::from_utf8_lossy(ours).escape_debug().to_string();
-        (!as_said).then(|| format!("{}\n    is to differ, since {};\n    other: {shown}", self.line, self.why))
+        (!as_said).then(|| {
+            format!(
+                "{}\n    is to differ, since {};\n    other: {shown}",
+                self.line, self.why
+            )
+        })
     }
 }
 
@@ -185,6 +392,10 @@ fn every_difference_is_a_line_of_some_script() {
     let scripts = super::script::all();
     for difference in DIFFERENCES {
         let mut lines = scripts.iter().flat_map(|script| &script.lines);
-        assert!(lines.any(|line| line.text() == difference.line), "{}", difference.line);
+        assert!(
+            lines.any(|line| line.text() == difference.line),
+            "{}",
+            difference.line
+        );
     }
 }

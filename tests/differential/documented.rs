@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use redynamo::commands::docs::{entry, named_docs};
 use redynamo::commands::spec::{Group, Spec};
-use redynamo::commands::{bitmap, everything, generic, geo, hash, hyperloglog, list, set, stream, string, zset};
+use redynamo::commands::{
+    bitmap, everything, generic, geo, hash, hyperloglog, list, set, stream, string, zset,
+};
 use redynamo::resp::{Protocol, Reply, encode};
 
 use super::servers::Server;
@@ -43,7 +45,11 @@ const OTHERWISE: &[(&str, &str, &str)] = &[
     ("config|get", "arguments", BLOCKS),
     ("config|resetstat", "tips", LATER),
     ("config|rewrite", "tips", LATER),
-    ("debug", "arguments", "shown, so that its refusal is no riddle"),
+    (
+        "debug",
+        "arguments",
+        "shown, so that its refusal is no riddle",
+    ),
     ("eval", "keys", FOUND),
     ("eval_ro", "keys", FOUND),
     ("evalsha", "keys", FOUND),
@@ -108,8 +114,13 @@ const FOUND: &str = "found by a function";
 const NOTES: &str = "notes are left out";
 
 /// Commands that 7.0 has not.
-const MISSING: [&str; 5] =
-    ["client|maint_notifications", "client|no-touch", "client|setinfo", "cluster|myshardid", "waitaof"];
+const MISSING: [&str; 5] = [
+    "client|maint_notifications",
+    "client|no-touch",
+    "client|setinfo",
+    "cluster|myshardid",
+    "waitaof",
+];
 
 fn is_missing(spec: &Spec) -> bool {
     spec.container == "DEBUG"
@@ -130,7 +141,11 @@ fn entries_are_those_of_redis_part_by_part() {
         for spec in shared() {
             let theirs = ask(&mut redis, "INFO", spec);
             let ours = parsed(&entry(spec), protocol);
-            wrong.extend(differing(&spec.full_name(), &parts(&ours), &parts(&theirs.items()[0])));
+            wrong.extend(differing(
+                &spec.full_name(),
+                &parts(&ours),
+                &parts(&theirs.items()[0]),
+            ));
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
@@ -153,7 +168,9 @@ fn documentation_is_that_of_redis_but_for_its_words() {
 
 fn ask(redis: &mut Connection, what: &str, spec: &Spec) -> Frame {
     let name = spec.full_name();
-    Frame::parse(&redis.call(&["COMMAND", what, &name].map(|word| Bytes::copy_from_slice(word.as_bytes()))))
+    Frame::parse(
+        &redis.call(&["COMMAND", what, &name].map(|word| Bytes::copy_from_slice(word.as_bytes()))),
+    )
 }
 
 fn parsed(reply: &Reply, protocol: Protocol) -> Frame {
@@ -164,28 +181,60 @@ fn parsed(reply: &Reply, protocol: Protocol) -> Frame {
 
 /// The parts of an entry by name, those without order sorted; of subcommands only that there are some.
 fn parts(entry: &Frame) -> BTreeMap<String, String> {
-    const NAMES: [&str; 9] = ["name", "arity", "flags", "first", "last", "step", "categories", "tips", "keys"];
+    const NAMES: [&str; 9] = [
+        "name",
+        "arity",
+        "flags",
+        "first",
+        "last",
+        "step",
+        "categories",
+        "tips",
+        "keys",
+    ];
     let items = entry.items();
     assert_eq!(items.len(), NAMES.len() + 1, "{entry:?}");
-    NAMES.iter().zip(items).map(|(name, part)| ((*name).to_owned(), shown(&part.sorted()))).collect()
+    NAMES
+        .iter()
+        .zip(items)
+        .map(|(name, part)| ((*name).to_owned(), shown(&part.sorted())))
+        .collect()
 }
 
 /// The fields of documentation. The words are our own, and versions of single arguments are left out. What commands on
 /// keys cost is their own affair too.
 fn fields(spec: &Spec, docs: &Frame) -> BTreeMap<String, String> {
     let sets = [set::TABLE, zset::TABLE, geo::TABLE, list::TABLE];
-    let others = [string::TABLE, bitmap::TABLE, hyperloglog::TABLE, hash::TABLE, stream::TABLE, generic::TABLE];
+    let others = [
+        string::TABLE,
+        bitmap::TABLE,
+        hyperloglog::TABLE,
+        hash::TABLE,
+        stream::TABLE,
+        generic::TABLE,
+    ];
     let on_keys = sets
         .iter()
         .chain(&others)
         .flat_map(|table| *table)
         .any(|known| known.name == spec.name || known.name == spec.container);
-    let pairs = docs.items().chunks(2).map(|pair| (pair[0].text(), &pair[1]));
+    let pairs = docs
+        .items()
+        .chunks(2)
+        .map(|pair| (pair[0].text(), &pair[1]));
     pairs
         .filter(|(name, _)| !["summary", "history", "subcommands"].contains(&name.as_str()))
         .filter(|(name, _)| name != "complexity" || !on_keys)
         .map(|(name, value)| match name.as_str() {
-            "arguments" => (name, value.items().iter().map(argument).collect::<Vec<_>>().join(" ")),
+            "arguments" => (
+                name,
+                value
+                    .items()
+                    .iter()
+                    .map(argument)
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            ),
             _ => (name, shown(&value.sorted())),
         })
         .collect()
@@ -195,22 +244,53 @@ fn fields(spec: &Spec, docs: &Frame) -> BTreeMap<String, String> {
 fn argument(argument: &Frame) -> String {
     let field = |name: &str| {
         let mut pairs = argument.items().chunks(2);
-        pairs.find(|pair| pair[0].text() == name).map(|pair| &pair[1])
+        pairs
+            .find(|pair| pair[0].text() == name)
+            .map(|pair| &pair[1])
     };
-    let flags: Vec<String> = field("flags").map_or(Vec::new(), |flags| flags.items().iter().map(Frame::text).collect());
-    let mark =
-        |flag: &str, mark: &str| if flags.iter().any(|set| set == flag) { mark.to_owned() } else { String::new() };
-    let marks = [mark("optional", "?"), mark("multiple", "*"), mark("multiple_token", "*")].concat();
+    let flags: Vec<String> = field("flags").map_or(Vec::new(), |flags| {
+        flags.items().iter().map(Frame::text).collect()
+    });
+    let mark = |flag: &str, mark: &str| {
+        if flags.iter().any(|set| set == flag) {
+            mark.to_owned()
+        } else {
+            String::new()
+        }
+    };
+    let marks = [
+        mark("optional", "?"),
+        mark("multiple", "*"),
+        mark("multiple_token", "*"),
+    ]
+    .concat();
     let token = field("token").map_or(String::new(), |token| format!("{}:", token.text()));
     let kind = field("type").map(Frame::text).unwrap_or_default();
     let parts = field("arguments").map_or(&[][..], Frame::items);
     let body = match kind.as_str() {
-        "oneof" => format!("<{}>", parts.iter().map(self::argument).collect::<Vec<_>>().join("|")),
-        "block" => format!("({})", parts.iter().map(self::argument).collect::<Vec<_>>().join(" ")),
+        "oneof" => format!(
+            "<{}>",
+            parts
+                .iter()
+                .map(self::argument)
+                .collect::<Vec<_>>()
+                .join("|")
+        ),
+        "block" => format!(
+            "({})",
+            parts
+                .iter()
+                .map(self::argument)
+                .collect::<Vec<_>>()
+                .join(" ")
+        ),
         "pure-token" => String::new(),
         _ => {
             let key = field("key_spec_index").map(Frame::text).unwrap_or_default();
-            format!("{}.{kind}{key}", field("name").map(Frame::text).unwrap_or_default())
+            format!(
+                "{}.{kind}{key}",
+                field("name").map(Frame::text).unwrap_or_default()
+            )
         }
     };
     format!("{marks}{token}{body}")
@@ -218,21 +298,42 @@ fn argument(argument: &Frame) -> String {
 
 fn shown(frame: &Frame) -> String {
     match frame {
-        Frame::Leaf(leaf) => String::from_utf8_lossy(leaf).trim_end().replace("\r\n", " "),
+        Frame::Leaf(leaf) => String::from_utf8_lossy(leaf)
+            .trim_end()
+            .replace("\r\n", " "),
         Frame::Many(mark, items) => {
-            format!("{}[{}]", char::from(*mark), items.iter().map(shown).collect::<Vec<_>>().join(", "))
+            format!(
+                "{}[{}]",
+                char::from(*mark),
+                items.iter().map(shown).collect::<Vec<_>>().join(", ")
+            )
         }
     }
 }
 
 /// Lines about what differs, and about what was said to differ and does not.
-fn differing(name: &str, ours: &BTreeMap<String, String>, theirs: &BTreeMap<String, String>) -> Vec<String> {
-    let fields = ours.keys().chain(theirs.keys()).collect::<std::collections::BTreeSet<_>>();
+fn differing(
+    name: &str,
+    ours: &BTreeMap<String, String>,
+    theirs: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let fields = ours
+        .keys()
+        .chain(theirs.keys())
+        .collect::<std::collections::BTreeSet<_>>();
     let wrong = fields.into_iter().filter(|field| {
-        let otherwise = OTHERWISE.iter().any(|(named, part, _)| *named == name && part == field);
+        let otherwise = OTHERWISE
+            .iter()
+            .any(|(named, part, _)| *named == name && part == field);
         (ours.get(*field) != theirs.get(*field)) != otherwise
     });
     wrong
-        .map(|field| format!("{name} {field}:\n    ours:  {:?}\n    redis: {:?}", ours.get(field), theirs.get(field)))
+        .map(|field| {
+            format!(
+                "{name} {field}:\n    ours:  {:?}\n    redis: {:?}",
+                ours.get(field),
+                theirs.get(field)
+            )
+        })
         .collect()
 }

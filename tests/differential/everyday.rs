@@ -145,7 +145,9 @@ const CALLS: &str = r"
 
 #[test]
 fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it() {
-    let Some(redis) = Server::redis_cluster() else { return };
+    let Some(redis) = Server::redis_cluster() else {
+        return;
+    };
     let ours = Server::our_cluster_face();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
@@ -154,13 +156,23 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
         for line in CALLS.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let text = line.trim_start_matches("! ");
             let args = words(text);
-            called.insert(resolve(&args).unwrap_or_else(|_| panic!("{text}")).full_name());
+            called.insert(
+                resolve(&args)
+                    .unwrap_or_else(|_| panic!("{text}"))
+                    .full_name(),
+            );
             let (theirs, answer) = (redis.call(&args), ours.call(&args));
-            let same = if text.len() < line.len() { theirs[0] == answer[0] } else { theirs == answer };
+            let same = if text.len() < line.len() {
+                theirs[0] == answer[0]
+            } else {
+                theirs == answer
+            };
             // Redis 7.0 does not know all of 7.2.
             let newer = text.starts_with("CLIENT SETINFO") && answer.as_ref() == b"+OK\r\n";
             if answer.starts_with(b"-") || !(same || newer) {
-                wrong.push(format!("{text} in {protocol:?}\n    Redis: {theirs:?}\n    other: {answer:?}"));
+                wrong.push(format!(
+                    "{text} in {protocol:?}\n    Redis: {theirs:?}\n    other: {answer:?}"
+                ));
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -170,12 +182,15 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
 
 #[test]
 fn a_cluster_has_one_database_and_describes_itself_as_redis_does() {
-    let Some(redis) = Server::redis_cluster() else { return };
+    let Some(redis) = Server::redis_cluster() else {
+        return;
+    };
     let ours = Server::our_cluster_face();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let (mut redis, mut ours) = (redis.connect(protocol), ours.connect(protocol));
-        let mut ask = |line: &str| [&mut redis, &mut ours].map(|connection| connection.call(&words(line)));
+        let mut ask =
+            |line: &str| [&mut redis, &mut ours].map(|connection| connection.call(&words(line)));
         for line in [
             "SET {t}k v",
             "SELECT 1",
@@ -198,7 +213,14 @@ fn a_cluster_has_one_database_and_describes_itself_as_redis_does() {
         }
         let names = |reply: Bytes| -> Vec<String> {
             let text = String::from_utf8_lossy(&reply).into_owned();
-            text.lines().skip(1).map(|line| line.rsplit_once(':').map_or(line, |(name, _)| name).to_owned()).collect()
+            text.lines()
+                .skip(1)
+                .map(|line| {
+                    line.rsplit_once(':')
+                        .map_or(line, |(name, _)| name)
+                        .to_owned()
+                })
+                .collect()
         };
         let [theirs, answer] = ask("CLUSTER INFO").map(names);
         assert_eq!(theirs, answer);

@@ -72,7 +72,12 @@ impl Pair {
     /// Removes whatever calls name.
     fn forget(&mut self, calls: &[Call]) {
         let names: BTreeSet<Bytes> = calls.iter().flat_map(|call| &call[1..]).cloned().collect();
-        self.both([Bytes::from_static(b"DEL")].into_iter().chain(names).collect());
+        self.both(
+            [Bytes::from_static(b"DEL")]
+                .into_iter()
+                .chain(names)
+                .collect(),
+        );
     }
 
     fn both(&mut self, call: Call) {
@@ -113,7 +118,10 @@ impl Failure {
     fn kind(&self) -> (String, String) {
         let kind = |reply: &[u8]| match reply.first() {
             Some(b'-') => String::from_utf8_lossy(reply).into_owned(),
-            _ => format!("{:?}", Frame::parse(reply).shape()).chars().take(24).collect(),
+            _ => format!("{:?}", Frame::parse(reply).shape())
+                .chars()
+                .take(24)
+                .collect(),
         };
         (kind(&self.redis), kind(&self.ours))
     }
@@ -125,11 +133,14 @@ fn whatever_the_tables_allow_is_answered_as_redis_does() {
     let ours = Server::ours();
     let mut asked = redis.connect(Protocol::Resp2);
     let mut caller = Caller::new(|name| {
-        let known = asked.call(&["COMMAND", "INFO", name].map(|word| Bytes::copy_from_slice(word.as_bytes())));
+        let known = asked
+            .call(&["COMMAND", "INFO", name].map(|word| Bytes::copy_from_slice(word.as_bytes())));
         !known.starts_with(b"*1\r\n*-1") && !known.starts_with(b"*1\r\n$-1")
     });
-    let mut pairs = [Protocol::Resp2, Protocol::Resp3]
-        .map(|protocol| Pair { redis: redis.connect(protocol), ours: ours.connect(protocol) });
+    let mut pairs = [Protocol::Resp2, Protocol::Resp3].map(|protocol| Pair {
+        redis: redis.connect(protocol),
+        ours: ours.connect(protocol),
+    });
     let (mut failures, mut compared, began) = (BTreeMap::new(), 0, Instant::now());
     let wanted = number("REDYNAMO_FUZZ").unwrap_or(CALLS);
     for seed in number("REDYNAMO_SEED").unwrap_or(0).. {
@@ -154,7 +165,11 @@ fn whatever_the_tables_allow_is_answered_as_redis_does() {
             }
         }
         if (seed + 1) % 5_000 == 0 {
-            eprintln!("{compared} calls in {:.0?}, {} failures", began.elapsed(), failures.len());
+            eprintln!(
+                "{compared} calls in {:.0?}, {} failures",
+                began.elapsed(),
+                failures.len()
+            );
         }
         assert!(failures.len() < ENOUGH, "{}", text_of(&failures));
     }
@@ -164,16 +179,30 @@ fn whatever_the_tables_allow_is_answered_as_redis_does() {
 
 fn text_of<K>(failures: &BTreeMap<K, String>) -> String {
     let all: Vec<&str> = failures.values().map(String::as_str).collect();
-    format!("{} kinds of calls are answered otherwise:\n{}", all.len(), all.join("\n"))
+    format!(
+        "{} kinds of calls are answered otherwise:\n{}",
+        all.len(),
+        all.join("\n")
+    )
 }
 
 fn show(seed: u64, (calls, failure): (Vec<Call>, Failure)) -> String {
     let word = |word: &Bytes| format!("\"{}\"", word.escape_ascii());
-    let lines = calls.iter().map(|call| format!("    {}\n", call.iter().map(word).collect::<Vec<_>>().join(" ")));
+    let lines = calls.iter().map(|call| {
+        format!(
+            "    {}\n",
+            call.iter().map(word).collect::<Vec<_>>().join(" ")
+        )
+    });
     let (redis, ours) = (failure.redis.escape_ascii(), failure.ours.escape_ascii());
-    format!("seed {seed}:\n{}  Redis: {redis}\n  ours:  {ours}", lines.collect::<String>())
+    format!(
+        "seed {seed}:\n{}  Redis: {redis}\n  ours:  {ours}",
+        lines.collect::<String>()
+    )
 }
 
 fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().and_then(|text| text.parse().ok())
+    std::env::var(variable)
+        .ok()
+        .and_then(|text| text.parse().ok())
 }

@@ -60,7 +60,10 @@ impl InMemory {
     fn new(protocol: Protocol) -> InMemory {
         let mut replica = Replica::new(1);
         replica.session.protocol = protocol;
-        InMemory { replica, queued: None }
+        InMemory {
+            replica,
+            queued: None,
+        }
     }
 }
 
@@ -98,7 +101,9 @@ impl Speaker for InMemory {
 
 #[test]
 fn redis_answers_every_script_as_redis_does() {
-    let Some([one, other]) = Server::two_of_redis() else { return };
+    let Some([one, other]) = Server::two_of_redis() else {
+        return;
+    };
     compare(&one, false, |protocol| Box::new(other.connect(protocol)));
 }
 
@@ -120,25 +125,53 @@ fn compare(redis: &Server, is_ours: bool, other: impl Fn(Protocol) -> Box<dyn Sp
     let mut failures = Vec::new();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         for script in script::all() {
-            let wrong = play(&script, &mut redis.connect(protocol), other(protocol).as_mut(), is_ours);
-            failures.extend(wrong.into_iter().map(|line| format!("{} in {protocol:?}: {line}", script.name)));
+            let wrong = play(
+                &script,
+                &mut redis.connect(protocol),
+                other(protocol).as_mut(),
+                is_ours,
+            );
+            failures.extend(
+                wrong
+                    .into_iter()
+                    .map(|line| format!("{} in {protocol:?}: {line}", script.name)),
+            );
         }
     }
-    assert!(failures.is_empty(), "{} lines:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} lines:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 /// Plays a script from an empty store; what is wrong with its answers.
-fn play(script: &Script, redis: &mut Connection, other: &mut dyn Speaker, is_ours: bool) -> Vec<String> {
+fn play(
+    script: &Script,
+    redis: &mut Connection,
+    other: &mut dyn Speaker,
+    is_ours: bool,
+) -> Vec<String> {
     for line in ["SELECT 0", "FLUSHALL"] {
         let args = script::words(line);
         redis.ask(&args);
         other.ask(&args);
     }
-    script.lines.iter().filter_map(|line| play_line(line, redis, other, is_ours)).collect()
+    script
+        .lines
+        .iter()
+        .filter_map(|line| play_line(line, redis, other, is_ours))
+        .collect()
 }
 
 /// What is wrong with the answer to a line, if anything is.
-fn play_line(line: &Line, redis: &mut Connection, other: &mut dyn Speaker, is_ours: bool) -> Option<String> {
+fn play_line(
+    line: &Line,
+    redis: &mut Connection,
+    other: &mut dyn Speaker,
+    is_ours: bool,
+) -> Option<String> {
     let (args, compared) = match line {
         Line::Sleep(duration) => {
             std::thread::sleep(*duration);
@@ -153,11 +186,20 @@ fn play_line(line: &Line, redis: &mut Connection, other: &mut dyn Speaker, is_ou
     }
     let same = match compared {
         // Seconds from now: the two are not asked in the same moment.
-        Compared::Exactly if args[0].eq_ignore_ascii_case(b"TTL") => wire::near(&expected, &answer, 5),
+        Compared::Exactly if args[0].eq_ignore_ascii_case(b"TTL") => {
+            wire::near(&expected, &answer, 5)
+        }
         Compared::Exactly => expected == answer,
         Compared::InShape => Frame::parse(&expected).shape() == Frame::parse(&answer).shape(),
         Compared::InAnyOrder => Frame::parse(&expected).sorted() == Frame::parse(&answer).sorted(),
     };
     let shown = |bytes: &Bytes| String::from_utf8_lossy(bytes).escape_debug().to_string();
-    (!same).then(|| format!("{}\n    Redis: {}\n    other: {}", line.text(), shown(&expected), shown(&answer)))
+    (!same).then(|| {
+        format!(
+            "{}\n    Redis: {}\n    other: {}",
+            line.text(),
+            shown(&expected),
+            shown(&answer)
+        )
+    })
 }

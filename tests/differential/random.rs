@@ -300,7 +300,11 @@ const TEMPLATES: &[&str] = &[
 fn random_commands_in_memory_are_answered_as_redis_does() {
     let Some(redis) = Server::redis() else { return };
     for seed in 0..seeds() {
-        let protocol = if seed % 2 == 0 { Protocol::Resp2 } else { Protocol::Resp3 };
+        let protocol = if seed % 2 == 0 {
+            Protocol::Resp2
+        } else {
+            Protocol::Resp3
+        };
         let mut ours = InMemory::new(protocol);
         play(seed, &mut redis.connect(protocol), &mut ours);
     }
@@ -311,25 +315,46 @@ fn random_commands_are_answered_by_the_program_as_redis_does() {
     let Some(redis) = Server::redis() else { return };
     let ours = Server::ours();
     for seed in 0..seeds() {
-        let protocol = if seed % 2 == 0 { Protocol::Resp2 } else { Protocol::Resp3 };
-        play(seed, &mut redis.connect(protocol), &mut ours.connect(protocol));
+        let protocol = if seed % 2 == 0 {
+            Protocol::Resp2
+        } else {
+            Protocol::Resp3
+        };
+        play(
+            seed,
+            &mut redis.connect(protocol),
+            &mut ours.connect(protocol),
+        );
     }
 }
 
 #[test]
 fn every_command_that_draws_on_rows_is_among_the_templates() {
-    for spec in redynamo::commands::all().filter(|spec| matches!(spec.run, Run::Write(_)) && spec.container.is_empty())
+    for spec in redynamo::commands::all()
+        .filter(|spec| matches!(spec.run, Run::Write(_)) && spec.container.is_empty())
     {
         let is_ours = spec.name.starts_with("DYNAMO");
         let twins = ["PSETEX", "PEXPIRE", "EXPIREAT"];
-        let is_ours = is_ours || redynamo::commands::hash::LATER.iter().any(|later| later.name == spec.name);
-        let named = TEMPLATES.iter().any(|template| template.split(' ').next() == Some(spec.name));
-        assert!(named || is_ours || twins.contains(&spec.name), "{}", spec.name);
+        let is_ours = is_ours
+            || redynamo::commands::hash::LATER
+                .iter()
+                .any(|later| later.name == spec.name);
+        let named = TEMPLATES
+            .iter()
+            .any(|template| template.split(' ').next() == Some(spec.name));
+        assert!(
+            named || is_ours || twins.contains(&spec.name),
+            "{}",
+            spec.name
+        );
     }
 }
 
 fn seeds() -> u64 {
-    std::env::var("REDYNAMO_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(SEEDS)
+    std::env::var("REDYNAMO_SEEDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(SEEDS)
 }
 
 fn play(seed: u64, redis: &mut dyn Speaker, ours: &mut dyn Speaker) {
@@ -353,7 +378,9 @@ fn play(seed: u64, redis: &mut dyn Speaker, ours: &mut dyn Speaker) {
 
 /// Keys may come in any order, and times that were given from now on may be a little apart.
 pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool {
-    let (Some(redis), Some(ours)) = (redis, ours) else { return false };
+    let (Some(redis), Some(ours)) = (redis, ours) else {
+        return false;
+    };
     if without_estimates(redis) == without_estimates(ours) {
         return true;
     }
@@ -363,19 +390,27 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
             Frame::parse(redis).lengths() == Frame::parse(ours).lengths()
         }
         Ok(
-            "KEYS" | "SCAN" | "SMEMBERS" | "SPOP" | "SINTER" | "SUNION" | "SDIFF" | "SSCAN" | "HGETALL" | "HKEYS"
-            | "HVALS" | "HSCAN" | "ZSCAN",
+            "KEYS" | "SCAN" | "SMEMBERS" | "SPOP" | "SINTER" | "SUNION" | "SDIFF" | "SSCAN"
+            | "HGETALL" | "HKEYS" | "HVALS" | "HSCAN" | "ZSCAN",
         ) => Frame::parse(redis).scores().sorted() == Frame::parse(ours).scores().sorted(),
         Ok("TTL" | "EXPIRETIME") => wire::near(redis, ours, 5),
         Ok("PTTL" | "PEXPIRETIME") => wire::near(redis, ours, 5_000),
         // With how many milliseconds ago something was; since when a consumer has got nothing is told from Redis 7.2 on.
-        Ok("XPENDING" | "STREAM") => Frame::parse(redis).shape() == Frame::parse(ours).without(b"active-time").shape(),
-        Ok("SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER") => Frame::parse(redis).shape() == Frame::parse(ours).shape(),
+        Ok("XPENDING" | "STREAM") => {
+            Frame::parse(redis).shape() == Frame::parse(ours).without(b"active-time").shape()
+        }
+        Ok("SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER") => {
+            Frame::parse(redis).shape() == Frame::parse(ours).shape()
+        }
         // Of what weighs the same, and by letters also what differs behind a NUL byte only, any may come first.
         Ok("SORT" | "SORT_RO") if has_ties(args, redis) => {
             let (redis, ours) = (Frame::parse(redis), Frame::parse(ours));
             let cut = args.iter().any(|arg| arg.eq_ignore_ascii_case(b"limit"));
-            if cut { redis.lengths() == ours.lengths() } else { redis.sorted() == ours.sorted() }
+            if cut {
+                redis.lengths() == ours.lengths()
+            } else {
+                redis.sorted() == ours.sorted()
+            }
         }
         // A set has no order of its own.
         Ok("SORT" | "SORT_RO") if args.iter().any(|arg| arg == "nosort") => {
@@ -392,9 +427,15 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
 fn without_estimates(reply: &[u8]) -> Vec<u8> {
     const MAGIC: &[u8] = b"HYLL";
     let mut reply = reply.to_vec();
-    let found: Vec<usize> = (0..reply.len()).filter(|at| reply[*at..].starts_with(MAGIC)).collect();
+    let found: Vec<usize> = (0..reply.len())
+        .filter(|at| reply[*at..].starts_with(MAGIC))
+        .collect();
     for at in found {
-        reply.iter_mut().skip(at + 8).take(8).for_each(|byte| *byte = 0);
+        reply
+            .iter_mut()
+            .skip(at + 8)
+            .take(8)
+            .for_each(|byte| *byte = 0);
     }
     reply
 }
@@ -422,7 +463,10 @@ fn fill(rng: &mut Rng, word: &str) -> String {
         "K" => pick(rng, &["a", "b", "c", "d"]),
         "H" => pick(rng, &["h", "i", "j"]),
         "S" => pick(rng, &["s", "t"]),
-        "I" => pick(rng, &["0", "1-1", "2", "2-7", "3-0", "4", "5-5", "8", "13", "21"]),
+        "I" => pick(
+            rng,
+            &["0", "1-1", "2", "2-7", "3-0", "4", "5-5", "8", "13", "21"],
+        ),
         "I-*" => pick(rng, &["1-*", "2-*", "5-*", "9-*", "15-*", "25-*"]),
         "R" => pick(
             rng,
@@ -432,17 +476,46 @@ fn fill(rng: &mut Rng, word: &str) -> String {
             ],
         ),
         "U" => pick(rng, &["alice", "bob"]),
-        "V" => pick(rng, &["5", "-12", "word", "''", "0.5", "007", "9223372036854775807", "some longer value"]),
+        "V" => pick(
+            rng,
+            &[
+                "5",
+                "-12",
+                "word",
+                "''",
+                "0.5",
+                "007",
+                "9223372036854775807",
+                "some longer value",
+            ],
+        ),
         "N" => pick(rng, &["0", "1", "-1", "3", "-4", "17"]),
-        "B" => {
-            pick(rng, &["9223372036854775807", "-9223372036854775808", "4611686018427387904", "-4611686018427387904"])
-        }
+        "B" => pick(
+            rng,
+            &[
+                "9223372036854775807",
+                "-9223372036854775808",
+                "4611686018427387904",
+                "-4611686018427387904",
+            ],
+        ),
         "F" => pick(rng, &["0.1", "-2.5", "3", "1e3", "5.0e-3", "0"]),
-        "T" => pick(rng, &["33177117420123", "33177117420999", "40000000000000", "35000000000500"]),
+        "T" => pick(
+            rng,
+            &[
+                "33177117420123",
+                "33177117420999",
+                "40000000000000",
+                "35000000000500",
+            ],
+        ),
         "E" => pick(rng, &["1000", "2000", "5000000"]),
         "C" => pick(rng, &["NX", "XX", "GT", "LT", "XX GT", "XX LT"]),
         "D" => pick(rng, &["0", "1"]),
-        "P" => pick(rng, &["0", "1", "2.5", "-3", "1e3", "0.25", "inf", "-inf", "-0"]),
+        "P" => pick(
+            rng,
+            &["0", "1", "2.5", "-3", "1e3", "0.25", "inf", "-inf", "-0"],
+        ),
         literal => return literal.to_owned(),
     };
     own.to_owned()

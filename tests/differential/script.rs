@@ -58,21 +58,30 @@ impl Line {
             return None;
         }
         if let Some(ms) = line.strip_prefix("@sleep ") {
-            return Some(Line::Sleep(Duration::from_millis(ms.parse().expect("milliseconds"))));
+            return Some(Line::Sleep(Duration::from_millis(
+                ms.parse().expect("milliseconds"),
+            )));
         }
         let (text, compared) = match line.split_at_checked(2) {
             Some(("! ", rest)) => (rest, Compared::InShape),
             Some(("~ ", rest)) => (rest, Compared::InAnyOrder),
             _ => (line, Compared::Exactly),
         };
-        Some(Line::Call { text: text.to_owned(), args: words(text), compared })
+        Some(Line::Call {
+            text: text.to_owned(),
+            args: words(text),
+            compared,
+        })
     }
 }
 
 /// Every script, by name.
 pub fn all() -> Vec<Script> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential/scripts");
-    let mut files: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
     assert!(!files.is_empty());
     files.iter().map(|path| read(path)).collect()
@@ -80,11 +89,24 @@ pub fn all() -> Vec<Script> {
 
 fn read(path: &Path) -> Script {
     let text = fs::read_to_string(path).unwrap();
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Script { name, lines: text.lines().map(str::trim).filter_map(Line::parse).collect() }
+    let name = path
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
+    Script {
+        name,
+        lines: text
+            .lines()
+            .map(str::trim)
+            .filter_map(Line::parse)
+            .collect(),
+    }
 }
 
 /// A line's words.
 pub fn words(line: &str) -> Vec<Bytes> {
-    inline::split(line.as_bytes()).unwrap_or_else(|_| panic!("unbalanced quotes: {line}")).into_vec()
+    inline::split(line.as_bytes())
+        .unwrap_or_else(|_| panic!("unbalanced quotes: {line}"))
+        .into_vec()
 }

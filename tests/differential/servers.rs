@@ -29,8 +29,19 @@ impl Server {
             return None;
         }
         // Clients that wait are looked after `hz` times a second.
-        let usual = ["--save", "", "--appendonly", "no", "--hz", "500", "--enable-debug-command", "yes"];
-        Some(Server::start(Command::new("redis-server").args(usual).args(words)))
+        let usual = [
+            "--save",
+            "",
+            "--appendonly",
+            "no",
+            "--hz",
+            "500",
+            "--enable-debug-command",
+            "yes",
+        ];
+        Some(Server::start(
+            Command::new("redis-server").args(usual).args(words),
+        ))
     }
 
     /// Two of them.
@@ -44,7 +55,14 @@ impl Server {
             return None;
         }
         let bus = free_port().to_string();
-        let words = ["--save", "", "--cluster-enabled", "yes", "--cluster-port", &bus];
+        let words = [
+            "--save",
+            "",
+            "--cluster-enabled",
+            "yes",
+            "--cluster-port",
+            &bus,
+        ];
         Some(Server::start(Command::new("redis-server").args(words)))
     }
 
@@ -63,7 +81,8 @@ impl Server {
 
     /// The same with other settings besides.
     pub fn ours_with(words: &[&str]) -> Server {
-        let program = std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
+        let program =
+            std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
         let peer_port = free_port().to_string();
         Server::start(
             Command::new(program)
@@ -88,17 +107,29 @@ impl Server {
 
     /// A new connection without anything of a client.
     pub fn dial(&self) -> TcpStream {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("a server that listens");
+        let stream =
+            TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("a server that listens");
         let patience = Some(Duration::from_secs(30));
-        stream.set_read_timeout(patience).and_then(|()| stream.set_write_timeout(patience)).unwrap();
+        stream
+            .set_read_timeout(patience)
+            .and_then(|()| stream.set_write_timeout(patience))
+            .unwrap();
         stream
     }
 
     fn start(command: &mut Command) -> Server {
         let (port, dir) = (free_port(), tempfile::tempdir().unwrap());
-        command.arg("--port").arg(port.to_string()).arg("--dir").arg(dir.path());
+        command
+            .arg("--port")
+            .arg(port.to_string())
+            .arg("--dir")
+            .arg(dir.path());
         let process = command.stdout(Stdio::null()).spawn().unwrap();
-        let mut server = Server { process, port, _dir: dir };
+        let mut server = Server {
+            process,
+            port,
+            _dir: dir,
+        };
         server.await_answer();
         server
     }
@@ -110,7 +141,10 @@ impl Server {
             if answer.is_ok_and(|answer| answer.as_ref() == b"+PONG\r\n") {
                 return;
             }
-            assert!(self.process.try_wait().unwrap().is_none(), "the server ended before it answered");
+            assert!(
+                self.process.try_wait().unwrap().is_none(),
+                "the server ended before it answered"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -124,7 +158,11 @@ impl Drop for Server {
 }
 
 fn is_redis_installed() -> bool {
-    let found = Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_ok();
+    let found = Command::new("redis-server")
+        .arg("--version")
+        .stdout(Stdio::null())
+        .status()
+        .is_ok();
     if !found {
         eprintln!("skipped: redis-server is not installed, so there is nothing to compare with");
     }
@@ -133,10 +171,17 @@ fn is_redis_installed() -> bool {
 
 /// A port that nobody listens on.
 fn free_port() -> u16 {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+    TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }
 
 /// Milliseconds since the epoch.
 pub fn wall_clock_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis() as u64
 }

@@ -20,8 +20,15 @@ use super::wire::{Connection, Frame};
 enum Line {
     Sleep(Duration),
     Waits,
-    Ask { connection: String, text: String, replies: usize, compared: Compared },
-    Hear { connection: String },
+    Ask {
+        connection: String,
+        text: String,
+        replies: usize,
+        compared: Compared,
+    },
+    Hear {
+        connection: String,
+    },
 }
 
 impl Line {
@@ -30,13 +37,17 @@ impl Line {
             return None;
         }
         if let Some(ms) = line.strip_prefix("@sleep ") {
-            return Some(Line::Sleep(Duration::from_millis(ms.parse().expect("milliseconds"))));
+            return Some(Line::Sleep(Duration::from_millis(
+                ms.parse().expect("milliseconds"),
+            )));
         }
         if line == "@waits" {
             return Some(Line::Waits);
         }
         if let Some(connection) = line.strip_suffix('<') {
-            return Some(Line::Hear { connection: connection.to_owned() });
+            return Some(Line::Hear {
+                connection: connection.to_owned(),
+            });
         }
         let (connection, rest) = line.split_once('>').expect("a connection");
         let (replies, rest) = rest.split_once(' ').expect("a command");
@@ -45,8 +56,17 @@ impl Line {
             Some(("~ ", rest)) => (rest, Compared::InAnyOrder),
             _ => (rest, Compared::Exactly),
         };
-        let replies = if replies.is_empty() { 1 } else { replies.parse().expect("a number of replies") };
-        Some(Line::Ask { connection: connection.to_owned(), text: text.to_owned(), replies, compared })
+        let replies = if replies.is_empty() {
+            1
+        } else {
+            replies.parse().expect("a number of replies")
+        };
+        Some(Line::Ask {
+            connection: connection.to_owned(),
+            text: text.to_owned(),
+            replies,
+            compared,
+        })
     }
 }
 
@@ -70,18 +90,28 @@ struct Stage<'s> {
 impl Stage<'_> {
     fn pair(&mut self, name: &str) -> &mut Pair {
         let (redis, other, protocol) = (self.redis, self.other, self.protocol);
-        let open = || Pair { redis: redis.connect(protocol), other: other.connect(protocol) };
+        let open = || Pair {
+            redis: redis.connect(protocol),
+            other: other.connect(protocol),
+        };
         self.pairs.entry(name.to_owned()).or_insert_with(open)
     }
 
     fn play(&mut self, line: &Line) {
         match line {
             Line::Sleep(duration) => std::thread::sleep(*duration),
-            Line::Waits => {
-                [self.redis, self.other].into_iter().for_each(|server| until_waiting(server, self.silent.len()))
+            Line::Waits => [self.redis, self.other]
+                .into_iter()
+                .for_each(|server| until_waiting(server, self.silent.len())),
+            Line::Hear { connection } => {
+                self.hear(connection, "what comes by itself", Compared::Exactly)
             }
-            Line::Hear { connection } => self.hear(connection, "what comes by itself", Compared::Exactly),
-            Line::Ask { connection, text, replies, compared } => {
+            Line::Ask {
+                connection,
+                text,
+                replies,
+                compared,
+            } => {
                 let args = words(text);
                 if *replies == 0 {
                     self.silent.insert(connection.clone());
@@ -107,12 +137,16 @@ impl Stage<'_> {
         let same = match compared {
             Compared::Exactly => expected == answer,
             Compared::InShape => Frame::parse(&expected).shape() == Frame::parse(&answer).shape(),
-            Compared::InAnyOrder => Frame::parse(&expected).sorted() == Frame::parse(&answer).sorted(),
+            Compared::InAnyOrder => {
+                Frame::parse(&expected).sorted() == Frame::parse(&answer).sorted()
+            }
         };
         if !same {
             let shown = |bytes: &Bytes| String::from_utf8_lossy(bytes).escape_debug().to_string();
             let (expected, answer) = (shown(&expected), shown(&answer));
-            self.wrong.push(format!("{connection}: {text}\n    Redis: {expected}\n    other: {answer}"));
+            self.wrong.push(format!(
+                "{connection}: {text}\n    Redis: {expected}\n    other: {answer}"
+            ));
         }
     }
 }
@@ -122,19 +156,26 @@ fn until_waiting(server: &Server, count: usize) {
     let (mut asked, began) = (server.connect(Protocol::Resp2), Instant::now());
     let waiting = format!("blocked_clients:{count}\r\n");
     while !String::from_utf8_lossy(&asked.call(&words("INFO clients"))).contains(&waiting) {
-        assert!(began.elapsed() < Duration::from_secs(30), "{count} clients should wait");
+        assert!(
+            began.elapsed() < Duration::from_secs(30),
+            "{count} clients should wait"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 /// What comes next; a connection that has ended, or says nothing, says so.
 fn heard(connection: &mut Connection) -> Bytes {
-    connection.read_reply().unwrap_or_else(|error| format!("-nothing: {:?}\r\n", error.kind()).into())
+    connection
+        .read_reply()
+        .unwrap_or_else(|error| format!("-nothing: {:?}\r\n", error.kind()).into())
 }
 
 #[test]
 fn redis_plays_every_session_as_redis_does() {
-    let Some([one, other]) = Server::two_of_redis() else { return };
+    let Some([one, other]) = Server::two_of_redis() else {
+        return;
+    };
     compare(&one, &other);
 }
 
@@ -148,27 +189,63 @@ fn compare(redis: &Server, other: &Server) {
     let mut wrong = Vec::new();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         for (name, lines) in all() {
-            let mut stage =
-                Stage { redis, other, protocol, pairs: BTreeMap::new(), silent: BTreeSet::new(), wrong: Vec::new() };
+            let mut stage = Stage {
+                redis,
+                other,
+                protocol,
+                pairs: BTreeMap::new(),
+                silent: BTreeSet::new(),
+                wrong: Vec::new(),
+            };
             stage.play(&Line::parse("clean> FLUSHALL").unwrap());
             stage.play(&Line::parse("clean> CONFIG SET notify-keyspace-events ''").unwrap());
             lines.iter().for_each(|line| stage.play(line));
             let connections: Vec<String> = stage.pairs.keys().cloned().collect();
             for connection in connections {
-                stage.play(&Line::Ask { connection, text: "PING end".into(), replies: 1, compared: Compared::Exactly });
+                stage.play(&Line::Ask {
+                    connection,
+                    text: "PING end".into(),
+                    replies: 1,
+                    compared: Compared::Exactly,
+                });
             }
-            wrong.extend(stage.wrong.into_iter().map(|line| format!("{name} in {protocol:?}: {line}")));
+            wrong.extend(
+                stage
+                    .wrong
+                    .into_iter()
+                    .map(|line| format!("{name} in {protocol:?}: {line}")),
+            );
         }
     }
-    assert!(wrong.is_empty(), "{} lines:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "{} lines:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
 }
 
 fn all() -> Vec<(String, Vec<Line>)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential/sessions");
-    let mut files: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
     assert!(!files.is_empty());
-    let read = |path: &Path| fs::read_to_string(path).unwrap().lines().map(str::trim).filter_map(Line::parse).collect();
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let read = |path: &Path| {
+        fs::read_to_string(path)
+            .unwrap()
+            .lines()
+            .map(str::trim)
+            .filter_map(Line::parse)
+            .collect()
+    };
+    let name = |path: &Path| {
+        path.file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
+    };
     files.iter().map(|path| (name(path), read(path))).collect()
 }

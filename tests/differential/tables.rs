@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use redynamo::base::limits::MAX_STRING_BYTES;
 use redynamo::commands::spec::{Flags, Group, Keys, Spec};
-use redynamo::commands::{all, bitmap, generic, geo, hash, hyperloglog, list, resolve, set, stream, string, zset};
+use redynamo::commands::{
+    all, bitmap, generic, geo, hash, hyperloglog, list, resolve, set, stream, string, zset,
+};
 use redynamo::resp::{Protocol, Reply};
 
 use super::servers::Server;
@@ -16,7 +18,10 @@ const DECLARED_OTHERWISE: &[(&str, &str)] = &[
     ("georadius", "its keys are found by a function"),
     ("georadiusbymember", "its keys are found by a function"),
     ("migrate", "its keys are found by a function"),
-    ("sort", "Redis does not say where the key stands that it writes to"),
+    (
+        "sort",
+        "Redis does not say where the key stands that it writes to",
+    ),
     ("wait", "Redis 7.2 allows it in scripts"),
     ("blmove", "Redis 7.2 lets scripts call it"),
     ("blpop", "Redis 7.2 lets scripts call it"),
@@ -32,7 +37,14 @@ const DECLARED_OTHERWISE: &[(&str, &str)] = &[
 /// Every command of the families that Redis has too, subcommands included.
 fn shared() -> impl Iterator<Item = &'static Spec> {
     let sets = [set::TABLE, zset::TABLE, geo::TABLE, list::TABLE];
-    let others = [string::TABLE, bitmap::TABLE, hyperloglog::TABLE, hash::TABLE, stream::TABLE, generic::TABLE];
+    let others = [
+        string::TABLE,
+        bitmap::TABLE,
+        hyperloglog::TABLE,
+        hash::TABLE,
+        stream::TABLE,
+        generic::TABLE,
+    ];
     let tables = sets.into_iter().chain(others).flatten();
     tables.flat_map(|spec| [spec].into_iter().chain(spec.children))
 }
@@ -45,7 +57,11 @@ fn commands_are_declared_as_redis_declares_them() {
         let name = spec.full_name();
         let theirs = Declared::by_redis(&mut redis, &name);
         let otherwise = DECLARED_OTHERWISE.iter().any(|(named, _)| *named == name);
-        assert_eq!(theirs != Some(Declared::by_us(spec)), otherwise, "{name}: Redis says {theirs:?}");
+        assert_eq!(
+            theirs != Some(Declared::by_us(spec)),
+            otherwise,
+            "{name}: Redis says {theirs:?}"
+        );
     }
 }
 
@@ -64,13 +80,21 @@ impl Declared {
             Keys::Counted { beside: true, .. } => [1; 3],
             _ => [0; 3],
         };
-        Declared { arity: spec.arity.into(), flags: spec.flags.names().map(str::to_owned).collect(), keys }
+        Declared {
+            arity: spec.arity.into(),
+            flags: spec.flags.names().map(str::to_owned).collect(),
+            keys,
+        }
     }
 
     fn by_redis(redis: &mut Connection, name: &str) -> Option<Declared> {
         let words = ["COMMAND", "INFO", name].map(|word| Bytes::copy_from_slice(word.as_bytes()));
-        let Frame::Many(_, answers) = Frame::parse(&redis.call(&words)) else { panic!("an array") };
-        let [Frame::Many(_, facts)] = answers.as_slice() else { return None };
+        let Frame::Many(_, answers) = Frame::parse(&redis.call(&words)) else {
+            panic!("an array")
+        };
+        let [Frame::Many(_, facts)] = answers.as_slice() else {
+            return None;
+        };
         let number = |at: usize| facts[at].text().parse::<i64>().unwrap();
         Some(Declared {
             arity: number(1),
@@ -85,15 +109,25 @@ fn a_wrong_number_of_arguments_is_refused_as_redis_refuses_it() {
     let Some(redis) = Server::redis() else { return };
     let mut redis = redis.connect(Protocol::Resp2);
     for spec in shared().filter(|spec| spec.name != "WAITAOF") {
-        let name: Vec<Bytes> = spec.full_name().split('|').map(|word| Bytes::from(word.to_owned())).collect();
+        let name: Vec<Bytes> = spec
+            .full_name()
+            .split('|')
+            .map(|word| Bytes::from(word.to_owned()))
+            .collect();
         let least = usize::from(spec.arity.unsigned_abs());
         for count in [name.len(), least - 1, least + 1] {
             let mut args = name.clone();
             args.resize(count.max(name.len()), Bytes::from_static(b"k"));
             let refused = resolve(&args).map_err(|error| error.into_reply());
-            let Err(Reply::Error(text)) = refused else { continue };
+            let Err(Reply::Error(text)) = refused else {
+                continue;
+            };
             let theirs = redis.call(&args);
-            assert_eq!(theirs, Bytes::from([b"-", &text[..], b"\r\n"].concat()), "{args:?}");
+            assert_eq!(
+                theirs,
+                Bytes::from([b"-", &text[..], b"\r\n"].concat()),
+                "{args:?}"
+            );
         }
     }
 }
@@ -115,10 +149,21 @@ fn words_that_are_no_command_are_refused_as_redis_refuses_them() {
         &["OBJECT", &long],
     ];
     for words in calls {
-        let args: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let Err(error) = resolve(&args) else { panic!("{words:?} is a command") };
-        let Reply::Error(text) = error.into_reply() else { panic!("an error") };
-        assert_eq!(redis.call(&args), Bytes::from([b"-", &text[..], b"\r\n"].concat()), "{words:?}");
+        let args: Vec<Bytes> = words
+            .iter()
+            .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+            .collect();
+        let Err(error) = resolve(&args) else {
+            panic!("{words:?} is a command")
+        };
+        let Reply::Error(text) = error.into_reply() else {
+            panic!("an error")
+        };
+        assert_eq!(
+            redis.call(&args),
+            Bytes::from([b"-", &text[..], b"\r\n"].concat()),
+            "{words:?}"
+        );
     }
 }
 
@@ -127,7 +172,10 @@ fn the_longest_string_is_that_of_redis() {
     let Some(redis) = Server::redis() else { return };
     let mut redis = redis.connect(Protocol::Resp2);
     let args = [&b"CONFIG"[..], b"GET", b"proto-max-bulk-len"].map(Bytes::from_static);
-    assert_eq!(Frame::parse(&redis.call(&args)).items()[1].text(), MAX_STRING_BYTES.to_string());
+    assert_eq!(
+        Frame::parse(&redis.call(&args)).items()[1].text(),
+        MAX_STRING_BYTES.to_string()
+    );
 }
 
 #[test]
@@ -135,7 +183,12 @@ fn nothing_of_ours_takes_a_name_that_redis_has() {
     let Some(redis) = Server::redis() else { return };
     let mut redis = redis.connect(Protocol::Resp2);
     for spec in all().filter(|spec| spec.group == Group::Dynamo) {
-        assert_eq!(Declared::by_redis(&mut redis, &spec.full_name()), None, "{}", spec.name);
+        assert_eq!(
+            Declared::by_redis(&mut redis, &spec.full_name()),
+            None,
+            "{}",
+            spec.name
+        );
         assert!(!spec.flags.has(Flags::NO_AUTH));
     }
 }

@@ -19,7 +19,9 @@ impl Connection {
         stream.set_nodelay(true)?;
         // A reply that does not come is a failure, not a hang.
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-        let mut connection = Connection { stream: BufReader::new(stream) };
+        let mut connection = Connection {
+            stream: BufReader::new(stream),
+        };
         if protocol == Protocol::Resp3 {
             connection.try_call(&[Bytes::from_static(b"HELLO"), Bytes::from_static(b"3")])?;
         }
@@ -28,7 +30,8 @@ impl Connection {
 
     /// Sends a command and returns its reply as it came.
     pub fn call(&mut self, args: &[Bytes]) -> Bytes {
-        self.try_call(args).unwrap_or_else(|error| panic!("{args:?}: {error}"))
+        self.try_call(args)
+            .unwrap_or_else(|error| panic!("{args:?}: {error}"))
     }
 
     /// The same, for a server that may not be there yet.
@@ -46,7 +49,13 @@ impl Connection {
     pub fn pipeline(&mut self, calls: &[Vec<Bytes>]) -> Vec<Bytes> {
         let requests: Vec<Vec<u8>> = calls.iter().map(|args| request(args)).collect();
         self.stream.get_mut().write_all(&requests.concat()).unwrap();
-        calls.iter().map(|args| self.read_reply().unwrap_or_else(|error| panic!("{args:?}: {error}"))).collect()
+        calls
+            .iter()
+            .map(|args| {
+                self.read_reply()
+                    .unwrap_or_else(|error| panic!("{args:?}: {error}"))
+            })
+            .collect()
     }
 
     /// The next reply, or what comes without being asked for.
@@ -89,7 +98,10 @@ fn request(args: &[Bytes]) -> Vec<u8> {
 /// The mark and the number of a reply's first line; no number counts as none.
 fn header(line: &[u8]) -> (u8, i64) {
     let text = std::str::from_utf8(line.get(1..).unwrap_or_default()).unwrap_or_default();
-    (line.first().copied().unwrap_or(0), text.trim_end().parse().unwrap_or(-1))
+    (
+        line.first().copied().unwrap_or(0),
+        text.trim_end().parse().unwrap_or(-1),
+    )
 }
 
 fn is_long(mark: u8) -> bool {
@@ -131,14 +143,26 @@ impl Frame {
     }
 
     fn take(bytes: &mut &[u8]) -> Frame {
-        let end = bytes.iter().position(|&byte| byte == b'\n').map_or(bytes.len(), |at| at + 1);
+        let end = bytes
+            .iter()
+            .position(|&byte| byte == b'\n')
+            .map_or(bytes.len(), |at| at + 1);
         let (line, rest) = bytes.split_at(end);
         let (mark, count) = header(line);
         if matches!(mark, b'*' | b'~' | b'>' | b'%') && count >= 0 {
             *bytes = rest;
-            return Frame::Many(mark, (0..elements(mark, count)).map(|_| Frame::take(bytes)).collect());
+            return Frame::Many(
+                mark,
+                (0..elements(mark, count))
+                    .map(|_| Frame::take(bytes))
+                    .collect(),
+            );
         }
-        let body = if is_long(mark) && count >= 0 { count as usize + 2 } else { 0 };
+        let body = if is_long(mark) && count >= 0 {
+            count as usize + 2
+        } else {
+            0
+        };
         let (leaf, rest) = bytes.split_at(end + body);
         *bytes = rest;
         Frame::Leaf(leaf.to_vec())
@@ -147,7 +171,9 @@ impl Frame {
     /// What is left when numbers that are not negative and texts may be any.
     pub fn shape(&self) -> Frame {
         match self {
-            Frame::Many(mark, items) => Frame::Many(*mark, items.iter().map(Frame::shape).collect()),
+            Frame::Many(mark, items) => {
+                Frame::Many(*mark, items.iter().map(Frame::shape).collect())
+            }
             Frame::Leaf(leaf) if leaf.starts_with(b"$-1") => self.clone(),
             Frame::Leaf(leaf) => Frame::Leaf(leaf.get(..1).unwrap_or_default().to_vec()),
         }
@@ -155,10 +181,18 @@ impl Frame {
 
     /// What is left without a name, wherever it stands, and what follows it.
     pub fn without(&self, name: &[u8]) -> Frame {
-        let Frame::Many(mark, items) = self else { return self.clone() };
+        let Frame::Many(mark, items) = self else {
+            return self.clone();
+        };
         let is = |item: &Frame| matches!(item, Frame::Leaf(leaf) if leaf.trim_ascii_end().ends_with(name));
         let named = |at: usize| is(&items[at]) || at > 0 && is(&items[at - 1]);
-        Frame::Many(*mark, (0..items.len()).filter(|at| !named(*at)).map(|at| items[at].without(name)).collect())
+        Frame::Many(
+            *mark,
+            (0..items.len())
+                .filter(|at| !named(*at))
+                .map(|at| items[at].without(name))
+                .collect(),
+        )
     }
 
     /// How many elements there are.
@@ -172,7 +206,9 @@ impl Frame {
     /// The same with every score written in one way.
     pub fn scores(&self) -> Frame {
         match self {
-            Frame::Many(mark, items) => Frame::Many(*mark, items.iter().map(Frame::scores).collect()),
+            Frame::Many(mark, items) => {
+                Frame::Many(*mark, items.iter().map(Frame::scores).collect())
+            }
             Frame::Leaf(leaf) if matches!(leaf.first(), Some(b'$' | b',')) => {
                 score(&self.text()).map_or_else(|| self.clone(), Frame::Leaf)
             }
@@ -194,9 +230,19 @@ impl Frame {
 
     /// The text of a line or of bytes.
     pub fn text(&self) -> String {
-        let Frame::Leaf(leaf) = self else { panic!("{self:?} is an aggregate") };
-        let (line, body) = leaf.split_at(leaf.iter().position(|&byte| byte == b'\n').map_or(leaf.len(), |at| at + 1));
-        let text = if body.is_empty() { line.get(1..).unwrap_or_default() } else { body };
+        let Frame::Leaf(leaf) = self else {
+            panic!("{self:?} is an aggregate")
+        };
+        let (line, body) = leaf.split_at(
+            leaf.iter()
+                .position(|&byte| byte == b'\n')
+                .map_or(leaf.len(), |at| at + 1),
+        );
+        let text = if body.is_empty() {
+            line.get(1..).unwrap_or_default()
+        } else {
+            body
+        };
         String::from_utf8_lossy(text).trim_end().to_owned()
     }
 
@@ -213,5 +259,9 @@ impl Frame {
 pub fn near(redis: &[u8], ours: &[u8], most: u64) -> bool {
     let number = |reply: &[u8]| Frame::parse(reply).text().parse::<i64>().unwrap();
     let (redis, ours) = (number(redis), number(ours));
-    if redis < 0 || ours < 0 { redis == ours } else { redis.abs_diff(ours) <= most }
+    if redis < 0 || ours < 0 {
+        redis == ours
+    } else {
+        redis.abs_diff(ours) <= most
+    }
 }

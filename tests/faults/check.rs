@@ -21,7 +21,10 @@ pub fn check(key: &[u8], ops: &[Op], held: &Held) -> Result<(), String> {
 }
 
 /// Everything that is wrong with what a node holds.
-pub fn check_all<'h>(ops: impl Iterator<Item = (&'h Bytes, &'h [Op])>, held: &BTreeMap<Bytes, Held>) -> Vec<String> {
+pub fn check_all<'h>(
+    ops: impl Iterator<Item = (&'h Bytes, &'h [Op])>,
+    held: &BTreeMap<Bytes, Held>,
+) -> Vec<String> {
     let mut wrong = Vec::new();
     for (key, ops) in ops {
         let Some(held) = held.get(key) else { continue };
@@ -35,7 +38,9 @@ pub fn check_all<'h>(ops: impl Iterator<Item = (&'h Bytes, &'h [Op])>, held: &BT
 fn number(held: &Held) -> Result<i64, String> {
     match &held.value {
         None => Ok(0),
-        Some(text) => String::from_utf8_lossy(text).parse().map_err(|_| format!("{text:?} is no number")),
+        Some(text) => String::from_utf8_lossy(text)
+            .parse()
+            .map_err(|_| format!("{text:?} is no number")),
     }
 }
 
@@ -43,8 +48,15 @@ fn number(held: &Held) -> Result<i64, String> {
 fn check_set(ops: &[Op], held: &BTreeSet<Bytes>) -> Result<(), String> {
     check_appends(ops, held, true)?;
     let added: BTreeSet<&[u8]> = ops.iter().filter_map(|op| word(&op.deed)).collect();
-    match held.iter().flat_map(words).find(|word| !added.contains(word)) {
-        Some(word) => Err(format!("{} is there and was never added", String::from_utf8_lossy(word))),
+    match held
+        .iter()
+        .flat_map(words)
+        .find(|word| !added.contains(word))
+    {
+        Some(word) => Err(format!(
+            "{} is there and was never added",
+            String::from_utf8_lossy(word)
+        )),
         None => Ok(()),
     }
 }
@@ -57,11 +69,16 @@ pub fn check_sequence(ops: &[Op], held: &BTreeSet<Bytes>, exact: bool) -> Result
     let last_value = last.and_then(Op::value);
     let unknown: BTreeSet<&Bytes> = of(Outcome::Unknown).filter_map(Op::value).collect();
     let may_be_gone = of(Outcome::Unknown).any(changes);
-    let older: BTreeSet<&Bytes> =
-        if exact { BTreeSet::new() } else { of(Outcome::Done).filter_map(Op::value).collect() };
+    let older: BTreeSet<&Bytes> = if exact {
+        BTreeSet::new()
+    } else {
+        of(Outcome::Done).filter_map(Op::value).collect()
+    };
     for value in held {
         if Some(value) != last_value && !unknown.contains(value) && !older.contains(value) {
-            return Err(format!("{value:?} is there; the last that was acknowledged is {last_value:?}"));
+            return Err(format!(
+                "{value:?} is there; the last that was acknowledged is {last_value:?}"
+            ));
         }
     }
     match last_value {
@@ -82,10 +99,14 @@ pub fn check_own_reads(ops: &[Op]) -> Result<(), String> {
     for op in ops {
         match (&op.deed, op.outcome) {
             (Deed::Get(read), Outcome::Done) if *read != last && !unknown.contains(read) => {
-                return Err(format!("read {read:?}, had written {last:?}, and perhaps {unknown:?}"));
+                return Err(format!(
+                    "read {read:?}, had written {last:?}, and perhaps {unknown:?}"
+                ));
             }
             (Deed::Set(_) | Deed::Delete, Outcome::Done) => last = op.value().cloned(),
-            (Deed::Set(_) | Deed::Delete, Outcome::Unknown) => drop(unknown.insert(op.value().cloned())),
+            (Deed::Set(_) | Deed::Delete, Outcome::Unknown) => {
+                drop(unknown.insert(op.value().cloned()))
+            }
             _ => {}
         }
     }
@@ -97,13 +118,20 @@ fn check_log(ops: &[Op], held: &BTreeSet<Bytes>) -> Result<(), String> {
     check_set(ops, held)?;
     let certain = ops.iter().all(|op| op.outcome != Outcome::Unknown);
     if certain && held.len() > 1 {
-        return Err(format!("{} siblings, and every outcome is known", held.len()));
+        return Err(format!(
+            "{} siblings, and every outcome is known",
+            held.len()
+        ));
     }
-    let order: BTreeMap<&[u8], usize> =
-        ops.iter().enumerate().filter_map(|(at, op)| Some((word(&op.deed)?, at))).collect();
+    let order: BTreeMap<&[u8], usize> = ops
+        .iter()
+        .enumerate()
+        .filter_map(|(at, op)| Some((word(&op.deed)?, at)))
+        .collect();
     for value in held {
-        let acknowledged =
-            words(value).filter_map(|word| order.get(word)).filter(|at| ops[**at].outcome == Outcome::Done);
+        let acknowledged = words(value)
+            .filter_map(|word| order.get(word))
+            .filter(|at| ops[**at].outcome == Outcome::Done);
         if !acknowledged.is_sorted() {
             return Err(format!("not in order: {value:?}"));
         }
@@ -154,9 +182,20 @@ mod tests {
         Deed::Append(text(word))
     }
 
-    fn verdict(key: &str, deeds: &[(Deed, Outcome)], siblings: &[&'static str]) -> Result<(), String> {
+    fn verdict(
+        key: &str,
+        deeds: &[(Deed, Outcome)],
+        siblings: &[&'static str],
+    ) -> Result<(), String> {
         let siblings: BTreeSet<Bytes> = siblings.iter().map(|value| text(value)).collect();
-        check(key.as_bytes(), &ops(deeds), &Held { value: siblings.first().cloned(), siblings })
+        check(
+            key.as_bytes(),
+            &ops(deeds),
+            &Held {
+                value: siblings.first().cloned(),
+                siblings,
+            },
+        )
     }
 
     #[test]
@@ -177,7 +216,12 @@ mod tests {
             seen: seen.iter().map(|v| text(v)).collect(),
         };
         let remove = |value| Deed::Remove([text(value)].into());
-        let deeds = [(put("1", &[]), DONE), (put("2", &["1"]), DONE), (put("3", &[]), DONE), (remove("3"), UNKNOWN)];
+        let deeds = [
+            (put("1", &[]), DONE),
+            (put("2", &["1"]), DONE),
+            (put("3", &[]), DONE),
+            (remove("3"), UNKNOWN),
+        ];
         assert_eq!(verdict("r", &deeds, &["2"]), Ok(()));
         assert_eq!(verdict("r", &deeds, &["2", "3"]), Ok(()));
         for wrong in [&["1", "2"][..], &["3"], &["2", "4"]] {
@@ -192,11 +236,18 @@ mod tests {
     fn the_last_write_of_a_sequence_is_there() {
         let deeds = [(set("1"), DONE), (set("2"), DONE), (set("3"), NOT)];
         assert_eq!(verdict("s", &deeds, &["2"]), Ok(()));
-        assert_eq!(verdict("s", &deeds, &["1", "2"]), Ok(()), "written on two sides");
+        assert_eq!(
+            verdict("s", &deeds, &["1", "2"]),
+            Ok(()),
+            "written on two sides"
+        );
         for wrong in [&["1"][..], &[], &["2", "3"], &["2", "x"]] {
             assert!(verdict("s", &deeds, wrong).is_err(), "{wrong:?}");
         }
-        assert!(verdict("d", &deeds, &["1", "2"]).is_err(), "a sibling of one client's own");
+        assert!(
+            verdict("d", &deeds, &["1", "2"]).is_err(),
+            "a sibling of one client's own"
+        );
         let late = [(set("1"), UNKNOWN), (set("2"), DONE)];
         for fine in [&["1"][..], &["2"], &["1", "2"]] {
             assert_eq!(verdict("d", &late, fine), Ok(()), "{fine:?}");
@@ -209,9 +260,19 @@ mod tests {
         assert_eq!(verdict("d", &deeds, &[]), Ok(()));
         assert!(verdict("d", &deeds, &["1"]).is_err());
         let read = |value: Option<&'static str>| Deed::Get(value.map(text));
-        assert_eq!(verdict("d", &[(set("1"), DONE), (read(Some("1")), DONE)], &["1"]), Ok(()));
+        assert_eq!(
+            verdict("d", &[(set("1"), DONE), (read(Some("1")), DONE)], &["1"]),
+            Ok(())
+        );
         assert!(verdict("d", &[(set("1"), DONE), (read(None), DONE)], &["1"]).is_err());
-        assert!(verdict("d", &[(set("1"), DONE), (set("2"), DONE), (read(Some("1")), DONE)], &["2"]).is_err());
+        assert!(
+            verdict(
+                "d",
+                &[(set("1"), DONE), (set("2"), DONE), (read(Some("1")), DONE)],
+                &["2"]
+            )
+            .is_err()
+        );
     }
 
     #[test]
@@ -225,9 +286,26 @@ mod tests {
 
     #[test]
     fn a_counter_lies_between_what_is_certain_and_what_is_possible() {
-        let deeds = ops(&[(Deed::Add(3), DONE), (Deed::Add(4), UNKNOWN), (Deed::Add(5), NOT)]);
-        let counted = |value: &'static str| check(b"c", &deeds, &Held { value: Some(text(value)), ..Held::default() });
+        let deeds = ops(&[
+            (Deed::Add(3), DONE),
+            (Deed::Add(4), UNKNOWN),
+            (Deed::Add(5), NOT),
+        ]);
+        let counted = |value: &'static str| {
+            check(
+                b"c",
+                &deeds,
+                &Held {
+                    value: Some(text(value)),
+                    ..Held::default()
+                },
+            )
+        };
         assert!(counted("3").is_ok() && counted("7").is_ok());
-        assert!(["0", "2", "8", "12", "x"].into_iter().all(|value| counted(value).is_err()));
+        assert!(
+            ["0", "2", "8", "12", "x"]
+                .into_iter()
+                .all(|value| counted(value).is_err())
+        );
     }
 }

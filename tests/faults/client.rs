@@ -114,27 +114,37 @@ impl Client {
     }
 
     fn write_down<A: AsRef<[u8]>>(&self, kind: &str, began: Instant, args: &[A], told: &Told) {
-        let shown: Vec<String> = args.iter().map(|arg| end_of(&String::from_utf8_lossy(arg.as_ref()))).collect();
+        let shown: Vec<String> = args
+            .iter()
+            .map(|arg| end_of(&String::from_utf8_lossy(arg.as_ref())))
+            .collect();
         let told = match told {
             Told::Answer(Value::Text(text)) => end_of(&String::from_utf8_lossy(text)),
             Told::Answer(Value::Many(_)) => "many".to_owned(),
             other => format!("{other:?}"),
         };
         let (client, node, took) = (self.number, self.tried + 1, began.elapsed().as_millis());
-        self.book
-            .line(format_args!("client {client} at node {node}, {kind} in {took} ms: {} -> {told}", shown.join(" ")));
+        self.book.line(format_args!(
+            "client {client} at node {node}, {kind} in {took} ms: {} -> {told}",
+            shown.join(" ")
+        ));
     }
 
     fn try_once<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Told {
         let began = Instant::now();
         let Some(wire) = self.connect() else {
-            return self.noted(began, Told::NotDone("no node accepts connections".to_owned()));
+            return self.noted(
+                began,
+                Told::NotDone("no node accepts connections".to_owned()),
+            );
         };
         match wire.try_call(args) {
             Ok(Value::Error(text)) => match Told::of_error(text.clone()) {
                 Some(told) => self.noted(began, told),
                 None => {
-                    self.book.violation(format!("an error that says neither done nor unknown: {text}"));
+                    self.book.violation(format!(
+                        "an error that says neither done nor unknown: {text}"
+                    ));
                     Told::Unknown(text)
                 }
             },
@@ -177,7 +187,11 @@ impl Client {
         let mut wire = Wire::dial(self.addresses[self.at], PATIENCE).ok()?;
         match &self.greeting {
             None => Some(wire),
-            Some(words) => wire.try_call(words).ok().filter(|answer| !answer.is_error()).map(|_| wire),
+            Some(words) => wire
+                .try_call(words)
+                .ok()
+                .filter(|answer| !answer.is_error())
+                .map(|_| wire),
         }
     }
 

@@ -42,7 +42,15 @@ impl Cluster {
     /// As many nodes, serving, whole; the first `small_disks` of them can be filled up.
     pub fn of(count: usize, small_disks: usize, dir: &Path, words: &[&str]) -> Cluster {
         let net = Net::new(count);
-        let node = |number| Node::new(number, dir, net.namespace(number), number < small_disks, words);
+        let node = |number| {
+            Node::new(
+                number,
+                dir,
+                net.namespace(number),
+                number < small_disks,
+                words,
+            )
+        };
         let mut nodes: Vec<Node> = (0..count).map(node).collect();
         let joins = |number| ["--join".to_owned(), format!("{}:{PEER_PORT}", ip(number))];
         for node in &mut nodes {
@@ -52,19 +60,30 @@ impl Cluster {
             node.start();
             // One after the other: the first makes the cluster.
             let began = Instant::now();
-            let answer = |node: &Node| node.wire(PATIENCE).and_then(|mut wire| wire.try_call(&["PING"]));
+            let answer = |node: &Node| {
+                node.wire(PATIENCE)
+                    .and_then(|mut wire| wire.try_call(&["PING"]))
+            };
             while !answer(node).is_ok_and(|answer| answer == "PONG".into()) {
-                assert!(began.elapsed() < HEALED_WITHIN, "{} does not answer:\n{}", node.name, node.log());
+                assert!(
+                    began.elapsed() < HEALED_WITHIN,
+                    "{} does not answer:\n{}",
+                    node.name,
+                    node.log()
+                );
                 sleep(Duration::from_millis(20));
             }
         }
         // From now on whoever returns may find any of the others.
         for node in &mut nodes {
-            let others = (0..count).filter(|other| *other != node.number && (node.number == 0 || *other > 0));
+            let others = (0..count)
+                .filter(|other| *other != node.number && (node.number == 0 || *other > 0));
             node.words.extend(others.flat_map(joins));
         }
         let cluster = Cluster { nodes, net };
-        cluster.wait_until_whole().unwrap_or_else(|why| panic!("{why}"));
+        cluster
+            .wait_until_whole()
+            .unwrap_or_else(|why| panic!("{why}"));
         cluster
     }
 
@@ -78,24 +97,41 @@ impl Cluster {
         loop {
             match self.is_whole() {
                 Ok(()) => return Ok(began.elapsed()),
-                Err(why) if began.elapsed() > HEALED_WITHIN => return Err(format!("does not become whole: {why}")),
+                Err(why) if began.elapsed() > HEALED_WITHIN => {
+                    return Err(format!("does not become whole: {why}"));
+                }
                 Err(_) => sleep(Duration::from_millis(100)),
             }
         }
     }
 
     fn is_whole(&self) -> Result<(), String> {
-        let asked: Vec<Vec<u8>> = (0..PROBES).map(|key| request(&["DYNAMO.WHERE", &format!("probe:{key}")])).collect();
+        let asked: Vec<Vec<u8>> = (0..PROBES)
+            .map(|key| request(&["DYNAMO.WHERE", &format!("probe:{key}")]))
+            .collect();
         let mut opinions = BTreeSet::new();
         for node in &self.nodes {
-            let mut wire = node.wire(PATIENCE).map_err(|error| format!("{}: {error}", node.name))?;
-            let places = ask(&mut wire, &asked).map_err(|error| format!("{}: {error}", node.name))?;
-            let opinion = places.iter().map(coordinator).collect::<Result<Vec<_>, _>>();
+            let mut wire = node
+                .wire(PATIENCE)
+                .map_err(|error| format!("{}: {error}", node.name))?;
+            let places =
+                ask(&mut wire, &asked).map_err(|error| format!("{}: {error}", node.name))?;
+            let opinion = places
+                .iter()
+                .map(coordinator)
+                .collect::<Result<Vec<_>, _>>();
             opinions.insert(opinion.map_err(|why| format!("{}: {why}", node.name))?);
         }
         let everyone: BTreeSet<&String> = opinions.iter().flatten().collect();
         let whole = opinions.len() == 1 && everyone.len() == self.nodes.len();
-        if whole { Ok(()) } else { Err(format!("{} opinions, {everyone:?} coordinate", opinions.len())) }
+        if whole {
+            Ok(())
+        } else {
+            Err(format!(
+                "{} opinions, {everyone:?} coordinate",
+                opinions.len()
+            ))
+        }
     }
 
     /// Waits until all owners of every key hold the very same versions.
@@ -105,7 +141,9 @@ impl Cluster {
         loop {
             turn += 1;
             let differing = self.differing(turn % self.nodes.len(), &keys);
-            let Some((_, why)) = differing.first() else { return Ok(began.elapsed()) };
+            let Some((_, why)) = differing.first() else {
+                return Ok(began.elapsed());
+            };
             if began.elapsed() > HEALED_WITHIN {
                 return Err(format!(
                     "{} keys differ between their owners after {:?}: {why}",
@@ -123,16 +161,23 @@ impl Cluster {
         match self.ask_about(node, "DYNAMO.WHERE", keys) {
             Ok(places) => {
                 let all = keys.iter().zip(&places);
-                all.filter_map(|(key, place)| Some((key.clone(), difference(key, place)?))).collect()
+                all.filter_map(|(key, place)| Some((key.clone(), difference(key, place)?)))
+                    .collect()
             }
-            Err(error) => keys.iter().map(|key| (key.clone(), error.clone())).collect(),
+            Err(error) => keys
+                .iter()
+                .map(|key| (key.clone(), error.clone()))
+                .collect(),
         }
     }
 
     /// What keys hold, as one node answers.
     pub fn read(&self, node: usize, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Held>, String> {
         let answers = self.ask_about(node, "DYNAMO.GET", keys)?;
-        keys.iter().zip(answers).map(|(key, answer)| Ok((key.clone(), held(&answer)?.1))).collect()
+        keys.iter()
+            .zip(answers)
+            .map(|(key, answer)| Ok((key.clone(), held(&answer)?.1)))
+            .collect()
     }
 
     /// What is left in a queue of the strict database, as one node answers.
@@ -143,7 +188,10 @@ impl Cluster {
             wire.try_call(&[b"LRANGE", key.as_ref(), b"0", b"-1"])
         });
         match left.map_err(|error| error.to_string())? {
-            Value::Many(words) => Ok(words.iter().map(|word| word.text().into_bytes().into()).collect()),
+            Value::Many(words) => Ok(words
+                .iter()
+                .map(|word| word.text().into_bytes().into())
+                .collect()),
             other => Err(format!("{key:?}: {other:?}")),
         }
     }
@@ -153,16 +201,23 @@ impl Cluster {
         let node = &self.nodes[node];
         let mut answers = vec![Value::Nil; keys.len()];
         for strict in [false, true] {
-            let chosen: Vec<usize> = (0..keys.len()).filter(|at| is_strict(&keys[*at]) == strict).collect();
-            let asked: Vec<Vec<u8>> =
-                chosen.iter().map(|at| request(&[command.as_bytes(), keys[*at].as_ref()])).collect();
+            let chosen: Vec<usize> = (0..keys.len())
+                .filter(|at| is_strict(&keys[*at]) == strict)
+                .collect();
+            let asked: Vec<Vec<u8>> = chosen
+                .iter()
+                .map(|at| request(&[command.as_bytes(), keys[*at].as_ref()]))
+                .collect();
             let database = if strict { STRICT_DATABASE } else { "0" };
             let told = node.wire(PATIENCE).and_then(|mut wire| {
                 wire.try_call(&["SELECT", database])?;
                 ask(&mut wire, &asked)
             });
             let told = told.map_err(|error| format!("{}: {error}", node.name))?;
-            chosen.into_iter().zip(told).for_each(|(at, answer)| answers[at] = answer);
+            chosen
+                .into_iter()
+                .zip(told)
+                .for_each(|(at, answer)| answers[at] = answer);
         }
         Ok(answers)
     }
@@ -175,10 +230,19 @@ fn is_strict(key: &Bytes) -> bool {
 
 /// A context and what it names, of an answer to DYNAMO.GET.
 pub fn held(answer: &Value) -> Result<(Bytes, Held), String> {
-    let Value::Many(_) = answer else { return Err(format!("an answer to DYNAMO.GET: {answer:?}")) };
+    let Value::Many(_) = answer else {
+        return Err(format!("an answer to DYNAMO.GET: {answer:?}"));
+    };
     let bytes = |value: &Value| Bytes::from(value.text().into_bytes());
-    let value = Some(answer.field("value")).filter(|value| **value != Value::Nil).map(bytes);
-    let siblings = answer.field("siblings").items().iter().map(|sibling| bytes(sibling.field("value"))).collect();
+    let value = Some(answer.field("value"))
+        .filter(|value| **value != Value::Nil)
+        .map(bytes);
+    let siblings = answer
+        .field("siblings")
+        .items()
+        .iter()
+        .map(|sibling| bytes(sibling.field("value")))
+        .collect();
     Ok((bytes(answer.field("context")), Held { value, siblings }))
 }
 
@@ -195,7 +259,9 @@ fn ask(wire: &mut Wire, requests: &[Vec<u8>]) -> std::io::Result<Vec<Value>> {
 }
 
 fn difference(key: &Bytes, place: &Value) -> Option<String> {
-    let Value::Many(_) = place else { return Some(format!("{key:?}: {place:?}")) };
+    let Value::Many(_) = place else {
+        return Some(format!("{key:?}: {place:?}"));
+    };
     let held = holdings(place);
     let equal = held.iter().all(|dots| dots.is_some() && *dots == held[0]);
     (!equal).then(|| format!("{key:?}: {held:?}"))

@@ -72,8 +72,17 @@ impl Mode {
             Mode::Counter => client.send("add", &[b"INCR", key.as_ref()]).outcome(),
             Mode::Lww => match client.send("read", &[b"GET", key.as_ref()]) {
                 Told::Answer(old) => {
-                    let old = if old == Value::Nil { String::new() } else { old.text() };
-                    client.send("add", &[b"SET", key.as_ref(), &[old.as_bytes(), word].concat()]).outcome()
+                    let old = if old == Value::Nil {
+                        String::new()
+                    } else {
+                        old.text()
+                    };
+                    client
+                        .send(
+                            "add",
+                            &[b"SET", key.as_ref(), &[old.as_bytes(), word].concat()],
+                        )
+                        .outcome()
                 }
                 // What could not be read was not written.
                 _ => Outcome::NotDone,
@@ -84,7 +93,12 @@ impl Mode {
                     let mut words: BTreeSet<&[u8]> = siblings.iter().flat_map(words).collect();
                     words.insert(word);
                     let union = words.into_iter().collect::<Vec<_>>().concat();
-                    client.send("add", &[b"DYNAMO.PUT", key.as_ref(), context.as_ref(), &union]).outcome()
+                    client
+                        .send(
+                            "add",
+                            &[b"DYNAMO.PUT", key.as_ref(), context.as_ref(), &union],
+                        )
+                        .outcome()
                 }
                 _ => Outcome::NotDone,
             },
@@ -98,20 +112,39 @@ fn words(value: &Bytes) -> impl Iterator<Item = &[u8]> {
 
 #[test]
 fn nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact() {
-    within("experiment::nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact", |dir| {
-        let mut cluster = Cluster::of(NODES, 0, dir, &[]);
-        let outcomes = run(&mut cluster, dir);
-        outcomes.iter().for_each(Outcomes::report);
-        let [lww, siblings, counter] = &outcomes[..] else { panic!("three modes") };
-        assert!(lww.verdict().is_err(), "last write wins lost nothing: the experiment shows nothing");
-        for outcomes in [siblings, counter] {
-            outcomes.verdict().unwrap();
-            assert!(outcomes.rate() >= RIAK, "{:?}: {:.2} % acknowledged", outcomes.mode, outcomes.rate());
-            let [small, large] = outcomes.cut.each_ref().map(|[_, done]| done.load(Ordering::Relaxed));
-            assert!(small > 0 && large > 0, "a side took no writes: {small} and {large}");
-        }
-        lies_are_found(siblings, counter);
-    });
+    within(
+        "experiment::nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact",
+        |dir| {
+            let mut cluster = Cluster::of(NODES, 0, dir, &[]);
+            let outcomes = run(&mut cluster, dir);
+            outcomes.iter().for_each(Outcomes::report);
+            let [lww, siblings, counter] = &outcomes[..] else {
+                panic!("three modes")
+            };
+            assert!(
+                lww.verdict().is_err(),
+                "last write wins lost nothing: the experiment shows nothing"
+            );
+            for outcomes in [siblings, counter] {
+                outcomes.verdict().unwrap();
+                assert!(
+                    outcomes.rate() >= RIAK,
+                    "{:?}: {:.2} % acknowledged",
+                    outcomes.mode,
+                    outcomes.rate()
+                );
+                let [small, large] = outcomes
+                    .cut
+                    .each_ref()
+                    .map(|[_, done]| done.load(Ordering::Relaxed));
+                assert!(
+                    small > 0 && large > 0,
+                    "a side took no writes: {small} and {large}"
+                );
+            }
+            lies_are_found(siblings, counter);
+        },
+    );
 }
 
 /// All modes at the same time, on a key each, so that they meet the same faults.
@@ -120,7 +153,12 @@ fn run(cluster: &mut Cluster, dir: &Path) -> Vec<Outcomes> {
     let mut outcomes: Vec<Outcomes> = Vec::new();
     let addresses: Vec<_> = (0..NODES).map(address).collect();
     for mode in MODES {
-        outcomes.push(Outcomes { mode, history: History::default(), cut: Default::default(), held: Held::default() });
+        outcomes.push(Outcomes {
+            mode,
+            history: History::default(),
+            cut: Default::default(),
+            held: Held::default(),
+        });
     }
     let is_cut = AtomicU64::new(0);
     let books: Vec<Arc<Logbook>> = MODES.iter().map(|_| Arc::new(Logbook::new(dir))).collect();
@@ -141,22 +179,35 @@ fn run(cluster: &mut Cluster, dir: &Path) -> Vec<Outcomes> {
         wait_for(CUT_FROM);
         let mut order: Vec<usize> = FEW.to_vec();
         order.extend((0..NODES).filter(|node| !FEW.contains(node)));
-        let cut = cluster.net.cut(Layer { ways: Pattern::Halves.ways(&order), cut: Cut::Swallow });
+        let cut = cluster.net.cut(Layer {
+            ways: Pattern::Halves.ways(&order),
+            cut: Cut::Swallow,
+        });
         is_cut.store(1, Ordering::Relaxed);
         wait_for(CUT_UNTIL);
         is_cut.store(0, Ordering::Relaxed);
         cluster.net.mend(cut);
     });
     let whole = cluster.wait_until_whole().unwrap();
-    let equal = cluster.wait_until_equal(MODES.iter().map(|mode| mode.key()).collect()).unwrap();
+    let equal = cluster
+        .wait_until_equal(MODES.iter().map(|mode| mode.key()).collect())
+        .unwrap();
     println!("whole {whole:?} after the last addition, all owners equal after {equal:?} more");
     for (outcomes, book) in outcomes.iter_mut().zip(&books) {
         outcomes.history = std::mem::take(&mut book.history.lock().unwrap());
         let key = outcomes.mode.key();
-        let mut answers =
-            (0..NODES).map(|node| cluster.read(node, std::slice::from_ref(&key)).unwrap().remove(&key).unwrap());
+        let mut answers = (0..NODES).map(|node| {
+            cluster
+                .read(node, std::slice::from_ref(&key))
+                .unwrap()
+                .remove(&key)
+                .unwrap()
+        });
         outcomes.held = answers.next().unwrap();
-        assert!(answers.all(|other| other == outcomes.held), "nodes answer differently");
+        assert!(
+            answers.all(|other| other == outcomes.held),
+            "nodes answer differently"
+        );
         for (error, count) in book.errors() {
             println!("  {:?}: {count} times {error}", outcomes.mode);
         }
@@ -175,9 +226,14 @@ fn add_share(client: Client, outcomes: &Outcomes, begun: &AtomicU64, is_cut: &At
         let while_cut = is_cut.load(Ordering::Relaxed) == 1;
         let outcome = mode.add(&mut client, &word);
         if while_cut {
-            outcomes.cut[side][usize::from(outcome == Outcome::Done)].fetch_add(1, Ordering::Relaxed);
+            outcomes.cut[side][usize::from(outcome == Outcome::Done)]
+                .fetch_add(1, Ordering::Relaxed);
         }
-        let deed = if mode == Mode::Counter { Deed::Add(1) } else { Deed::Append(word) };
+        let deed = if mode == Mode::Counter {
+            Deed::Add(1)
+        } else {
+            Deed::Append(word)
+        };
         client.book.note(number, began, &mode.key(), deed, outcome);
         sleep(PACE);
     }
@@ -193,7 +249,10 @@ impl Outcomes {
     }
 
     fn acknowledged(&self) -> u64 {
-        self.ops().iter().filter(|op| op.outcome == Outcome::Done).count() as u64
+        self.ops()
+            .iter()
+            .filter(|op| op.outcome == Outcome::Done)
+            .count() as u64
     }
 
     /// How many of all additions are there, and how many that were acknowledged are not.
@@ -204,8 +263,13 @@ impl Outcomes {
             return (value, self.acknowledged().saturating_sub(value));
         }
         let there: BTreeSet<&[u8]> = self.held.siblings.iter().flat_map(words).collect();
-        let is_lost = |deed: &Deed| matches!(deed, Deed::Append(word) if !there.contains(word.as_ref()));
-        let lost = self.ops().iter().filter(|op| op.outcome == Outcome::Done && is_lost(&op.deed)).count();
+        let is_lost =
+            |deed: &Deed| matches!(deed, Deed::Append(word) if !there.contains(word.as_ref()));
+        let lost = self
+            .ops()
+            .iter()
+            .filter(|op| op.outcome == Outcome::Done && is_lost(&op.deed))
+            .count();
         (there.len() as u64, lost as u64)
     }
 
@@ -217,12 +281,19 @@ impl Outcomes {
         let (survivors, lost) = self.survivors_and_lost();
         println!("{:?}", self.mode);
         println!("{ADDITIONS:>6} total");
-        println!("{:>6} acknowledged ({:.2} %)", self.acknowledged(), self.rate());
+        println!(
+            "{:>6} acknowledged ({:.2} %)",
+            self.acknowledged(),
+            self.rate()
+        );
         println!("{survivors:>6} survivors");
         println!("{lost:>6} lost");
         for (side, [failed, done]) in ["smaller", "larger"].iter().zip(&self.cut) {
             let (failed, done) = (failed.load(Ordering::Relaxed), done.load(Ordering::Relaxed));
-            println!("       while cut, on the {side} side: {done} of {} acknowledged", done + failed);
+            println!(
+                "       while cut, on the {side} side: {done} of {} acknowledged",
+                done + failed
+            );
         }
     }
 }
@@ -237,6 +308,10 @@ fn lies_are_found(siblings: &Outcomes, counter: &Outcomes) {
         check(&outcomes.mode.key(), &ops, &outcomes.held)
     };
     assert!(lied(siblings, Deed::Append(Bytes::from_static(b"never sent;"))).is_err());
-    let unknown = counter.ops().iter().filter(|op| op.outcome == Outcome::Unknown).count() as i64;
+    let unknown = counter
+        .ops()
+        .iter()
+        .filter(|op| op.outcome == Outcome::Unknown)
+        .count() as i64;
     assert!(lied(counter, Deed::Add(1 + unknown)).is_err());
 }

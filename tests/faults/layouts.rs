@@ -12,7 +12,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 impl Cluster {
     /// Has one node begin a change of layout; whether it is on its way or staged.
     pub fn order(&self, by: usize, change: &str) -> bool {
-        let Ok(mut wire) = self.nodes[by].wire(PATIENCE) else { return false };
+        let Ok(mut wire) = self.nodes[by].wire(PATIENCE) else {
+            return false;
+        };
         let words: Vec<&str> = change.split(' ').collect();
         match wire.try_call(&words) {
             // What is refused for another change's sake is staged all the same.
@@ -23,14 +25,20 @@ impl Cluster {
     }
 
     fn is_staged(&self, at: usize) -> bool {
-        self.layout(at).is_ok_and(|layout| !layout.field("staged").items().is_empty())
+        self.layout(at)
+            .is_ok_and(|layout| !layout.field("staged").items().is_empty())
     }
 
     fn layout(&self, at: usize) -> Result<Value, String> {
-        let told = self.nodes[at].wire(PATIENCE).and_then(|mut wire| wire.try_call(&["DYNAMO.LAYOUT"]));
+        let told = self.nodes[at]
+            .wire(PATIENCE)
+            .and_then(|mut wire| wire.try_call(&["DYNAMO.LAYOUT"]));
         match told {
             Ok(layout @ Value::Many(_)) => Ok(layout),
-            other => Err(format!("{} says of layouts: {other:?}", self.nodes[at].name)),
+            other => Err(format!(
+                "{} says of layouts: {other:?}",
+                self.nodes[at].name
+            )),
         }
     }
 
@@ -40,16 +48,27 @@ impl Cluster {
         for at in 0..self.len() {
             let layout = self.layout(at)?;
             if *layout.field("change") != Value::Nil {
-                return Err(format!("a layout is on its way: {:?}", layout.field("change")));
+                return Err(format!(
+                    "a layout is on its way: {:?}",
+                    layout.field("change")
+                ));
             }
             let staged = layout.field("staged").items();
             if !staged.is_empty() {
                 self.order(at, "DYNAMO.LAYOUT COMMIT");
                 return Err(format!("staged at {}: {staged:?}", self.nodes[at].name));
             }
-            let owners = layout.field("nodes").items().iter().filter(|node| node.field("owned").int() > 0).count();
+            let owners = layout
+                .field("nodes")
+                .items()
+                .iter()
+                .filter(|node| node.field("owned").int() > 0)
+                .count();
             if owners < self.len() {
-                return Err(format!("{} knows of {owners} nodes that own something", self.nodes[at].name));
+                return Err(format!(
+                    "{} knows of {owners} nodes that own something",
+                    self.nodes[at].name
+                ));
             }
         }
         Ok(())

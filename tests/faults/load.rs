@@ -40,7 +40,11 @@ pub struct Worker {
 
 impl Worker {
     pub fn new(client: Client, strict: bool) -> Worker {
-        Worker { client, strict, written: 0 }
+        Worker {
+            client,
+            strict,
+            written: 0,
+        }
     }
 
     /// Works and rests as the logbook says, to the end.
@@ -68,7 +72,13 @@ impl Worker {
     fn step(&mut self) {
         let (round, mine) = (self.client.book.round(), self.client.number);
         let mut some = |most| self.client.rng.below(most);
-        let (kind, set, register, own, counter) = (some(10), some(SETS), some(REGISTERS), some(OWN), some(COUNTERS));
+        let (kind, set, register, own, counter) = (
+            some(10),
+            some(SETS),
+            some(REGISTERS),
+            some(OWN),
+            some(COUNTERS),
+        );
         match (self.strict, kind) {
             (false, 0..=2) => self.add(format!("a{round}-{set}").into()),
             (false, 3..=6) => self.change(format!("r{round}-{register}").into()),
@@ -85,9 +95,13 @@ impl Worker {
     /// Adds a word to the union of what is there.
     fn add(&mut self, key: Bytes) {
         let word = self.word();
-        let Some((context, seen)) = self.read(&key) else { return };
-        let mut words: BTreeSet<&[u8]> =
-            seen.iter().flat_map(|value| value.split_inclusive(|byte| *byte == b';')).collect();
+        let Some((context, seen)) = self.read(&key) else {
+            return;
+        };
+        let mut words: BTreeSet<&[u8]> = seen
+            .iter()
+            .flat_map(|value| value.split_inclusive(|byte| *byte == b';'))
+            .collect();
         words.insert(&word);
         let union = words.into_iter().collect::<Vec<_>>().concat();
         let deed = Deed::Append(word.clone());
@@ -98,12 +112,24 @@ impl Worker {
     fn change(&mut self, key: Bytes) {
         let value = self.word();
         let blind = self.client.rng.chance(0.1);
-        let read = if blind { Some((Bytes::from_static(b"-"), BTreeSet::new())) } else { self.read(&key) };
+        let read = if blind {
+            Some((Bytes::from_static(b"-"), BTreeSet::new()))
+        } else {
+            self.read(&key)
+        };
         let Some((context, seen)) = read else { return };
         if !blind && self.client.rng.chance(0.3) {
-            self.tell("delete", &key, &[b"DYNAMO.DEL", &key, &context], Deed::Remove(seen));
+            self.tell(
+                "delete",
+                &key,
+                &[b"DYNAMO.DEL", &key, &context],
+                Deed::Remove(seen),
+            );
         } else {
-            let deed = Deed::Put { value: value.clone(), seen };
+            let deed = Deed::Put {
+                value: value.clone(),
+                seen,
+            };
             self.tell("put", &key, &[b"DYNAMO.PUT", &key, &context, &value], deed);
         }
     }
@@ -123,26 +149,50 @@ impl Worker {
 
     fn write(&mut self, key: Bytes) {
         let value = self.word();
-        self.tell("set", &key, &[b"SET", &key, &value], Deed::Set(value.clone()));
+        self.tell(
+            "set",
+            &key,
+            &[b"SET", &key, &value],
+            Deed::Set(value.clone()),
+        );
     }
 
     fn count(&mut self, key: Bytes) {
         let by = 1 + self.client.rng.below(5) as i64;
-        self.tell("count", &key, &[b"INCRBY", &key, by.to_string().as_bytes()], Deed::Add(by));
+        self.tell(
+            "count",
+            &key,
+            &[b"INCRBY", &key, by.to_string().as_bytes()],
+            Deed::Add(by),
+        );
     }
 
     fn write_read_or_delete(&mut self, key: Bytes) {
         match self.client.rng.below(10) {
             0..=4 => {
                 let value = self.word();
-                self.tell("strict", &key, &[b"SET", &key, &value], Deed::Set(value.clone()));
+                self.tell(
+                    "strict",
+                    &key,
+                    &[b"SET", &key, &value],
+                    Deed::Set(value.clone()),
+                );
             }
             5..=6 => drop(self.tell("strict", &key, &[b"DEL", &key], Deed::Delete)),
             _ => {
                 let began = self.client.book.moment();
-                if let Told::Answer(answer) = self.client.send("strict read", &[b"GET", key.as_ref()]) {
-                    let value = (answer != Value::Nil).then(|| Bytes::from(answer.text().into_bytes()));
-                    self.client.book.note(self.client.number, began, &key, Deed::Get(value), Outcome::Done);
+                if let Told::Answer(answer) =
+                    self.client.send("strict read", &[b"GET", key.as_ref()])
+                {
+                    let value =
+                        (answer != Value::Nil).then(|| Bytes::from(answer.text().into_bytes()));
+                    self.client.book.note(
+                        self.client.number,
+                        began,
+                        &key,
+                        Deed::Get(value),
+                        Outcome::Done,
+                    );
                 }
             }
         }
@@ -150,12 +200,19 @@ impl Worker {
 
     fn append(&mut self, key: Bytes) {
         let word = self.word();
-        self.tell("strict", &key, &[b"APPEND", &key, &word], Deed::Append(word.clone()));
+        self.tell(
+            "strict",
+            &key,
+            &[b"APPEND", &key, &word],
+            Deed::Append(word.clone()),
+        );
     }
 
     /// Nobody else is told the same.
     fn take_a_number(&mut self, key: Bytes) {
-        if let Told::Answer(Value::Int(number)) = self.tell("strict", &key, &[b"INCR", &key], Deed::Add(1)) {
+        if let Told::Answer(Value::Int(number)) =
+            self.tell("strict", &key, &[b"INCR", &key], Deed::Add(1))
+        {
             self.hand_out(|out| out.number(&key, number));
         }
     }
@@ -170,7 +227,9 @@ impl Worker {
         }
         match self.client.send("strict", &[&b"LPOP"[..], &key]) {
             Told::Answer(Value::Nil) | Told::NotDone(_) => {}
-            Told::Answer(word) => self.hand_out(|out| out.popped(&key, word.text().into_bytes().into())),
+            Told::Answer(word) => {
+                self.hand_out(|out| out.popped(&key, word.text().into_bytes().into()))
+            }
             Told::Unknown(_) => self.client.book.handed_out().lost(&key),
         }
     }
@@ -196,9 +255,10 @@ impl Worker {
         self.client.book.unlocks(lock);
         match self.client.send("lock", &["DEL", &key]) {
             Told::Answer(Value::Int(1)) => {}
-            Told::Answer(other) => {
-                self.client.book.violation(format!("lock {lock} was gone when given back: {other:?}"))
-            }
+            Told::Answer(other) => self
+                .client
+                .book
+                .violation(format!("lock {lock} was gone when given back: {other:?}")),
             _ => leave_behind(),
         }
     }
@@ -207,7 +267,9 @@ impl Worker {
     fn tell(&mut self, kind: &'static str, key: &Bytes, args: &[&[u8]], deed: Deed) -> Told {
         let began = self.client.book.moment();
         let told = self.client.send(kind, args);
-        self.client.book.note(self.client.number, began, key, deed, told.outcome());
+        self.client
+            .book
+            .note(self.client.number, began, key, deed, told.outcome());
         told
     }
 

@@ -66,7 +66,11 @@ pub struct Logbook {
 impl Logbook {
     /// A logbook whose lines go into a file in `dir`.
     pub fn new(dir: &Path) -> Logbook {
-        let lines = File::options().create(true).append(true).open(dir.join("clients.log")).unwrap();
+        let lines = File::options()
+            .create(true)
+            .append(true)
+            .open(dir.join("clients.log"))
+            .unwrap();
         Logbook {
             history: Mutex::default(),
             tallies: Mutex::default(),
@@ -93,7 +97,17 @@ impl Logbook {
     pub fn note(&self, client: usize, began: u64, key: &Bytes, deed: Deed, outcome: Outcome) {
         let mut history = self.history.lock().unwrap();
         let ended = history.moment();
-        history.note(key, Op { client, began, ended, deed, outcome, wrote: None });
+        history.note(
+            key,
+            Op {
+                client,
+                began,
+                ended,
+                deed,
+                outcome,
+                wrote: None,
+            },
+        );
     }
 
     /// Counts a command of a kind that was sent to a node since `began` and has just come out so.
@@ -108,24 +122,44 @@ impl Logbook {
 
     /// Counts why a command that began at `began` has just failed.
     pub fn count_error(&self, at: usize, began: Instant, text: &str) {
-        let kind: String = text.chars().map(|c| if c.is_ascii_digit() { '#' } else { c }).take(90).collect();
-        let when = if self.is_calm(at, began) { "calm, " } else { "" };
-        *self.errors.lock().unwrap().entry(format!("{when}{kind}")).or_default() += 1;
+        let kind: String = text
+            .chars()
+            .map(|c| if c.is_ascii_digit() { '#' } else { c })
+            .take(90)
+            .collect();
+        let when = if self.is_calm(at, began) {
+            "calm, "
+        } else {
+            ""
+        };
+        *self
+            .errors
+            .lock()
+            .unwrap()
+            .entry(format!("{when}{kind}"))
+            .or_default() += 1;
     }
 
     fn is_calm(&self, at: usize, began: Instant) -> bool {
         let able = self.able.load(Ordering::Relaxed) >> at & 1 == 1;
-        able && began > self.began + Duration::from_millis(self.last_fault.load(Ordering::Relaxed)) + DETECTION
+        able && began
+            > self.began
+                + Duration::from_millis(self.last_fault.load(Ordering::Relaxed))
+                + DETECTION
     }
 
     /// Something begins or ceases to be broken.
     pub fn fault(&self) {
-        self.last_fault.store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
+        self.last_fault
+            .store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
     /// Which nodes reach as many as a write needs.
     pub fn set_able(&self, nodes: impl Iterator<Item = usize>) {
-        self.able.store(nodes.fold(0, |bits, node| bits | 1 << node), Ordering::Relaxed);
+        self.able.store(
+            nodes.fold(0, |bits, node| bits | 1 << node),
+            Ordering::Relaxed,
+        );
     }
 
     pub fn violation(&self, what: String) {
@@ -184,7 +218,9 @@ impl Logbook {
     /// `client` was told that it has a lock.
     pub fn locked(&self, lock: u64, client: usize) {
         if let Some(other) = self.holders.lock().unwrap().insert(lock, client) {
-            self.violation(format!("client {client} was given lock {lock}, which client {other} holds"));
+            self.violation(format!(
+                "client {client} was given lock {lock}, which client {other} holds"
+            ));
         }
     }
 
@@ -223,7 +259,16 @@ impl Counts {
 
 impl std::fmt::Display for Counts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Counts { done, not_done, unknown } = self;
-        write!(f, "{:>7} done {not_done:>6} not done {unknown:>5} unknown: {:.2} %", done, self.rate())
+        let Counts {
+            done,
+            not_done,
+            unknown,
+        } = self;
+        write!(
+            f,
+            "{:>7} done {not_done:>6} not done {unknown:>5} unknown: {:.2} %",
+            done,
+            self.rate()
+        )
     }
 }

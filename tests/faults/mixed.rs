@@ -73,17 +73,25 @@ const MENU: &[Fault] = &[
 
 #[test]
 fn every_fault_leaves_what_was_acknowledged_and_brings_nothing_back() {
-    within("mixed::every_fault_leaves_what_was_acknowledged_and_brings_nothing_back", |dir| {
-        let time = number("REDYNAMO_SOAK_MINUTES").map_or(ORDINARY, |minutes| Duration::from_secs(60 * minutes));
-        let seed = number("REDYNAMO_SEED").unwrap_or_else(|| u64::from(std::process::id()) ^ clock());
-        let nodes = number("REDYNAMO_SOAK_NODES").map_or(5, |nodes| nodes.clamp(3, 7) as usize);
-        println!("REDYNAMO_SEED={seed}: {nodes} nodes for {time:?}");
-        Run::begin(dir, seed, nodes).go_on_for(time);
-    });
+    within(
+        "mixed::every_fault_leaves_what_was_acknowledged_and_brings_nothing_back",
+        |dir| {
+            let time = number("REDYNAMO_SOAK_MINUTES")
+                .map_or(ORDINARY, |minutes| Duration::from_secs(60 * minutes));
+            let seed =
+                number("REDYNAMO_SEED").unwrap_or_else(|| u64::from(std::process::id()) ^ clock());
+            let nodes = number("REDYNAMO_SOAK_NODES").map_or(5, |nodes| nodes.clamp(3, 7) as usize);
+            println!("REDYNAMO_SEED={seed}: {nodes} nodes for {time:?}");
+            Run::begin(dir, seed, nodes).go_on_for(time);
+        },
+    );
 }
 
 fn clock() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_millis() as u64
 }
 
 /// A run.
@@ -104,7 +112,15 @@ impl Run {
         let (mut rng, book) = (Rng::new(seed), Arc::new(Logbook::new(dir)));
         let nemesis = Nemesis::new(rng.fork(), MENU, &book);
         let old = Old::begin(&cluster, &book);
-        let mut run = Run { cluster, book, old, nemesis, rng, told: Instant::now(), healed: Vec::new() };
+        let mut run = Run {
+            cluster,
+            book,
+            old,
+            nemesis,
+            rng,
+            told: Instant::now(),
+            healed: Vec::new(),
+        };
         run.write_what_is_kept();
         run
     }
@@ -112,10 +128,14 @@ impl Run {
     fn write_what_is_kept(&mut self) {
         let mut wire = self.cluster.nodes[0].wire(Duration::from_secs(10)).unwrap();
         for id in 0..KEPT {
-            let (key, value) = (Bytes::from(format!("p{id}")), Bytes::from(format!("kept {id}")));
+            let (key, value) = (
+                Bytes::from(format!("p{id}")),
+                Bytes::from(format!("kept {id}")),
+            );
             let began = self.book.moment();
             assert!(!wire.call(&[b"SET", key.as_ref(), &value]).is_error());
-            self.book.note(usize::MAX, began, &key, Deed::Set(value), Outcome::Done);
+            self.book
+                .note(usize::MAX, began, &key, Deed::Set(value), Outcome::Done);
         }
     }
 
@@ -140,19 +160,38 @@ impl Run {
         });
         let calm = self.report();
         let violations = self.book.violations();
-        assert!(violations.is_empty(), "{} violations, the first of them:\n{}", violations.len(), violations[0]);
-        assert!(calm.total() < MANY || calm.rate() >= 99.9, "with nothing in their way: {calm}");
+        assert!(
+            violations.is_empty(),
+            "{} violations, the first of them:\n{}",
+            violations.len(),
+            violations[0]
+        );
+        assert!(
+            calm.total() < MANY || calm.rate() >= 99.9,
+            "with nothing in their way: {calm}"
+        );
     }
 
     fn workers(&mut self) -> Vec<Worker> {
         let addresses: Vec<_> = (0..self.cluster.len()).map(address).collect();
         let mut workers = Vec::new();
         for number in 0..self.cluster.len() * CLIENTS {
-            workers.push(Worker::new(Client::new(number, &addresses, self.rng.fork(), &self.book), false));
+            workers.push(Worker::new(
+                Client::new(number, &addresses, self.rng.fork(), &self.book),
+                false,
+            ));
         }
         for number in 0..self.cluster.len() {
-            let client = Client::new(number + workers.len(), &addresses, self.rng.fork(), &self.book);
-            workers.push(Worker::new(client.greeting(&["SELECT", STRICT_DATABASE]), true));
+            let client = Client::new(
+                number + workers.len(),
+                &addresses,
+                self.rng.fork(),
+                &self.book,
+            );
+            workers.push(Worker::new(
+                client.greeting(&["SELECT", STRICT_DATABASE]),
+                true,
+            ));
         }
         workers
     }
@@ -166,7 +205,10 @@ impl Run {
         self.nemesis.last_long(long);
         self.nemesis.rage(
             &mut self.cluster,
-            rage.min(end.saturating_duration_since(Instant::now()).max(Duration::from_secs(5))),
+            rage.min(
+                end.saturating_duration_since(Instant::now())
+                    .max(Duration::from_secs(5)),
+            ),
         );
         let whole = self.nemesis.heal(&mut self.cluster);
         self.book.set_phase(Phase::Rest);
@@ -189,12 +231,20 @@ impl Run {
         let ops = self.ops(everywhere);
         let keys: Vec<Bytes> = ops.keys().cloned().collect();
         match self.cluster.wait_until_equal(keys.clone()) {
-            Ok(equal) => self.healed.iter_mut().next_back().into_iter().for_each(|(_, took)| *took = equal),
+            Ok(equal) => self
+                .healed
+                .iter_mut()
+                .next_back()
+                .into_iter()
+                .for_each(|(_, took)| *took = equal),
             Err(why) => return self.book.violation(why),
         }
         for (node, log) in self.cluster.nodes.iter().map(|node| (node, node.log())) {
             // What a node says when it has noticed a fault of its own.
-            for sign in ["panicked", "had not come"].into_iter().filter(|sign| log.contains(sign)) {
+            for sign in ["panicked", "had not come"]
+                .into_iter()
+                .filter(|sign| log.contains(sign))
+            {
                 self.book.violation(format!("{}: {sign}", node.name));
             }
         }
@@ -222,7 +272,11 @@ impl Run {
 
     /// What all nodes answer, if they answer alike. A command of unknown outcome may be done, or undone, until nobody looks
     /// after it any more: what differs because of one is read again until then.
-    fn held_alike(&self, ops: &BTreeMap<Bytes, Vec<Op>>, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Held>, String> {
+    fn held_alike(
+        &self,
+        ops: &BTreeMap<Bytes, Vec<Op>>,
+        keys: &[Bytes],
+    ) -> Result<BTreeMap<Bytes, Held>, String> {
         let until = Instant::now() + UNKNOWN_FOR;
         loop {
             let first = self.cluster.read(0, keys)?;
@@ -232,8 +286,15 @@ impl Run {
                 differing.extend(keys.iter().filter(|key| first.get(*key) != held.get(*key)));
             }
             let unknown = |key: &&Bytes| ops[*key].iter().any(|op| op.outcome == Outcome::Unknown);
-            match differing.iter().find(|key| !unknown(key) || Instant::now() > until) {
-                Some(key) => return Err(format!("{key:?} is answered otherwise by one node than by another")),
+            match differing
+                .iter()
+                .find(|key| !unknown(key) || Instant::now() > until)
+            {
+                Some(key) => {
+                    return Err(format!(
+                        "{key:?} is answered otherwise by one node than by another"
+                    ));
+                }
                 None if differing.is_empty() => return Ok(first),
                 None => sleep(Duration::from_secs(1)),
             }
@@ -246,8 +307,14 @@ impl Run {
         let round = self.book.round();
         let recent = |key: &Bytes| {
             let text = String::from_utf8_lossy(key).into_owned();
-            let of_round = |round: u64| ["a", "r"].iter().any(|kind| text.starts_with(&format!("{kind}{round}-")));
-            !matches!(key.first(), Some(b'a' | b'r' | b'p')) || of_round(round) || of_round(round.saturating_sub(1))
+            let of_round = |round: u64| {
+                ["a", "r"]
+                    .iter()
+                    .any(|kind| text.starts_with(&format!("{kind}{round}-")))
+            };
+            !matches!(key.first(), Some(b'a' | b'r' | b'p'))
+                || of_round(round)
+                || of_round(round.saturating_sub(1))
         };
         let keys = history.keys().filter(|(key, _)| everywhere || recent(key));
         keys.map(|(key, ops)| (key.clone(), ops.to_vec())).collect()
@@ -255,7 +322,11 @@ impl Run {
 
     /// One line.
     fn tell(&self) {
-        let all = self.book.tallies().values().fold(Counts::default(), |sum, tally| sum.plus(tally.all));
+        let all = self
+            .book
+            .tallies()
+            .values()
+            .fold(Counts::default(), |sum, tally| sum.plus(tally.all));
         println!(
             "{:>6.1} min, round {}: {all}; faults {:?}; violations {}",
             self.book.elapsed().as_secs_f64() / 60.0,
@@ -268,7 +339,11 @@ impl Run {
     /// Says what happened; answers what became of commands that nothing stood in the way of.
     fn report(&self) -> Counts {
         let (mut all, mut calm) = (Counts::default(), Counts::default());
-        println!("after {:?} and {} rounds", self.book.elapsed(), self.book.round());
+        println!(
+            "after {:?} and {} rounds",
+            self.book.elapsed(),
+            self.book.round()
+        );
         for (kind, tally) in self.book.tallies() {
             println!("  {kind:<12} {}", tally.all);
             all = all.plus(tally.all);
@@ -279,10 +354,22 @@ impl Run {
         }
         println!("  {:<12} {all}", "all");
         println!("  {:<12} {calm}", "calm");
-        self.book.errors().iter().for_each(|(error, count)| println!("  {count:>6} times {error}"));
-        println!("  faults {:?}, restarts after full disks {}", self.nemesis.counts, self.nemesis.restarts_for_disks);
-        let longest = |of: fn(&(Duration, Duration)) -> Duration| self.healed.iter().map(of).max().unwrap_or_default();
-        println!("  whole within {:?}, equal within {:?} more", longest(|took| took.0), longest(|took| took.1));
+        self.book
+            .errors()
+            .iter()
+            .for_each(|(error, count)| println!("  {count:>6} times {error}"));
+        println!(
+            "  faults {:?}, restarts after full disks {}",
+            self.nemesis.counts, self.nemesis.restarts_for_disks
+        );
+        let longest = |of: fn(&(Duration, Duration)) -> Duration| {
+            self.healed.iter().map(of).max().unwrap_or_default()
+        };
+        println!(
+            "  whole within {:?}, equal within {:?} more",
+            longest(|took| took.0),
+            longest(|took| took.1)
+        );
         for violation in self.book.violations().iter().take(40) {
             println!("  VIOLATION {violation}");
         }

@@ -57,7 +57,13 @@ pub enum Pattern {
     Ring,
 }
 
-pub const PATTERNS: [Pattern; 5] = [Pattern::Halves, Pattern::Alone, Pattern::Bridge, Pattern::OneWay, Pattern::Ring];
+pub const PATTERNS: [Pattern; 5] = [
+    Pattern::Halves,
+    Pattern::Alone,
+    Pattern::Bridge,
+    Pattern::OneWay,
+    Pattern::Ring,
+];
 
 impl Pattern {
     /// The ways that it cuts between nodes in the order of `nodes`.
@@ -65,17 +71,29 @@ impl Pattern {
         let group = |part: &[usize]| part.to_vec();
         let (first, rest) = nodes.split_first().unwrap();
         match self {
-            Pattern::Halves => between(&[group(&nodes[..nodes.len() / 2]), group(&nodes[nodes.len() / 2..])]),
+            Pattern::Halves => between(&[
+                group(&nodes[..nodes.len() / 2]),
+                group(&nodes[nodes.len() / 2..]),
+            ]),
             Pattern::Alone => between(&[vec![*first], group(rest)]),
-            Pattern::Bridge => between(&[group(&rest[..rest.len() / 2]), group(&rest[rest.len() / 2..])]),
+            Pattern::Bridge => between(&[
+                group(&rest[..rest.len() / 2]),
+                group(&rest[rest.len() / 2..]),
+            ]),
             Pattern::OneWay => {
                 let (deaf, heard) = nodes.split_at(nodes.len() / 2);
-                deaf.iter().flat_map(|to| heard.iter().map(move |from| (*from, *to))).collect()
+                deaf.iter()
+                    .flat_map(|to| heard.iter().map(move |from| (*from, *to)))
+                    .collect()
             }
             Pattern::Ring => {
-                let far = |a: usize, b: usize| !matches!(a.abs_diff(b), 0 | 1) && a.abs_diff(b) != nodes.len() - 1;
+                let far = |a: usize, b: usize| {
+                    !matches!(a.abs_diff(b), 0 | 1) && a.abs_diff(b) != nodes.len() - 1
+                };
                 let all = (0..nodes.len()).flat_map(|a| (0..nodes.len()).map(move |b| (a, b)));
-                all.filter(|(a, b)| far(*a, *b)).map(|(a, b)| (nodes[a], nodes[b])).collect()
+                all.filter(|(a, b)| far(*a, *b))
+                    .map(|(a, b)| (nodes[a], nodes[b]))
+                    .collect()
             }
         }
     }
@@ -184,17 +202,32 @@ impl Nemesis {
     fn strike(&mut self, cluster: &mut Cluster) {
         let fault = *self.rng.pick(&self.menu).unwrap();
         // Drawn whether it can be done or not, so that the next draw does not depend on it.
-        let (order, time, amount) = (self.order(cluster.len()), self.span(500, 8_000), self.rng.below(1_000));
-        let lasts = self.long && matches!(fault, Fault::Partition | Fault::Pause) && amount.is_multiple_of(2);
+        let (order, time, amount) = (
+            self.order(cluster.len()),
+            self.span(500, 8_000),
+            self.rng.below(1_000),
+        );
+        let lasts = self.long
+            && matches!(fault, Fault::Partition | Fault::Pause)
+            && amount.is_multiple_of(2);
         let time = if lasts { time * 12 } else { time };
         // Whatever breaks from here on is no surprise.
         self.book.fault();
-        let Some((undo, told)) = self.commit(cluster, fault, &order, amount) else { return };
-        println!("  {:>8.3} s: {fault:?} {told} for {time:?}", self.book.elapsed().as_secs_f64());
-        self.book.line(format_args!("FAULT {fault:?} {told} for {time:?}"));
+        let Some((undo, told)) = self.commit(cluster, fault, &order, amount) else {
+            return;
+        };
+        println!(
+            "  {:>8.3} s: {fault:?} {told} for {time:?}",
+            self.book.elapsed().as_secs_f64()
+        );
+        self.book
+            .line(format_args!("FAULT {fault:?} {told} for {time:?}"));
         *self.counts.entry(fault).or_default() += 1;
         self.book.fault();
-        self.active.extend(undo.into_iter().map(|undo| Active { until: Instant::now() + time, undo }));
+        self.active.extend(undo.into_iter().map(|undo| Active {
+            until: Instant::now() + time,
+            undo,
+        }));
         self.tell_who_is_able(cluster);
     }
 
@@ -207,7 +240,10 @@ impl Nemesis {
         amount: u64,
     ) -> Option<(Vec<Undo>, String)> {
         let busy = self.busy();
-        let free = order.iter().copied().find(|node| !busy.contains(node) && cluster.nodes[*node].runs());
+        let free = order
+            .iter()
+            .copied()
+            .find(|node| !busy.contains(node) && cluster.nodes[*node].runs());
         let able = free.filter(|_| busy.len() < OUT_AT_ONCE);
         match fault {
             Fault::Partition => Some(partition(cluster, order, amount)),
@@ -219,7 +255,10 @@ impl Nemesis {
             }
             Fault::Blackout if busy.is_empty() => {
                 cluster.nodes.iter_mut().for_each(|node| node.kill());
-                Some(((0..cluster.len()).map(Undo::Start).collect(), "of all".to_owned()))
+                Some((
+                    (0..cluster.len()).map(Undo::Start).collect(),
+                    "of all".to_owned(),
+                ))
             }
             Fault::Blackout => None,
             Fault::Pause => {
@@ -232,7 +271,8 @@ impl Nemesis {
                 let off = wrong_by(amount);
                 node.set_clock(off);
                 // It stays wrong until it is set again.
-                node.has_clock().then(|| (vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
+                node.has_clock()
+                    .then(|| (vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
             }
             Fault::Wipe | Fault::Rollback if self.forgot => None,
             Fault::Wipe => {
@@ -251,12 +291,16 @@ impl Nemesis {
                 Some((self.forgetful(node, "rolled back"), node.name.clone()))
             }
             Fault::FullDisk => {
-                let node =
-                    order.iter().copied().find(|node| !busy.contains(node) && cluster.nodes[*node].has_small_disk())?;
+                let node = order
+                    .iter()
+                    .copied()
+                    .find(|node| !busy.contains(node) && cluster.nodes[*node].has_small_disk())?;
                 cluster.nodes[node].fill_disk();
                 Some((vec![Undo::Free(node)], cluster.nodes[node].name.clone()))
             }
-            Fault::Leave | Fault::Weight => self.change_layout_under_a_cut(cluster, fault, order, amount),
+            Fault::Leave | Fault::Weight => {
+                self.change_layout_under_a_cut(cluster, fault, order, amount)
+            }
             Fault::Owners => self.change_layout(cluster, fault, order, amount),
         }
     }
@@ -271,7 +315,10 @@ impl Nemesis {
     ) -> Option<(Vec<Undo>, String)> {
         let (undo, cut) = partition(cluster, order, amount);
         let Some((_, change)) = self.change_layout(cluster, fault, order, amount) else {
-            self.active.extend(undo.into_iter().map(|undo| Active { until: Instant::now(), undo }));
+            self.active.extend(undo.into_iter().map(|undo| Active {
+                until: Instant::now(),
+                undo,
+            }));
             return None;
         };
         Some((undo, format!("{change}, under {cut}")))
@@ -310,8 +357,9 @@ impl Nemesis {
     }
 
     fn undo(&mut self, cluster: &mut Cluster, due: Instant) {
-        let (over, active) =
-            std::mem::take(&mut self.active).into_iter().partition(|active: &Active| active.until <= due);
+        let (over, active) = std::mem::take(&mut self.active)
+            .into_iter()
+            .partition(|active: &Active| active.until <= due);
         self.active = active;
         for Active { undo, .. } in over {
             self.book.fault();
@@ -338,14 +386,23 @@ impl Nemesis {
         let busy = self.busy();
         let is_well = |node: &usize| !busy.contains(node) && self.leaver != Some(*node);
         let well: Vec<usize> = (0..cluster.len()).filter(is_well).collect();
-        let meet = |a: usize, b: usize| a != b && cluster.net.is_clear(a, b) && cluster.net.is_clear(b, a);
-        self.book.set_able(well.iter().copied().filter(|node| well.iter().any(|other| meet(*node, *other))));
+        let meet =
+            |a: usize, b: usize| a != b && cluster.net.is_clear(a, b) && cluster.net.is_clear(b, a);
+        self.book.set_able(
+            well.iter()
+                .copied()
+                .filter(|node| well.iter().any(|other| meet(*node, *other))),
+        );
     }
 
     /// A node whose disk was full should take writes again by itself; one that does not is restarted, and counted.
     fn revive_full_disks(&mut self, cluster: &mut Cluster) {
         let patience = Instant::now() + DISK_RECOVERS_WITHIN;
-        for node in cluster.nodes.iter_mut().filter(|node| node.has_small_disk()) {
+        for node in cluster
+            .nodes
+            .iter_mut()
+            .filter(|node| node.has_small_disk())
+        {
             while !node.is_ready() {
                 if Instant::now() > patience {
                     self.restarts_for_disks += 1;
@@ -365,7 +422,8 @@ impl Nemesis {
             if let Some(status) = node.ended() {
                 let left = self.leaver == Some(node.number) && node.has_left();
                 if !left && !node.found_no_room_to_start() {
-                    self.book.violation(format!("{} ended by itself with {status}", node.name));
+                    self.book
+                        .violation(format!("{} ended by itself with {status}", node.name));
                 }
                 node.kill();
                 if left {
@@ -401,10 +459,25 @@ impl Nemesis {
 
 fn partition(cluster: &mut Cluster, order: &[usize], amount: u64) -> (Vec<Undo>, String) {
     // Halves are what hurts most.
-    let pattern = *PATTERNS.get(amount as usize % 7).unwrap_or(&Pattern::Halves);
-    let cut = if amount.is_multiple_of(3) { Cut::Reset } else { Cut::Swallow };
-    let told = format!("{pattern:?} {cut:?} {:?}", order.iter().map(|node| node + 1).collect::<Vec<_>>());
-    (vec![Undo::Mend(cluster.net.cut(Layer { ways: pattern.ways(order), cut }))], told)
+    let pattern = *PATTERNS
+        .get(amount as usize % 7)
+        .unwrap_or(&Pattern::Halves);
+    let cut = if amount.is_multiple_of(3) {
+        Cut::Reset
+    } else {
+        Cut::Swallow
+    };
+    let told = format!(
+        "{pattern:?} {cut:?} {:?}",
+        order.iter().map(|node| node + 1).collect::<Vec<_>>()
+    );
+    (
+        vec![Undo::Mend(cluster.net.cut(Layer {
+            ways: pattern.ways(order),
+            cut,
+        }))],
+        told,
+    )
 }
 
 /// Packets of one node, or of all, get lost: 5 to 30 %.
@@ -413,9 +486,18 @@ fn loss(cluster: &mut Cluster, order: &[usize], amount: u64) -> (Vec<Undo>, Stri
     let all: Vec<Vec<usize>> = order.iter().map(|node| vec![*node]).collect();
     let (ways, whose) = match amount % 2 {
         0 => (between(&all), "everyone".to_owned()),
-        _ => (Pattern::Alone.ways(order), cluster.nodes[order[0]].name.clone()),
+        _ => (
+            Pattern::Alone.ways(order),
+            cluster.nodes[order[0]].name.clone(),
+        ),
     };
-    (vec![Undo::Mend(cluster.net.cut(Layer { ways, cut: Cut::Lose(part) }))], format!("{part:.2} of {whose}"))
+    (
+        vec![Undo::Mend(cluster.net.cut(Layer {
+            ways,
+            cut: Cut::Lose(part),
+        }))],
+        format!("{part:.2} of {whose}"),
+    )
 }
 
 /// Up to an hour, most often far less.

@@ -49,28 +49,56 @@ impl Net {
         tool("ip", &["link", "add", "bridge", "type", "bridge"]);
         tool("ip", &["addr", "add", "10.77.0.254/24", "dev", "bridge"]);
         tool("ip", &["link", "set", "bridge", "up"]);
-        let mut net = Net { holders: Vec::new(), layers: BTreeMap::new(), next: 0 };
+        let mut net = Net {
+            holders: Vec::new(),
+            layers: BTreeMap::new(),
+            next: 0,
+        };
         (0..nodes).for_each(|node| net.plug_in(node));
         net
     }
 
     fn plug_in(&mut self, node: usize) {
         let mut holder = Command::new("unshare");
-        holder.args(["--net", "sleep", "infinity"]).stdin(Stdio::null());
+        holder
+            .args(["--net", "sleep", "infinity"])
+            .stdin(Stdio::null());
         self.holders.push(holder.spawn().unwrap());
         self.wait_for_namespace(node);
         let (link, pid) = (format!("link{node}"), self.holders[node].id().to_string());
-        tool("ip", &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &pid]);
+        tool(
+            "ip",
+            &[
+                "link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &pid,
+            ],
+        );
         tool("ip", &["link", "set", &link, "master", "bridge", "up"]);
-        self.run_at(node, &["ip", "addr", "add", &format!("{}/24", ip(node)), "dev", "eth0"], "");
+        self.run_at(
+            node,
+            &[
+                "ip",
+                "addr",
+                "add",
+                &format!("{}/24", ip(node)),
+                "dev",
+                "eth0",
+            ],
+            "",
+        );
         self.run_at(node, &["ip", "link", "set", "eth0", "up"], "");
         self.run_at(node, &["ip", "link", "set", "lo", "up"], "");
     }
 
     fn wait_for_namespace(&self, node: usize) {
-        let (own, began) = (std::fs::read_link("/proc/self/ns/net").unwrap(), Instant::now());
+        let (own, began) = (
+            std::fs::read_link("/proc/self/ns/net").unwrap(),
+            Instant::now(),
+        );
         while std::fs::read_link(self.namespace(node)).map_or(true, |other| other == own) {
-            assert!(began.elapsed() < Duration::from_secs(10), "no namespace for node {node}");
+            assert!(
+                began.elapsed() < Duration::from_secs(10),
+                "no namespace for node {node}"
+            );
             sleep(Duration::from_millis(2));
         }
     }
@@ -95,7 +123,10 @@ impl Net {
 
     /// Whether packets from one node to another all arrive.
     pub fn is_clear(&self, from: usize, to: usize) -> bool {
-        !self.layers.values().any(|layer| layer.ways.contains(&(from, to)))
+        !self
+            .layers
+            .values()
+            .any(|layer| layer.ways.contains(&(from, to)))
     }
 
     /// A node drops what it would receive: so each way is cut by itself.
@@ -135,7 +166,9 @@ impl Cut {
         match self {
             Cut::Swallow => "-j DROP".to_owned(),
             Cut::Reset => "-p tcp -j REJECT --reject-with tcp-reset".to_owned(),
-            Cut::Lose(part) => format!("-m statistic --mode random --probability {part:.3} -j DROP"),
+            Cut::Lose(part) => {
+                format!("-m statistic --mode random --probability {part:.3} -j DROP")
+            }
         }
     }
 }
@@ -154,7 +187,11 @@ pub fn address(node: usize) -> SocketAddr {
 pub fn between(groups: &[Vec<usize>]) -> Vec<(usize, usize)> {
     let mut ways = Vec::new();
     for (at, group) in groups.iter().enumerate() {
-        let others = groups.iter().enumerate().filter(|(other, _)| *other != at).flat_map(|(_, others)| others);
+        let others = groups
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != at)
+            .flat_map(|(_, others)| others);
         ways.extend(others.flat_map(|to| group.iter().map(move |from| (*from, *to))));
     }
     ways

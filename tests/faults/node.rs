@@ -37,16 +37,41 @@ pub struct Node {
 
 impl Node {
     /// A node that is not running yet, below `parent`.
-    pub fn new(number: usize, parent: &Path, namespace: PathBuf, small_disk: bool, words: &[&str]) -> Node {
+    pub fn new(
+        number: usize,
+        parent: &Path,
+        namespace: PathBuf,
+        small_disk: bool,
+        words: &[&str],
+    ) -> Node {
         let name = format!("node-{}", number + 1);
         let (home, log) = (parent.join(&name), parent.join(format!("{name}.log")));
         fs::create_dir(&home).unwrap();
         if small_disk {
-            tool("mount", &["-t", "tmpfs", "-o", SMALL_DISK, "small-disk", home.to_str().unwrap()]);
+            tool(
+                "mount",
+                &[
+                    "-t",
+                    "tmpfs",
+                    "-o",
+                    SMALL_DISK,
+                    "small-disk",
+                    home.to_str().unwrap(),
+                ],
+            );
         }
         let words = words.iter().map(|word| (*word).to_owned()).collect();
-        let mut node =
-            Node { number, name, home, namespace, log, small_disk, faketime: faketime(), words, child: None };
+        let mut node = Node {
+            number,
+            name,
+            home,
+            namespace,
+            log,
+            small_disk,
+            faketime: faketime(),
+            words,
+            child: None,
+        };
         node.set_clock(0);
         node
     }
@@ -54,26 +79,56 @@ impl Node {
     /// Starts the process; whether it serves is not waited for.
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
-        let mut log = File::options().create(true).append(true).open(&self.log).unwrap();
+        let mut log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .unwrap();
         let _ = writeln!(log, "---- started");
         let mut command = without_settings(Command::new("nsenter"));
-        command.arg(format!("--net={}", self.namespace.display())).arg(super::place::program().get_program());
-        command.args(["--bind", &ip(self.number).to_string(), "--node-name", &self.name]);
-        command.args(["--port", &PORT.to_string(), "--peer-port", &PEER_PORT.to_string()]);
+        command
+            .arg(format!("--net={}", self.namespace.display()))
+            .arg(super::place::program().get_program());
+        command.args([
+            "--bind",
+            &ip(self.number).to_string(),
+            "--node-name",
+            &self.name,
+        ]);
+        command.args([
+            "--port",
+            &PORT.to_string(),
+            "--peer-port",
+            &PEER_PORT.to_string(),
+        ]);
         command.args(["--admin-port", &ADMIN_PORT.to_string()]);
-        command.args(["--protected-mode", "no", "--cluster-secret", "between ourselves"]);
+        command.args([
+            "--protected-mode",
+            "no",
+            "--cluster-secret",
+            "between ourselves",
+        ]);
         command.arg("--dir").arg(self.data()).args(&self.words);
         if let Some(library) = &self.faketime {
-            command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", self.clock());
-            command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+            command
+                .env("LD_PRELOAD", library)
+                .env("FAKETIME_TIMESTAMP_FILE", self.clock());
+            command
+                .env("FAKETIME_NO_CACHE", "1")
+                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
         self.child = Some(command.spawn().unwrap());
     }
 
     /// Its exit status, if it has ended by itself.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().and_then(|child| child.try_wait().unwrap())
+        self.child
+            .as_mut()
+            .and_then(|child| child.try_wait().unwrap())
     }
 
     /// Whether its last life ended before it served, since its disk was full: one line says so, and who supervises it
@@ -81,14 +136,20 @@ impl Node {
     pub fn found_no_room_to_start(&self) -> bool {
         let log = self.log();
         let life = log.rsplit("---- started").next().unwrap_or_default();
-        life.ends_with("No space left on device (os error 28)\n") && !life.contains("Ready to accept connections")
+        life.ends_with("No space left on device (os error 28)\n")
+            && !life.contains("Ready to accept connections")
     }
 
     /// Whether its last life ended since it is no member any more: it has left, or was killed before it knew that it had.
     pub fn has_left(&self) -> bool {
         let log = self.log();
         let life = log.rsplit("---- started").next().unwrap_or_default();
-        ["this node has left its cluster", "was removed from its cluster"].iter().any(|why| life.contains(why))
+        [
+            "this node has left its cluster",
+            "was removed from its cluster",
+        ]
+        .iter()
+        .any(|why| life.contains(why))
     }
 
     pub fn runs(&self) -> bool {
@@ -109,9 +170,15 @@ impl Node {
         let Some(child) = &self.child else { return };
         let runs = |thread: &std::fs::DirEntry| {
             let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-            stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with(['T', 'Z', 'X']))
+            stat.rsplit_once(") ")
+                .is_some_and(|(_, state)| !state.starts_with(['T', 'Z', 'X']))
         };
-        let threads = || std::fs::read_dir(format!("/proc/{}/task", child.id())).into_iter().flatten().flatten();
+        let threads = || {
+            std::fs::read_dir(format!("/proc/{}/task", child.id()))
+                .into_iter()
+                .flatten()
+                .flatten()
+        };
         while threads().any(|thread| runs(&thread)) {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -124,7 +191,9 @@ impl Node {
     fn signal(&self, name: &str) {
         if let Some(child) = &self.child {
             // It may just have ended by itself, which others notice.
-            let _ = Command::new("kill").args([&format!("-{name}"), &child.id().to_string()]).status();
+            let _ = Command::new("kill")
+                .args([&format!("-{name}"), &child.id().to_string()])
+                .status();
         }
     }
 
@@ -157,7 +226,11 @@ impl Node {
 
     /// Takes all room that is left on its disk, which must be a small one.
     pub fn fill_disk(&self) {
-        assert!(self.small_disk, "{} has no disk that could be filled", self.name);
+        assert!(
+            self.small_disk,
+            "{} has no disk that could be filled",
+            self.name
+        );
         let mut ballast = File::create(self.ballast()).unwrap();
         while ballast.write_all(&[0; 1 << 16]).is_ok() {}
         // Whatever is left of the last block.
@@ -176,7 +249,11 @@ impl Node {
     pub fn set_clock(&mut self, ms: i64) {
         let (sign, whole) = (if ms < 0 { '-' } else { '+' }, ms.unsigned_abs());
         let next = self.clock().with_extension("next");
-        fs::write(&next, format!("{sign}{}.{:03}\n", whole / 1000, whole % 1000)).unwrap();
+        fs::write(
+            &next,
+            format!("{sign}{}.{:03}\n", whole / 1000, whole % 1000),
+        )
+        .unwrap();
         fs::rename(next, self.clock()).unwrap();
     }
 
@@ -210,7 +287,8 @@ impl Node {
     /// Whether it holds what it should and its store takes writes, as it says itself.
     pub fn is_ready(&self) -> bool {
         let ask = || -> std::io::Result<String> {
-            let mut stream = TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_PATIENCE)?;
+            let mut stream =
+                TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_PATIENCE)?;
             stream.set_read_timeout(Some(ADMIN_PATIENCE))?;
             stream.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;
             let mut answer = String::new();
@@ -250,10 +328,18 @@ impl Drop for Node {
 
 fn copy(from: &Path, to: &Path) {
     // Journals are mostly holes.
-    let _ = Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to).status();
+    let _ = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(from)
+        .arg(to)
+        .status();
 }
 
 fn faketime() -> Option<PathBuf> {
-    let places = FAKETIME.iter().map(|place| Path::new("/usr/lib").join(place).join("faketime/libfaketimeMT.so.1"));
+    let places = FAKETIME.iter().map(|place| {
+        Path::new("/usr/lib")
+            .join(place)
+            .join("faketime/libfaketimeMT.so.1")
+    });
     places.into_iter().find(|place| place.exists())
 }

@@ -34,7 +34,11 @@ pub struct Old {
 
 fn key(at: usize) -> String {
     // Every other one in one slot, and so in one leaf of the hash tree.
-    if at.is_multiple_of(2) { format!("{{old}}{at}") } else { format!("old{at}") }
+    if at.is_multiple_of(2) {
+        format!("{{old}}{at}")
+    } else {
+        format!("old{at}")
+    }
 }
 
 impl Old {
@@ -45,12 +49,24 @@ impl Old {
         for (at, size) in SIZES.into_iter().enumerate() {
             for first in (0..size).step_by(AT_ONCE as usize) {
                 let members = (first..(first + AT_ONCE).min(size)).map(|member| member.to_string());
-                let words: Vec<String> = ["SADD".to_owned(), key(at)].into_iter().chain(members).collect();
+                let words: Vec<String> = ["SADD".to_owned(), key(at)]
+                    .into_iter()
+                    .chain(members)
+                    .collect();
                 assert!(!wire.call(&words).is_error());
             }
-            known.insert(at, Known { there: (0..size).collect(), gone: BTreeSet::new() });
+            known.insert(
+                at,
+                Known {
+                    there: (0..size).collect(),
+                    gone: BTreeSet::new(),
+                },
+            );
         }
-        Arc::new(Old { known: Mutex::new(known), book: book.clone() })
+        Arc::new(Old {
+            known: Mutex::new(known),
+            book: book.clone(),
+        })
     }
 
     /// Adds and removes members one by one until the end; what is not answered is not counted.
@@ -65,7 +81,10 @@ impl Old {
             }
             let at = rng.below(SIZES.len() as u64) as usize;
             let Known { there, gone } = known.get_mut(&at).unwrap();
-            let old = there.iter().nth(rng.below(there.len() as u64) as usize).copied();
+            let old = there
+                .iter()
+                .nth(rng.below(there.len() as u64) as usize)
+                .copied();
             let leaves = rng.chance(0.4).then_some(old).flatten();
             next += 1;
             let member = leaves.unwrap_or(next);
@@ -88,7 +107,10 @@ impl Old {
     /// Compares them with what is known, at every node. They are given time to become equal.
     pub fn look(&self, cluster: &Cluster) {
         let (known, began) = (self.known.lock().unwrap(), Instant::now());
-        while let Err(why) = known.iter().try_for_each(|(at, known)| compare(cluster, *at, known)) {
+        while let Err(why) = known
+            .iter()
+            .try_for_each(|(at, known)| compare(cluster, *at, known))
+        {
             if began.elapsed() > HEALED_WITHIN / 3 {
                 return self.book.violation(why);
             }
@@ -99,15 +121,31 @@ impl Old {
 
 fn compare(cluster: &Cluster, at: usize, known: &Known) -> Result<(), String> {
     for node in &cluster.nodes {
-        let members = node.wire(PATIENCE).and_then(|mut wire| wire.try_call(&["SMEMBERS", &key(at)]));
-        let Ok(Value::Many(members)) = members else { return Err(format!("{}: {members:?}", node.name)) };
-        let found: BTreeSet<u64> = members.iter().map(|member| member.text().parse().unwrap()).collect();
+        let members = node
+            .wire(PATIENCE)
+            .and_then(|mut wire| wire.try_call(&["SMEMBERS", &key(at)]));
+        let Ok(Value::Many(members)) = members else {
+            return Err(format!("{}: {members:?}", node.name));
+        };
+        let found: BTreeSet<u64> = members
+            .iter()
+            .map(|member| member.text().parse().unwrap())
+            .collect();
         let lost: Vec<&u64> = known.there.difference(&found).collect();
         if let Some(first) = lost.first() {
-            return Err(format!("{} lacks {} members of {}, {first} among them", node.name, lost.len(), key(at)));
+            return Err(format!(
+                "{} lacks {} members of {}, {first} among them",
+                node.name,
+                lost.len(),
+                key(at)
+            ));
         }
         if let Some(back) = known.gone.intersection(&found).next() {
-            return Err(format!("{back} was removed from {} and is there at {}", key(at), node.name));
+            return Err(format!(
+                "{back} was removed from {} and is there at {}",
+                key(at),
+                node.name
+            ));
         }
     }
     Ok(())

@@ -18,21 +18,36 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 #[test]
 fn partitions_cut_the_ways_that_they_name_and_no_others() {
-    within("probes::partitions_cut_the_ways_that_they_name_and_no_others", |_| {
-        let mut net = Net::new(5);
-        let nodes = [2, 0, 4, 1, 3];
-        for pattern in PATTERNS {
-            let ways = pattern.ways(&nodes);
-            let layer = net.cut(Layer { ways: ways.clone(), cut: Cut::Swallow });
-            // An answer to a ping needs both ways.
-            let cut: BTreeSet<_> = ways.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
-            let pings = pings(&net);
-            let wrong: Vec<_> = pings.iter().filter(|(way, answered)| *answered == cut.contains(way)).collect();
-            assert!(wrong.is_empty(), "{pattern:?}: {wrong:?}, cut {ways:?}");
-            net.mend(layer);
-        }
-        assert!(pings(&net).iter().all(|(_, answered)| *answered), "all is mended");
-    });
+    within(
+        "probes::partitions_cut_the_ways_that_they_name_and_no_others",
+        |_| {
+            let mut net = Net::new(5);
+            let nodes = [2, 0, 4, 1, 3];
+            for pattern in PATTERNS {
+                let ways = pattern.ways(&nodes);
+                let layer = net.cut(Layer {
+                    ways: ways.clone(),
+                    cut: Cut::Swallow,
+                });
+                // An answer to a ping needs both ways.
+                let cut: BTreeSet<_> = ways
+                    .iter()
+                    .flat_map(|(a, b)| [(*a, *b), (*b, *a)])
+                    .collect();
+                let pings = pings(&net);
+                let wrong: Vec<_> = pings
+                    .iter()
+                    .filter(|(way, answered)| *answered == cut.contains(way))
+                    .collect();
+                assert!(wrong.is_empty(), "{pattern:?}: {wrong:?}, cut {ways:?}");
+                net.mend(layer);
+            }
+            assert!(
+                pings(&net).iter().all(|(_, answered)| *answered),
+                "all is mended"
+            );
+        },
+    );
 }
 
 #[test]
@@ -44,36 +59,47 @@ fn a_partition_has_as_many_ways_as_its_picture() {
 
 /// Pings between all nodes, at the same time.
 fn pings(net: &Net) -> Vec<((usize, usize), bool)> {
-    let ways = (0..5).flat_map(|a| (0..5).map(move |b| (a, b))).filter(|(a, b)| a != b);
+    let ways = (0..5)
+        .flat_map(|a| (0..5).map(move |b| (a, b)))
+        .filter(|(a, b)| a != b);
     let ping = |(from, to): (usize, usize)| {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", net.namespace(from).display()));
         let connect = format!("exec 3<>/dev/tcp/{}/{PORT}", ip(to));
         command.args(["timeout", "0.7", "bash", "-c", &connect]);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         ((from, to), command.spawn().unwrap())
     };
     let running: Vec<_> = ways.map(ping).collect();
     // Nobody listens, so whoever is reached refuses at once, with code 1; who is not runs out of time, with code 124.
-    running.into_iter().map(|(way, mut child)| (way, child.wait().unwrap().code() == Some(1))).collect()
+    running
+        .into_iter()
+        .map(|(way, mut child)| (way, child.wait().unwrap().code() == Some(1)))
+        .collect()
 }
 
 #[test]
 fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
-    within("probes::nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time", |dir| {
-        let mut cluster = Cluster::of(3, 1, dir, &[]);
-        has_its_own_time(&mut cluster);
-        cluster.nodes[1].pause();
-        let mut wire = cluster.nodes[1].wire(PATIENCE).unwrap();
-        assert!(wire.try_call(&["PING"]).is_err(), "paused");
-        cluster.nodes[1].go_on();
-        assert!(wire.read().is_ok(), "went on");
-        refuses_writes_while_its_disk_is_full(&cluster);
-        cluster.nodes[2].kill();
-        assert!(cluster.nodes[2].data().join("rows").exists());
-        cluster.nodes[2].wipe();
-        assert!(!cluster.nodes[2].data().exists());
-    });
+    within(
+        "probes::nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time",
+        |dir| {
+            let mut cluster = Cluster::of(3, 1, dir, &[]);
+            has_its_own_time(&mut cluster);
+            cluster.nodes[1].pause();
+            let mut wire = cluster.nodes[1].wire(PATIENCE).unwrap();
+            assert!(wire.try_call(&["PING"]).is_err(), "paused");
+            cluster.nodes[1].go_on();
+            assert!(wire.read().is_ok(), "went on");
+            refuses_writes_while_its_disk_is_full(&cluster);
+            cluster.nodes[2].kill();
+            assert!(cluster.nodes[2].data().join("rows").exists());
+            cluster.nodes[2].wipe();
+            assert!(!cluster.nodes[2].data().exists());
+        },
+    );
 }
 
 fn has_its_own_time(cluster: &mut Cluster) {
@@ -82,7 +108,11 @@ fn has_its_own_time(cluster: &mut Cluster) {
         return;
     }
     let time = |wire: &mut Wire| wire.say("TIME").items()[0].text().parse::<i64>().unwrap();
-    let mut wires: Vec<Wire> = cluster.nodes.iter().map(|node| node.wire(PATIENCE).unwrap()).collect();
+    let mut wires: Vec<Wire> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.wire(PATIENCE).unwrap())
+        .collect();
     cluster.nodes[1].set_clock(3_600_000);
     let ahead = time(&mut wires[1]) - time(&mut wires[0]);
     assert!((3_595..=3_605).contains(&ahead), "{ahead} s ahead");
@@ -104,7 +134,11 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
         if !node.is_ready() {
             break;
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "it took {key} MiB:\n{}", node.log());
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "it took {key} MiB:\n{}",
+            node.log()
+        );
         sleep(Duration::from_millis(5));
     }
     node.free_disk();
@@ -113,53 +147,78 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
 /// What was sent into the cut must not be waited for: TCP would try it again after ever longer pauses.
 #[test]
 fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute() {
-    within("probes::nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute", |dir| {
-        let mut cluster = Cluster::of(3, 0, dir, &[]);
-        let cut = cluster.net.cut(Layer { ways: between(&[vec![0], vec![1, 2]]), cut: Cut::Swallow });
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(60) {
-            for node in &cluster.nodes {
-                // Alone it says that too few are reachable, or takes it with nobody else.
-                let _ = node.wire(PATIENCE).unwrap().try_call(&["SET", "key", "value"]);
+    within(
+        "probes::nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute",
+        |dir| {
+            let mut cluster = Cluster::of(3, 0, dir, &[]);
+            let cut = cluster.net.cut(Layer {
+                ways: between(&[vec![0], vec![1, 2]]),
+                cut: Cut::Swallow,
+            });
+            let began = Instant::now();
+            while began.elapsed() < Duration::from_secs(60) {
+                for node in &cluster.nodes {
+                    // Alone it says that too few are reachable, or takes it with nobody else.
+                    let _ = node
+                        .wire(PATIENCE)
+                        .unwrap()
+                        .try_call(&["SET", "key", "value"]);
+                }
+                sleep(Duration::from_millis(500));
             }
-            sleep(Duration::from_millis(500));
-        }
-        cluster.net.mend(cut);
-        let whole = cluster.wait_until_whole().unwrap();
-        let equal = cluster.wait_until_equal(vec!["key".into()]).unwrap();
-        println!("whole after {whole:?}, equal after {equal:?} more");
-        cluster.nodes.iter().for_each(|node| assert!(!node.log().contains("is off by"), "{}", node.log()));
-        // It takes 3 s at most where nothing else runs.
-        assert!(whole < Duration::from_secs(20), "{whole:?}");
-    });
+            cluster.net.mend(cut);
+            let whole = cluster.wait_until_whole().unwrap();
+            let equal = cluster.wait_until_equal(vec!["key".into()]).unwrap();
+            println!("whole after {whole:?}, equal after {equal:?} more");
+            cluster
+                .nodes
+                .iter()
+                .for_each(|node| assert!(!node.log().contains("is off by"), "{}", node.log()));
+            // It takes 3 s at most where nothing else runs.
+            assert!(whole < Duration::from_secs(20), "{whole:?}");
+        },
+    );
 }
 
 #[test]
 fn a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place() {
-    within("probes::a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place", |dir| {
-        let mut cluster = Cluster::of(5, 0, dir, &[]);
-        let keys: Vec<Bytes> = (0..1_000).map(|id| Bytes::from(format!("p{id}"))).collect();
-        let mut wire = cluster.nodes[4].wire(PATIENCE).unwrap();
-        let mut write = |keys: &[Bytes]| {
-            keys.iter().for_each(|key| assert_eq!(wire.call(&[b"SET", key.as_ref(), b"kept"]), Value::from("OK")));
-        };
-        write(&keys[..500]);
-        cluster.nodes[0].kill();
-        cluster.nodes[0].take_snapshot();
-        cluster.nodes[0].start();
-        cluster.wait_until_whole().unwrap();
-        write(&keys[500..]);
-        for (node, rolled_back) in [(1, false), (0, true)] {
-            cluster.wait_until_equal(keys.clone()).unwrap();
-            cluster.nodes[node].kill();
-            if rolled_back {
-                cluster.nodes[node].roll_back()
-            } else {
-                cluster.nodes[node].wipe()
+    within(
+        "probes::a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place",
+        |dir| {
+            let mut cluster = Cluster::of(5, 0, dir, &[]);
+            let keys: Vec<Bytes> = (0..1_000).map(|id| Bytes::from(format!("p{id}"))).collect();
+            let mut wire = cluster.nodes[4].wire(PATIENCE).unwrap();
+            let mut write = |keys: &[Bytes]| {
+                keys.iter().for_each(|key| {
+                    assert_eq!(
+                        wire.call(&[b"SET", key.as_ref(), b"kept"]),
+                        Value::from("OK")
+                    )
+                });
+            };
+            write(&keys[..500]);
+            cluster.nodes[0].kill();
+            cluster.nodes[0].take_snapshot();
+            cluster.nodes[0].start();
+            cluster.wait_until_whole().unwrap();
+            write(&keys[500..]);
+            for (node, rolled_back) in [(1, false), (0, true)] {
+                cluster.wait_until_equal(keys.clone()).unwrap();
+                cluster.nodes[node].kill();
+                if rolled_back {
+                    cluster.nodes[node].roll_back()
+                } else {
+                    cluster.nodes[node].wipe()
+                }
+                cluster.nodes[node].start();
+                let (whole, equal) = (
+                    cluster.wait_until_whole().unwrap(),
+                    cluster.wait_until_equal(keys.clone()).unwrap(),
+                );
+                println!(
+                    "rolled back: {rolled_back}; whole after {whole:?}, all owners equal after {equal:?} more"
+                );
             }
-            cluster.nodes[node].start();
-            let (whole, equal) = (cluster.wait_until_whole().unwrap(), cluster.wait_until_equal(keys.clone()).unwrap());
-            println!("rolled back: {rolled_back}; whole after {whole:?}, all owners equal after {equal:?} more");
-        }
-    });
+        },
+    );
 }

@@ -25,7 +25,11 @@ impl HandedOut {
     /// A counter was said to stand at `number` after it was incremented.
     pub fn number(&mut self, key: &Bytes, number: i64) -> Result<(), String> {
         let first = self.numbers.insert((key.clone(), number));
-        if first { Ok(()) } else { Err(format!("{key:?} was incremented to {number} twice")) }
+        if first {
+            Ok(())
+        } else {
+            Err(format!("{key:?} was incremented to {number} twice"))
+        }
     }
 
     pub fn pushed(&mut self, key: &Bytes, word: Bytes) {
@@ -34,7 +38,11 @@ impl HandedOut {
 
     pub fn popped(&mut self, key: &Bytes, word: Bytes) -> Result<(), String> {
         let first = self.queue(key).popped.insert(word.clone());
-        if first { Ok(()) } else { Err(format!("{word:?} of {key:?} was popped twice")) }
+        if first {
+            Ok(())
+        } else {
+            Err(format!("{word:?} of {key:?} was popped twice"))
+        }
     }
 
     /// Nobody knows whether a pop took something.
@@ -61,12 +69,19 @@ impl Queue {
         if let Some(word) = self.popped.iter().find(|word| words.contains(word)) {
             return Err(format!("{word:?} was popped and is there"));
         }
-        let missing: Vec<&Bytes> = self.pushed.difference(&self.popped).filter(|word| !words.contains(word)).collect();
+        let missing: Vec<&Bytes> = self
+            .pushed
+            .difference(&self.popped)
+            .filter(|word| !words.contains(word))
+            .collect();
         let excused = missing.len() <= self.lost;
         if excused {
             Ok(())
         } else {
-            Err(format!("{missing:?} were pushed and never popped; {} pops unknown", self.lost))
+            Err(format!(
+                "{missing:?} were pushed and never popped; {} pops unknown",
+                self.lost
+            ))
         }
     }
 }
@@ -78,15 +93,23 @@ mod tests {
     #[test]
     fn nothing_is_handed_out_twice_and_nothing_is_lost() {
         let (mut out, key) = (HandedOut::default(), Bytes::from_static(b"q"));
-        assert!(out.number(&key, 1).is_ok() && out.number(&key, 2).is_ok() && out.number(&key, 1).is_err());
+        assert!(
+            out.number(&key, 1).is_ok()
+                && out.number(&key, 2).is_ok()
+                && out.number(&key, 1).is_err()
+        );
         let [one, two, three] = [&b"1"[..], b"2", b"3"].map(Bytes::from_static);
-        [&one, &two, &three].into_iter().for_each(|word| out.pushed(&key, word.clone()));
+        [&one, &two, &three]
+            .into_iter()
+            .for_each(|word| out.pushed(&key, word.clone()));
         assert!(out.popped(&key, one.clone()).is_ok());
         let queue = out.queues()[&key].clone();
         assert!(queue.check(&[two.clone(), three.clone()]).is_ok());
-        for wrong in
-            [&[two.clone()][..], &[one.clone(), two.clone(), three.clone()], &[two.clone(), two, three.clone()]]
-        {
+        for wrong in [
+            &[two.clone()][..],
+            &[one.clone(), two.clone(), three.clone()],
+            &[two.clone(), two, three.clone()],
+        ] {
             assert!(queue.check(wrong).is_err(), "{wrong:?}");
         }
         out.lost(&key);

@@ -10,29 +10,40 @@ use super::wire::PATIENCE;
 
 #[test]
 fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
-    within("users::no_right_that_one_side_of_a_cut_took_away_comes_back", |dir| {
-        let mut cluster = Cluster::of(3, 0, dir, &[]);
-        let mut wires: Vec<_> = cluster.nodes.iter().map(|node| node.wire(PATIENCE).unwrap()).collect();
-        let mut say = |at: usize, line: &str| assert!(!wires[at].say(line).is_error(), "{line}");
-        say(0, "ACL SETUSER app on nopass ~* +@all");
-        say(0, "ACL SETUSER gone on nopass");
-        let cut = cluster.net.cut(Layer { ways: between(&[vec![0], vec![1, 2]]), cut: Cut::Swallow });
-        say(0, "ACL SETUSER app -set");
-        say(0, "ACL DELUSER gone");
-        // Later, and by the majority.
-        say(1, "ACL SETUSER app resetkeys ~app:*");
-        say(2, "ACL SETUSER gone +get");
-        cluster.net.mend(cut);
-        let expected = [
-            "user app on nopass sanitize-payload ~app:* resetchannels +@all -set".into(),
-            "user default on nopass sanitize-payload ~* &* +@all".into(),
-        ];
-        let began = Instant::now();
-        for wire in &mut wires {
-            while wire.say("ACL LIST").items() != expected {
-                assert!(began.elapsed() < PATIENCE, "{:?}", wire.say("ACL LIST"));
-                sleep(Duration::from_millis(20));
+    within(
+        "users::no_right_that_one_side_of_a_cut_took_away_comes_back",
+        |dir| {
+            let mut cluster = Cluster::of(3, 0, dir, &[]);
+            let mut wires: Vec<_> = cluster
+                .nodes
+                .iter()
+                .map(|node| node.wire(PATIENCE).unwrap())
+                .collect();
+            let mut say =
+                |at: usize, line: &str| assert!(!wires[at].say(line).is_error(), "{line}");
+            say(0, "ACL SETUSER app on nopass ~* +@all");
+            say(0, "ACL SETUSER gone on nopass");
+            let cut = cluster.net.cut(Layer {
+                ways: between(&[vec![0], vec![1, 2]]),
+                cut: Cut::Swallow,
+            });
+            say(0, "ACL SETUSER app -set");
+            say(0, "ACL DELUSER gone");
+            // Later, and by the majority.
+            say(1, "ACL SETUSER app resetkeys ~app:*");
+            say(2, "ACL SETUSER gone +get");
+            cluster.net.mend(cut);
+            let expected = [
+                "user app on nopass sanitize-payload ~app:* resetchannels +@all -set".into(),
+                "user default on nopass sanitize-payload ~* &* +@all".into(),
+            ];
+            let began = Instant::now();
+            for wire in &mut wires {
+                while wire.say("ACL LIST").items() != expected {
+                    assert!(began.elapsed() < PATIENCE, "{:?}", wire.say("ACL LIST"));
+                    sleep(Duration::from_millis(20));
+                }
             }
-        }
-    });
+        },
+    );
 }

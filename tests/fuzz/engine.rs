@@ -12,7 +12,11 @@ use redynamo::resp::inline;
 use tikv_jemalloc_ctl::thread;
 
 /// Executions of each fuzzer in an ordinary test run.
-const ORDINARY: u64 = if cfg!(debug_assertions) { 20_000 } else { 200_000 };
+const ORDINARY: u64 = if cfg!(debug_assertions) {
+    20_000
+} else {
+    200_000
+};
 /// Longest input that is made up.
 const LONGEST: usize = 4_096;
 /// Most inputs that are kept while a fuzzer runs.
@@ -55,7 +59,9 @@ impl Target {
         );
         if number("REDYNAMO_FUZZ_KEEP").is_some() {
             let short = kept.inputs.iter().filter(|input| input.len() <= WRITTEN);
-            let mut lines: Vec<String> = short.map(|input| format!("{}\n", input.escape_ascii())).collect();
+            let mut lines: Vec<String> = short
+                .map(|input| format!("{}\n", input.escape_ascii()))
+                .collect();
             lines.sort();
             fs::create_dir_all(self.path().parent().unwrap()).unwrap();
             fs::write(self.path(), lines.concat()).unwrap();
@@ -69,18 +75,25 @@ impl Target {
         let outcome = run(input);
         let (took, held) = (began.elapsed(), allocated() - before);
         assert!(took < PATIENCE, "it took {took:?}");
-        assert!(held <= self.may_allocate + 64 * input.len() as u64, "{held} bytes were allocated");
+        assert!(
+            held <= self.may_allocate + 64 * input.len() as u64,
+            "{held} bytes were allocated"
+        );
         drop(shown);
         outcome
     }
 
     fn path(&self) -> PathBuf {
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(self.name)
+        PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/fuzz/corpus")
+            .join(self.name)
     }
 
     fn corpus(&self) -> Vec<Vec<u8>> {
         let text = fs::read_to_string(self.path()).unwrap_or_default();
-        text.lines().map(|line| inline::split(format!("\"{line}\"").as_bytes()).unwrap()[0].to_vec()).collect()
+        text.lines()
+            .map(|line| inline::split(format!("\"{line}\"").as_bytes()).unwrap()[0].to_vec())
+            .collect()
     }
 
     /// One of `inputs`, changed in one to four places.
@@ -140,7 +153,9 @@ impl Drop for Shown<'_> {
 }
 
 fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|text| text.parse().unwrap())
+    std::env::var(variable)
+        .ok()
+        .map(|text| text.parse().unwrap())
 }
 
 /// What an outcome is known again by.
@@ -179,7 +194,11 @@ fn change_bytes(rng: &mut Rng, input: &mut Vec<u8>, other: &[u8]) {
 fn change_words(rng: &mut Rng, line: &[u8], words: &[Vec<u8>], other: &[u8]) -> Vec<u8> {
     let mut line: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let other: Vec<&[u8]> = other.split(|byte| *byte == b' ').collect();
-    let word = if rng.chance(0.7) { rng.pick(words).unwrap() } else { *rng.pick(&other).unwrap() };
+    let word = if rng.chance(0.7) {
+        rng.pick(words).unwrap()
+    } else {
+        *rng.pick(&other).unwrap()
+    };
     let at = rng.below(line.len() as u64) as usize;
     match rng.below(6) {
         0 => line.insert(at + 1, word),

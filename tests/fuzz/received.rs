@@ -18,23 +18,36 @@ use super::engine::{Target, outcome};
 const MAY_ALLOCATE: u64 = 64 * 1024;
 
 fn target(name: &'static str) -> Target {
-    Target { name, words: Vec::new(), may_allocate: MAY_ALLOCATE }
+    Target {
+        name,
+        words: Vec::new(),
+        may_allocate: MAY_ALLOCATE,
+    }
 }
 
 /// Every number that a message may begin with, before zeros and before ones.
 fn beginnings() -> Vec<Vec<u8>> {
-    (0..50u8).flat_map(|number| [0, 1].map(|byte| [vec![number], vec![byte; 60]].concat())).collect()
+    (0..50u8)
+        .flat_map(|number| [0, 1].map(|byte| [vec![number], vec![byte; 60]].concat()))
+        .collect()
 }
 
 /// What is read is written as something that is read as the same.
-fn read<T>(input: &[u8], read: impl Fn(Bytes) -> Decoded<T>, put: impl Fn(&T, &mut BytesMut)) -> u64 {
+fn read<T>(
+    input: &[u8],
+    read: impl Fn(Bytes) -> Decoded<T>,
+    put: impl Fn(&T, &mut BytesMut),
+) -> u64 {
     let number = input.first().copied();
     match read(Bytes::copy_from_slice(input)) {
         Ok(message) => {
             let (mut once, mut again) = (BytesMut::new(), BytesMut::new());
             put(&message, &mut once);
             let once = once.freeze();
-            put(&read(once.clone()).expect("what a node says is understood"), &mut again);
+            put(
+                &read(once.clone()).expect("what a node says is understood"),
+                &mut again,
+            );
             assert_eq!(once, again);
             outcome((number, once.len().ilog2()))
         }
@@ -46,16 +59,32 @@ fn read<T>(input: &[u8], read: impl Fn(Bytes) -> Decoded<T>, put: impl Fn(&T, &m
 fn requests_of_peers() {
     let mut execute = BytesMut::new();
     let args = vec![Bytes::from("SET"), Bytes::from("k"), Bytes::from("v")];
-    let errand = Some(Errand { number: 7, again: true });
-    Request::Execute { hops: 1, db: Db(2), quorum: Quorum::default(), args, errand, until_ms: Some(9) }
-        .put(FEATURES, &mut execute);
+    let errand = Some(Errand {
+        number: 7,
+        again: true,
+    });
+    Request::Execute {
+        hops: 1,
+        db: Db(2),
+        quorum: Quorum::default(),
+        args,
+        errand,
+        until_ms: Some(9),
+    }
+    .put(FEATURES, &mut execute);
     let seeds = beginnings().into_iter().chain([execute.to_vec()]).collect();
-    target("requests").fuzz(seeds, |input| read(input, Request::read, |request, out| request.put(FEATURES, out)));
+    target("requests").fuzz(seeds, |input| {
+        read(input, Request::read, |request, out| {
+            request.put(FEATURES, out)
+        })
+    });
 }
 
 #[test]
 fn responses_of_peers() {
-    target("responses").fuzz(beginnings(), |input| read(input, Response::read, Response::put));
+    target("responses").fuzz(beginnings(), |input| {
+        read(input, Response::read, Response::put)
+    });
 }
 
 #[test]
@@ -69,7 +98,10 @@ fn frames_of_peers() {
     let mut frame = BytesMut::new();
     put_frame(&mut frame, 7, |out| out.put_slice(b"body"));
     // Room for a body that is announced is made in steps of a mebibyte.
-    let target = Target { may_allocate: 2 << 20, ..target("frames") };
+    let target = Target {
+        may_allocate: 2 << 20,
+        ..target("frames")
+    };
     target.fuzz(vec![frame.to_vec(), frame.repeat(3)], |input| {
         let (mut buffer, mut bodies) = (BytesMut::from(input), 0);
         loop {
@@ -85,20 +117,38 @@ fn frames_of_peers() {
 /// Contexts with a right tag, so that what it covers is read.
 #[test]
 fn contexts_of_clients() {
-    let sealer = Sealer { cluster: ClusterId(1), key: ContextKey::derive(b"fuzz") };
-    let context = Context { dots: vec![Dot::new(ActorId(7), 9)], ..Context::default() };
-    let cleared = Context { clear: Some([Dot::new(ActorId(7), 8)].into_iter().collect()), ..context.clone() };
+    let sealer = Sealer {
+        cluster: ClusterId(1),
+        key: ContextKey::derive(b"fuzz"),
+    };
+    let context = Context {
+        dots: vec![Dot::new(ActorId(7), 9)],
+        ..Context::default()
+    };
+    let cleared = Context {
+        clear: Some([Dot::new(ActorId(7), 8)].into_iter().collect()),
+        ..context.clone()
+    };
     let seeds = [context, cleared].map(|context| context.body());
-    target("contexts").fuzz(seeds.to_vec(), |input| match Context::read(Bytes::copy_from_slice(input)) {
-        Ok(context) => {
-            let text = context.seal(&sealer, Db(0), b"k");
-            assert_eq!(Context::open(text.as_bytes(), &sealer, Db(0), b"k"), Ok(context.clone()));
-            outcome((context.dots.len().min(9), context.clear.is_some(), text.len().ilog2()))
-        }
-        Err(error) => {
-            // As text it is neither ours nor a reason to stop.
-            assert!(Context::open(input, &sealer, Db(0), b"k").is_err());
-            outcome((input.len().checked_ilog2(), error.to_string()))
+    target("contexts").fuzz(seeds.to_vec(), |input| {
+        match Context::read(Bytes::copy_from_slice(input)) {
+            Ok(context) => {
+                let text = context.seal(&sealer, Db(0), b"k");
+                assert_eq!(
+                    Context::open(text.as_bytes(), &sealer, Db(0), b"k"),
+                    Ok(context.clone())
+                );
+                outcome((
+                    context.dots.len().min(9),
+                    context.clear.is_some(),
+                    text.len().ilog2(),
+                ))
+            }
+            Err(error) => {
+                // As text it is neither ours nor a reason to stop.
+                assert!(Context::open(input, &sealer, Db(0), b"k").is_err());
+                outcome((input.len().checked_ilog2(), error.to_string()))
+            }
         }
     });
 }

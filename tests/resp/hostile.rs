@@ -19,10 +19,18 @@ pub fn stream(rng: &mut Rng) -> Vec<u8> {
 
 /// A request that every decoder takes.
 pub fn honest(rng: &mut Rng) -> Vec<u8> {
-    let count = if rng.chance(0.1) { rng.below(40) } else { rng.below(6) } + 1;
+    let count = if rng.chance(0.1) {
+        rng.below(40)
+    } else {
+        rng.below(6)
+    } + 1;
     let mut wire = format!("*{count}\r\n").into_bytes();
     for _ in 0..count {
-        let length = if rng.chance(0.05) { rng.below(3_000) } else { rng.below(12) };
+        let length = if rng.chance(0.05) {
+            rng.below(3_000)
+        } else {
+            rng.below(12)
+        };
         wire.extend_from_slice(format!("${length}\r\n").as_bytes());
         wire.extend((0..length).map(|_| byte(rng)));
         wire.extend_from_slice(b"\r\n");
@@ -65,21 +73,41 @@ fn header(rng: &mut Rng, wire: &mut Vec<u8>) {
         " 1",
     ];
     wire.extend_from_slice(
-        rng.pick(&["*", "$", "*1\r\n$", "*3\r\n$1\r\na\r\n$", "*2\r\n:", "%", "*1\r\n\r\n"]).unwrap().as_bytes(),
+        rng.pick(&[
+            "*",
+            "$",
+            "*1\r\n$",
+            "*3\r\n$1\r\na\r\n$",
+            "*2\r\n:",
+            "%",
+            "*1\r\n\r\n",
+        ])
+        .unwrap()
+        .as_bytes(),
     );
     wire.extend_from_slice(rng.pick(&NUMBERS).unwrap().as_bytes());
-    wire.extend_from_slice(rng.pick(&["\r\n", "\r\n", "\n", "\r", "\r\r\n", "\0\r\n", ""]).unwrap().as_bytes());
+    wire.extend_from_slice(
+        rng.pick(&["\r\n", "\r\n", "\n", "\r", "\r\r\n", "\0\r\n", ""])
+            .unwrap()
+            .as_bytes(),
+    );
 }
 
 fn inline(rng: &mut Rng, wire: &mut Vec<u8>) {
-    const WORDS: [&str; 12] = ["word", " ", "\t", "\"", "'", "\\", "\\x41", "\\x4", "a b", "\0", "\x0b", "\\'"];
+    const WORDS: [&str; 12] = [
+        "word", " ", "\t", "\"", "'", "\\", "\\x41", "\\x4", "a b", "\0", "\x0b", "\\'",
+    ];
     (0..rng.below(8)).for_each(|_| wire.extend_from_slice(rng.pick(&WORDS).unwrap().as_bytes()));
     wire.extend_from_slice(rng.pick(&["\r\n", "\n", "\r", ""]).unwrap().as_bytes());
 }
 
 /// A line about as long as the short limit of the tests.
 fn long(rng: &mut Rng, wire: &mut Vec<u8>) {
-    wire.extend_from_slice(rng.pick(&["", "*", "*1\r\n$", "*1\r\n"]).unwrap().as_bytes());
+    wire.extend_from_slice(
+        rng.pick(&["", "*", "*1\r\n$", "*1\r\n"])
+            .unwrap()
+            .as_bytes(),
+    );
     let length = 90 + rng.below(20) as usize;
     wire.extend(std::iter::repeat_n(*rng.pick(b"1x*").unwrap(), length));
     wire.extend_from_slice(rng.pick(&["\r\n", "\n", ""]).unwrap().as_bytes());
@@ -96,5 +124,9 @@ fn spoil(rng: &mut Rng, wire: &mut Vec<u8>) {
 }
 
 fn byte(rng: &mut Rng) -> u8 {
-    if rng.chance(0.7) { *rng.pick(b"*$\r\n0123456789-+:\"'\\ \0ax").unwrap() } else { rng.below(256) as u8 }
+    if rng.chance(0.7) {
+        *rng.pick(b"*$\r\n0123456789-+:\"'\\ \0ax").unwrap()
+    } else {
+        rng.below(256) as u8
+    }
 }

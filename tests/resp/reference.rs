@@ -26,7 +26,9 @@ fn request(limits: Limits, wire: &mut &[u8]) -> Result<Vec<Bytes>, Stop> {
     if !wire.starts_with(b"*") {
         let line = line(limits, wire, b'\n', 1, ProtocolError::InlineTooLong)?;
         let words = redynamo::resp::inline::split(line.strip_suffix(b"\r").unwrap_or(line));
-        return words.map(|words| words.to_vec()).map_err(|_| Stop::Refused(ProtocolError::UnbalancedQuotes));
+        return words
+            .map(|words| words.to_vec())
+            .map_err(|_| Stop::Refused(ProtocolError::UnbalancedQuotes));
     }
     let header = line(limits, wire, b'\r', 2, ProtocolError::CountTooLong)?;
     let count = number(&header[1..]).filter(|&count| count <= limits.max_arguments as i128);
@@ -40,9 +42,12 @@ fn request(limits: Limits, wire: &mut &[u8]) -> Result<Vec<Bytes>, Stop> {
 fn bulk(limits: Limits, wire: &mut &[u8]) -> Result<Bytes, Stop> {
     let header = line(limits, wire, b'\r', 2, ProtocolError::LengthTooLong)?;
     if header.first() != Some(&b'$') {
-        return Err(Stop::Refused(ProtocolError::ExpectedBulk(*header.first().unwrap_or(&b'\r'))));
+        return Err(Stop::Refused(ProtocolError::ExpectedBulk(
+            *header.first().unwrap_or(&b'\r'),
+        )));
     }
-    let length = number(&header[1..]).filter(|length| (0..=limits.max_bulk as i128).contains(length));
+    let length =
+        number(&header[1..]).filter(|length| (0..=limits.max_bulk as i128).contains(length));
     let length = length.ok_or(Stop::Refused(ProtocolError::InvalidLength))? as usize;
     if length > 16_384 && !limits.authenticated {
         return Err(Stop::Refused(ProtocolError::UnauthenticatedLength));
@@ -64,7 +69,10 @@ fn line<'a>(
     too_long: ProtocolError,
 ) -> Result<&'a [u8], Stop> {
     let whole = *wire;
-    let visible = whole.iter().position(|&byte| byte == 0).unwrap_or(whole.len());
+    let visible = whole
+        .iter()
+        .position(|&byte| byte == 0)
+        .unwrap_or(whole.len());
     match whole[..visible].iter().position(|&byte| byte == mark) {
         Some(at) if at > limits.max_inline => Err(Stop::Refused(too_long)),
         None if whole.len() > limits.max_inline => Err(Stop::Refused(too_long)),

@@ -27,7 +27,13 @@ pub struct Summary {
 
 /// Runs one seed.
 pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
-    simulate(run(seed, &Choice { plant, ..choice(false) }))
+    simulate(run(
+        seed,
+        &Choice {
+            plant,
+            ..choice(false)
+        },
+    ))
 }
 
 /// What a run is to be, as far as the environment says; with `collections` half of the commands are about these.
@@ -35,7 +41,13 @@ pub fn choice(collections: bool) -> Choice {
     let still = number("REDYNAMO_STILL").is_some_and(|still| still > 0);
     let alike = number("REDYNAMO_ALIKE").is_some_and(|alike| alike > 0);
     let only_links = number("REDYNAMO_ONLY_LINKS").is_some_and(|only| only > 0);
-    Choice { collections, still, alike, only_links, ..Choice::default() }
+    Choice {
+        collections,
+        still,
+        alike,
+        only_links,
+        ..Choice::default()
+    }
 }
 
 /// Runs all of `seeds`, one runtime per thread, and prints those that fail; `collections` as for [`choice`].
@@ -50,8 +62,12 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds.end) {
-                    if number("REDYNAMO_ALIKE") == Some(0) && Config::draw(&mut Rng::new(seed)).second.is_none() {
+                while let Some(seed) =
+                    Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds.end)
+                {
+                    if number("REDYNAMO_ALIKE") == Some(0)
+                        && Config::draw(&mut Rng::new(seed)).second.is_none()
+                    {
                         continue;
                     }
                     let began = cpu_time();
@@ -67,7 +83,12 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
 /// Time that this thread has computed so far; nothing where the system does not say.
 fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(text.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or_default())
+    Duration::from_nanos(
+        text.split(' ')
+            .next()
+            .and_then(|nanos| nanos.parse().ok())
+            .unwrap_or_default(),
+    )
 }
 
 impl Summary {
@@ -76,7 +97,10 @@ impl Summary {
         self.simulated += report.simulated;
         self.busy += busy;
         self.commands += report.ops.0;
-        self.outcomes.iter_mut().zip(report.ops.1).for_each(|(sum, more)| *sum += more);
+        self.outcomes
+            .iter_mut()
+            .zip(report.ops.1)
+            .for_each(|(sum, more)| *sum += more);
         for (kind, count) in &report.faults {
             *self.faults.entry(kind).or_default() += count;
         }
@@ -92,32 +116,80 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (hours, cpu) = (self.simulated.as_secs_f64() / 3600.0, self.busy.as_secs_f64());
+        let (hours, cpu) = (
+            self.simulated.as_secs_f64() / 3600.0,
+            self.busy.as_secs_f64(),
+        );
         let speed = self.simulated.as_secs_f64() / cpu.max(f64::EPSILON);
         let [done, not_done, unknown] = self.outcomes;
-        writeln!(f, "{} seeds, {hours:.1} simulated hours in {cpu:.1} s of CPU: {speed:.0} times as fast", self.seeds)?;
-        writeln!(f, "{} commands: {done} done, {not_done} not done, {unknown} unknown", self.commands)?;
-        let mut refusals: Vec<_> = self.refusals.iter().map(|(why, count)| (*count, why)).collect();
+        writeln!(
+            f,
+            "{} seeds, {hours:.1} simulated hours in {cpu:.1} s of CPU: {speed:.0} times as fast",
+            self.seeds
+        )?;
+        writeln!(
+            f,
+            "{} commands: {done} done, {not_done} not done, {unknown} unknown",
+            self.commands
+        )?;
+        let mut refusals: Vec<_> = self
+            .refusals
+            .iter()
+            .map(|(why, count)| (*count, why))
+            .collect();
         refusals.sort_unstable_by(|a, b| b.cmp(a));
-        refusals.iter().take(12).try_for_each(|(count, why)| writeln!(f, "  {count} {why}"))?;
-        let faults = self.faults.iter().map(|(kind, count)| format!("{count} {kind}"));
-        writeln!(f, "{} faults: {}", self.faults.values().sum::<u64>(), faults.collect::<Vec<_>>().join(", "))?;
+        refusals
+            .iter()
+            .take(12)
+            .try_for_each(|(count, why)| writeln!(f, "  {count} {why}"))?;
+        let faults = self
+            .faults
+            .iter()
+            .map(|(kind, count)| format!("{count} {kind}"));
+        writeln!(
+            f,
+            "{} faults: {}",
+            self.faults.values().sum::<u64>(),
+            faults.collect::<Vec<_>>().join(", ")
+        )?;
         write!(f, "{} seeds broke a promise", self.failed.len())
     }
 }
 
 /// Prints what a run drew and what it broke; of what was done to a key only the first so many lines.
 pub fn tell(report: &Report, lines: usize) {
-    let Report { seed, config, violations, faults, refusals, .. } = report;
+    let Report {
+        seed,
+        config,
+        violations,
+        faults,
+        refusals,
+        ..
+    } = report;
     println!("seed {seed}: {config:?}\n  faults: {faults:?}\n  refusals: {refusals:?}");
-    violations.iter().for_each(|violation| violation.lines().take(lines).for_each(|line| println!("  {line}")));
-    let collections = if config.collections { "REDYNAMO_COLLECTIONS=1 " } else { "" };
-    println!("  replay: {collections}REDYNAMO_SEED={seed} cargo test --release --test sim seeds_keep -- --nocapture");
+    violations.iter().for_each(|violation| {
+        violation
+            .lines()
+            .take(lines)
+            .for_each(|line| println!("  {line}"))
+    });
+    let collections = if config.collections {
+        "REDYNAMO_COLLECTIONS=1 "
+    } else {
+        ""
+    };
+    println!(
+        "  replay: {collections}REDYNAMO_SEED={seed} cargo test --release --test sim seeds_keep -- --nocapture"
+    );
 }
 
 /// Leaves out as many faults of a seed that fails as it takes to fail still in the same way, and answers that run.
 pub fn shrink(failing: Report) -> Report {
-    let kinds: BTreeSet<String> = failing.violations.iter().map(|violation| kind(violation)).collect();
+    let kinds: BTreeSet<String> = failing
+        .violations
+        .iter()
+        .map(|violation| kind(violation))
+        .collect();
     let (mut smallest, mut left_out) = (failing, BTreeSet::new());
     let mut step = smallest.named_faults.len().div_ceil(2);
     while step > 0 {
@@ -125,10 +197,17 @@ pub fn shrink(failing: Report) -> Report {
         while at < smallest.named_faults.len() {
             let more = smallest.named_faults.iter().skip(at).take(step).copied();
             let fewer = left_out.iter().copied().chain(more).collect();
-            let choice = Choice { left_out: fewer, ..choice(smallest.config.collections) };
+            let choice = Choice {
+                left_out: fewer,
+                ..choice(smallest.config.collections)
+            };
             let report = simulate(run(smallest.seed, &choice));
             // With fewer faults another bug may show, which is not the one that is looked for.
-            if report.violations.iter().any(|violation| kinds.contains(&kind(violation))) {
+            if report
+                .violations
+                .iter()
+                .any(|violation| kinds.contains(&kind(violation)))
+            {
                 (smallest, left_out) = (report, choice.left_out);
             } else {
                 at += step;
@@ -136,12 +215,23 @@ pub fn shrink(failing: Report) -> Report {
         }
         step /= 2;
     }
-    println!("seed {} fails with {} faults of all that it drew", smallest.seed, smallest.named_faults.len());
+    println!(
+        "seed {} fails with {} faults of all that it drew",
+        smallest.seed,
+        smallest.named_faults.len()
+    );
     smallest
 }
 
 /// What a violation says, without the keys, values and nodes that it says it of.
 fn kind(violation: &str) -> String {
     let is_plain = |word: &&str| word.chars().all(|letter| letter.is_ascii_lowercase());
-    violation.lines().next().unwrap_or_default().split(' ').filter(is_plain).collect::<Vec<_>>().join(" ")
+    violation
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .split(' ')
+        .filter(is_plain)
+        .collect::<Vec<_>>()
+        .join(" ")
 }

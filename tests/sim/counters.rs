@@ -21,30 +21,67 @@ fn what_one_side_counts_while_the_other_ends_a_large_hash_counts_and_what_was_re
         simulate(async {
             let cluster = Cluster::start(6, seed).await;
             for fields in (0..FIELDS).collect::<Vec<_>>().chunks(100) {
-                let words: Vec<String> = fields.iter().map(|field| format!("HINCRBY h {field} 10")).collect();
-                let counted = join_all(words.iter().map(|words| cluster.ask(0, SLOPPY, words))).await;
+                let words: Vec<String> = fields
+                    .iter()
+                    .map(|field| format!("HINCRBY h {field} 10"))
+                    .collect();
+                let counted =
+                    join_all(words.iter().map(|words| cluster.ask(0, SLOPPY, words))).await;
                 assert!(counted.iter().all(|reply| !reply.is_error()), "{counted:?}");
             }
             for one in [0, 3, 4] {
-                [1, 2, 5].into_iter().for_each(|other| cluster.part(one, other, Some(Cut::Refuse)));
+                [1, 2, 5]
+                    .into_iter()
+                    .for_each(|other| cluster.part(one, other, Some(Cut::Refuse)));
             }
             cluster.follows(1, 1).await;
-            let quorum = Quorum { read: Some(1), ..SLOPPY };
-            assert_eq!(cluster.insist(0, quorum, "HINCRBY h 7 1").await, Reply::Int(11));
+            let quorum = Quorum {
+                read: Some(1),
+                ..SLOPPY
+            };
+            assert_eq!(
+                cluster.insist(0, quorum, "HINCRBY h 7 1").await,
+                Reply::Int(11)
+            );
             assert_eq!(cluster.insist(1, quorum, "DEL h").await, Reply::Int(1));
-            assert_eq!(cluster.insist(0, quorum, "HINCRBY h 7 1").await, Reply::Int(12));
-            assert_eq!(cluster.insist(0, quorum, "HINCRBY h 8 -3").await, Reply::Int(7));
-            assert_eq!(cluster.insist(1, quorum, "HINCRBY h 8 5").await, Reply::Int(5));
+            assert_eq!(
+                cluster.insist(0, quorum, "HINCRBY h 7 1").await,
+                Reply::Int(12)
+            );
+            assert_eq!(
+                cluster.insist(0, quorum, "HINCRBY h 8 -3").await,
+                Reply::Int(7)
+            );
+            assert_eq!(
+                cluster.insist(1, quorum, "HINCRBY h 8 5").await,
+                Reply::Int(5)
+            );
             cluster.heal().await;
             // As soon as all owners know of the end.
             sleep(Duration::from_secs(20)).await;
-            assert_eq!(cluster.ask(2, SLOPPY, "HLEN h").await, Reply::Int(2), "seed {seed}");
+            assert_eq!(
+                cluster.ask(2, SLOPPY, "HLEN h").await,
+                Reply::Int(2),
+                "seed {seed}"
+            );
             for (field, sum) in [("7", "2"), ("8", "2")] {
-                assert_eq!(cluster.ask(2, SLOPPY, &format!("HGET h {field}")).await, bulk(sum), "seed {seed}, {field}");
+                assert_eq!(
+                    cluster.ask(2, SLOPPY, &format!("HGET h {field}")).await,
+                    bulk(sum),
+                    "seed {seed}, {field}"
+                );
             }
             cluster.heal().await;
-            let region = Region { db: Db(0), partition: Partition(0) };
-            (0..3).for_each(|at| assert!(cluster.node(at).replica().ended(region).is_empty(), "seed {seed}, {at}"));
+            let region = Region {
+                db: Db(0),
+                partition: Partition(0),
+            };
+            (0..3).for_each(|at| {
+                assert!(
+                    cluster.node(at).replica().ended(region).is_empty(),
+                    "seed {seed}, {at}"
+                )
+            });
             cluster.world.end();
         });
     }

@@ -21,14 +21,26 @@ const LISTS: usize = 12;
 
 /// Pushes to lists of which node 2 coordinates each, while it ends after so many microseconds; how often the outcome was
 /// unknown, and how many elements there are then.
-async fn push_while_it_ends(world: &Arc<World>, insists: bool, after_us: u64) -> (usize, Vec<Reply>) {
+async fn push_while_it_ends(
+    world: &Arc<World>,
+    insists: bool,
+    after_us: u64,
+) -> (usize, Vec<Reply>) {
     let lists: Vec<String> = coordinated_by(world, 2).take(LISTS).collect();
     let coordinator = world.node(0).unwrap().0.coordinator.clone();
     let pushes = lists.iter().map(|list| {
-        let args: Arguments =
-            ["RPUSH", list, "x"].map(|arg| Bytes::copy_from_slice(arg.as_bytes())).into_iter().collect();
-        let quorum = Quorum { insists, ..Quorum::default() };
-        let (coordinator, task) = (coordinator.clone(), Task::new(resolve(&args).unwrap(), args, Db(0), quorum));
+        let args: Arguments = ["RPUSH", list, "x"]
+            .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+            .into_iter()
+            .collect();
+        let quorum = Quorum {
+            insists,
+            ..Quorum::default()
+        };
+        let (coordinator, task) = (
+            coordinator.clone(),
+            Task::new(resolve(&args).unwrap(), args, Db(0), quorum),
+        );
         async move { coordinator.run(task).await.reply }
     });
     let ending = async {
@@ -37,7 +49,12 @@ async fn push_while_it_ends(world: &Arc<World>, insists: bool, after_us: u64) ->
     };
     let (replies, ()) = tokio::join!(join_all(pushes), ending);
     let unknown = replies.iter().filter(|reply| reply.is_error()).count();
-    assert!(replies.iter().all(|reply| reply.is_error() || *reply == Reply::Int(1)), "{replies:?}");
+    assert!(
+        replies
+            .iter()
+            .all(|reply| reply.is_error() || *reply == Reply::Int(1)),
+        "{replies:?}"
+    );
     let mut lengths = Vec::new();
     for list in &lists {
         lengths.push(send(world, 1, &format!("LLEN {list}")).await);
@@ -55,7 +72,11 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
             // Whoever has just begun may have forgotten.
             sleep(Duration::from_secs(10)).await;
             let (errors, lengths) = push_while_it_ends(&world, true, seed * 100).await;
-            assert_eq!((errors, lengths), (0, vec![Reply::Int(1); LISTS]), "seed {seed}");
+            assert_eq!(
+                (errors, lengths),
+                (0, vec![Reply::Int(1); LISTS]),
+                "seed {seed}"
+            );
             world.end();
         });
         simulate(async {
@@ -64,10 +85,16 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
             sleep(Duration::from_secs(10)).await;
             let (errors, lengths) = push_while_it_ends(&world, false, seed * 100).await;
             unknown += errors;
-            lost += lengths.iter().filter(|length| **length == Reply::Int(0)).count();
+            lost += lengths
+                .iter()
+                .filter(|length| **length == Reply::Int(0))
+                .count();
             world.end();
         });
     }
     // Else the other half shows nothing.
-    assert!(unknown > lost && lost > 0, "{unknown} outcomes were unknown, {lost} pushes lost");
+    assert!(
+        unknown > lost && lost > 0,
+        "{unknown} outcomes were unknown, {lost} pushes lost"
+    );
 }

@@ -35,8 +35,16 @@ const WAYS: &[(&str, &str, &str)] = &[
     ("SET k 1 PX 9000", "PERSIST k", "INCRBY k 0"),
     ("HSET k f v;PEXPIRE k 9000", "PERSIST k", "HLEN k"),
     ("ZADD k 1 m;PEXPIRE k 9000", "PEXPIRE k 900000", "ZCARD k"),
-    ("HSETEX k PX 9000 FIELDS 1 f v", "HPERSIST k FIELDS 1 f", "HEXISTS k f"),
-    ("HSETEX k PX 9000 FIELDS 1 f v", "HPEXPIRE k 900000 FIELDS 1 f", "HEXISTS k f"),
+    (
+        "HSETEX k PX 9000 FIELDS 1 f v",
+        "HPERSIST k FIELDS 1 f",
+        "HEXISTS k f",
+    ),
+    (
+        "HSETEX k PX 9000 FIELDS 1 f v",
+        "HPEXPIRE k 900000 FIELDS 1 f",
+        "HEXISTS k f",
+    ),
 ];
 
 async fn send(world: &World, at: usize, db: Db, words: &str) -> Reply {
@@ -50,8 +58,11 @@ async fn ended(db: Db, how: Alone) -> usize {
     config.options.strict = StrictDatabases::These(vec![1]);
     let world = started(config, 1).await;
     // Each node coordinates some of them.
-    let keys: Vec<(String, &(&str, &str, &str))> =
-        WAYS.iter().enumerate().flat_map(|(way, it)| (0..6).map(move |n| (format!("{way}-{n}"), it))).collect();
+    let keys: Vec<(String, &(&str, &str, &str))> = WAYS
+        .iter()
+        .enumerate()
+        .flat_map(|(way, it)| (0..6).map(move |n| (format!("{way}-{n}"), it)))
+        .collect();
     let words = |words: &str, key: &str| words.replace(" k", &format!(" {key}"));
     for (key, (make, ..)) in &keys {
         for make in make.split(';') {
@@ -79,7 +90,11 @@ async fn ended(db: Db, how: Alone) -> usize {
     }
     sleep(Duration::from_secs(14)).await;
     for (key, (.., there)) in &keys {
-        assert_eq!(send(&world, 1, db, &words(there, key)).await, Reply::Int(1), "{key}: {there} while one is alone");
+        assert_eq!(
+            send(&world, 1, db, &words(there, key)).await,
+            Reply::Int(1),
+            "{key}: {there} while one is alone"
+        );
     }
     world.calm();
     assert!(world.settled(LONG).await);
@@ -97,7 +112,12 @@ async fn ended(db: Db, how: Alone) -> usize {
 
 #[test]
 fn what_others_gave_more_time_outlives_its_end_at_a_node_that_was_alone() {
-    for how in [Alone::Cut(Cut::Swallow), Alone::Cut(Cut::Stall), Alone::Asleep, Alone::Dead] {
+    for how in [
+        Alone::Cut(Cut::Swallow),
+        Alone::Cut(Cut::Stall),
+        Alone::Asleep,
+        Alone::Dead,
+    ] {
         for db in [Db(0), Db(1)] {
             assert_eq!(simulate(ended(db, how)), 0, "{how:?}");
         }
@@ -113,7 +133,10 @@ fn while_too_many_are_away_what_has_expired_is_hidden_and_kept_and_goes_when_the
         sleep(Duration::from_secs(10)).await;
         let held = |at: usize| {
             let replica = world.node(at).unwrap().0.replica().clone();
-            replica.regions().map(|region| replica.tally(region).keys).sum::<u64>()
+            replica
+                .regions()
+                .map(|region| replica.tally(region).keys)
+                .sum::<u64>()
         };
         assert_eq!(held(0), 1);
         world.start_all();
@@ -128,7 +151,10 @@ fn while_too_many_are_away_what_has_expired_is_hidden_and_kept_and_goes_when_the
 fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_removed_since() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
-        assert_eq!(cluster.ask(0, SLOPPY, "SET k v PX 15000").await, Reply::ok());
+        assert_eq!(
+            cluster.ask(0, SLOPPY, "SET k v PX 15000").await,
+            Reply::ok()
+        );
         (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
         sleep(Duration::from_secs(8)).await;
         assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));

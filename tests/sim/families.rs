@@ -8,17 +8,32 @@ use redynamo::sim::{Choice, Plant, run};
 use super::simulate;
 
 /// What the first seed that shows a bug says of a key of each family.
-fn seen(plant: Plant, families: &str, seeds: impl Iterator<Item = u64>) -> BTreeMap<char, (u64, String)> {
+fn seen(
+    plant: Plant,
+    families: &str,
+    seeds: impl Iterator<Item = u64>,
+) -> BTreeMap<char, (u64, String)> {
     let mut seen = BTreeMap::new();
     for seed in seeds {
         let report = simulate(run(
             seed,
-            &Choice { plant: Some(plant), collections: true, seldom_compared: true, ..Default::default() },
+            &Choice {
+                plant: Some(plant),
+                collections: true,
+                seldom_compared: true,
+                ..Default::default()
+            },
         ));
         for violation in report.violations {
             let line = violation.lines().next().unwrap_or_default();
-            let of_key = line.split_once(": ").is_some_and(|(key, _)| !key.contains(' '));
-            if let Some(family) = line.chars().next().filter(|family| of_key && families.contains(*family)) {
+            let of_key = line
+                .split_once(": ")
+                .is_some_and(|(key, _)| !key.contains(' '));
+            if let Some(family) = line
+                .chars()
+                .next()
+                .filter(|family| of_key && families.contains(*family))
+            {
                 seen.entry(family).or_insert((seed, line.to_owned()));
             }
         }
@@ -35,13 +50,23 @@ fn seen(plant: Plant, families: &str, seeds: impl Iterator<Item = u64>) -> BTree
 fn must_see(plant: Plant, families: &str, likely: &[u64]) {
     let seen = seen(plant, families, likely.iter().copied().chain(0..1000));
     println!("{plant:?}: {seen:#?}");
-    let missed: String = families.chars().filter(|family| !seen.contains_key(family)).collect();
-    assert!(missed.is_empty(), "{plant:?} was not seen by clients of {missed}");
+    let missed: String = families
+        .chars()
+        .filter(|family| !seen.contains_key(family))
+        .collect();
+    assert!(
+        missed.is_empty(),
+        "{plant:?} was not seen by clients of {missed}"
+    );
 }
 
 #[test]
 fn clients_of_every_type_see_what_is_done_twice() {
-    must_see(Plant::ForwardedTwice, "kghzpxy", &[1, 3, 17, 22, 40, 50, 176]);
+    must_see(
+        Plant::ForwardedTwice,
+        "kghzpxy",
+        &[1, 3, 17, 22, 40, 50, 176],
+    );
 }
 
 /// Of the others only who takes from a queue meanwhile is given it again.

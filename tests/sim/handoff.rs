@@ -21,8 +21,18 @@ fn node(world: &World, at: usize) -> Arc<Node> {
 
 /// Hints that are kept anywhere.
 fn hints(world: &World) -> u64 {
-    let of = |at: usize| node(world, at).replica().hint_stats().values().map(|kept| kept.count).sum::<u64>();
-    (0..world.len()).filter(|at| world.node(*at).is_some()).map(of).sum()
+    let of = |at: usize| {
+        node(world, at)
+            .replica()
+            .hint_stats()
+            .values()
+            .map(|kept| kept.count)
+            .sum::<u64>()
+    };
+    (0..world.len())
+        .filter(|at| world.node(*at).is_some())
+        .map(of)
+        .sum()
 }
 
 /// Regions that somebody holds and does not own.
@@ -30,23 +40,34 @@ fn outside(world: &World) -> usize {
     let of = |at: usize| {
         let node = node(world, at);
         let view = node.coordinator.view.load_full();
-        node.replica().regions_outside(|region| view.owns_region(region)).len()
+        node.replica()
+            .regions_outside(|region| view.owns_region(region))
+            .len()
     };
-    (0..world.len()).filter(|at| world.node(*at).is_some()).map(of).sum()
+    (0..world.len())
+        .filter(|at| world.node(*at).is_some())
+        .map(of)
+        .sum()
 }
 
 /// Waits until nothing is kept for anybody; says how long that took.
 async fn handed_off(world: &World) -> Duration {
     let began = Instant::now();
     while hints(world) > 0 || outside(world) > 0 {
-        assert!(began.elapsed() < Duration::from_secs(120), "{} hints, {} regions", hints(world), outside(world));
+        assert!(
+            began.elapsed() < Duration::from_secs(120),
+            "{} hints, {} regions",
+            hints(world),
+            outside(world)
+        );
         sleep(Duration::from_millis(50)).await;
     }
     began.elapsed()
 }
 
 #[test]
-fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_that_loses_and_reorders() {
+fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_that_loses_and_reorders()
+ {
     for seed in 0..6 {
         simulate(async {
             let mut config = config(5, 3, 4);
@@ -56,7 +77,12 @@ fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_tha
             let (away, other) = (seed as usize % 5, (seed as usize + 1) % 5);
             let keys: Vec<String> = keys_of(&world, away).take(30).collect();
             world.crash(away, Crash::Kill);
-            while node(&world, other).coordinator.view.load().is_live(world.id(away)) {
+            while node(&world, other)
+                .coordinator
+                .view
+                .load()
+                .is_live(world.id(away))
+            {
                 sleep(Duration::from_millis(10)).await;
             }
             for round in 0..3 {
@@ -65,17 +91,34 @@ fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_tha
                     assert_eq!(told, Reply::ok(), "seed {seed}, {key}");
                 }
             }
-            assert!(hints(&world) >= 90 && outside(&world) > 0, "{} {}", hints(&world), outside(&world));
+            assert!(
+                hints(&world) >= 90 && outside(&world) > 0,
+                "{} {}",
+                hints(&world),
+                outside(&world)
+            );
             sleep(Duration::from_secs(30)).await;
-            assert!(hints(&world) >= 90, "nothing is let go of while its owner is away");
-            world.net.set_weather(Weather { loss: 0.2, duplication: 0.2, reordering: 0.3, delay_ms: 30 });
+            assert!(
+                hints(&world) >= 90,
+                "nothing is let go of while its owner is away"
+            );
+            world.net.set_weather(Weather {
+                loss: 0.2,
+                duplication: 0.2,
+                reordering: 0.3,
+                delay_ms: 30,
+            });
             world.start(away);
             handed_off(&world).await;
             world.calm();
             sleep(Duration::from_secs(5)).await;
             assert_eq!(check::converged(&world), Ok(()), "seed {seed}");
             for key in &keys {
-                assert_eq!(send(&world, away, &format!("GET {key}")).await, Reply::bulk("2"), "seed {seed}, {key}");
+                assert_eq!(
+                    send(&world, away, &format!("GET {key}")).await,
+                    Reply::bulk("2"),
+                    "seed {seed}, {key}"
+                );
             }
             world.end();
         });
@@ -101,7 +144,10 @@ fn a_stand_in_that_dies_before_it_gave_back_does_so_when_it_returns() {
         sleep(Duration::from_secs(3)).await;
         assert_eq!(check::converged(&world), Ok(()));
         for key in &keys {
-            assert_eq!(send(&world, 2, &format!("GET {key}")).await, Reply::bulk("1"));
+            assert_eq!(
+                send(&world, 2, &format!("GET {key}")).await,
+                Reply::bulk("1")
+            );
         }
         world.end();
     });
@@ -116,7 +162,10 @@ fn every_pair_of_owners_is_compared_within_a_period_and_whoever_is_away_shows() 
         for _ in 0..100 {
             sleep(Duration::from_millis(77)).await;
             let status = node(&world, 0).sync_status();
-            assert_eq!((status.pairs, status.overdue, status.period), (32, 0, period));
+            assert_eq!(
+                (status.pairs, status.overdue, status.period),
+                (32, 0, period)
+            );
             let oldest = status.oldest.unwrap();
             assert!(oldest.once && oldest.age <= period * 2, "{oldest:?}");
         }
@@ -124,8 +173,14 @@ fn every_pair_of_owners_is_compared_within_a_period_and_whoever_is_away_shows() 
         sleep(period * 60).await;
         let status = node(&world, 0).sync_status();
         let (oldest, live) = (status.oldest.unwrap(), status.oldest_live.unwrap());
-        assert!(oldest.peer == world.id(1) && oldest.age >= period * 59, "{oldest:?}");
-        assert!(live.peer == world.id(2) && live.age <= period * 2 && status.overdue == 16, "{live:?}");
+        assert!(
+            oldest.peer == world.id(1) && oldest.age >= period * 59,
+            "{oldest:?}"
+        );
+        assert!(
+            live.peer == world.id(2) && live.age <= period * 2 && status.overdue == 16,
+            "{live:?}"
+        );
         world.start(1);
         sleep(period * 5).await;
         assert_eq!(node(&world, 0).sync_status().overdue, 0);
@@ -142,16 +197,26 @@ fn what_somebody_asks_for_is_compared_at_once() {
         sleep(Duration::from_secs(600)).await;
         let own = node(&world, 0);
         let age = |partition| {
-            let pairs = own.sync_pairs().into_iter().filter(|pair| pair.partition == partition);
+            let pairs = own
+                .sync_pairs()
+                .into_iter()
+                .filter(|pair| pair.partition == partition);
             pairs.map(|pair| pair.age).max().unwrap()
         };
         assert!(age(Partition(3)) >= Duration::from_secs(500));
         assert_eq!(own.sync_now(Some(Partition(3)), None), 2);
         sleep(Duration::from_secs(5)).await;
-        assert!(age(Partition(3)) <= Duration::from_secs(5) && age(Partition(4)) >= Duration::from_secs(500));
+        assert!(
+            age(Partition(3)) <= Duration::from_secs(5)
+                && age(Partition(4)) >= Duration::from_secs(500)
+        );
         assert_eq!(own.sync_now(None, None), 32);
         sleep(Duration::from_secs(5)).await;
-        assert!(own.sync_pairs().iter().all(|pair| pair.age <= Duration::from_secs(5)));
+        assert!(
+            own.sync_pairs()
+                .iter()
+                .all(|pair| pair.age <= Duration::from_secs(5))
+        );
         assert_eq!(own.sync_status().wanted, 0);
         world.end();
     });
@@ -168,21 +233,34 @@ fn large_values_of_one_slot_that_somebody_missed_are_pulled_and_none_is_taken_fo
         let slot = coordinated_by(&world, 0).next().unwrap();
         let write = async |letter: &str| {
             for n in 0..12 {
-                let told = send(&world, 0, &format!("SET {{{slot}}}{n} {}", letter.repeat(9_000))).await;
+                let told = send(
+                    &world,
+                    0,
+                    &format!("SET {{{slot}}}{n} {}", letter.repeat(9_000)),
+                )
+                .await;
                 assert_eq!(told, Reply::ok());
             }
             sleep(Duration::from_millis(100)).await;
         };
         write("a").await;
-        [0, 1].iter().for_each(|other| world.set_cut(*other, 2, Some(Cut::Swallow)));
+        [0, 1]
+            .iter()
+            .for_each(|other| world.set_cut(*other, 2, Some(Cut::Swallow)));
         write("b").await;
-        [0, 1].iter().for_each(|other| world.set_cut(*other, 2, None));
+        [0, 1]
+            .iter()
+            .for_each(|other| world.set_cut(*other, 2, None));
         for _ in 0..3 {
             (0..3).for_each(|at| assert!(node(&world, at).sync_now(None, None) > 0));
             sleep(Duration::from_secs(20)).await;
         }
         for n in 0..12 {
-            assert_eq!(send(&world, 0, &format!("GET {{{slot}}}{n}")).await, Reply::bulk("b".repeat(9_000)), "{n}");
+            assert_eq!(
+                send(&world, 0, &format!("GET {{{slot}}}{n}")).await,
+                Reply::bulk("b".repeat(9_000)),
+                "{n}"
+            );
         }
         world.end();
     });

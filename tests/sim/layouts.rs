@@ -26,7 +26,13 @@ const KEYS: usize = 60;
 const LONG: Duration = Duration::from_secs(60);
 
 fn with_spares(nodes: usize, spares: usize) -> Config {
-    let mut config = Config { operators: Operators { spares, ..Operators::default() }, ..config(nodes, 3, 16) };
+    let mut config = Config {
+        operators: Operators {
+            spares,
+            ..Operators::default()
+        },
+        ..config(nodes, 3, 16)
+    };
     // Of one node as of many.
     (config.options.read_quorum, config.options.write_quorum) = (2, 2);
     config
@@ -43,7 +49,12 @@ async fn write(world: &World, round: usize) {
 
 async fn write_through(world: &World, members: &[usize], round: usize) {
     for key in 0..KEYS {
-        let told = send(world, members[key % members.len()], &format!("SET key:{key} {round}")).await;
+        let told = send(
+            world,
+            members[key % members.len()],
+            &format!("SET key:{key} {round}"),
+        )
+        .await;
         assert_eq!(told, Reply::ok(), "key {key} in round {round}");
     }
 }
@@ -53,7 +64,11 @@ async fn read(world: &World, round: usize) {
     for at in world.members() {
         for key in 0..KEYS {
             let told = send(world, at, &format!("GET key:{key}")).await;
-            assert_eq!(told, Reply::bulk(round.to_string()), "key {key} at node {at} in round {round}");
+            assert_eq!(
+                told,
+                Reply::bulk(round.to_string()),
+                "key {key} at node {at} in round {round}"
+            );
         }
     }
 }
@@ -70,22 +85,46 @@ async fn serve_until_it_rests(world: &Arc<World>, round: usize) -> Membership {
             break;
         }
         let (key, members) = (turn * 7 % KEYS, world.members());
-        let (one, other) = (members[turn % members.len()], members[(turn / 3) % members.len()]);
+        let (one, other) = (
+            members[turn % members.len()],
+            members[(turn / 3) % members.len()],
+        );
         let seen = send(world, one, &format!("GETSET key:{key} {}", round + turn)).await;
         if seen == Reply::NilArray && !world.members().contains(&one) {
             // It left before it could say whether that was done: it was, or was not.
             let now = send(world, world.members()[0], &format!("GET key:{key}")).await;
-            assert!([last[&key], round + turn].map(|value| Reply::bulk(value.to_string())).contains(&now), "{now:?}");
-            assert_eq!(send(world, world.members()[0], &format!("SET key:{key} {}", round + turn)).await, Reply::ok());
+            assert!(
+                [last[&key], round + turn]
+                    .map(|value| Reply::bulk(value.to_string()))
+                    .contains(&now),
+                "{now:?}"
+            );
+            assert_eq!(
+                send(
+                    world,
+                    world.members()[0],
+                    &format!("SET key:{key} {}", round + turn)
+                )
+                .await,
+                Reply::ok()
+            );
         } else {
-            assert_eq!(seen, Reply::bulk(last[&key].to_string()), "key {key} at node {one}, turn {turn}");
+            assert_eq!(
+                seen,
+                Reply::bulk(last[&key].to_string()),
+                "key {key} at node {one}, turn {turn}"
+            );
         }
         last.insert(key, round + turn);
         let told = send(world, other, &format!("GET key:{key}")).await;
         // It may have left since, and refuse; but it says nothing that is not so.
-        let has_left = !world.members().contains(&other) && matches!(told, Reply::Error(_) | Reply::NilArray);
+        let has_left =
+            !world.members().contains(&other) && matches!(told, Reply::Error(_) | Reply::NilArray);
         let is_right = told == Reply::bulk((round + turn).to_string());
-        assert!(is_right || has_left, "key {key} at node {other}, turn {turn}: {told:?}");
+        assert!(
+            is_right || has_left,
+            "key {key} at node {other}, turn {turn}: {told:?}"
+        );
         sleep(Duration::from_millis(5)).await;
     }
     rests.await.unwrap().unwrap();
@@ -114,16 +153,29 @@ fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() 
                 world.join(*at).await;
             }
             let after = serve_until_it_rests(&world, round).await.settled();
-            let (moved, least) = (before.moves(&after).len() as u64, after.least_moves(&before));
-            println!("{} nodes: {moved} partitions moved, {least} at least", world.members().len());
+            let (moved, least) = (
+                before.moves(&after).len() as u64,
+                after.least_moves(&before),
+            );
+            println!(
+                "{} nodes: {moved} partitions moved, {least} at least",
+                world.members().len()
+            );
             assert!(joining.len() > 1 || moved == least);
-            assert!(world.members().iter().all(|at| after.share(world.id(*at)).owned > 0));
+            assert!(
+                world
+                    .members()
+                    .iter()
+                    .all(|at| after.share(world.id(*at)).owned > 0)
+            );
             all_is_well(&world).await;
             round += 10_000;
         }
         write(&world, round).await;
         for leaving in [1, 3] {
-            node(&world, 2).wish(&Wish::Leave(world.id(leaving)), false).unwrap();
+            node(&world, 2)
+                .wish(&Wish::Leave(world.id(leaving)), false)
+                .unwrap();
         }
         node(&world, 4).commit(&[]).unwrap_err();
         sleep(Duration::from_secs(1)).await;
@@ -149,7 +201,12 @@ fn every_node_says_how_long_a_new_owner_will_take() {
         while told.len() < 4 {
             assert!(began.elapsed() < LONG, "only {told:?}");
             for at in 0..4 {
-                let gains = node(&world, at).membership().gains().get(&world.id(3)).copied().unwrap_or_default();
+                let gains = node(&world, at)
+                    .membership()
+                    .gains()
+                    .get(&world.id(3))
+                    .copied()
+                    .unwrap_or_default();
                 told.extend(node(&world, at).time_left(gains).map(|_| at));
             }
             sleep(Duration::from_millis(1)).await;
@@ -167,7 +224,11 @@ fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
         let world = started(with_spares(4, 0), 2).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
-        let wish = |at: usize, weight| Wish::Join { node: world.id(at), weight: Some(weight), zone: None };
+        let wish = |at: usize, weight| Wish::Join {
+            node: world.id(at),
+            weight: Some(weight),
+            zone: None,
+        };
         // Neither has heard of the other's.
         node(&world, 0).wish(&wish(1, 3), true).unwrap();
         node(&world, 2).wish(&wish(3, 5), true).unwrap();
@@ -182,7 +243,10 @@ fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
         node(&world, 3).commit(&[]).unwrap();
         world.rests(LONG).await.unwrap();
         let settled = node(&world, 0).membership().settled();
-        assert_eq!([1, 3].map(|at| settled.member(world.id(at)).unwrap().weight), [3, 5]);
+        assert_eq!(
+            [1, 3].map(|at| settled.member(world.id(at)).unwrap().weight),
+            [3, 5]
+        );
         read(&world, 1).await;
         world.end();
     });
@@ -201,16 +265,29 @@ fn a_dead_node_is_replaced_in_one_step() {
         world.crash(2, Crash::Wipe);
         let (gone, by) = (world.id(2), world.id(4));
         let replace = Wish::Replace { gone, by };
-        assert!(node(&world, 0).wish(&replace, true).unwrap_err().contains("is live"));
+        assert!(
+            node(&world, 0)
+                .wish(&replace, true)
+                .unwrap_err()
+                .contains("is live")
+        );
         sleep(Duration::from_secs(5)).await;
-        assert!(node(&world, 0).membership().settled().member(by).is_none(), "it waits for somebody who says so");
+        assert!(
+            node(&world, 0).membership().settled().member(by).is_none(),
+            "it waits for somebody who says so"
+        );
         node(&world, 0).wish(&replace, true).unwrap();
         while node(&world, 1).membership().settled().member(by).is_none() {
             sleep(Duration::from_millis(50)).await;
         }
         let after = node(&world, 0).membership().settled();
         let moves = before.moves(&after);
-        assert!(moves.iter().all(|one| (one.from, one.to) == (Some(gone), by)), "{moves:?}");
+        assert!(
+            moves
+                .iter()
+                .all(|one| (one.from, one.to) == (Some(gone), by)),
+            "{moves:?}"
+        );
         assert_eq!(moves.len() as u64, before.share(gone).owned);
         for at in [0, 1, 3, 4] {
             assert_eq!(send(&world, at, "GET key:0").await, Reply::bulk("1"));
@@ -234,7 +311,10 @@ fn a_change_goes_on_wherever_somebody_dies_in_the_middle() {
                 sleep(Duration::from_millis(rng.below(3_000))).await;
                 world.start(at);
             }
-            world.rests(LONG).await.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+            world
+                .rests(LONG)
+                .await
+                .unwrap_or_else(|why| panic!("seed {seed}: {why}"));
             assert!(world.settled(LONG).await);
             all_is_well(&world).await;
             read(&world, 1).await;
@@ -253,17 +333,29 @@ fn hears_that_it_was_removed(plant: Option<Plant>) -> bool {
         sleep(Duration::from_secs(2)).await;
         world.set_paused(3, true);
         sleep(Duration::from_secs(5)).await;
-        node(&world, 0).wish(&Wish::Remove(world.id(3)), true).unwrap();
-        while node(&world, 1).membership().settled().member(world.id(3)).is_some() {
+        node(&world, 0)
+            .wish(&Wish::Remove(world.id(3)), true)
+            .unwrap();
+        while node(&world, 1)
+            .membership()
+            .settled()
+            .member(world.id(3))
+            .is_some()
+        {
             sleep(Duration::from_millis(50)).await;
         }
         write_through(&world, &[0, 1, 2], 2).await;
         // It wakes up, and hears of it only from those it turns to.
         world.set_paused(3, false);
         let told = send(&world, 3, "SET key:1 late").await;
-        assert!(told.is_error() || send(&world, 0, "GET key:1").await == Reply::bulk("late"), "{told:?}");
+        assert!(
+            told.is_error() || send(&world, 0, "GET key:1").await == Reply::bulk("late"),
+            "{told:?}"
+        );
         sleep(Duration::from_secs(2)).await;
-        let ends = node(&world, 3).why_dismissed().is_some_and(|why| why.contains("was removed"));
+        let ends = node(&world, 3)
+            .why_dismissed()
+            .is_some_and(|why| why.contains("was removed"));
         world.end();
         ends
     })
@@ -271,7 +363,10 @@ fn hears_that_it_was_removed(plant: Option<Plant>) -> bool {
 
 #[test]
 fn whoever_was_removed_while_it_slept_is_not_listened_to() {
-    assert_eq!([None, Some(Plant::RemovedHeard)].map(hears_that_it_was_removed), [true, false]);
+    assert_eq!(
+        [None, Some(Plant::RemovedHeard)].map(hears_that_it_was_removed),
+        [true, false]
+    );
 }
 
 /// No node is ready while all wait for the lost one, so a node that is not ready must accept the removal.
@@ -286,7 +381,12 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
         world.crash(0, Crash::Kill);
         [0, 1].iter().for_each(|at| world.start(*at));
         let removal = Wish::Remove(world.id(2));
-        assert!(node(&world, 0).wish(&removal, true).unwrap_err().contains("has not looked yet"));
+        assert!(
+            node(&world, 0)
+                .wish(&removal, true)
+                .unwrap_err()
+                .contains("has not looked yet")
+        );
         sleep(Duration::from_secs(10)).await;
         assert!([0, 1].iter().all(|at| !node(&world, *at).is_ready()));
         node(&world, 0).wish(&removal, true).unwrap();
@@ -294,7 +394,10 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
             sleep(Duration::from_millis(50)).await;
         }
         for key in 0..KEYS {
-            assert_eq!(send(&world, key % 2, &format!("GET key:{key}")).await, Reply::bulk("1"));
+            assert_eq!(
+                send(&world, key % 2, &format!("GET key:{key}")).await,
+                Reply::bulk("1")
+            );
         }
         world.end();
     });
@@ -303,15 +406,26 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
 /// Whether reads find what was written, whoever is asked, while a cluster of single owners grows over slow links.
 fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
     simulate(async {
-        let config = Config { operators: Operators { spares: 2, ..Operators::default() }, ..config(3, 1, 16) };
+        let config = Config {
+            operators: Operators {
+                spares: 2,
+                ..Operators::default()
+            },
+            ..config(3, 1, 16)
+        };
         let world = World::new(config, Rng::new(1), plant);
         world.start_all();
         assert!(world.settled(LONG).await);
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
-        world.net.set_weather(Weather { delay_ms: 50, ..Weather::default() });
+        world.net.set_weather(Weather {
+            delay_ms: 50,
+            ..Weather::default()
+        });
         world.join(3).await;
-        let clients: JoinSet<bool> = (0..KEYS).map(|key| finds_its_own(world.clone(), key)).collect();
+        let clients: JoinSet<bool> = (0..KEYS)
+            .map(|key| finds_its_own(world.clone(), key))
+            .collect();
         let found = clients.join_all().await;
         world.end();
         found.into_iter().all(|found| found)
@@ -332,7 +446,9 @@ async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
             }
             last = turn;
         }
-        if send(&world, (turn + 1) % 3, &format!("GET key:{key}")).await != Reply::bulk(last.to_string()) {
+        if send(&world, (turn + 1) % 3, &format!("GET key:{key}")).await
+            != Reply::bulk(last.to_string())
+        {
             return false;
         }
     }
@@ -341,9 +457,16 @@ async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
 
 #[test]
 fn a_change_that_does_not_tell_new_owners_or_does_not_wait_for_them_misses_what_was_written() {
-    let plants = [Plant::HeldInWordOnly, Plant::NewOwnersUntold, Plant::LayoutUnheard];
+    let plants = [
+        Plant::HeldInWordOnly,
+        Plant::NewOwnersUntold,
+        Plant::LayoutUnheard,
+    ];
     assert!(finds_all_while_it_grows(None));
-    assert_eq!(plants.map(|plant| finds_all_while_it_grows(Some(plant))), [false; 3]);
+    assert_eq!(
+        plants.map(|plant| finds_all_while_it_grows(Some(plant))),
+        [false; 3]
+    );
 }
 
 /// Whether all is found when a node dies right after a database of single owners got as many as all others. The list of owners
@@ -356,7 +479,9 @@ fn finds_all_with_more_owners(plant: Option<Plant>) -> bool {
         world.start_all();
         assert!(world.settled(LONG).await);
         for own in [Some(1), None] {
-            node(&world, 0).wish(&Wish::ReplicasOf(Db(0), own), true).unwrap();
+            node(&world, 0)
+                .wish(&Wish::ReplicasOf(Db(0), own), true)
+                .unwrap();
             world.rests(LONG).await.unwrap();
             if own.is_some() {
                 write(&world, 1).await;
@@ -376,7 +501,10 @@ fn finds_all_with_more_owners(plant: Option<Plant>) -> bool {
 
 #[test]
 fn a_database_that_gets_more_owners_goes_to_those_who_owned_other_databases_once_they_hold_it() {
-    assert_eq!([None, Some(Plant::OrderAloneUnpulled)].map(finds_all_with_more_owners), [true, false]);
+    assert_eq!(
+        [None, Some(Plant::OrderAloneUnpulled)].map(finds_all_with_more_owners),
+        [true, false]
+    );
 }
 
 #[test]
@@ -385,17 +513,25 @@ fn who_is_cut_off_holds_a_change_up_and_nothing_else() {
         let world = started(with_spares(5, 1), 6).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
-        let ways: Vec<(usize, usize)> = (0..6).filter(|at| *at != 4).flat_map(|at| [(4, at), (at, 4)]).collect();
-        ways.iter().for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
+        let ways: Vec<(usize, usize)> = (0..6)
+            .filter(|at| *at != 4)
+            .flat_map(|at| [(4, at), (at, 4)])
+            .collect();
+        ways.iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
         sleep(Duration::from_secs(3)).await;
         world.join(5).await;
         sleep(Duration::from_secs(10)).await;
         let members = node(&world, 0).membership();
         assert!(members.layouts.change().is_some() && members.waits_for().contains(&world.id(4)));
         for key in 0..KEYS {
-            assert_eq!(send(&world, key % 4, &format!("GETSET key:{key} 2")).await, Reply::bulk("1"));
+            assert_eq!(
+                send(&world, key % 4, &format!("GETSET key:{key} 2")).await,
+                Reply::bulk("1")
+            );
         }
-        ways.iter().for_each(|(from, to)| world.set_cut(*from, *to, None));
+        ways.iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, None));
         world.rests(LONG).await.unwrap();
         all_is_well(&world).await;
         read(&world, 2).await;
@@ -410,9 +546,18 @@ fn a_database_gets_another_n_and_nobody_notices() {
         let (mut round, key) = (1_000, Partition(0));
         for (own, owners) in [(Some(1), 1), (Some(5), 5), (Some(2), 2), (None, 3)] {
             write(&world, round).await;
-            node(&world, round % 5).wish(&Wish::ReplicasOf(Db(0), own), true).unwrap();
+            node(&world, round % 5)
+                .wish(&Wish::ReplicasOf(Db(0), own), true)
+                .unwrap();
             let settled = serve_until_it_rests(&world, round).await.settled();
-            let count = |db: u8| settled.owners_of(Region { db: Db(db), partition: key }).len();
+            let count = |db: u8| {
+                settled
+                    .owners_of(Region {
+                        db: Db(db),
+                        partition: key,
+                    })
+                    .len()
+            };
             assert_eq!((count(0), count(1)), (owners, 3));
             all_is_well(&world).await;
             round += 10_000;
@@ -427,7 +572,9 @@ fn a_database_gets_another_n_and_nobody_notices() {
 fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
     simulate(async {
         let world = started(with_spares(4, 0), 7).await;
-        node(&world, 0).wish(&Wish::ReplicasOf(Db(0), Some(1)), true).unwrap();
+        node(&world, 0)
+            .wish(&Wish::ReplicasOf(Db(0), Some(1)), true)
+            .unwrap();
         world.rests(LONG).await.unwrap();
         write(&world, 1).await;
         all_is_well(&world).await;
@@ -441,15 +588,23 @@ fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
                 for key in 0..KEYS {
                     let region = Region {
                         db: Db(0),
-                        partition: world.config.partitions.of_key(format!("key:{key}").as_bytes()),
+                        partition: world
+                            .config
+                            .partitions
+                            .of_key(format!("key:{key}").as_bytes()),
                     };
                     let view = node(&world, 0).coordinator.view.load_full();
-                    let elsewhere = view.coordinator(region.partition) != view.ring.owners_of(region).first().copied();
+                    let elsewhere = view.coordinator(region.partition)
+                        != view.ring.owners_of(region).first().copied();
                     match send(&world, 0, &asked(key)).await {
                         // Where its only owner is not seen yet.
                         Reply::Error(_) => {}
                         told => {
-                            assert_eq!(told, Reply::bulk("1"), "key {key} while node {at} comes back");
+                            assert_eq!(
+                                told,
+                                Reply::bulk("1"),
+                                "key {key} while node {at} comes back"
+                            );
                             proxied += usize::from(elsewhere);
                         }
                     }
@@ -467,12 +622,17 @@ fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
 fn whoever_comes_takes_no_places_from_one_that_took_the_first_writes_and_is_away() {
     simulate(async {
         let mut config = with_spares(3, 1);
-        (config.replicas, config.options.read_quorum, config.options.write_quorum) = (1, 1, 1);
+        (
+            config.replicas,
+            config.options.read_quorum,
+            config.options.write_quorum,
+        ) = (1, 1, 1);
         config.options.strict = StrictDatabases::All;
         let world = started(config, 9).await;
         // Nobody hears that it has data.
         let ways = [(0, 1), (0, 2), (1, 0), (2, 0)];
-        ways.iter().for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
+        ways.iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
         let mut written = Vec::new();
         for key in 0..KEYS {
             if send(&world, 0, &format!("SET key:{key} 1")).await == Reply::ok() {
@@ -481,17 +641,26 @@ fn whoever_comes_takes_no_places_from_one_that_took_the_first_writes_and_is_away
         }
         assert!(!written.is_empty());
         world.crash(0, Crash::Kill);
-        ways.iter().for_each(|(from, to)| world.set_cut(*from, *to, None));
+        ways.iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, None));
         world.join(3).await;
         assert!(world.members().contains(&3));
         for key in &written {
-            assert_ne!(send(&world, 1, &format!("GET key:{key}")).await, Reply::Nil, "key {key}");
+            assert_ne!(
+                send(&world, 1, &format!("GET key:{key}")).await,
+                Reply::Nil,
+                "key {key}"
+            );
         }
         world.start(0);
         world.rests(LONG).await.unwrap();
         assert!(world.settled(LONG).await);
         for key in &written {
-            assert_eq!(send(&world, 1, &format!("GET key:{key}")).await, Reply::bulk("1"), "key {key}");
+            assert_eq!(
+                send(&world, 1, &format!("GET key:{key}")).await,
+                Reply::bulk("1"),
+                "key {key}"
+            );
         }
         world.end();
     });
@@ -501,7 +670,11 @@ fn whoever_comes_takes_no_places_from_one_that_took_the_first_writes_and_is_away
 fn a_change_ends_although_the_only_one_that_was_to_own_something_is_gone_for_good() {
     simulate(async {
         let mut config = with_spares(3, 1);
-        (config.replicas, config.options.read_quorum, config.options.write_quorum) = (1, 1, 1);
+        (
+            config.replicas,
+            config.options.read_quorum,
+            config.options.write_quorum,
+        ) = (1, 1, 1);
         let world = started(config, 10).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
@@ -515,12 +688,22 @@ fn a_change_ends_although_the_only_one_that_was_to_own_something_is_gone_for_goo
         sleep(Duration::from_secs(5)).await;
         node(&world, 0).wish(&Wish::Remove(gone), true).unwrap();
         let began = Instant::now();
-        while [0, 1, 2].iter().any(|at| node(&world, *at).membership().latest().member(gone).is_some()) {
+        while [0, 1, 2].iter().any(|at| {
+            node(&world, *at)
+                .membership()
+                .latest()
+                .member(gone)
+                .is_some()
+        }) {
             assert!(began.elapsed() < LONG, "it still waits");
             sleep(Duration::from_millis(50)).await;
         }
         for key in 0..KEYS {
-            assert_eq!(send(&world, key % 3, &format!("GET key:{key}")).await, Reply::bulk("1"), "key {key}");
+            assert_eq!(
+                send(&world, key % 3, &format!("GET key:{key}")).await,
+                Reply::bulk("1"),
+                "key {key}"
+            );
         }
         world.end();
     });

@@ -49,9 +49,15 @@ async fn three_of(seed: u64, plant: Option<Plant>, earlier: usize) -> (Arc<World
 
 #[test]
 fn a_key_has_one_coordinator_although_one_link_of_three_is_broken() {
-    let (exact, two) = (count_beside(None, 0), count_beside(Some(Plant::OwnEyesOnly), 0));
+    let (exact, two) = (
+        count_beside(None, 0),
+        count_beside(Some(Plant::OwnEyesOnly), 0),
+    );
     assert!(exact.unknown < 40, "{exact:?}");
-    assert!(two.waited > exact.waited.mul_f64(1.3), "two that depose each other take their time: {exact:?}, {two:?}");
+    assert!(
+        two.waited > exact.waited.mul_f64(1.3),
+        "two that depose each other take their time: {exact:?}, {two:?}"
+    );
 }
 
 /// What came of increments.
@@ -66,11 +72,18 @@ struct Counted {
 /// Two at a time, through different nodes, while links are broken in several ways. No number may be given twice.
 fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
     let mut counted = Counted::default();
-    for (seed, ways) in (0..).zip([&[(0, 1), (1, 0)][..], &[(0, 1)], &[(1, 0)], &[(0, 2), (2, 0)], &[(1, 2), (2, 1)]]) {
+    for (seed, ways) in (0..).zip([
+        &[(0, 1), (1, 0)][..],
+        &[(0, 1)],
+        &[(1, 0)],
+        &[(0, 2), (2, 0)],
+        &[(1, 2), (2, 1)],
+    ]) {
         for cut in [Cut::Swallow, Cut::Stall] {
             simulate(async {
                 let (world, owners) = three_of(seed, plant, earlier).await;
-                ways.iter().for_each(|(from, to)| world.set_cut(owners[*from], owners[*to], Some(cut)));
+                ways.iter()
+                    .for_each(|(from, to)| world.set_cut(owners[*from], owners[*to], Some(cut)));
                 let (mut given, mut done) = (BTreeSet::new(), 0);
                 for round in 0..400 {
                     let began = Instant::now();
@@ -88,7 +101,10 @@ fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
                     }
                     sleep(Duration::from_millis(50)).await;
                 }
-                assert!(done > 700 || plant.is_some() || earlier > 0, "{ways:?} {cut:?}: {done} of 800 done");
+                assert!(
+                    done > 700 || plant.is_some() || earlier > 0,
+                    "{ways:?} {cut:?}: {done} of 800 done"
+                );
                 world.calm();
                 assert!(world.settled(LONG).await);
                 world.end();
@@ -114,7 +130,9 @@ fn a_coordinator_that_does_not_hear_that_it_was_deposed_writes_beside_its_succes
     let is_replaced = |plant| {
         simulate(async {
             let (world, owners) = three(1, plant).await;
-            let [first, second, third] = owners[..] else { panic!("three owners") };
+            let [first, second, third] = owners[..] else {
+                panic!("three owners")
+            };
             assert_eq!(say(&world, first, "SET k 1").await, Reply::ok());
             world.set_cut(first, second, Some(Cut::Refuse));
             world.set_cut(second, first, Some(Cut::Refuse));
@@ -127,7 +145,10 @@ fn a_coordinator_that_does_not_hear_that_it_was_deposed_writes_beside_its_succes
             items(field(&siblings, "siblings")).len() == 1
         })
     };
-    assert_eq!([is_replaced(None), is_replaced(Some(Plant::DeposedUnheard))], [true, false]);
+    assert_eq!(
+        [is_replaced(None), is_replaced(Some(Plant::DeposedUnheard))],
+        [true, false]
+    );
 }
 
 /// Its clock is ahead, so that plain reads would show it.
@@ -136,7 +157,9 @@ fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
     for seed in 0..8 {
         simulate(async {
             let (world, owners) = three(seed, None).await;
-            let [deposed, later, other] = owners[..] else { panic!("three owners") };
+            let [deposed, later, other] = owners[..] else {
+                panic!("three owners")
+            };
             world.set_clock(deposed, 150);
             assert_eq!(say(&world, deposed, "APPEND a one;").await, Reply::Int(4));
             for at in [later, other] {
@@ -153,7 +176,11 @@ fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
             sleep(Duration::from_secs(3)).await;
             let alone = say(&world, later, "DYNAMO.GET a").await;
             for at in owners {
-                assert_eq!(say(&world, at, "GET a").await, Reply::Bulk("one;two;".into()), "seed {seed}: {alone:?}");
+                assert_eq!(
+                    say(&world, at, "GET a").await,
+                    Reply::Bulk("one;two;".into()),
+                    "seed {seed}: {alone:?}"
+                );
             }
             world.end();
         });
@@ -163,7 +190,10 @@ fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
 #[test]
 fn what_was_given_up_is_not_done_when_the_network_is_whole_again() {
     assert_eq!(done_late(None), 0);
-    assert!(done_late(Some(Plant::CommandsWithoutEnd)) > 0, "what waited is done over what was acknowledged since");
+    assert!(
+        done_late(Some(Plant::CommandsWithoutEnd)) > 0,
+        "what waited is done over what was acknowledged since"
+    );
 }
 
 /// In how many runs a command that was given up came to be seen a minute later, over one that was acknowledged.
@@ -180,7 +210,10 @@ fn done_late(plant: Option<Plant>) -> usize {
                 world.set_cut(*other, owners[0], Some(Cut::Stall));
             }
             world.set_paused(owners[0], sleeps);
-            let given_up = [say(&world, owners[1], "SET k late").await, say(&world, owners[2], "SET k later").await];
+            let given_up = [
+                say(&world, owners[1], "SET k late").await,
+                say(&world, owners[2], "SET k later").await,
+            ];
             assert!(given_up.iter().any(is_unknown), "{given_up:?}");
             let mut told = Reply::Nil;
             while told != Reply::ok() {
@@ -205,19 +238,44 @@ fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_inclu
         let mut config = config(3, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);
         let cluster = Cluster::of(config, 1).await;
-        assert_eq!(cluster.ask(0, ranked::STRICT, "INCR n").await, Reply::Int(1));
+        assert_eq!(
+            cluster.ask(0, ranked::STRICT, "INCR n").await,
+            Reply::Int(1)
+        );
         sleep(Duration::from_secs(10)).await;
         // As a former coordinator leaves it that died after it had told this node alone.
-        let (region, row) = (Region { db: Db(0), partition: Partition(0) }, RowKey::head(Db(0), b"n"));
+        let (region, row) = (
+            Region {
+                db: Db(0),
+                partition: Partition(0),
+            },
+            RowKey::head(Db(0), b"n"),
+        );
         let first = cluster.node(0);
         let mut stray = first.replica().cell(region, &row).unwrap().versions()[0].clone();
         stray.dot.actor = ActorId(7);
-        let change = RowChange { new: [stray].into_iter().collect(), ..RowChange::default() };
-        first.replica().apply(&Delta::of_row(region, row, change), first.coordinator.env.now_ms(), false).unwrap();
-        assert_eq!(cluster.ask(0, ranked::STRICT, "INCR n").await, Reply::Int(3));
+        let change = RowChange {
+            new: [stray].into_iter().collect(),
+            ..RowChange::default()
+        };
+        first
+            .replica()
+            .apply(
+                &Delta::of_row(region, row, change),
+                first.coordinator.env.now_ms(),
+                false,
+            )
+            .unwrap();
+        assert_eq!(
+            cluster.ask(0, ranked::STRICT, "INCR n").await,
+            Reply::Int(3)
+        );
         cluster.kill(0);
         cluster.follows(1, 1).await;
-        assert_eq!(cluster.insist(1, ranked::STRICT, "INCR n").await, Reply::Int(4));
+        assert_eq!(
+            cluster.insist(1, ranked::STRICT, "INCR n").await,
+            Reply::Int(4)
+        );
         cluster.world.end();
     });
 }

@@ -9,7 +9,10 @@
 //! The long run is
 //! `REDYNAMO_SEEDS=200000 cargo test --release --test sim seeds_keep -- --nocapture`.
 
-#![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on ends the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a helper of a test that cannot go on ends the test"
+)]
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -47,12 +50,19 @@ const SEEDS: u64 = if cfg!(debug_assertions) { 50 } else { 400 };
 
 /// Runs `work` where time passes only when nobody has anything to do.
 fn simulate<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
     runtime.block_on(work)
 }
 
 fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text}")))
+    std::env::var(name).ok().map(|text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} is a number, not {text}"))
+    })
 }
 
 #[test]
@@ -67,15 +77,23 @@ fn seeds_keep_every_promise() {
 /// An increment that a later coordinator has already counted must be UNKNOWN, or two clients get one number.
 #[test]
 fn strict_databases_are_exact_whatever_links_break() {
-    let summary =
-        run_all_as(0..if cfg!(debug_assertions) { 10 } else { 100 }, &Choice { only_links: true, ..Choice::default() });
+    let summary = run_all_as(
+        0..if cfg!(debug_assertions) { 10 } else { 100 },
+        &Choice {
+            only_links: true,
+            ..Choice::default()
+        },
+    );
     println!("{summary}");
     assert!(summary.failed.is_empty(), "seeds {:?}", summary.failed);
 }
 
 fn keep_promises(seeds: u64, collections: bool) {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let summary = run_all(first..first + number("REDYNAMO_SEEDS").unwrap_or(seeds), collections);
+    let summary = run_all(
+        first..first + number("REDYNAMO_SEEDS").unwrap_or(seeds),
+        collections,
+    );
     println!("{summary}");
     assert!(summary.failed.is_empty(), "seeds {:?}", summary.failed);
 }
@@ -86,12 +104,24 @@ fn wants_collections() -> bool {
 
 fn replay(seed: u64) {
     if number("REDYNAMO_LOG").is_some() {
-        let log = tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).without_time().with_ansi(false);
+        let log = tracing_subscriber::fmt()
+            .with_max_level(tracing::Level::TRACE)
+            .without_time()
+            .with_ansi(false);
         log.with_writer(std::io::stderr).init();
     }
     let bug = std::env::var("REDYNAMO_BUG").ok();
-    let plant = Plant::ALL.iter().copied().find(|plant| bug.as_ref().is_some_and(|name| *name == format!("{plant:?}")));
-    let mut report = simulate(run(seed, &Choice { plant, ..choice(wants_collections()) }));
+    let plant = Plant::ALL.iter().copied().find(|plant| {
+        bug.as_ref()
+            .is_some_and(|name| *name == format!("{plant:?}"))
+    });
+    let mut report = simulate(run(
+        seed,
+        &Choice {
+            plant,
+            ..choice(wants_collections())
+        },
+    ));
     if report.violations.is_empty() {
         return println!("{report:#?}");
     }
@@ -106,7 +136,10 @@ fn replay(seed: u64) {
 fn one_seed_is_one_run() {
     for seed in [1, 7, 23, 40, 77] {
         let (one, other) = (run_seed(seed, None), run_seed(seed, None));
-        assert_eq!((one.trace, one.events, one.ops), (other.trace, other.events, other.ops));
+        assert_eq!(
+            (one.trace, one.events, one.ops),
+            (other.trace, other.events, other.ops)
+        );
         assert!(one.events > 100, "{one:?}");
     }
 }

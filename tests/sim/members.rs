@@ -22,11 +22,20 @@ fn node(world: &World, at: usize) -> Arc<Node> {
 
 fn verdict(world: &World, by: usize, about: usize) -> Verdict {
     let opinions = node(world, by).opinions();
-    opinions.into_iter().find(|(id, _)| *id == world.id(about)).unwrap().1.verdict
+    opinions
+        .into_iter()
+        .find(|(id, _)| *id == world.id(about))
+        .unwrap()
+        .1
+        .verdict
 }
 
 fn lives(world: &World, by: usize, about: usize) -> bool {
-    node(world, by).coordinator.view.load().is_live(world.id(about))
+    node(world, by)
+        .coordinator
+        .view
+        .load()
+        .is_live(world.id(about))
 }
 
 /// How long it takes until `by` takes `about` for away.
@@ -42,12 +51,19 @@ async fn noticed(world: &World, by: usize, about: usize) -> Duration {
 fn nobody_is_taken_for_dead_on_a_network_that_loses_every_fifth_message() {
     simulate(async {
         let world = started(config(5, 3, 4), 1).await;
-        world.net.set_weather(Weather { loss: 0.2, delay_ms: 20, reordering: 0.1, ..Weather::default() });
+        world.net.set_weather(Weather {
+            loss: 0.2,
+            delay_ms: 20,
+            reordering: 0.1,
+            ..Weather::default()
+        });
         let end = Instant::now() + Duration::from_secs(200);
         while Instant::now() < end {
             sleep(Duration::from_millis(100)).await;
             let pairs = (0..5).flat_map(|by| (0..5).map(move |about| (by, about)));
-            let away = pairs.filter(|(by, about)| !lives(&world, *by, *about)).collect::<Vec<_>>();
+            let away = pairs
+                .filter(|(by, about)| !lives(&world, *by, *about))
+                .collect::<Vec<_>>();
             assert!(away.is_empty(), "{away:?}");
         }
         world.end();
@@ -59,7 +75,11 @@ fn whoever_dies_stops_or_is_cut_off_is_noticed_within_three_seconds_on_a_network
     simulate(async {
         for seed in 0..10 {
             let world = started(config(3, 3, 1), seed).await;
-            world.net.set_weather(Weather { loss: 0.2, delay_ms: 20, ..Weather::default() });
+            world.net.set_weather(Weather {
+                loss: 0.2,
+                delay_ms: 20,
+                ..Weather::default()
+            });
             sleep(Duration::from_secs(20)).await;
             world.set_paused(1, true);
             let paused = noticed(&world, 0, 1).await;
@@ -72,7 +92,10 @@ fn whoever_dies_stops_or_is_cut_off_is_noticed_within_three_seconds_on_a_network
             world.crash(1, Crash::Kill);
             let dead = noticed(&world, 0, 1).await;
             let most = Duration::from_secs(3);
-            assert!(paused <= most && cut <= most && dead <= most / 4, "seed {seed}: {paused:?} {cut:?} {dead:?}");
+            assert!(
+                paused <= most && cut <= most && dead <= most / 4,
+                "seed {seed}: {paused:?} {cut:?} {dead:?}"
+            );
             world.end();
         }
     });
@@ -100,18 +123,33 @@ fn a_link_that_breaks_under_calls_makes_nobody_dead() {
 fn a_cut_is_told_from_a_death() {
     simulate(async {
         let world = started(config(5, 3, 4), 1).await;
-        [(0, 1), (1, 0)].iter().for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Swallow)));
+        [(0, 1), (1, 0)]
+            .iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Swallow)));
         world.crash(2, Crash::Kill);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((verdict(&world, 0, 1), verdict(&world, 1, 0)), (Verdict::Cut, Verdict::Cut));
-        assert_eq!((verdict(&world, 0, 2), verdict(&world, 3, 1)), (Verdict::Dead, Verdict::Live));
+        assert_eq!(
+            (verdict(&world, 0, 1), verdict(&world, 1, 0)),
+            (Verdict::Cut, Verdict::Cut)
+        );
+        assert_eq!(
+            (verdict(&world, 0, 2), verdict(&world, 3, 1)),
+            (Verdict::Dead, Verdict::Live)
+        );
         [3, 4].iter().for_each(|at| world.crash(*at, Crash::Kill));
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(verdict(&world, 0, 2), Verdict::Away, "nobody is left who could be asked");
+        assert_eq!(
+            verdict(&world, 0, 2),
+            Verdict::Away,
+            "nobody is left who could be asked"
+        );
         assert!(node(&world, 0).is_lonely());
         world.calm();
         sleep(Duration::from_secs(5)).await;
-        assert!((1..5).all(|about| verdict(&world, 0, about) == Verdict::Live) && !node(&world, 0).is_lonely());
+        assert!(
+            (1..5).all(|about| verdict(&world, 0, about) == Verdict::Live)
+                && !node(&world, 0).is_lonely()
+        );
         world.end();
     });
 }
@@ -122,15 +160,31 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
         let world = started(config(4, 3, 4), 1).await;
         let gone = world.id(3);
         let removal = Wish::Remove(gone);
-        assert!(node(&world, 0).wish(&removal, true).unwrap_err().contains("is live"));
+        assert!(
+            node(&world, 0)
+                .wish(&removal, true)
+                .unwrap_err()
+                .contains("is live")
+        );
         world.crash(3, Crash::Kill);
         noticed(&world, 0, 3).await;
         node(&world, 0).wish(&removal, true).unwrap();
-        assert!(node(&world, 0).wish(&removal, true).unwrap_err().contains("no member"));
+        assert!(
+            node(&world, 0)
+                .wish(&removal, true)
+                .unwrap_err()
+                .contains("no member")
+        );
         sleep(Duration::from_secs(2)).await;
         let views = (0..3).map(|at| node(&world, at).coordinator.view.load_full());
-        assert!(views.into_iter().all(|view| !view.nodes.contains_key(&gone) && view.nodes.len() == 3));
-        let claims = |by: NodeId| node(&world, 0).answer(by, Request::Claim(vec![(Partition(0), Term::NONE)]));
+        assert!(
+            views
+                .into_iter()
+                .all(|view| !view.nodes.contains_key(&gone) && view.nodes.len() == 3)
+        );
+        let claims = |by: NodeId| {
+            node(&world, 0).answer(by, Request::Claim(vec![(Partition(0), Term::NONE)]))
+        };
         assert!(matches!(claims(gone).await, Response::Refused(why) if why.contains("removed")));
         assert!(matches!(claims(world.id(1)).await, Response::Terms(_)));
         // It starts again on its own disk, and has heard of nothing.
@@ -140,9 +194,21 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
             let admission = node(&world, 1).admit(member.clone(), joining).await;
             assert!(matches!(admission, Ok(Entry::Dismissed(why)) if why.contains("was removed")));
         }
-        assert!(!node(&world, 1).coordinator.view.load().nodes.contains_key(&gone));
+        assert!(
+            !node(&world, 1)
+                .coordinator
+                .view
+                .load()
+                .nodes
+                .contains_key(&gone)
+        );
         world.start(3);
-        assert!(node(&world, 3).dismissed().await.contains("was removed from its cluster"));
+        assert!(
+            node(&world, 3)
+                .dismissed()
+                .await
+                .contains("was removed from its cluster")
+        );
         world.end();
     });
 }
@@ -152,10 +218,15 @@ fn a_newcomer_of_whom_others_tell_meanwhile_is_not_taken_for_somebody_else() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         let here = node(&world, 0);
-        let newcomer = Member { id: NodeId(9), name: "new".into(), ..here.member().unwrap() };
+        let newcomer = Member {
+            id: NodeId(9),
+            name: "new".into(),
+            ..here.member().unwrap()
+        };
         let mut told = here.membership();
         told.members.insert(newcomer.id, newcomer.clone());
-        let (admission, ()) = tokio::join!(here.admit(newcomer, false), async { here.learn(&told) });
+        let (admission, ()) =
+            tokio::join!(here.admit(newcomer, false), async { here.learn(&told) });
         assert!(matches!(admission, Ok(Entry::Known(_))), "{admission:?}");
         world.end();
     });
@@ -167,18 +238,42 @@ fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
         let world = started(config(3, 3, 4), 1).await;
         sleep(Duration::from_secs(5)).await;
         assert!(!send(&world, 0, "SET k v").await.is_error());
-        let newcomer = |name: &str| Member { id: NodeId(9), name: name.into(), ..node(&world, 0).member().unwrap() };
-        let taken = node(&world, 0).admit(newcomer("n1"), true).await.unwrap_err();
+        let newcomer = |name: &str| Member {
+            id: NodeId(9),
+            name: name.into(),
+            ..node(&world, 0).member().unwrap()
+        };
+        let taken = node(&world, 0)
+            .admit(newcomer("n1"), true)
+            .await
+            .unwrap_err();
         assert!(taken.contains("is taken by node"), "{taken}");
-        [(0, 1), (1, 0)].iter().for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
+        [(0, 1), (1, 0)]
+            .iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
         sleep(Duration::from_secs(5)).await;
         assert!(!lives(&world, 0, 1) && lives(&world, 2, 1));
-        assert!(node(&world, 0).admit(newcomer("n1"), true).await.is_err(), "others reach it");
+        assert!(
+            node(&world, 0).admit(newcomer("n1"), true).await.is_err(),
+            "others reach it"
+        );
         world.crash(1, Crash::Kill);
         sleep(Duration::from_secs(5)).await;
-        assert!(node(&world, 0).admit(newcomer("n1"), false).await.is_err(), "who is a member has no need of a place");
-        assert_eq!(node(&world, 0).admit(newcomer("n1"), true).await, Ok(Entry::Known(1)));
-        assert!(!node(&world, 0).membership().members.contains_key(&NodeId(9)), "it will be known by the member's id");
+        assert!(
+            node(&world, 0).admit(newcomer("n1"), false).await.is_err(),
+            "who is a member has no need of a place"
+        );
+        assert_eq!(
+            node(&world, 0).admit(newcomer("n1"), true).await,
+            Ok(Entry::Known(1))
+        );
+        assert!(
+            !node(&world, 0)
+                .membership()
+                .members
+                .contains_key(&NodeId(9)),
+            "it will be known by the member's id"
+        );
         assert!(keys_of(&world, 0).next().is_some());
         world.end();
     });
@@ -199,7 +294,11 @@ fn a_node_outdoes_its_own_past_and_gives_way_to_another_in_its_place() {
         let member = twin.members.get_mut(&own.me).unwrap();
         (member.incarnation, member.peer_port) = (600, 77);
         other.learn(&twin);
-        assert!(own.dismissed().await.contains("another node took the place of this one"));
+        assert!(
+            own.dismissed()
+                .await
+                .contains("another node took the place of this one")
+        );
         world.end();
     });
 }
@@ -213,14 +312,24 @@ fn news_of_members_reaches_all_of_many_nodes_within_seconds() {
         let world = started(config(nodes, 3, 256), 1).await;
         let (bytes, began) = (world.net.delivered(), Instant::now());
         let last = world.id(nodes - 1);
-        node(&world, 0).wish(&Wish::Join { node: last, weight: Some(3), zone: None }, false).unwrap();
+        node(&world, 0)
+            .wish(
+                &Wish::Join {
+                    node: last,
+                    weight: Some(3),
+                    zone: None,
+                },
+                false,
+            )
+            .unwrap();
         let told = node(&world, 0).membership();
         while !(0..nodes).all(|at| node(&world, at).membership() == told) {
             sleep(Duration::from_millis(10)).await;
         }
         let took = began.elapsed();
         sleep(Duration::from_secs(2)).await;
-        let rate = (world.net.delivered() - bytes) as f64 / began.elapsed().as_secs_f64() / nodes as f64;
+        let rate =
+            (world.net.delivered() - bytes) as f64 / began.elapsed().as_secs_f64() / nodes as f64;
         println!("{nodes} nodes: all knew after {took:?}; {rate:.0} bytes per node and second");
         assert!(took < Duration::from_secs(15) && rate < 2_000.0 * nodes as f64);
         world.end();

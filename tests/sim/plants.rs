@@ -70,20 +70,38 @@ fn every_planted_bug_is_caught() {
         }
     });
     let missed = missed.into_inner().unwrap();
-    assert!(missed.is_empty(), "not caught within {SEEDS_TO_FIND} seeds: {missed:?}");
+    assert!(
+        missed.is_empty(),
+        "not caught within {SEEDS_TO_FIND} seeds: {missed:?}"
+    );
 }
 
 /// The seeds that can show a bug.
 fn seeds(plant: Plant) -> Vec<u64> {
     // Of a thousand clusters hardly thirty could tell that one N holds for all databases.
-    let most = if plant == Plant::OneNForAll { 3 * SEEDS_TO_FIND } else { SEEDS_TO_FIND };
-    (0..most).filter(|seed| plant.shows_in(&Config::draw(&mut Rng::new(*seed)))).collect()
+    let most = if plant == Plant::OneNForAll {
+        3 * SEEDS_TO_FIND
+    } else {
+        SEEDS_TO_FIND
+    };
+    (0..most)
+        .filter(|seed| plant.shows_in(&Config::draw(&mut Rng::new(*seed))))
+        .collect()
 }
 
 /// What a seed says of a bug, if it shows it: a seed that fails anyhow shows nothing.
 fn shows(plant: Plant, seed: u64) -> Option<String> {
     let collections = plant.is_about_collections();
-    let violations = |plant| simulate(run(seed, &Choice { plant, ..choice(collections) })).violations;
+    let violations = |plant| {
+        simulate(run(
+            seed,
+            &Choice {
+                plant,
+                ..choice(collections)
+            },
+        ))
+        .violations
+    };
     let violation = violations(Some(plant)).into_iter().next()?;
     let line = violation.lines().next().unwrap_or_default().to_owned();
     violations(None).is_empty().then_some(line)
@@ -108,7 +126,15 @@ fn count_seeds(plant: Plant, most: usize) -> String {
     let seeds = seeds(plant);
     let step = seeds.len().div_ceil(most.max(1)).max(1);
     let tried: Vec<u64> = seeds.iter().copied().step_by(step).collect();
-    let shown: Vec<u64> = tried.iter().copied().filter(|seed| shows(plant, *seed).is_some()).collect();
+    let shown: Vec<u64> = tried
+        .iter()
+        .copied()
+        .filter(|seed| shows(plant, *seed).is_some())
+        .collect();
     let expected = seeds.len() * shown.len() / tried.len().max(1);
-    format!("{plant:?}: {} of {} tried, about {expected} of {SEEDS_TO_FIND}; {shown:?}", shown.len(), tried.len())
+    format!(
+        "{plant:?}: {} of {} tried, about {expected} of {SEEDS_TO_FIND}; {shown:?}",
+        shown.len(),
+        tried.len()
+    )
 }

@@ -15,7 +15,10 @@ use tokio::time::sleep;
 
 use super::scenarios::{config, started_deaf};
 
-pub const STRICT: Quorum = Quorum { strict: Some(true), ..Quorum::PLAIN };
+pub const STRICT: Quorum = Quorum {
+    strict: Some(true),
+    ..Quorum::PLAIN
+};
 pub const SLOPPY: Quorum = Quorum::PLAIN;
 
 /// A cluster of one partition, its nodes in the order in which they coordinate: owners, then stand-ins.
@@ -34,7 +37,10 @@ impl Cluster {
         let world = started_deaf(config, seed).await;
         let view = world.node(0).unwrap().0.coordinator.view.load_full();
         let list = view.ring.preference(Partition(0)).to_vec();
-        let order: Vec<usize> = list.iter().map(|id| (0..nodes).find(|at| world.id(*at) == *id).unwrap()).collect();
+        let order: Vec<usize> = list
+            .iter()
+            .map(|id| (0..nodes).find(|at| world.id(*at) == *id).unwrap())
+            .collect();
         let cluster = Cluster { world, order };
         while !cluster.node(0).coordinator.is_settled(Partition(0)) {
             sleep(Duration::from_millis(10)).await;
@@ -49,8 +55,14 @@ impl Cluster {
     /// Sends a command to the node at a place.
     pub async fn ask(&self, place: usize, quorum: Quorum, words: &str) -> Reply {
         let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-        let asking = Asking { db: Db(0), quorum, wrote: None };
-        ask_as(&self.world, self.order[place], asking, &args).await.reply
+        let asking = Asking {
+            db: Db(0),
+            quorum,
+            wrote: None,
+        };
+        ask_as(&self.world, self.order[place], asking, &args)
+            .await
+            .reply
     }
 
     /// The same until it is done: errors that say that nothing was done are the client's to try again, and a removal may be
@@ -61,7 +73,10 @@ impl Cluster {
             if !reply.is_error() {
                 return reply;
             }
-            assert!(!starts_with(&reply, "UNKNOWN") || words.starts_with("DEL "), "{words}: {reply:?}");
+            assert!(
+                !starts_with(&reply, "UNKNOWN") || words.starts_with("DEL "),
+                "{words}: {reply:?}"
+            );
             sleep(Duration::from_millis(50)).await;
         }
         panic!("{words} was never done");
@@ -84,7 +99,14 @@ impl Cluster {
     pub async fn follows(&self, by: usize, coordinator: usize) {
         let id = self.world.id(self.order[coordinator]);
         for _ in 0..2_000 {
-            if self.node(by).coordinator.view.load().coordinator(Partition(0)) == Some(id) {
+            if self
+                .node(by)
+                .coordinator
+                .view
+                .load()
+                .coordinator(Partition(0))
+                == Some(id)
+            {
                 return;
             }
             sleep(Duration::from_millis(10)).await;
@@ -101,8 +123,15 @@ impl Cluster {
 
     /// How many values a key has, everywhere.
     pub fn siblings(&self, key: &str) -> usize {
-        let region = Region { db: Db(0), partition: Partition(0) };
-        let cell = self.node(0).replica().cell(region, &RowKey::head(Db(0), key.as_bytes())).unwrap();
+        let region = Region {
+            db: Db(0),
+            partition: Partition(0),
+        };
+        let cell = self
+            .node(0)
+            .replica()
+            .cell(region, &RowKey::head(Db(0), key.as_bytes()))
+            .unwrap();
         cell.versions().len()
     }
 }

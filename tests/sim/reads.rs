@@ -22,21 +22,50 @@ fn what_one_owner_has_replaced_another_does_not_bring_back() {
             let mut config = config(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
             let cluster = Cluster::of(config, seed).await;
-            let region = Region { db: Db(0), partition: Partition(0) };
+            let region = Region {
+                db: Db(0),
+                partition: Partition(0),
+            };
             let write = |actor, text: &'static str, stamp, superseded: &[Dot]| {
-                let (dot, payload) = (Dot::new(ActorId(actor), 1), Payload::Value(Value::plain(text.into())));
-                let new = [Version { dot, stamp, payload }].into_iter().collect();
-                let change = RowChange { new, superseded: superseded.iter().copied().collect() };
-                Delta { rows: vec![(RowKey::head(Db(0), b"k"), change)], ..Delta::new(region) }
+                let (dot, payload) = (
+                    Dot::new(ActorId(actor), 1),
+                    Payload::Value(Value::plain(text.into())),
+                );
+                let new = [Version {
+                    dot,
+                    stamp,
+                    payload,
+                }]
+                .into_iter()
+                .collect();
+                let change = RowChange {
+                    new,
+                    superseded: superseded.iter().copied().collect(),
+                };
+                Delta {
+                    rows: vec![(RowKey::head(Db(0), b"k"), change)],
+                    ..Delta::new(region)
+                }
             };
             // The clock of whoever wrote the first was ahead: as one of two it would be the one that is shown.
             let first = write(77, "first", Stamp::at(2_000), &[]);
             let second = write(78, "second", Stamp::at(1_000), &[Dot::new(ActorId(77), 1)]);
             for (place, delta) in [(1, &first), (2, &first), (2, &second)] {
-                cluster.node(place).replica().apply(delta, 0, false).unwrap();
+                cluster
+                    .node(place)
+                    .replica()
+                    .apply(delta, 0, false)
+                    .unwrap();
             }
-            let all = Quorum { read: Some(3), ..STRICT };
-            assert_eq!(cluster.ask(0, all, "GET k").await, bulk("second"), "seed {seed}");
+            let all = Quorum {
+                read: Some(3),
+                ..STRICT
+            };
+            assert_eq!(
+                cluster.ask(0, all, "GET k").await,
+                bulk("second"),
+                "seed {seed}"
+            );
             assert_eq!(cluster.siblings("k"), 1, "seed {seed}");
             cluster.world.end();
         });
@@ -51,7 +80,10 @@ fn a_read_does_not_miss_what_the_store_lost_while_others_were_heard() {
     for pause in 1..30 {
         simulate(async {
             let cluster = Cluster::start(3, pause).await;
-            cluster.world.net.set_weather(Weather { delay_ms: 20, ..Weather::default() });
+            cluster.world.net.set_weather(Weather {
+                delay_ms: 20,
+                ..Weather::default()
+            });
             let at = cluster.order[0];
             cluster.world.set_slow_disk(at, true);
             assert_eq!(cluster.ask(0, STRICT, "SET k v").await, Reply::ok());
@@ -61,7 +93,10 @@ fn a_read_does_not_miss_what_the_store_lost_while_others_were_heard() {
                 cluster.world.set_slow_disk(at, false);
             };
             let (read, ()) = tokio::join!(cluster.ask(0, STRICT, "GET k"), breaks);
-            assert!(read == bulk("v") || starts_with(&read, "NOREPLICAS"), "after {pause} ms: {read:?}");
+            assert!(
+                read == bulk("v") || starts_with(&read, "NOREPLICAS"),
+                "after {pause} ms: {read:?}"
+            );
             refused += u32::from(read.is_error());
             cluster.world.end();
         });

@@ -17,7 +17,11 @@ const LONG: Duration = Duration::from_secs(30);
 fn terms_of_others(world: &Arc<World>) -> Vec<(Partition, Term)> {
     let node = world.node(0).unwrap().0;
     let view = node.coordinator.view.load_full();
-    let others = view.ring.partitions().iter().filter(|at| view.ring.owners(*at)[0] != world.id(2));
+    let others = view
+        .ring
+        .partitions()
+        .iter()
+        .filter(|at| view.ring.owners(*at)[0] != world.id(2));
     others.map(|at| (at, node.replica().term(at))).collect()
 }
 
@@ -58,7 +62,10 @@ fn no_write_is_doubted_because_its_coordinator_returns() {
                     let end = Instant::now() + Duration::from_secs(4);
                     while Instant::now() < end {
                         let steps = explained(&world, at % 2, &format!("RPUSH {key} x")).await;
-                        assert!(steps.iter().all(|step| !step.starts_with("thinks again")), "seed {seed}: {steps:#?}");
+                        assert!(
+                            steps.iter().all(|step| !step.starts_with("thinks again")),
+                            "seed {seed}: {steps:#?}"
+                        );
                     }
                 }
             });

@@ -89,20 +89,28 @@ pub async fn send(world: &World, at: usize, words: &str) -> Reply {
 pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
     let view = world.node(at).unwrap().0.coordinator.view.load_full();
     let (partitions, id) = (world.config.partitions, world.id(at));
-    (0..).map(|n| format!("k{n}")).filter(move |key| view.ring.owners(partitions.of_key(key.as_bytes())).contains(&id))
+    (0..).map(|n| format!("k{n}")).filter(move |key| {
+        view.ring
+            .owners(partitions.of_key(key.as_bytes()))
+            .contains(&id)
+    })
 }
 
 /// The same of which it is the coordinator, when all are there.
 pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> {
     let view = world.node(at).unwrap().0.coordinator.view.load_full();
     let (partitions, id) = (world.config.partitions, world.id(at));
-    keys_of(world, at).filter(move |key| view.coordinator(partitions.of_key(key.as_bytes())) == Some(id))
+    keys_of(world, at)
+        .filter(move |key| view.coordinator(partitions.of_key(key.as_bytes())) == Some(id))
 }
 
 /// What becomes of a command, step by step.
 pub async fn explained(world: &World, at: usize, words: &str) -> Vec<String> {
     let coordinator = world.node(at).unwrap().0.coordinator.clone();
-    let args: Arguments = words.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+    let args: Arguments = words
+        .split(' ')
+        .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+        .collect();
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let trace = Trace::begin();
     let (started, ()) = trace.around(|| (coordinator.start(task), ()));
@@ -118,10 +126,16 @@ fn starts_with(reply: &Reply, prefix: &str) -> bool {
 fn a_write_of_which_a_part_was_done_is_not_said_to_be_not_done() {
     simulate(async {
         let world = started(config(2, 1, 8), 1).await;
-        let (mine, theirs) = (keys_of(&world, 0).next().unwrap(), keys_of(&world, 1).next().unwrap());
+        let (mine, theirs) = (
+            keys_of(&world, 0).next().unwrap(),
+            keys_of(&world, 1).next().unwrap(),
+        );
         world.crash(1, Crash::Kill);
         let told = send(&world, 0, &format!("MSET {mine} 1 {theirs} 1")).await;
-        assert_eq!(send(&world, 0, &format!("GET {mine}")).await, Reply::bulk("1"));
+        assert_eq!(
+            send(&world, 0, &format!("GET {mine}")).await,
+            Reply::bulk("1")
+        );
         assert!(starts_with(&told, "UNKNOWN"), "{told:?}");
         let told = send(&world, 0, &format!("MSET {theirs} 1 {theirs} 2")).await;
         assert!(starts_with(&told, "NOREPLICAS"), "{told:?}");
@@ -149,16 +163,26 @@ fn a_flush_that_one_node_did_not_hear_of_is_not_said_to_be_not_done() {
 fn a_key_that_a_command_names_twice_survives_the_repair_of_who_missed_a_write() {
     simulate(async {
         let mut config = config(3, 3, 8);
-        (config.options.read_quorum, config.options.sync_interval) = (3, Duration::from_secs(3_600));
+        (config.options.read_quorum, config.options.sync_interval) =
+            (3, Duration::from_secs(3_600));
         let world = started(config, 9).await;
         let key = coordinated_by(&world, 0).next().unwrap();
-        assert_eq!(send(&world, 0, &format!("SET {key} old")).await, Reply::ok());
+        assert_eq!(
+            send(&world, 0, &format!("SET {key} old")).await,
+            Reply::ok()
+        );
         sleep(Duration::from_millis(100)).await;
         world.set_cut(0, 2, Some(Cut::Swallow));
-        assert_eq!(send(&world, 0, &format!("SET {key} new")).await, Reply::ok());
+        assert_eq!(
+            send(&world, 0, &format!("SET {key} new")).await,
+            Reply::ok()
+        );
         world.set_cut(0, 2, None);
         let new = || Reply::bulk("new");
-        assert_eq!(send(&world, 0, &format!("MGET {key} {key}")).await, Reply::Array(vec![new(), new()]));
+        assert_eq!(
+            send(&world, 0, &format!("MGET {key} {key}")).await,
+            Reply::Array(vec![new(), new()])
+        );
         sleep(Duration::from_millis(100)).await;
         assert_eq!(send(&world, 2, &format!("GET {key}")).await, new());
         assert_eq!(send(&world, 0, &format!("GET {key}")).await, new());
@@ -170,24 +194,34 @@ fn a_key_that_a_command_names_twice_survives_the_repair_of_who_missed_a_write() 
 fn a_trace_names_who_was_not_heard_and_who_is_repaired() {
     simulate(async {
         let mut config = config(3, 3, 8);
-        (config.options.read_quorum, config.options.sync_interval) = (3, Duration::from_secs(3_600));
+        (config.options.read_quorum, config.options.sync_interval) =
+            (3, Duration::from_secs(3_600));
         let world = started(config, 9).await;
         let key = coordinated_by(&world, 0).next().unwrap();
         let third = world.node(2).unwrap().0.member().unwrap().name;
-        let has = |steps: &[String], what: &str| steps.iter().any(|step| *step == what.replace("{}", &third));
+        let has = |steps: &[String], what: &str| {
+            steps.iter().any(|step| *step == what.replace("{}", &third))
+        };
         world.set_cut(0, 2, Some(Cut::Swallow));
         let steps = explained(&world, 0, &format!("SET {key} new")).await;
-        assert!(has(&steps, "does not wait for {}") && has(&steps, "has heard enough: 2 replicas"), "{steps:#?}");
+        assert!(
+            has(&steps, "does not wait for {}") && has(&steps, "has heard enough: 2 replicas"),
+            "{steps:#?}"
+        );
         world.set_cut(0, 2, None);
         let steps = explained(&world, 0, &format!("GET {key}")).await;
         assert!(
-            has(&steps, "repairs what differed from {}") && has(&steps, "has heard enough: 3 replicas"),
+            has(&steps, "repairs what differed from {}")
+                && has(&steps, "has heard enough: 3 replicas"),
             "{steps:#?}"
         );
         world.crash(2, Crash::Kill);
         sleep(LONG).await;
         let steps = explained(&world, 0, &format!("SET {key} newer")).await;
-        assert!(has(&steps, "goes on without {}, which is away"), "{steps:#?}");
+        assert!(
+            has(&steps, "goes on without {}, which is away"),
+            "{steps:#?}"
+        );
         world.end();
     });
 }
@@ -196,7 +230,10 @@ fn a_trace_names_who_was_not_heard_and_who_is_repaired() {
 fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
     simulate(async {
         let world = started(config(2, 1, 8), 3).await;
-        let (target, source) = (keys_of(&world, 0).next().unwrap(), keys_of(&world, 1).next().unwrap());
+        let (target, source) = (
+            keys_of(&world, 0).next().unwrap(),
+            keys_of(&world, 1).next().unwrap(),
+        );
         send(&world, 0, &format!("SET {source} 1")).await;
         let (node, env) = world.node(0).unwrap();
         env.set_slow_disk(true);
@@ -204,7 +241,10 @@ fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
             let (world, words) = (world.clone(), format!("RENAME {source} {target}"));
             async move { send(&world, 0, &words).await }
         });
-        let region = Region { db: Db(0), partition: world.config.partitions.of_key(target.as_bytes()) };
+        let region = Region {
+            db: Db(0),
+            partition: world.config.partitions.of_key(target.as_bytes()),
+        };
         let row = RowKey::head(Db(0), target.as_bytes());
         while node.replica().cell(region, &row).unwrap().is_empty() {
             sleep(Duration::from_millis(1)).await;
@@ -227,13 +267,24 @@ fn what_ends_is_hidden_although_its_stamp_ran_ahead_of_the_clock() {
         }
         world.set_clock(0, 0);
         // A value, one that keeps its deadline, a counter on a base, and one without.
-        for words in ["SET v 1 PX 100", "SET k 1 PX 100", "APPEND k 2", "SET n 1 PX 100", "INCR n", "INCR m"] {
+        for words in [
+            "SET v 1 PX 100",
+            "SET k 1 PX 100",
+            "APPEND k 2",
+            "SET n 1 PX 100",
+            "INCR n",
+            "INCR m",
+        ] {
             send(&world, 0, words).await;
         }
         send(&world, 0, "PEXPIRE m 100").await;
         sleep(Duration::from_secs(10)).await;
         for key in ["v", "k", "n", "m"] {
-            assert_eq!(send(&world, 0, &format!("GET {key}")).await, Reply::Nil, "{key}");
+            assert_eq!(
+                send(&world, 0, &format!("GET {key}")).await,
+                Reply::Nil,
+                "{key}"
+            );
         }
         world.end();
     });
@@ -254,7 +305,14 @@ fn whatever_ends_is_reaped_also_what_ends_in_the_millisecond_of_a_look() {
         }
         sleep(Duration::from_secs(5)).await;
         let (node, _) = world.node(0).unwrap();
-        let left = |partition| node.replica().tally(Region { db: Db(0), partition }).keys;
+        let left = |partition| {
+            node.replica()
+                .tally(Region {
+                    db: Db(0),
+                    partition,
+                })
+                .keys
+        };
         assert_eq!(world.config.partitions.iter().map(left).sum::<u64>(), 0);
         world.end();
     });
@@ -267,14 +325,23 @@ fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_
         simulate(async {
             let (world, at) = forgetful(seed).await;
             let told = send(&world, at, "INCR n").await;
-            assert!(told.is_error() && !world.node(at).unwrap().0.health().counted, "seed {seed}: {told:?}");
+            assert!(
+                told.is_error() && !world.node(at).unwrap().0.health().counted,
+                "seed {seed}: {told:?}"
+            );
             let unknown = starts_with(&told, "UNKNOWN");
             heal(&world).await;
-            let Reply::Bulk(now) = send(&world, at, "GET n").await else { panic!("nothing is left") };
+            let Reply::Bulk(now) = send(&world, at, "GET n").await else {
+                panic!("nothing is left")
+            };
             let now: i64 = std::str::from_utf8(&now).unwrap().parse().unwrap();
             assert!(now == 12 || (unknown && now == 13), "seed {seed}: {now}");
             count(&world, at, 3).await;
-            assert_eq!(send(&world, at, "GETDEL n").await, Reply::bulk((now + 3).to_string()), "seed {seed}");
+            assert_eq!(
+                send(&world, at, "GETDEL n").await,
+                Reply::bulk((now + 3).to_string()),
+                "seed {seed}"
+            );
             sleep(Duration::from_secs(5)).await;
             assert_eq!(send(&world, at, "GET n").await, Reply::Nil, "seed {seed}");
             assert_eq!(check::converged(&world), Ok(()));
@@ -290,15 +357,30 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
         (0, "FLUSHDB", Reply::ok()),
         (1, "DBSIZE", Reply::Int(1)),
         (2, "KEYS *", Reply::Array(vec![Reply::bulk("k")])),
-        (3, "SCAN 0", Reply::Array(vec![Reply::bulk("0"), Reply::Array(vec![Reply::bulk("k")])])),
+        (
+            3,
+            "SCAN 0",
+            Reply::Array(vec![Reply::bulk("0"), Reply::Array(vec![Reply::bulk("k")])]),
+        ),
     ] {
         simulate(async {
             let (world, at) = taken_over_without_a_write(seed).await;
-            assert!(!world.node(at).unwrap().0.coordinator.is_settled(Partition(0)));
+            assert!(
+                !world
+                    .node(at)
+                    .unwrap()
+                    .0
+                    .coordinator
+                    .is_settled(Partition(0))
+            );
             assert_eq!(send(&world, at, words).await, expected, "{words}");
             world.start_all();
             heal(&world).await;
-            let left = if words == "FLUSHDB" { Reply::Nil } else { Reply::bulk("1") };
+            let left = if words == "FLUSHDB" {
+                Reply::Nil
+            } else {
+                Reply::bulk("1")
+            };
             assert_eq!(send(&world, at, "GET k").await, left, "{words}");
             world.end();
         });
@@ -309,14 +391,32 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
 /// of what the first acknowledged.
 async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
     let world = started(config(3, 3, 1), seed).await;
-    let owners = world.node(0).unwrap().0.coordinator.view.load_full().ring.owners(Partition(0)).to_vec();
+    let owners = world
+        .node(0)
+        .unwrap()
+        .0
+        .coordinator
+        .view
+        .load_full()
+        .ring
+        .owners(Partition(0))
+        .to_vec();
     let node_of = |owner: usize| (0..3).find(|at| world.id(*at) == owners[owner]).unwrap();
     let (first, second) = (node_of(0), node_of(1));
     part(&world, first, &[second], Some(Cut::Refuse));
     assert_eq!(send(&world, first, "SET k 1").await, Reply::ok());
     part(&world, first, &[second], None);
     world.crash(first, Crash::Kill);
-    while world.node(second).unwrap().0.coordinator.view.load().coordinator(Partition(0)) != Some(owners[1]) {
+    while world
+        .node(second)
+        .unwrap()
+        .0
+        .coordinator
+        .view
+        .load()
+        .coordinator(Partition(0))
+        != Some(owners[1])
+    {
         sleep(Duration::from_millis(1)).await;
     }
     (world, second)

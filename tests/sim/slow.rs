@@ -10,17 +10,30 @@ use super::simulate;
 fn a_read_does_not_wait_for_a_replica_that_is_slow_when_another_can_answer() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
-        assert_eq!(cluster.ask(0, SLOPPY, "DYNAMO.WITH W 3 SET k 1").await, Reply::ok());
+        assert_eq!(
+            cluster.ask(0, SLOPPY, "DYNAMO.WITH W 3 SET k 1").await,
+            Reply::ok()
+        );
         for _ in 0..50 {
-            assert_eq!(cluster.ask(0, SLOPPY, "DYNAMO.WITH R 2 GET k").await, bulk("1"));
+            assert_eq!(
+                cluster.ask(0, SLOPPY, "DYNAMO.WITH R 2 GET k").await,
+                bulk("1")
+            );
         }
         let patience = cluster.world.config.options.peer_timeout;
         // Whichever of them is asked first, in one of the rounds it is the slow one.
         for slow in [1, 2] {
             cluster.world.set_paused(cluster.order[slow], true);
             let began = Instant::now();
-            assert_eq!(cluster.ask(0, SLOPPY, "DYNAMO.WITH R 2 GET k").await, bulk("1"));
-            assert!(began.elapsed() < patience / 10, "it took {:?}", began.elapsed());
+            assert_eq!(
+                cluster.ask(0, SLOPPY, "DYNAMO.WITH R 2 GET k").await,
+                bulk("1")
+            );
+            assert!(
+                began.elapsed() < patience / 10,
+                "it took {:?}",
+                began.elapsed()
+            );
             cluster.world.set_paused(cluster.order[slow], false);
             cluster.heal().await;
         }

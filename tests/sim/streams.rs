@@ -13,8 +13,12 @@ use super::simulate;
 
 /// Ids of the entries that an XREADGROUP delivers.
 async fn read(world: &World, at: usize) -> Vec<String> {
-    let Reply::Named(streams) = send(world, at, "XREADGROUP GROUP g c STREAMS s >").await else { return Vec::new() };
-    let Some((_, Reply::Array(entries))) = streams.first() else { panic!("{streams:?}") };
+    let Reply::Named(streams) = send(world, at, "XREADGROUP GROUP g c STREAMS s >").await else {
+        return Vec::new();
+    };
+    let Some((_, Reply::Array(entries))) = streams.first() else {
+        panic!("{streams:?}")
+    };
     let id = |entry: &Reply| match entry {
         Reply::Array(parts) => format!("{:?}", parts[0]),
         _ => panic!("{entry:?}"),
@@ -52,7 +56,11 @@ fn a_group_misses_nothing_that_the_other_side_of_a_cut_has_added() {
         check::converged(&world).unwrap();
         added.push(format!("{:?}", send(&world, 0, "XADD s * f v").await));
         let late = read(&world, 1).await;
-        assert_eq!(late.len(), 3, "what the other side added and what came since: {late:?}");
+        assert_eq!(
+            late.len(),
+            3,
+            "what the other side added and what came since: {late:?}"
+        );
         given.extend(late);
         given.sort();
         added.sort();
@@ -67,12 +75,21 @@ fn a_group_misses_nothing_that_the_other_side_of_a_cut_has_added() {
 fn an_entry_that_was_missing_when_two_sides_met_is_there_when_it_arrives() {
     simulate(async {
         let mut config = config(3, 3, 1);
-        (config.options.read_quorum, config.options.write_quorum, config.hint_limit) = (1, 1, 0);
+        (
+            config.options.read_quorum,
+            config.options.write_quorum,
+            config.hint_limit,
+        ) = (1, 1, 0);
         config.options.sync_interval = Duration::from_secs(600);
         let world = started(config, 5).await;
-        let [a, b, c] = world.owners(Partition(0))[..] else { panic!("three owners") };
+        let [a, b, c] = world.owners(Partition(0))[..] else {
+            panic!("three owners")
+        };
         let set = |pairs: &[(usize, usize)], how| {
-            pairs.iter().flat_map(|(x, y)| [(*x, *y), (*y, *x)]).for_each(|(from, to)| world.set_cut(from, to, how));
+            pairs
+                .iter()
+                .flat_map(|(x, y)| [(*x, *y), (*y, *x)])
+                .for_each(|(from, to)| world.set_cut(from, to, how));
         };
         let say = async |at: usize, words: &str| {
             let told = send(&world, at, words).await;
@@ -91,7 +108,11 @@ fn an_entry_that_was_missing_when_two_sides_met_is_there_when_it_arrives() {
         set(&[(b, c)], None);
         sleep(Duration::from_secs(5)).await;
         say(b, "XADD s 3-1 f v").await;
-        assert_eq!(ids(&say(c, "XRANGE s - +").await), ["2-1", "3-1"], "nobody here has heard of the first");
+        assert_eq!(
+            ids(&say(c, "XRANGE s - +").await),
+            ["2-1", "3-1"],
+            "nobody here has heard of the first"
+        );
         set(&[(a, b), (a, c)], None);
         sleep(Duration::from_secs(1_300)).await;
         check::converged(&world).unwrap();
@@ -104,7 +125,9 @@ fn an_entry_that_was_missing_when_two_sides_met_is_there_when_it_arrives() {
 }
 
 fn ids(entries: &Reply) -> Vec<String> {
-    let Reply::Array(entries) = entries else { panic!("{entries:?}") };
+    let Reply::Array(entries) = entries else {
+        panic!("{entries:?}")
+    };
     let id = |entry: &Reply| match entry {
         Reply::Array(parts) => match &parts[0] {
             Reply::Bulk(id) => String::from_utf8_lossy(id).into_owned(),

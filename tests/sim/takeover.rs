@@ -29,7 +29,10 @@ fn a_lock_stays_taken_when_its_coordinator_is_killed_and_when_it_returns() {
             assert_eq!(cluster.insist(1, STRICT, "SET lock b NX").await, Reply::Nil);
             assert_eq!(cluster.insist(2, STRICT, "GET lock").await, bulk("a"));
             assert_eq!(cluster.insist(1, STRICT, "DEL lock").await, Reply::Int(1));
-            assert_eq!(cluster.insist(2, STRICT, "SET lock c NX").await, Reply::ok());
+            assert_eq!(
+                cluster.insist(2, STRICT, "SET lock c NX").await,
+                Reply::ok()
+            );
             cluster.revive(0);
             cluster.follows(0, 0).await;
             assert_eq!(cluster.insist(0, STRICT, "SET lock d NX").await, Reply::Nil);
@@ -52,14 +55,28 @@ fn a_slow_coordinator_that_was_deposed_while_it_slept_grants_no_second_lock() {
                 let (world, at) = (cluster.world.clone(), cluster.order[0]);
                 async move {
                     let args: [&[u8]; 4] = [b"SET", b"lock", b"a", b"NX"];
-                    ask_as(&world, at, Asking { db: Db(0), quorum: STRICT, wrote: None }, &args).await.reply
+                    ask_as(
+                        &world,
+                        at,
+                        Asking {
+                            db: Db(0),
+                            quorum: STRICT,
+                            wrote: None,
+                        },
+                        &args,
+                    )
+                    .await
+                    .reply
                 }
             });
             cluster.follows(1, 1).await;
             let other = cluster.insist(1, STRICT, "SET lock b NX").await;
             cluster.world.net.set_paused(id, false);
             let first = sleeping.await.unwrap();
-            let won = [&other, &first].into_iter().filter(|reply| **reply == Reply::ok()).count();
+            let won = [&other, &first]
+                .into_iter()
+                .filter(|reply| **reply == Reply::ok())
+                .count();
             assert!(won <= 1, "{first:?} and {other:?}");
             cluster.heal().await;
             assert_eq!(cluster.siblings("lock"), 1, "{first:?} and {other:?}");
@@ -74,8 +91,15 @@ async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, R
     let mut config = config(3, 3, 1);
     config.options.peer_timeout = Duration::from_secs(20);
     let cluster = Cluster::of(config, seed).await;
-    assert_eq!(cluster.insist(0, STRICT, "SET lock a NX").await, Reply::ok());
-    let way = |from: usize, to: usize, cut| cluster.world.set_cut(cluster.order[from], cluster.order[to], cut);
+    assert_eq!(
+        cluster.insist(0, STRICT, "SET lock a NX").await,
+        Reply::ok()
+    );
+    let way = |from: usize, to: usize, cut| {
+        cluster
+            .world
+            .set_cut(cluster.order[from], cluster.order[to], cut)
+    };
     way(0, 1, Some(Cut::Stall));
     way(1, 0, Some(Cut::Stall));
     way(2, 0, Some(Cut::Stall));
@@ -83,7 +107,18 @@ async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, R
         let (world, at) = (cluster.world.clone(), cluster.order[0]);
         async move {
             let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-            ask_as(&world, at, Asking { db: Db(0), quorum: STRICT, wrote: None }, &args).await.reply
+            ask_as(
+                &world,
+                at,
+                Asking {
+                    db: Db(0),
+                    quorum: STRICT,
+                    wrote: None,
+                },
+                &args,
+            )
+            .await
+            .reply
         }
     });
     cluster.follows(1, 1).await;
@@ -104,11 +139,26 @@ fn a_removal_by_a_coordinator_that_was_deposed_takes_no_lock_that_was_free_becau
         for words in ["DEL lock", "GETDEL lock", "UNLINK lock"] {
             simulate(async {
                 let (cluster, deleted, taken) = deposed_while_it_deletes(seed, words).await;
-                assert_eq!(taken, Reply::ok(), "seed {seed}: {words} took effect where it was heard");
-                assert!(starts_with(&deleted, "UNKNOWN"), "seed {seed}: {words}: {deleted:?}");
-                assert_eq!(cluster.insist(1, STRICT, "GET lock").await, bulk("b"), "seed {seed}: {words}");
+                assert_eq!(
+                    taken,
+                    Reply::ok(),
+                    "seed {seed}: {words} took effect where it was heard"
+                );
+                assert!(
+                    starts_with(&deleted, "UNKNOWN"),
+                    "seed {seed}: {words}: {deleted:?}"
+                );
+                assert_eq!(
+                    cluster.insist(1, STRICT, "GET lock").await,
+                    bulk("b"),
+                    "seed {seed}: {words}"
+                );
                 cluster.heal().await;
-                assert_eq!(cluster.ask(0, STRICT, "GET lock").await, bulk("b"), "seed {seed}: {words}");
+                assert_eq!(
+                    cluster.ask(0, STRICT, "GET lock").await,
+                    bulk("b"),
+                    "seed {seed}: {words}"
+                );
                 cluster.world.end();
             });
         }
@@ -126,9 +176,16 @@ fn two_that_both_take_themselves_for_the_coordinator_grant_one_lock_each_time() 
             for round in 0..10 {
                 let words = |name| format!("SET lock{round} {name} NX");
                 let (a, b) = (words("a"), words("b"));
-                let (one, other) = tokio::join!(cluster.ask(0, STRICT, &a), cluster.ask(1, STRICT, &b));
-                let won = [&one, &other].into_iter().filter(|reply| **reply == Reply::ok()).count();
-                assert!(won <= 1, "seed {seed}, round {round}: {one:?} and {other:?}");
+                let (one, other) =
+                    tokio::join!(cluster.ask(0, STRICT, &a), cluster.ask(1, STRICT, &b));
+                let won = [&one, &other]
+                    .into_iter()
+                    .filter(|reply| **reply == Reply::ok())
+                    .count();
+                assert!(
+                    won <= 1,
+                    "seed {seed}, round {round}: {one:?} and {other:?}"
+                );
             }
             cluster.heal().await;
             (0..10).for_each(|round| assert!(cluster.siblings(&format!("lock{round}")) <= 1));
@@ -151,7 +208,11 @@ fn a_client_that_hops_between_two_coordinators_breeds_no_siblings_and_reads_its_
                     _ => (format!("SET k {n}"), bulk(&n.to_string())),
                 };
                 assert!(!cluster.insist(writes, STRICT, &words).await.is_error());
-                assert_eq!(cluster.insist(reads, STRICT, "GET k").await, left, "seed {seed}: {words}");
+                assert_eq!(
+                    cluster.insist(reads, STRICT, "GET k").await,
+                    left,
+                    "seed {seed}: {words}"
+                );
             }
             cluster.insist(1, STRICT, "SET k last").await;
             cluster.heal().await;
@@ -180,14 +241,32 @@ fn increments_are_exact_and_appended_words_stand_once_whoever_coordinates() {
                         break at;
                     }
                 };
-                assert_eq!(cluster.insist(at, STRICT, "INCR n").await, Reply::Int(round), "seed {seed}");
+                assert_eq!(
+                    cluster.insist(at, STRICT, "INCR n").await,
+                    Reply::Int(round),
+                    "seed {seed}"
+                );
                 words += &format!("{round};");
                 let length = Reply::Int(words.len() as i64);
-                assert_eq!(cluster.insist(at, STRICT, &format!("APPEND a {round};")).await, length, "seed {seed}");
+                assert_eq!(
+                    cluster
+                        .insist(at, STRICT, &format!("APPEND a {round};"))
+                        .await,
+                    length,
+                    "seed {seed}"
+                );
             }
             cluster.heal().await;
-            assert_eq!(cluster.ask(1, STRICT, "GET n").await, bulk("30"), "seed {seed}");
-            assert_eq!(cluster.ask(1, STRICT, "GET a").await, bulk(&words), "seed {seed}");
+            assert_eq!(
+                cluster.ask(1, STRICT, "GET n").await,
+                bulk("30"),
+                "seed {seed}"
+            );
+            assert_eq!(
+                cluster.ask(1, STRICT, "GET a").await,
+                bulk(&words),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -199,16 +278,26 @@ fn an_owner_whose_row_is_old_makes_no_outcome_unknown() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
-            let [one, all] = [1, 3].map(|write| Quorum { write: Some(write), ..STRICT });
+            let [one, all] = [1, 3].map(|write| Quorum {
+                write: Some(write),
+                ..STRICT
+            });
             assert_eq!(cluster.ask(0, all, "APPEND a 1;").await, Reply::Int(2));
             cluster.part(0, 2, Some(Cut::Refuse));
             assert_eq!(cluster.ask(0, one, "APPEND a 2;").await, Reply::Int(4));
             cluster.part(0, 2, None);
             // When the third says what it has, the second word has already gone on from the first.
-            let told = tokio::join!(cluster.ask(0, all, "APPEND a 3;"), cluster.ask(0, all, "APPEND a 4;"));
+            let told = tokio::join!(
+                cluster.ask(0, all, "APPEND a 3;"),
+                cluster.ask(0, all, "APPEND a 4;")
+            );
             assert_eq!(told, (Reply::Int(6), Reply::Int(8)), "seed {seed}");
             cluster.heal().await;
-            assert_eq!(cluster.ask(0, STRICT, "GET a").await, bulk("1;2;3;4;"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(0, STRICT, "GET a").await,
+                bulk("1;2;3;4;"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -222,7 +311,9 @@ async fn pop(cluster: &Cluster, at: usize, word: i64) {
             return assert_eq!(told, bulk(&word.to_string()));
         }
         sleep(Duration::from_millis(50)).await;
-        if starts_with(&told, "UNKNOWN") && cluster.insist(at, STRICT, "LINDEX q 0").await != bulk(&word.to_string()) {
+        if starts_with(&told, "UNKNOWN")
+            && cluster.insist(at, STRICT, "LINDEX q 0").await != bulk(&word.to_string())
+        {
             return;
         }
     }
@@ -247,11 +338,19 @@ fn a_queue_hands_out_each_word_once_and_in_order_whoever_coordinates() {
                     24 => cluster.part(0, 1, Some(Cut::Refuse)),
                     _ => {}
                 }
-                let at = if (8..16).contains(&word) { 1 + rng.below(2) } else { rng.below(3) } as usize;
+                let at = if (8..16).contains(&word) {
+                    1 + rng.below(2)
+                } else {
+                    rng.below(3)
+                } as usize;
                 pop(&cluster, at, word).await;
             }
             cluster.heal().await;
-            assert_eq!(cluster.ask(1, STRICT, "EXISTS q").await, Reply::Int(0), "seed {seed}");
+            assert_eq!(
+                cluster.ask(1, STRICT, "EXISTS q").await,
+                Reply::Int(0),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -266,16 +365,34 @@ fn where_no_owner_is_reachable_stand_ins_coordinate_and_nothing_of_it_is_lost() 
         cluster.follows(4, 3).await;
         cluster.follows(3, 3).await;
         for n in 0..20 {
-            assert_eq!(cluster.insist(3 + n % 3, SLOPPY, &format!("SET k{n} {n}")).await, Reply::ok());
-            assert_eq!(cluster.insist(3 + n % 3, SLOPPY, "INCR n").await, Reply::Int(n as i64 + 1));
+            assert_eq!(
+                cluster
+                    .insist(3 + n % 3, SLOPPY, &format!("SET k{n} {n}"))
+                    .await,
+                Reply::ok()
+            );
+            assert_eq!(
+                cluster.insist(3 + n % 3, SLOPPY, "INCR n").await,
+                Reply::Int(n as i64 + 1)
+            );
         }
         assert_eq!(cluster.insist(5, SLOPPY, "GET k7").await, bulk("7"));
-        assert_eq!(cluster.insist(5, SLOPPY, "DBSIZE").await, Reply::Int(21), "stand-ins answer for what they hold");
-        assert!(starts_with(&cluster.ask(4, STRICT, "SET k 1").await, "NOREPLICAS"));
+        assert_eq!(
+            cluster.insist(5, SLOPPY, "DBSIZE").await,
+            Reply::Int(21),
+            "stand-ins answer for what they hold"
+        );
+        assert!(starts_with(
+            &cluster.ask(4, STRICT, "SET k 1").await,
+            "NOREPLICAS"
+        ));
         (0..3).for_each(|owner| cluster.revive(owner));
         cluster.heal().await;
         for n in 0..20 {
-            assert_eq!(cluster.ask(0, STRICT, &format!("GET k{n}")).await, bulk(&n.to_string()));
+            assert_eq!(
+                cluster.ask(0, STRICT, &format!("GET k{n}")).await,
+                bulk(&n.to_string())
+            );
         }
         assert_eq!(cluster.ask(1, STRICT, "GET n").await, bulk("20"));
         assert_eq!(cluster.ask(1, STRICT, "GET old").await, bulk("1"));
@@ -289,12 +406,22 @@ fn an_owner_that_does_not_answer_is_stood_in_for_at_once() {
         let cluster = Cluster::start(5, 2).await;
         // Both other owners fall silent: nobody has noticed yet.
         for owner in [1, 2] {
-            cluster.world.net.set_paused(cluster.world.id(cluster.order[owner]), true);
+            cluster
+                .world
+                .net
+                .set_paused(cluster.world.id(cluster.order[owner]), true);
         }
         let asked = tokio::time::Instant::now();
         assert_eq!(cluster.ask(0, SLOPPY, "SET k 1").await, Reply::ok());
-        assert!(asked.elapsed() < Duration::from_millis(900), "{:?}", asked.elapsed());
-        assert!(starts_with(&cluster.ask(0, STRICT, "SET k 2").await, "UNKNOWN"), "stand-ins do not count");
+        assert!(
+            asked.elapsed() < Duration::from_millis(900),
+            "{:?}",
+            asked.elapsed()
+        );
+        assert!(
+            starts_with(&cluster.ask(0, STRICT, "SET k 2").await, "UNKNOWN"),
+            "stand-ins do not count"
+        );
         cluster.heal().await;
         cluster.world.end();
     });
@@ -311,10 +438,19 @@ fn both_sides_of_a_cut_accept_writes_and_keep_both() {
         cluster.follows(4, 2).await;
         cluster.follows(3, 0).await;
         sleep(Duration::from_secs(3)).await;
-        assert_eq!(cluster.insist(3, SLOPPY, "SET k majority").await, Reply::ok());
-        assert_eq!(cluster.insist(4, SLOPPY, "SET k minority").await, Reply::ok());
+        assert_eq!(
+            cluster.insist(3, SLOPPY, "SET k majority").await,
+            Reply::ok()
+        );
+        assert_eq!(
+            cluster.insist(4, SLOPPY, "SET k minority").await,
+            Reply::ok()
+        );
         assert_eq!(cluster.insist(3, STRICT, "SET s 1").await, Reply::ok());
-        assert!(starts_with(&cluster.ask(4, STRICT, "SET s 2").await, "NOREPLICAS"));
+        assert!(starts_with(
+            &cluster.ask(4, STRICT, "SET s 2").await,
+            "NOREPLICAS"
+        ));
         for at in [3, 4] {
             assert!(!cluster.insist(at, SLOPPY, "INCRBY n 5").await.is_error());
         }
@@ -355,8 +491,15 @@ fn a_deposed_coordinator_does_not_answer_with_what_was_replaced_and_removed_mean
                 assert_eq!(cluster.insist(1, STRICT, "SET k b").await, Reply::ok());
                 assert_eq!(cluster.insist(1, STRICT, "DEL k").await, Reply::Int(1));
                 let told = cluster.ask(0, STRICT, words).await;
-                let gone = if words.starts_with("APPEND") { Reply::Int(1) } else { Reply::Nil };
-                assert!(told == gone || starts_with(&told, "UNKNOWN"), "seed {seed}: {words}: {told:?}");
+                let gone = if words.starts_with("APPEND") {
+                    Reply::Int(1)
+                } else {
+                    Reply::Nil
+                };
+                assert!(
+                    told == gone || starts_with(&told, "UNKNOWN"),
+                    "seed {seed}: {words}: {told:?}"
+                );
                 cluster.world.end();
             });
         }
@@ -376,7 +519,11 @@ fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_
             // The third had taken itself for the coordinator, and only one of its claims was heard.
             cluster.node(2).replica().grant(&term(9)).unwrap();
             cluster.node(0).replica().grant(&term(8)).unwrap();
-            assert_eq!(cluster.ask(0, STRICT, "DYNAMO.WITH W 3 GETSET k b").await, bulk("a"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(0, STRICT, "DYNAMO.WITH W 3 GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -385,7 +532,8 @@ fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_
 /// A returning owner may know a later term. The coordinator has it grant the terms again, or the next strict write
 /// would be UNKNOWN.
 #[test]
-fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_something_is_written() {
+fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_something_is_written()
+{
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::of(config(2, 2, 1), seed).await;
@@ -395,9 +543,17 @@ fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_so
             // It has claimed, and nobody else had to grant it.
             let (partition, node) = (Partition(0), cluster.world.id(cluster.order[1]));
             let number = cluster.node(0).replica().term(partition).number + 1;
-            cluster.node(1).replica().grant(&[(partition, Term { number, node })]).unwrap();
+            cluster
+                .node(1)
+                .replica()
+                .grant(&[(partition, Term { number, node })])
+                .unwrap();
             cluster.heal().await;
-            assert_eq!(cluster.ask(0, STRICT, "GETSET k b").await, bulk("a"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -415,13 +571,22 @@ async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> boo
     }
     let (partition, node) = (Partition(0), cluster.world.id(cluster.order[1]));
     let number = cluster.node(0).replica().term(partition).number + 1;
-    cluster.node(1).replica().grant(&[(partition, Term { number, node })]).unwrap();
+    cluster
+        .node(1)
+        .replica()
+        .grant(&[(partition, Term { number, node })])
+        .unwrap();
     cluster.world.net.heal_all();
     cluster
 }
 
 fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
-    cluster.node(by).coordinator.view.load().counts(cluster.world.id(cluster.order[other]))
+    cluster
+        .node(by)
+        .coordinator
+        .view
+        .load()
+        .counts(cluster.world.id(cluster.order[other]))
 }
 
 /// The returning owner may have coordinated briefly; hearing of its term only from a write would make that write
@@ -434,7 +599,11 @@ fn who_came_up_a_moment_ago_is_asked_for_its_terms_before_anything_strict_is_eva
             while !(sees(&cluster, 0, 1) && sees(&cluster, 1, 0)) {
                 sleep(Duration::from_millis(1)).await;
             }
-            assert_eq!(cluster.ask(0, STRICT, "GETSET k b").await, bulk("a"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -447,7 +616,11 @@ fn who_leaves_coordinating_to_one_that_never_missed_it_says_under_which_term_it_
             let cluster = with_a_later_term_elsewhere(seed, |_| true).await;
             cluster.follows(1, 0).await;
             sleep(Duration::from_millis(50)).await;
-            assert_eq!(cluster.ask(0, STRICT, "GETSET k b").await, bulk("a"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -459,15 +632,37 @@ fn whoever_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_for_it
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
-            let all = Quorum { write: Some(3), ..STRICT };
+            let all = Quorum {
+                write: Some(3),
+                ..STRICT
+            };
             assert_eq!(cluster.ask(0, all, "SET k first").await, Reply::ok());
             cluster.part(0, 2, Some(Cut::Refuse));
-            assert_eq!(cluster.ask(0, Quorum { write: Some(1), ..STRICT }, "SET k missed").await, Reply::ok());
+            assert_eq!(
+                cluster
+                    .ask(
+                        0,
+                        Quorum {
+                            write: Some(1),
+                            ..STRICT
+                        },
+                        "SET k missed"
+                    )
+                    .await,
+                Reply::ok()
+            );
             cluster.part(0, 2, None);
             cluster.part(0, 1, Some(Cut::Refuse));
             assert_eq!(cluster.ask(0, STRICT, "SET k last").await, Reply::ok());
-            let region = Region { db: Db(0), partition: Partition(0) };
-            let cell = cluster.node(2).replica().cell(region, &RowKey::head(Db(0), b"k")).unwrap();
+            let region = Region {
+                db: Db(0),
+                partition: Partition(0),
+            };
+            let cell = cluster
+                .node(2)
+                .replica()
+                .cell(region, &RowKey::head(Db(0), b"k"))
+                .unwrap();
             assert_eq!(cell.versions().len(), 1, "seed {seed}");
             cluster.heal().await;
             cluster.world.end();
@@ -495,7 +690,11 @@ fn whoever_was_away_for_a_moment_deposes_nobody_once_something_is_written() {
             }
             cluster.follows(2, 0).await;
             sleep(Duration::from_millis(300)).await;
-            assert_eq!(cluster.ask(0, STRICT, "GETSET k b").await, bulk("a"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -512,13 +711,22 @@ fn what_is_found_gone_and_acknowledged_as_gone_is_gone_for_all() {
             config.options.sync_interval = Duration::from_secs(3_600);
             let cluster = Cluster::of(config, seed).await;
             assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
-            [1, 2].into_iter().for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
-            assert!(starts_with(&cluster.ask(0, STRICT, "DEL k").await, "UNKNOWN"), "it is gone there alone");
+            [1, 2]
+                .into_iter()
+                .for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
+            assert!(
+                starts_with(&cluster.ask(0, STRICT, "DEL k").await, "UNKNOWN"),
+                "it is gone there alone"
+            );
             cluster.world.net.heal_all();
             assert_eq!(cluster.insist(0, STRICT, "DEL k").await, Reply::Int(0));
             cluster.kill(0);
             cluster.follows(1, 1).await;
-            assert_eq!(cluster.insist(1, STRICT, "GET k").await, Reply::Nil, "seed {seed}");
+            assert_eq!(
+                cluster.insist(1, STRICT, "GET k").await,
+                Reply::Nil,
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -526,20 +734,31 @@ fn what_is_found_gone_and_acknowledged_as_gone_is_gone_for_all() {
 
 /// A strict FLUSHDB with nothing to clear sends no delta, so it must have its term confirmed separately.
 #[test]
-fn a_deposed_coordinator_that_holds_nothing_does_not_say_that_it_has_cleared_what_others_took_meanwhile() {
+fn a_deposed_coordinator_that_holds_nothing_does_not_say_that_it_has_cleared_what_others_took_meanwhile()
+ {
     for seed in 0..5 {
         simulate(async {
             let mut config = config(3, 3, 1);
             config.options.strict = StrictDatabases::These(vec![0]);
             let cluster = Cluster::of(config, seed).await;
-            assert_eq!(cluster.ask(0, STRICT, "FLUSHDB").await, Reply::ok(), "nothing is there, and all say so");
-            [1, 2].into_iter().for_each(|other| cluster.part(0, other, Some(Cut::Refuse)));
+            assert_eq!(
+                cluster.ask(0, STRICT, "FLUSHDB").await,
+                Reply::ok(),
+                "nothing is there, and all say so"
+            );
+            [1, 2]
+                .into_iter()
+                .for_each(|other| cluster.part(0, other, Some(Cut::Refuse)));
             cluster.follows(1, 1).await;
             assert_eq!(cluster.insist(1, STRICT, "SET k 1").await, Reply::ok());
             let flushed = cluster.ask(0, STRICT, "FLUSHDB").await;
             assert!(starts_with(&flushed, "UNKNOWN"), "seed {seed}: {flushed:?}");
             cluster.heal().await;
-            assert_eq!(cluster.ask(2, STRICT, "GET k").await, bulk("1"), "seed {seed}");
+            assert_eq!(
+                cluster.ask(2, STRICT, "GET k").await,
+                bulk("1"),
+                "seed {seed}"
+            );
             cluster.world.end();
         });
     }
@@ -556,7 +775,13 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
             let cluster = Cluster::of(config, seed).await;
             assert_eq!(cluster.ask(0, STRICT, "APPEND log a;").await, Reply::Int(2));
             sleep(Duration::from_secs(1)).await;
-            let (region, row) = (Region { db: Db(0), partition: Partition(0) }, RowKey::head(Db(0), b"log"));
+            let (region, row) = (
+                Region {
+                    db: Db(0),
+                    partition: Partition(0),
+                },
+                RowKey::head(Db(0), b"log"),
+            );
             let first = cluster.node(0).replica().cell(region, &row).unwrap();
             assert_eq!(cluster.ask(0, STRICT, "APPEND log b;").await, Reply::Int(4));
             sleep(Duration::from_secs(1)).await;
@@ -564,19 +789,34 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
             let mut unknown = first.versions()[0].clone();
             let payload = Payload::Value(Value::plain("a;unknown;".into()));
             (unknown.dot, unknown.payload) = (Dot::new(ActorId(77), 1), payload);
-            let change = RowChange { new: [unknown].into_iter().collect(), superseded: first.dots().collect() };
-            let delta = Delta { rows: vec![(row.clone(), change)], ..Delta::new(region) };
+            let change = RowChange {
+                new: [unknown].into_iter().collect(),
+                superseded: first.dots().collect(),
+            };
+            let delta = Delta {
+                rows: vec![(row.clone(), change)],
+                ..Delta::new(region)
+            };
             cluster.node(1).replica().apply(&delta, 0, false).unwrap();
 
             // Only the owner that has it is left to ask.
             cluster.part(0, 2, Some(Cut::Refuse));
             let told = cluster.ask(0, STRICT, "APPEND log c;").await;
-            assert!(matches!(told, Reply::Int(_)) || starts_with(&told, "UNKNOWN"), "seed {seed}: {told:?}");
+            assert!(
+                matches!(told, Reply::Int(_)) || starts_with(&told, "UNKNOWN"),
+                "seed {seed}: {told:?}"
+            );
             cluster.heal().await;
             let cell = cluster.node(2).replica().cell(region, &row).unwrap();
             let shown = format!("{cell:?}");
-            assert!(shown.contains("a;b;") && shown.contains("a;unknown;"), "seed {seed}: {told:?}, {shown}");
-            assert!(starts_with(&told, "UNKNOWN") || shown.contains("c;"), "seed {seed}: {told:?}, {shown}");
+            assert!(
+                shown.contains("a;b;") && shown.contains("a;unknown;"),
+                "seed {seed}: {told:?}, {shown}"
+            );
+            assert!(
+                starts_with(&told, "UNKNOWN") || shown.contains("c;"),
+                "seed {seed}: {told:?}, {shown}"
+            );
             cluster.world.end();
         });
     }
@@ -587,7 +827,10 @@ fn a_report_names_who_has_a_write_and_who_was_read_also_through_a_forward() {
     simulate(async {
         let cluster = Cluster::start(5, 5).await;
         let field = |reply: &Reply, name: &str| match reply {
-            Reply::Map(pairs) => pairs.iter().find(|(key, _)| *key == bulk(name)).map(|(_, value)| value.clone()),
+            Reply::Map(pairs) => pairs
+                .iter()
+                .find(|(key, _)| *key == bulk(name))
+                .map(|(_, value)| value.clone()),
             other => panic!("{other:?} is no map"),
         };
         let count = |reply: &Reply, name| match field(reply, name) {
@@ -595,20 +838,46 @@ fn a_report_names_who_has_a_write_and_who_was_read_also_through_a_forward() {
             other => panic!("{other:?} is no list"),
         };
         for place in [0, 4] {
-            let wrote = cluster.ask(place, SLOPPY, "DYNAMO.WITH W 3 REPORT SET k 1").await;
+            let wrote = cluster
+                .ask(place, SLOPPY, "DYNAMO.WITH W 3 REPORT SET k 1")
+                .await;
             assert_eq!(field(&wrote, "reply"), Some(Reply::ok()));
-            assert_eq!((count(&wrote, "owners"), count(&wrote, "stand-ins")), (3, 0), "{wrote:?}");
-            let read = cluster.ask(place, SLOPPY, "DYNAMO.WITH R 2 REPORT GET k").await;
-            assert_eq!((field(&read, "reply"), count(&read, "owners")), (Some(bulk("1")), 2), "{read:?}");
+            assert_eq!(
+                (count(&wrote, "owners"), count(&wrote, "stand-ins")),
+                (3, 0),
+                "{wrote:?}"
+            );
+            let read = cluster
+                .ask(place, SLOPPY, "DYNAMO.WITH R 2 REPORT GET k")
+                .await;
+            assert_eq!(
+                (field(&read, "reply"), count(&read, "owners")),
+                (Some(bulk("1")), 2),
+                "{read:?}"
+            );
         }
         (1..3).for_each(|owner| cluster.kill(owner));
         sleep(Duration::from_secs(5)).await;
-        let wrote = cluster.insist(3, SLOPPY, "DYNAMO.WITH W 3 REPORT SET k 2").await;
-        assert_eq!((count(&wrote, "owners"), count(&wrote, "stand-ins")), (1, 2), "{wrote:?}");
-        assert!(starts_with(&cluster.ask(3, SLOPPY, "DYNAMO.WITH W 3 STRICT SET k 3").await, "NOREPLICAS"));
+        let wrote = cluster
+            .insist(3, SLOPPY, "DYNAMO.WITH W 3 REPORT SET k 2")
+            .await;
+        assert_eq!(
+            (count(&wrote, "owners"), count(&wrote, "stand-ins")),
+            (1, 2),
+            "{wrote:?}"
+        );
+        assert!(starts_with(
+            &cluster
+                .ask(3, SLOPPY, "DYNAMO.WITH W 3 STRICT SET k 3")
+                .await,
+            "NOREPLICAS"
+        ));
         let several = cluster.ask(0, SLOPPY, "DYNAMO.WITH REPORT DBSIZE").await;
         assert!(starts_with(&several, "ERR REPORT"), "{several:?}");
-        assert_eq!(send(&cluster.world, cluster.order[0], "GET k").await, bulk("2"));
+        assert_eq!(
+            send(&cluster.world, cluster.order[0], "GET k").await,
+            bulk("2")
+        );
         cluster.world.end();
     });
 }
@@ -621,7 +890,11 @@ fn what_is_too_much_is_refused_before_anything_is_done() {
         let busy: Vec<_> = std::iter::from_fn(|| load.enter(0)).collect();
         for (place, words) in [(0, "SET k 1"), (0, "DYNAMO.WITH R 2 GET k"), (1, "SET k 1")] {
             let told = cluster.ask(place, SLOPPY, words).await;
-            assert_eq!(told, Reply::error("NOREPLICAS not done: this node is overloaded"), "{words}");
+            assert_eq!(
+                told,
+                Reply::error("NOREPLICAS not done: this node is overloaded"),
+                "{words}"
+            );
         }
         drop(busy);
         assert_eq!(cluster.ask(0, SLOPPY, "GET k").await, Reply::Nil);

@@ -23,12 +23,21 @@ const ROWS_PER_LEAF: u64 = 4;
 fn put(world: &World, at: usize, keys: impl Iterator<Item = u64>, value: &str) {
     let (node, env) = world.node(at).unwrap();
     for key in keys.map(|n| format!("key:{n}")) {
-        let region = Region { db: Db(0), partition: world.config.partitions.of_key(key.as_bytes()) };
+        let region = Region {
+            db: Db(0),
+            partition: world.config.partitions.of_key(key.as_bytes()),
+        };
         let now = redynamo::env::Env::now_ms(&*env);
         let set = node.replica().update(
             region,
             now,
-            |draft| draft.set(key.as_bytes(), value.to_owned().into(), Ttl::Set(Deadline::Never)),
+            |draft| {
+                draft.set(
+                    key.as_bytes(),
+                    value.to_owned().into(),
+                    Ttl::Set(Deadline::Never),
+                )
+            },
             None::<fn(Delta, bool)>,
         );
         let set: Result<_, Fault> = set;
@@ -41,7 +50,9 @@ fn what_is_moved_is_in_proportion_to_what_differs() {
     let keys = number("REDYNAMO_TRAFFIC_KEYS").unwrap_or(8_192);
     let diverged = keys / 100;
     simulate(async {
-        let partitions = (keys / 1024 / ROWS_PER_LEAF).next_power_of_two().clamp(1, 256) as u16;
+        let partitions = (keys / 1024 / ROWS_PER_LEAF)
+            .next_power_of_two()
+            .clamp(1, 256) as u16;
         assert!(Partitions::new(partitions).is_some());
         let mut config = config(2, 2, partitions);
         (config.options.read_quorum, config.options.write_quorum) = (1, 1);
@@ -50,12 +61,26 @@ fn what_is_moved_is_in_proportion_to_what_differs() {
         put(&world, 0, 0..keys, &"v".repeat(100));
         until_equal(&world).await;
         let idle = bytes_of_a_period(&world).await;
-        [(0, 1), (1, 0)].iter().for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
+        [(0, 1), (1, 0)]
+            .iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
         sleep(Duration::from_secs(5)).await;
-        put(&world, 0, (0..diverged / 2).map(|n| n * 200), &"a".repeat(100));
-        put(&world, 1, (0..diverged / 2).map(|n| n * 200 + 100), &"b".repeat(100));
+        put(
+            &world,
+            0,
+            (0..diverged / 2).map(|n| n * 200),
+            &"a".repeat(100),
+        );
+        put(
+            &world,
+            1,
+            (0..diverged / 2).map(|n| n * 200 + 100),
+            &"b".repeat(100),
+        );
         let (before, began) = (world.net.delivered(), Instant::now());
-        [(0, 1), (1, 0)].iter().for_each(|(from, to)| world.set_cut(*from, *to, None));
+        [(0, 1), (1, 0)]
+            .iter()
+            .for_each(|(from, to)| world.set_cut(*from, *to, None));
         until_equal(&world).await;
         let (moved, took) = (world.net.delivered() - before, began.elapsed());
         let per_row = moved / diverged;
@@ -63,9 +88,15 @@ fn what_is_moved_is_in_proportion_to_what_differs() {
             "{keys} keys in {partitions} partitions, {diverged} diverged: equal after {took:?}, {moved} bytes moved, \
              {per_row} for each row that differed; {idle} in a period in which nothing did"
         );
-        assert!(per_row < 1_100, "{per_row} bytes for each row that differed");
+        assert!(
+            per_row < 1_100,
+            "{per_row} bytes for each row that differed"
+        );
         assert!(took < Duration::from_secs(60), "{took:?}");
-        assert!(idle < 200_000 + 64 * 1024, "{idle} bytes to see that nothing differs");
+        assert!(
+            idle < 200_000 + 64 * 1024,
+            "{idle} bytes to see that nothing differs"
+        );
         world.end();
     });
 }
@@ -75,23 +106,35 @@ fn what_is_moved_is_in_proportion_to_what_differs() {
 fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
     let nodes = number("REDYNAMO_GOSSIP_NODES").unwrap_or(12) as usize;
     simulate(async {
-        let operators = Operators { spares: 1, ..Operators::default() };
-        let mut config = Config { operators, ..config(nodes, 3, 16) };
+        let operators = Operators {
+            spares: 1,
+            ..Operators::default()
+        };
+        let mut config = Config {
+            operators,
+            ..config(nodes, 3, 16)
+        };
         config.options.joins_staged = true;
         // Nothing but gossip is counted.
         config.options.sync_interval = Duration::from_secs(100_000);
         let world = started(config, 1).await;
         put(&world, 0, 0..1, "settles the layout");
         sleep(Duration::from_secs(10)).await;
-        let a_second = |bytes: u64, time: Duration| bytes as f64 / nodes as f64 / time.as_secs_f64();
+        let a_second =
+            |bytes: u64, time: Duration| bytes as f64 / nodes as f64 / time.as_secs_f64();
         let (before, began) = (world.net.delivered(), Instant::now());
         sleep(Duration::from_secs(5)).await;
         let idle = a_second(world.net.delivered() - before, began.elapsed());
         let (before, began) = (world.net.delivered(), Instant::now());
         world.join(nodes).await;
-        let (joined, knows) = (world.id(nodes), |at: usize| world.node(at).unwrap().0.membership().members);
+        let (joined, knows) = (world.id(nodes), |at: usize| {
+            world.node(at).unwrap().0.membership().members
+        });
         while !(0..nodes).all(|at| knows(at).contains_key(&joined)) {
-            assert!(began.elapsed() < Duration::from_secs(15), "some have not heard of it");
+            assert!(
+                began.elapsed() < Duration::from_secs(15),
+                "some have not heard of it"
+            );
             sleep(Duration::from_millis(20)).await;
         }
         let took = began.elapsed();
@@ -109,7 +152,11 @@ fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
 async fn until_equal(world: &World) {
     let began = Instant::now();
     while let Err(why) = check::converged(world) {
-        assert!(began.elapsed() < Duration::from_secs(600), "{}", why.chars().take(200).collect::<String>());
+        assert!(
+            began.elapsed() < Duration::from_secs(600),
+            "{}",
+            why.chars().take(200).collect::<String>()
+        );
         sleep(Duration::from_millis(500)).await;
     }
 }

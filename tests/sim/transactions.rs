@@ -24,20 +24,39 @@ use super::simulate;
 const ROUNDS: usize = 30;
 
 /// Sends one transaction that sets two keys to `text` and counts in a third; what it came to, if anything is known.
-async fn transact(world: &Arc<World>, at: usize, quorum: Quorum, round: usize, text: &str) -> Option<Reply> {
+async fn transact(
+    world: &Arc<World>,
+    at: usize,
+    quorum: Quorum,
+    round: usize,
+    text: &str,
+) -> Option<Reply> {
     execute(
         world,
         at,
         quorum,
-        [format!("SET a{round} {text}"), format!("INCR n{round}"), format!("SET b{round} {text}")],
+        [
+            format!("SET a{round} {text}"),
+            format!("INCR n{round}"),
+            format!("SET b{round} {text}"),
+        ],
     )
     .await
 }
 
 /// Sends one transaction of these commands.
-async fn execute<const N: usize>(world: &Arc<World>, at: usize, quorum: Quorum, lines: [String; N]) -> Option<Reply> {
+async fn execute<const N: usize>(
+    world: &Arc<World>,
+    at: usize,
+    quorum: Quorum,
+    lines: [String; N],
+) -> Option<Reply> {
     let (node, env) = world.node(at)?;
-    let commands = lines.map(|line| line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect());
+    let commands = lines.map(|line| {
+        line.split(' ')
+            .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+            .collect()
+    });
     let task = transaction::task(Db(0), quorum, &[], commands.iter());
     let (tell, told) = oneshot::channel();
     env.spawn(Box::pin(async move {
@@ -100,20 +119,33 @@ fn stay_whole(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range
             let mut config = config(3, 3, 1);
             config.options.strict = databases.clone();
             let world = started(config, seed).await;
-            let clients = (0..3).map(|at| tokio::spawn(client(world.clone(), at, quorum))).collect::<Vec<_>>();
+            let clients = (0..3)
+                .map(|at| tokio::spawn(client(world.clone(), at, quorum)))
+                .collect::<Vec<_>>();
             trouble(&world, seed).await;
             let mut done = [0; ROUNDS];
             for client in clients {
-                client.await.unwrap().into_iter().zip(&mut done).for_each(|(own, all)| *all += i64::from(own));
+                client
+                    .await
+                    .unwrap()
+                    .into_iter()
+                    .zip(&mut done)
+                    .for_each(|(own, all)| *all += i64::from(own));
             }
             assert!(world.settled(Duration::from_secs(60)).await);
             sleep(Duration::from_secs(10)).await;
             assert_eq!(check::converged(&world), Ok(()), "seed {seed}");
             for (round, done) in done.iter().enumerate() {
-                let (one, other) = (ask_of(&world, "a", round).await, ask_of(&world, "b", round).await);
+                let (one, other) = (
+                    ask_of(&world, "a", round).await,
+                    ask_of(&world, "b", round).await,
+                );
                 assert_eq!(one, other, "seed {seed}: both or neither of round {round}");
                 let counted = number(&ask_of(&world, "n", round).await);
-                assert!((*done..=3).contains(&counted), "seed {seed}, round {round}: {counted} counted, {done} done");
+                assert!(
+                    (*done..=3).contains(&counted),
+                    "seed {seed}, round {round}: {counted} counted, {done} done"
+                );
             }
             world.end();
             done.iter().sum::<i64>()
@@ -126,12 +158,22 @@ fn stay_whole(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range
 #[test]
 fn a_cluster_that_is_upgraded_node_by_node_goes_on_and_tells_each_what_its_program_reads() {
     simulate(async {
-        let world = started(Config { earlier: 3, ..config(3, 3, 4) }, 1).await;
+        let world = started(
+            Config {
+                earlier: 3,
+                ..config(3, 3, 4)
+            },
+            1,
+        )
+        .await;
         for upgraded in 0..=3 {
             for at in 0..3 {
                 let lines = ["1", "2"].map(|value| format!("SET k{at} {value}{upgraded}"));
                 let done = execute(&world, at, Quorum::default(), lines).await;
-                assert!(matches!(done, Some(Reply::Array(_))), "{done:?} with {upgraded} of them upgraded");
+                assert!(
+                    matches!(done, Some(Reply::Array(_))),
+                    "{done:?} with {upgraded} of them upgraded"
+                );
             }
             if upgraded < 3 {
                 world.crash(upgraded, Crash::Stop);
@@ -140,7 +182,10 @@ fn a_cluster_that_is_upgraded_node_by_node_goes_on_and_tells_each_what_its_progr
             }
         }
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((check::converged(&world), world.oracle.lock().violations()), (Ok(()), &[][..]));
+        assert_eq!(
+            (check::converged(&world), world.oracle.lock().violations()),
+            (Ok(()), &[][..])
+        );
         world.end();
     });
 }
@@ -152,7 +197,14 @@ fn transactions_are_whole_or_nothing_whatever_becomes_of_their_coordinators() {
 
 #[test]
 fn transactions_under_strict_quorums_are_whole_or_nothing_as_well() {
-    stay_whole(Quorum { strict: Some(true), ..Quorum::default() }, StrictDatabases::These(Vec::new()), 100..110);
+    stay_whole(
+        Quorum {
+            strict: Some(true),
+            ..Quorum::default()
+        },
+        StrictDatabases::These(Vec::new()),
+        100..110,
+    );
 }
 
 #[test]
@@ -175,7 +227,15 @@ fn stay_whole_between_two(quorum: Quorum, databases: StrictDatabases, seeds: std
             sleep(Duration::from_secs(4)).await;
             let mut done = [0; ROUNDS];
             for (round, done) in done.iter_mut().enumerate() {
-                let begin = |at: usize| transact(&world, owners[at], quorum, round, if at == 0 { "0" } else { "1" });
+                let begin = |at: usize| {
+                    transact(
+                        &world,
+                        owners[at],
+                        quorum,
+                        round,
+                        if at == 0 { "0" } else { "1" },
+                    )
+                };
                 let (one, other) = tokio::join!(begin(0), begin(1));
                 let is_done = |reply: Option<Reply>| matches!(reply, Some(Reply::Array(_)));
                 *done = i64::from(is_done(one)) + i64::from(is_done(other));
@@ -185,22 +245,35 @@ fn stay_whole_between_two(quorum: Quorum, databases: StrictDatabases, seeds: std
             sleep(Duration::from_secs(10)).await;
             assert_eq!(check::converged(&world), Ok(()), "seed {seed}");
             for (round, done) in done.iter().enumerate() {
-                let (one, other) = (ask_of(&world, "a", round).await, ask_of(&world, "b", round).await);
+                let (one, other) = (
+                    ask_of(&world, "a", round).await,
+                    ask_of(&world, "b", round).await,
+                );
                 assert_eq!(one, other, "seed {seed}: both or neither of round {round}");
                 let counted = number(&ask_of(&world, "n", round).await);
-                assert!((*done..=2).contains(&counted), "seed {seed}, round {round}: {counted} counted, {done} done");
+                assert!(
+                    (*done..=2).contains(&counted),
+                    "seed {seed}, round {round}: {counted} counted, {done} done"
+                );
             }
             world.end();
             done.iter().sum::<i64>()
         });
         deposals += redynamo::metrics::DEPOSALS.get() + redynamo::metrics::CONFLICTS.get() - before;
     }
-    assert!(acknowledged > 0 && deposals > 0, "{acknowledged} done, {deposals} doubts");
+    assert!(
+        acknowledged > 0 && deposals > 0,
+        "{acknowledged} done, {deposals} doubts"
+    );
 }
 
 #[test]
 fn two_that_both_coordinate_leave_transactions_whole_and_count_them_once() {
-    stay_whole_between_two(Quorum::default(), StrictDatabases::These(Vec::new()), 300..305);
+    stay_whole_between_two(
+        Quorum::default(),
+        StrictDatabases::These(Vec::new()),
+        300..305,
+    );
 }
 
 #[test]

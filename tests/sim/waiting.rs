@@ -13,7 +13,9 @@ use super::simulate;
 /// The node that coordinates `key`, as node `seen_by` sees it.
 fn coordinator(world: &World, seen_by: usize, key: &str) -> usize {
     let view = world.node(seen_by).unwrap().0.coordinator.view.load_full();
-    let id = view.coordinator(world.config.partitions.of_key(key.as_bytes())).unwrap();
+    let id = view
+        .coordinator(world.config.partitions.of_key(key.as_bytes()))
+        .unwrap();
     (0..world.len()).find(|at| world.id(*at) == id).unwrap()
 }
 
@@ -39,7 +41,10 @@ fn who_waits_is_served_wherever_the_push_arrives_in_the_order_in_which_they_came
                 later(&world, 200, 1, format!("RPUSH {key} 1 2 3 4")),
             );
             assert_eq!(pushed, Reply::Int(4));
-            assert_eq!([first, second, third], ["1", "2", "3"].map(|value| given(key, value)));
+            assert_eq!(
+                [first, second, third],
+                ["1", "2", "3"].map(|value| given(key, value))
+            );
             assert_eq!(send(&world, 0, &format!("LLEN {key}")).await, Reply::Int(1));
         }
         world.end();
@@ -57,7 +62,8 @@ fn who_pushes_finds_nothing_left_of_what_somebody_waited_for() {
                 send(&world, n % 3, &format!("RPUSH {key} v")).await;
                 send(&world, n % 3, &format!("EXISTS {key}")).await
             };
-            let (waited, exists) = tokio::join!(later(&world, 0, n / 3 % 3, format!("BLPOP {key} 9")), push);
+            let (waited, exists) =
+                tokio::join!(later(&world, 0, n / 3 % 3, format!("BLPOP {key} 9")), push);
             assert_eq!((waited, exists), (given(&key, "v"), Reply::Int(0)), "{key}");
         }
         world.end();
@@ -89,8 +95,15 @@ fn who_waits_outlives_the_coordinator() {
             assert!(served < done + Duration::from_secs(1), "paused: {pauses}");
             world.set_paused(at, false);
             sleep(Duration::from_secs(5)).await;
-            assert_eq!(send(&world, waits, "RPUSH q w").await, Reply::Int(1), "nobody waits any more");
-            assert_eq!(send(&world, pushes, "LRANGE q 0 -1").await, Reply::array([Reply::bulk("w")]));
+            assert_eq!(
+                send(&world, waits, "RPUSH q w").await,
+                Reply::Int(1),
+                "nobody waits any more"
+            );
+            assert_eq!(
+                send(&world, pushes, "LRANGE q 0 -1").await,
+                Reply::array([Reply::bulk("w")])
+            );
             world.end();
         });
     }
@@ -101,9 +114,15 @@ fn who_has_given_up_is_given_nothing() {
     simulate(async {
         let world = started(config(3, 3, 16), 5).await;
         assert_eq!(send(&world, 0, "BLPOP q 0.3").await, Reply::NilArray);
-        assert_eq!(send(&world, 1, "BLMOVE q r LEFT RIGHT 0.3").await, Reply::NilArray);
+        assert_eq!(
+            send(&world, 1, "BLMOVE q r LEFT RIGHT 0.3").await,
+            Reply::NilArray
+        );
         assert_eq!(send(&world, 2, "RPUSH q v").await, Reply::Int(1));
-        assert_eq!(send(&world, 1, "LRANGE q 0 -1").await, Reply::array([Reply::bulk("v")]));
+        assert_eq!(
+            send(&world, 1, "LRANGE q 0 -1").await,
+            Reply::array([Reply::bulk("v")])
+        );
         world.end();
     });
 }
@@ -117,7 +136,10 @@ fn moves_go_on_to_whoever_waits_behind_them() {
             later(&world, 50, 1, "BLPOP b 9"),
             later(&world, 200, 2, "RPUSH a v"),
         );
-        assert_eq!((one, other, pushed), (Reply::bulk("v"), given("b", "v"), Reply::Int(1)));
+        assert_eq!(
+            (one, other, pushed),
+            (Reply::bulk("v"), given("b", "v"), Reply::Int(1))
+        );
         assert_eq!(send(&world, 0, "EXISTS a b").await, Reply::Int(0));
         world.end();
     });
@@ -128,7 +150,11 @@ fn a_pop_from_no_key_says_what_is_wrong_with_it() {
     simulate(async {
         let world = started(config(3, 3, 16), 7).await;
         for words in ["LMPOP 0 q LEFT", "BLMPOP 9 0 q LEFT"] {
-            assert_eq!(send(&world, 1, words).await, Reply::error("ERR numkeys should be greater than 0"), "{words}");
+            assert_eq!(
+                send(&world, 1, words).await,
+                Reply::error("ERR numkeys should be greater than 0"),
+                "{words}"
+            );
         }
         world.end();
     });

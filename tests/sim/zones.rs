@@ -18,7 +18,15 @@ async fn two_zones(asked: u8) -> Arc<World> {
     let mut config = config(4, 2, 16);
     (config.zones, config.options.read_quorum) = (2, 1);
     let world = started(config, 1).await;
-    (0..4).for_each(|at| world.node(at).unwrap().0.coordinator.quorums.set_zones(asked));
+    (0..4).for_each(|at| {
+        world
+            .node(at)
+            .unwrap()
+            .0
+            .coordinator
+            .quorums
+            .set_zones(asked)
+    });
     world
 }
 
@@ -28,13 +36,18 @@ async fn left_of_writes_in(asked: u8) -> usize {
     world.crash(1, Crash::Kill);
     sleep(Duration::from_secs(10)).await;
     for key in 0..KEYS {
-        assert_eq!(send(&world, 0, &format!("SET k{key} v")).await, Reply::ok(), "{key}");
+        assert_eq!(
+            send(&world, 0, &format!("SET k{key} v")).await,
+            Reply::ok(),
+            "{key}"
+        );
     }
     [0, 2].iter().for_each(|at| world.crash(*at, Crash::Kill));
     sleep(Duration::from_secs(10)).await;
     let mut left = 0;
     for key in 0..KEYS {
-        left += usize::from(send(&world, 3, &format!("GET k{key}")).await == Reply::bulk_static("v"));
+        left +=
+            usize::from(send(&world, 3, &format!("GET k{key}")).await == Reply::bulk_static("v"));
     }
     world.end();
     left
@@ -43,7 +56,10 @@ async fn left_of_writes_in(asked: u8) -> usize {
 #[test]
 fn a_write_in_two_zones_outlives_either_also_where_a_stand_in_has_it() {
     assert_eq!(simulate(left_of_writes_in(2)), KEYS);
-    assert!(simulate(left_of_writes_in(1)) < KEYS, "the next stand-in may be in the zone that is lost");
+    assert!(
+        simulate(left_of_writes_in(1)) < KEYS,
+        "the next stand-in may be in the zone that is lost"
+    );
 }
 
 #[test]
@@ -53,9 +69,14 @@ fn where_one_zone_is_reachable_a_write_that_needs_two_is_refused_and_nothing_is_
         [1, 3].iter().for_each(|at| world.crash(*at, Crash::Kill));
         sleep(Duration::from_secs(10)).await;
         let refused = send(&world, 0, "SET k v").await;
-        assert_eq!(refused, Reply::error("NOREPLICAS not done: replicas in 1 of 2 zones reachable"));
+        assert_eq!(
+            refused,
+            Reply::error("NOREPLICAS not done: replicas in 1 of 2 zones reachable")
+        );
         assert_eq!(send(&world, 0, "GET k").await, Reply::Nil);
-        [0, 2].iter().for_each(|at| world.node(*at).unwrap().0.coordinator.quorums.set_zones(1));
+        [0, 2]
+            .iter()
+            .for_each(|at| world.node(*at).unwrap().0.coordinator.quorums.set_zones(1));
         assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
         world.end();
     });

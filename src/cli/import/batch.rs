@@ -78,7 +78,10 @@ fn group(name: &Name) -> Group<'_> {
 
 /// The groups of an op's keys, except that of its first key.
 fn other_groups(op: &Op) -> impl Iterator<Item = Group<'_>> {
-    op.keys[1..].iter().map(group).filter(|other| *other != group(&op.keys[0]))
+    op.keys[1..]
+        .iter()
+        .map(group)
+        .filter(|other| *other != group(&op.keys[0]))
 }
 
 /// What is planned for one group.
@@ -98,7 +101,10 @@ struct Place {
 /// other replicas. So the first op of every group goes first, then the second, and a busy group's ops share transactions.
 pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> Vec<Vec<Unit>> {
     let mut places: HashMap<Group, Place> = HashMap::with_capacity(ops.len());
-    for (op, name) in ops.iter().flat_map(|op| op.keys.iter().map(move |name| (op, name))) {
+    for (op, name) in ops
+        .iter()
+        .flat_map(|op| op.keys.iter().map(move |name| (op, name)))
+    {
         let place = places.entry(group(name)).or_default();
         place.ops += 1;
         place.lane = place.lane.or(other_groups(op).next().map(|_| 0));
@@ -108,20 +114,31 @@ pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> V
         let others = other_groups(op).map(|other| places[&other].wave).max();
         let place = places.entry(group(&op.keys[0])).or_default();
         let lane = &mut planned[*place.lane.get_or_insert_with(|| lane_of(&op.keys[0]))];
-        let joins = place.ops >= BUSY && others.is_none() && !op.replaces && op.value_file.is_none();
-        if let Some(open) = place.open.filter(|open| joins && lane[*open].1.len() < LONGEST_UNIT) {
+        let joins =
+            place.ops >= BUSY && others.is_none() && !op.replaces && op.value_file.is_none();
+        if let Some(open) = place
+            .open
+            .filter(|open| joins && lane[*open].1.len() < LONGEST_UNIT)
+        {
             lane[open].1.push(at);
             continue;
         }
         let wave = place.wave.max(others.unwrap_or(0)) + 1;
         (place.wave, place.open) = (wave, joins.then_some(lane.len()));
         for other in other_groups(op) {
-            places.entry(other).and_modify(|other| (other.wave, other.open) = (wave, None));
+            places
+                .entry(other)
+                .and_modify(|other| (other.wave, other.open) = (wave, None));
         }
         lane.push((wave, smallvec![at]));
     }
-    planned.iter_mut().for_each(|lane| lane.sort_by_key(|(wave, unit)| (*wave, ops[unit[0]].db)));
-    planned.into_iter().map(|lane| lane.into_iter().map(|(_, unit)| unit).collect()).collect()
+    planned
+        .iter_mut()
+        .for_each(|lane| lane.sort_by_key(|(wave, unit)| (*wave, ops[unit[0]].db)));
+    planned
+        .into_iter()
+        .map(|lane| lane.into_iter().map(|(_, unit)| unit).collect())
+        .collect()
 }
 
 /// The stretches of a lane that share a database; each begins with a `SELECT`.
@@ -157,11 +174,31 @@ mod tests {
     #[test]
     fn ops_that_share_a_key_keep_their_order_on_one_lane() {
         let op = |keys: &str| {
-            let keys: SmallVec<_> = keys.bytes().map(|key| Name { db: 0, key: vec![key].into() }).collect();
-            Op { keys: keys.clone(), ..Op::new(&keys[0], Vec::new()) }
+            let keys: SmallVec<_> = keys
+                .bytes()
+                .map(|key| Name {
+                    db: 0,
+                    key: vec![key].into(),
+                })
+                .collect();
+            Op {
+                keys: keys.clone(),
+                ..Op::new(&keys[0], Vec::new())
+            }
         };
-        let planned = |line: &str| format!("{:?}", schedule(&line.split(' ').map(op).collect::<Vec<_>>(), 2, |_| 1));
-        assert_eq!(planned("a a ab b c c d ef"), "[[[0], [7], [1], [2], [3]], [[4], [6], [5]]]");
-        assert_eq!(planned("a a c a ba aaaa aaaa aaaa a"), "[[[0, 1, 3], [4], [5, 6, 7, 8]], [[2]]]");
+        let planned = |line: &str| {
+            format!(
+                "{:?}",
+                schedule(&line.split(' ').map(op).collect::<Vec<_>>(), 2, |_| 1)
+            )
+        };
+        assert_eq!(
+            planned("a a ab b c c d ef"),
+            "[[[0], [7], [1], [2], [3]], [[4], [6], [5]]]"
+        );
+        assert_eq!(
+            planned("a a c a ba aaaa aaaa aaaa a"),
+            "[[[0, 1, 3], [4], [5, 6, 7, 8]], [[2]]]"
+        );
     }
 }

@@ -26,7 +26,10 @@ use crate::rdb;
 type NotedKeys = SmallVec<[(Name, Note); 1]>;
 
 /// The next batch of the commands that begin before `end`, each with the offset at which it ends.
-pub fn read_batch(commands: &mut Commands<impl BufRead>, end: u64) -> Result<Vec<(Args, u64)>, rdb::Error> {
+pub fn read_batch(
+    commands: &mut Commands<impl BufRead>,
+    end: u64,
+) -> Result<Vec<(Args, u64)>, rdb::Error> {
     let (mut batch, end) = (Vec::new(), end.min(commands.offset + BATCH_BYTES as u64));
     while commands.offset < end && batch.len() < BATCH_OPS {
         batch.push((commands.read()?, commands.offset));
@@ -37,12 +40,20 @@ pub fn read_batch(commands: &mut Commands<impl BufRead>, end: u64) -> Result<Vec
 impl Copier<'_> {
     /// Applies a batch and moves the checkpoint past it. `primary` is none for a file.
     pub fn apply(&mut self, batch: Vec<(Args, u64)>, primary: Option<&mut Primary>) -> Result<()> {
-        let Some(&(_, end)) = batch.last() else { return Ok(()) };
+        let Some(&(_, end)) = batch.last() else {
+            return Ok(());
+        };
         let sent_before = self.at.sent;
         self.at.sent = sent_before.max(end);
         self.save()?;
         self.state.sync()?;
-        let mut replay = Replay { copier: self, primary, sent_before, offset: 0, deleted: HashSet::new() };
+        let mut replay = Replay {
+            copier: self,
+            primary,
+            sent_before,
+            offset: 0,
+            deleted: HashSet::new(),
+        };
         for (command, offset) in batch {
             replay.offset = offset;
             replay.command(command)?;
@@ -71,7 +82,10 @@ impl Replay<'_, '_, '_> {
         let copier = &mut *self.copier;
         match (&command[0][..], &command[1..]) {
             // PFCOUNT is logged for the estimate that Redis caches.
-            (b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT", _) => return Ok(()),
+            (
+                b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT",
+                _,
+            ) => return Ok(()),
             (b"SELECT", [db]) => {
                 copier.at.db = parse_u64(db).unwrap_or(u64::MAX);
                 return Ok(());
@@ -92,11 +106,17 @@ impl Replay<'_, '_, '_> {
             (b"DEL" | b"UNLINK", keys) => keys.iter().try_for_each(|key| self.delete(key))?,
             (b"MSET" | b"MSETNX", pairs) => self.set_each(pairs, &[])?,
             (b"MSETEX", [count, rest @ ..]) => {
-                let words = parse_u64(count).map_or(0, |count| count.saturating_mul(2).min(rest.len() as u64));
+                let words = parse_u64(count)
+                    .map_or(0, |count| count.saturating_mul(2).min(rest.len() as u64));
                 let (pairs, options) = rest.split_at(words as usize);
                 self.set_each(pairs, options)?;
             }
-            (b"RESTORE-ASKING", _) if self.primary.as_ref().is_some_and(|primary| primary.is_clustered()) => {
+            (b"RESTORE-ASKING", _)
+                if self
+                    .primary
+                    .as_ref()
+                    .is_some_and(|primary| primary.is_clustered()) =>
+            {
                 return Err(RESHARDED);
             }
             (b"RESTORE" | b"RESTORE-ASKING", [key, ttl, dump, options @ ..]) => {
@@ -109,7 +129,9 @@ impl Replay<'_, '_, '_> {
     }
 
     fn set_each(&mut self, pairs: &[Bytes], options: &[Bytes]) -> Result<()> {
-        pairs.chunks(2).try_for_each(|pair| self.change([&args!["SET"], pair, options].concat()))
+        pairs
+            .chunks(2)
+            .try_for_each(|pair| self.change([&args!["SET"], pair, options].concat()))
     }
 
     fn note(&self, name: &Name) -> Result<Note> {
@@ -138,7 +160,9 @@ impl Replay<'_, '_, '_> {
 
     /// The key, if the current command can simply overwrite it.
     fn overwritable(&mut self, key: &Bytes) -> Result<Option<Name>> {
-        let Some(name) = self.copier.place(self.copier.at.db, key)? else { return Ok(None) };
+        let Some(name) = self.copier.place(self.copier.at.db, key)? else {
+            return Ok(None);
+        };
         if self.is_in_step(&name, self.note(&name)?)? {
             return Ok(Some(name));
         }
@@ -154,9 +178,15 @@ impl Replay<'_, '_, '_> {
     }
 
     fn restore(&mut self, key: &Bytes, ttl: &[u8], dump: &[u8], options: &[Bytes]) -> Result<()> {
-        let Some(name) = self.overwritable(key)? else { return Ok(()) };
+        let Some(name) = self.overwritable(key)? else {
+            return Ok(());
+        };
         let mut expires = parse_u64(ttl).filter(|ttl| *ttl > 0);
-        if expires.is_some() && !options.iter().any(|option| option.eq_ignore_ascii_case(b"ABSTTL")) {
+        if expires.is_some()
+            && !options
+                .iter()
+                .any(|option| option.eq_ignore_ascii_case(b"ABSTTL"))
+        {
             expires = expires.map(|ttl| ttl.saturating_add(now()));
             if self.primary.is_some() {
                 return self.give_up(&name, "relative expiry");
@@ -180,24 +210,43 @@ impl Replay<'_, '_, '_> {
         }
         for key in keys {
             if let Some(name) = self.copier.place(self.copier.at.db, &key)? {
-                self.give_up(&name, &format!("a change by the unsupported command {verb}"))?;
+                self.give_up(
+                    &name,
+                    &format!("a change by the unsupported command {verb}"),
+                )?;
             }
         }
         Ok(())
     }
 
     fn change(&mut self, mut command: Args) -> Result<()> {
-        let (effect, estimated) = self.copier.normalize_expiry(&mut command).unwrap_or((Effect::None, false));
-        let Some(footprint) = Footprint::of(self.copier.at.db, &command).filter(|found| found.written > 0) else {
+        let (effect, estimated) = self
+            .copier
+            .normalize_expiry(&mut command)
+            .unwrap_or((Effect::None, false));
+        let Some(footprint) =
+            Footprint::of(self.copier.at.db, &command).filter(|found| found.written > 0)
+        else {
             return self.unsupported(&command);
         };
-        if footprint.kind.is_some_and(|kind| !self.copier.job.options.filter.takes_kind(kind)) {
+        if footprint
+            .kind
+            .is_some_and(|kind| !self.copier.job.options.filter.takes_kind(kind))
+        {
             // It may have overwritten a key of a type that is imported.
             let overwrites = command[0] == "SET" || footprint.written < footprint.keys.len();
-            return if overwrites { self.delete(&footprint.keys[0].1) } else { Ok(()) };
+            return if overwrites {
+                self.delete(&footprint.keys[0].1)
+            } else {
+                Ok(())
+            };
         }
-        let Some(keys) = self.admit(&command, &footprint)? else { return Ok(()) };
-        let Some(db) = self.copier.place_db(self.copier.at.db) else { return Ok(()) };
+        let Some(keys) = self.admit(&command, &footprint)? else {
+            return Ok(());
+        };
+        let Some(db) = self.copier.place_db(self.copier.at.db) else {
+            return Ok(());
+        };
         if let Some(at) = footprint.db_argument {
             command[at] = keys[0].0.db.to_string().into();
         }
@@ -205,13 +254,18 @@ impl Replay<'_, '_, '_> {
         // Redis 7.0 does not tell its replicas how many entries a group has read.
         let inexact = live && (estimated || command[0] == "XCLAIM");
         let before = self.track(&keys, footprint.written, effect, inexact)?;
-        let ignores_fields = before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
+        let ignores_fields =
+            before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
         let is_timeless = !live || ignores_fields || matches!(effect, Effect::Overwrites(_));
         let op = Op {
             db,
             keys: keys.iter().map(|(name, _)| name.clone()).collect(),
             written: footprint.written,
-            valid_until: if is_timeless { NEVER } else { before.deadline.min(before.field_deadline) },
+            valid_until: if is_timeless {
+                NEVER
+            } else {
+                before.deadline.min(before.field_deadline)
+            },
             recopy_on_error: live,
             ..Op::new(&keys[0].0, command)
         };
@@ -227,7 +281,9 @@ impl Replay<'_, '_, '_> {
     fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<NotedKeys>> {
         let (live, several) = (self.primary.is_some(), footprint.keys.len() > 1);
         let by_type = !self.copier.job.options.filter.kinds.is_empty();
-        let too_long = command.iter().any(|word| word.len() as u64 > self.copier.job.facts.longest_value);
+        let too_long = command
+            .iter()
+            .any(|word| word.len() as u64 > self.copier.job.facts.longest_value);
         let mut replayable = !(too_long || live && (footprint.strays || several && by_type));
         let (mut keys, mut written) = (NotedKeys::new(), 0);
         for (nth, (db, key)) in footprint.keys.iter().enumerate() {
@@ -253,7 +309,8 @@ impl Replay<'_, '_, '_> {
             replayable &= self.is_in_step(&name, note)?;
             if live && several {
                 // What may be wrong with one key must not spread to another.
-                replayable &= note.inexact_until < self.offset && !self.copier.state.has(Table::Suspect, &name)?;
+                replayable &= note.inexact_until < self.offset
+                    && !self.copier.state.has(Table::Suspect, &name)?;
             }
             written += usize::from(writes);
             keys.push((name, note));
@@ -261,13 +318,25 @@ impl Replay<'_, '_, '_> {
         if replayable {
             return Ok(Some(keys));
         }
-        let reason = if too_long { LONG_VALUE } else { "a change that involves a key which is not imported" };
-        keys[..written].iter().try_for_each(|(name, _)| self.give_up(name, reason))?;
+        let reason = if too_long {
+            LONG_VALUE
+        } else {
+            "a change that involves a key which is not imported"
+        };
+        keys[..written]
+            .iter()
+            .try_for_each(|(name, _)| self.give_up(name, reason))?;
         Ok(None)
     }
 
     /// Updates the notes of the written keys. Returns the earliest deadlines that any of the keys had before.
-    fn track(&mut self, keys: &[(Name, Note)], written: usize, effect: Effect, inexact: bool) -> Result<Note> {
+    fn track(
+        &mut self,
+        keys: &[(Name, Note)],
+        written: usize,
+        effect: Effect,
+        inexact: bool,
+    ) -> Result<Note> {
         // Deadlines travel with RENAME and COPY; one that is noted too early only costs a copy.
         let before = keys.iter().fold(keys[0].1, |earliest, (_, note)| Note {
             deadline: earliest.deadline.min(note.deadline),
@@ -276,9 +345,16 @@ impl Replay<'_, '_, '_> {
         });
         let mut after = match effect {
             Effect::None => before,
-            Effect::Overwrites(deadline) => Note { deadline, field_deadline: NEVER, ..before },
+            Effect::Overwrites(deadline) => Note {
+                deadline,
+                field_deadline: NEVER,
+                ..before
+            },
             Effect::Key(deadline) => Note { deadline, ..before },
-            Effect::Fields(at) => Note { field_deadline: before.field_deadline.min(at), ..before },
+            Effect::Fields(at) => Note {
+                field_deadline: before.field_deadline.min(at),
+                ..before
+            },
         };
         for (name, _) in &keys[..written] {
             if inexact {

@@ -73,7 +73,11 @@ impl<'a> Copier<'a> {
     }
 
     pub fn push(&mut self, op: Op) -> Result<()> {
-        self.batch_bytes += op.args.iter().map(|word| word.len() + size_of_val(word)).sum::<usize>();
+        self.batch_bytes += op
+            .args
+            .iter()
+            .map(|word| word.len() + size_of_val(word))
+            .sum::<usize>();
         let is_long = op.value_file.is_some();
         self.batch.push(op);
         if is_long || self.batch.len() >= BATCH_OPS || self.batch_bytes >= BATCH_BYTES {
@@ -102,7 +106,10 @@ impl<'a> Copier<'a> {
     /// Waits for all replies, and takes those of `names` out of `table` that were written. Says whether all were.
     pub fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
         let failed = self.flush()?;
-        names.iter().filter(|name| !failed.contains(name)).try_for_each(|name| self.state.remove(table, name))?;
+        names
+            .iter()
+            .filter(|name| !failed.contains(name))
+            .try_for_each(|name| self.state.remove(table, name))?;
         Ok(failed.is_empty())
     }
 
@@ -131,27 +138,36 @@ impl<'a> Copier<'a> {
     }
 
     fn collect(&mut self) -> Result<()> {
-        let Some(sent) = self.sent.take() else { return Ok(()) };
+        let Some(sent) = self.sent.take() else {
+            return Ok(());
+        };
         let failures = self.target.collect(&sent);
         let (answered, mut fatal, mut troubled) = (now() + CLOCK_SKEW, None, false);
         for (op, failure) in sent.ops.iter().zip(failures) {
             let written = &op.keys[..op.written];
-            let mut stale = op.valid_until <= answered || op.keys.iter().any(|name| self.failed.contains(name));
+            let mut stale =
+                op.valid_until <= answered || op.keys.iter().any(|name| self.failed.contains(name));
             match failure {
                 None => {}
                 Some(Failure::Rejected(_)) if stale || op.recopy_on_error => stale = true,
                 Some(Failure::Rejected(why)) => {
                     let reason = format!("{} was refused ({why})", op.args[0].escape_ascii());
-                    written.iter().try_for_each(|name| self.omit(&reason, name))?;
+                    written
+                        .iter()
+                        .try_for_each(|name| self.omit(&reason, name))?;
                 }
                 Some(Failure::Uncertain(why)) => {
-                    written.iter().try_for_each(|name| self.state.add(Table::Suspect, name))?;
+                    written
+                        .iter()
+                        .try_for_each(|name| self.state.add(Table::Suspect, name))?;
                     (stale, troubled, self.trouble) = (true, true, why);
                 }
                 Some(Failure::Fatal(why)) => (stale, fatal) = (true, Some(why)),
             }
             if stale {
-                written.iter().try_for_each(|name| self.state.add(Table::Stale, name))?;
+                written
+                    .iter()
+                    .try_for_each(|name| self.state.add(Table::Stale, name))?;
                 self.failed.extend(written.iter().cloned());
             }
         }
@@ -160,7 +176,12 @@ impl<'a> Copier<'a> {
         }
         if !troubled {
             self.failing_since = None;
-        } else if self.failing_since.get_or_insert_with(Instant::now).elapsed() < self.job.options.retry {
+        } else if self
+            .failing_since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            < self.job.options.retry
+        {
             sleep(PAUSE);
         } else {
             return Err(self.unavailable());

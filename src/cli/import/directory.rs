@@ -36,7 +36,12 @@ impl Directory {
     pub fn open(path: PathBuf, named_by_user: bool) -> Result<Directory> {
         let is_own = !named_by_user || !path.exists();
         create_private(&path)?;
-        let lock = File::options().read(true).write(true).create(true).truncate(false).open(path.join(IDENTITY))?;
+        let lock = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path.join(IDENTITY))?;
         match lock.try_lock() {
             Ok(()) => Ok(Directory { path, lock, is_own }),
             Err(TryLockError::WouldBlock) => Err(Error::Locked),
@@ -48,12 +53,21 @@ impl Directory {
     pub fn identity(&self) -> io::Result<Option<Identity>> {
         let mut text = String::new();
         (&self.lock).read_to_string(&mut text)?;
-        let [cluster_id, skips, source] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else { return Ok(None) };
-        Ok(Some(Identity { cluster_id: cluster_id.to_owned(), source: source.to_owned(), skips: skips == "true" }))
+        let [cluster_id, skips, source] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else {
+            return Ok(None);
+        };
+        Ok(Some(Identity {
+            cluster_id: cluster_id.to_owned(),
+            source: source.to_owned(),
+            skips: skips == "true",
+        }))
     }
 
     pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
-        let text = format!("{}\n{}\n{}", identity.cluster_id, identity.skips, identity.source);
+        let text = format!(
+            "{}\n{}\n{}",
+            identity.cluster_id, identity.skips, identity.source
+        );
         self.lock.write_all_at(text.as_bytes(), 0)?;
         self.lock.set_len(text.len() as u64)?;
         self.lock.sync_data()
@@ -70,7 +84,10 @@ impl Directory {
     }
 
     pub fn parts(&self) -> Vec<PathBuf> {
-        (0..).map(|number| self.path_of(number)).take_while(|path| path.exists()).collect()
+        (0..)
+            .map(|number| self.path_of(number))
+            .take_while(|path| path.exists())
+            .collect()
     }
 
     pub fn clear(&self) -> io::Result<()> {

@@ -18,7 +18,9 @@ pub enum Error {
     TargetRefuses(String),
     #[error("The target is unavailable: {0}")]
     TargetUnavailable(String),
-    #[error("The target already has {0}; say --replace to overwrite what is there, or --skip to keep it")]
+    #[error(
+        "The target already has {0}; say --replace to overwrite what is there, or --skip to keep it"
+    )]
     Conflict(String),
     #[error("Cannot continue: {0}. What was copied stays; --restart deletes it and imports again")]
     CannotResume(&'static str),

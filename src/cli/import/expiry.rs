@@ -41,7 +41,10 @@ fn absolute(unit: &[u8], amount: &[u8]) -> Option<(u64, bool)> {
         _ => return None,
     };
     let base = if relative { now() } else { 0 };
-    Some((base.saturating_add_signed(parse_i64(amount)?.saturating_mul(factor)), relative))
+    Some((
+        base.saturating_add_signed(parse_i64(amount)?.saturating_mul(factor)),
+        relative,
+    ))
 }
 
 /// The true deadline of a postponed one.
@@ -53,7 +56,11 @@ fn put_back(reply: &Reply) -> Option<String> {
 impl Copier<'_> {
     /// A deadline as the target is told it.
     pub fn deadline(&self, at: u64) -> Bytes {
-        let at = if self.postpones && at < FAR { at + POSTPONED_BY } else { at.max(1) };
+        let at = if self.postpones && at < FAR {
+            at + POSTPONED_BY
+        } else {
+            at.max(1)
+        };
         at.to_string().into()
     }
 
@@ -64,9 +71,19 @@ impl Copier<'_> {
             (b"PERSIST", _) => return Some((Effect::Key(NEVER), false)),
             (b"SET", [key, value, options @ ..]) => {
                 let set = args!["SET", key.clone(), value.clone()];
-                if let Some((at, relative)) = options.windows(2).find_map(|pair| absolute(&pair[0], &pair[1])) {
-                    ([set, args!["PXAT", self.deadline(at)]].concat(), Effect::Overwrites(at), relative)
-                } else if options.iter().any(|option| option.eq_ignore_ascii_case(b"KEEPTTL")) {
+                if let Some((at, relative)) = options
+                    .windows(2)
+                    .find_map(|pair| absolute(&pair[0], &pair[1]))
+                {
+                    (
+                        [set, args!["PXAT", self.deadline(at)]].concat(),
+                        Effect::Overwrites(at),
+                        relative,
+                    )
+                } else if options
+                    .iter()
+                    .any(|option| option.eq_ignore_ascii_case(b"KEEPTTL"))
+                {
                     ([set, args!["KEEPTTL"]].concat(), Effect::None, false)
                 } else {
                     (set, Effect::Overwrites(NEVER), false)
@@ -74,22 +91,44 @@ impl Copier<'_> {
             }
             (unit @ (b"SETEX" | b"PSETEX"), [key, amount, value]) => {
                 let (at, relative) = absolute(unit, amount)?;
-                (args!["SET", key.clone(), value.clone(), "PXAT", self.deadline(at)], Effect::Overwrites(at), relative)
+                (
+                    args!["SET", key.clone(), value.clone(), "PXAT", self.deadline(at)],
+                    Effect::Overwrites(at),
+                    relative,
+                )
             }
             (unit @ (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT"), [key, amount, ..]) => {
                 let (at, relative) = absolute(unit, amount)?;
-                (args!["PEXPIREAT", key.clone(), self.deadline(at)], Effect::Key(at), relative)
+                (
+                    args!["PEXPIREAT", key.clone(), self.deadline(at)],
+                    Effect::Key(at),
+                    relative,
+                )
             }
-            (unit @ (b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT"), [key, amount, rest @ ..]) => {
+            (
+                unit @ (b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT"),
+                [key, amount, rest @ ..],
+            ) => {
                 let (at, _) = absolute(unit, amount)?;
-                ([&args!["HPEXPIREAT", key.clone(), self.deadline(at)], rest].concat(), Effect::Fields(at), false)
+                (
+                    [&args!["HPEXPIREAT", key.clone(), self.deadline(at)], rest].concat(),
+                    Effect::Fields(at),
+                    false,
+                )
             }
             (b"HSETEX", [_, rest @ ..]) => {
-                let options = rest.windows(2).take_while(|pair| !pair[0].eq_ignore_ascii_case(b"FIELDS"));
-                let (nth, (at, _)) =
-                    options.enumerate().find_map(|(nth, pair)| Some((nth, absolute(&pair[0], &pair[1])?)))?;
+                let options = rest
+                    .windows(2)
+                    .take_while(|pair| !pair[0].eq_ignore_ascii_case(b"FIELDS"));
+                let (nth, (at, _)) = options
+                    .enumerate()
+                    .find_map(|(nth, pair)| Some((nth, absolute(&pair[0], &pair[1])?)))?;
                 let option = args!["PXAT", self.deadline(at)];
-                ([&command[..nth + 2], &option, &command[nth + 4..]].concat(), Effect::Fields(at), false)
+                (
+                    [&command[..nth + 2], &option, &command[nth + 4..]].concat(),
+                    Effect::Fields(at),
+                    false,
+                )
             }
             _ => return None,
         };
@@ -112,9 +151,14 @@ impl Copier<'_> {
             }
             for names in expiring.chunk_by(|one, next| one.db == next.db) {
                 let (target, db) = (self.target()?, names[0].db);
-                let asked: Vec<_> = names.iter().map(|name| args!["PEXPIRETIME", name.key.clone()]).collect();
+                let asked: Vec<_> = names
+                    .iter()
+                    .map(|name| args!["PEXPIRETIME", name.key.clone()])
+                    .collect();
                 let pairs = names.iter().zip(target.ask_all(db, &asked)?);
-                let set = pairs.filter_map(|(name, at)| Some(args!["PEXPIREAT", name.key.clone(), put_back(&at)?]));
+                let set = pairs.filter_map(|(name, at)| {
+                    Some(args!["PEXPIREAT", name.key.clone(), put_back(&at)?])
+                });
                 target.ask_all(db, &set.collect::<Vec<_>>())?;
             }
             self.job.check_abort()?;
@@ -129,11 +173,22 @@ impl Copier<'_> {
         }
         target.scan(name.db, &args!["HSCAN", key()], |target, page| {
             let fields = page.iter().step_by(2).cloned();
-            let asked: Vec<_> =
-                fields.clone().map(|field| args!["HPEXPIRETIME", key(), "FIELDS", "1", field]).collect();
-            let set = fields.zip(target.ask_all(name.db, &asked)?).filter_map(|(field, at)| {
-                Some(args!["HPEXPIREAT", key(), put_back(items(&at).first()?)?, "FIELDS", "1", field])
-            });
+            let asked: Vec<_> = fields
+                .clone()
+                .map(|field| args!["HPEXPIRETIME", key(), "FIELDS", "1", field])
+                .collect();
+            let set = fields
+                .zip(target.ask_all(name.db, &asked)?)
+                .filter_map(|(field, at)| {
+                    Some(args![
+                        "HPEXPIREAT",
+                        key(),
+                        put_back(items(&at).first()?)?,
+                        "FIELDS",
+                        "1",
+                        field
+                    ])
+                });
             target.ask_all(name.db, &set.collect::<Vec<_>>()).map(drop)
         })
     }

@@ -17,9 +17,17 @@ impl Copier<'_> {
     pub fn load_file(&mut self, input: &Input) -> Result<()> {
         let has_snapshot = input.has_snapshot()?;
         self.take_stock(|_| true)?;
-        let head = if has_snapshot { self.check_snapshot(input)? } else { Checked::default() };
+        let head = if has_snapshot {
+            self.check_snapshot(input)?
+        } else {
+            Checked::default()
+        };
         let head_end = head.end;
-        let Checked { end, flaw } = if head.flaw.is_some() { head } else { self.check_commands(input, head_end)? };
+        let Checked { end, flaw } = if head.flaw.is_some() {
+            head
+        } else {
+            self.check_commands(input, head_end)?
+        };
         // Without its end, nothing vouches for the file.
         if flaw.is_some() && self.policy == Policy::Replace {
             self.policy = Policy::Skip;
@@ -44,8 +52,16 @@ impl Copier<'_> {
         let (mut end, mut in_transaction) = (start, false);
         while end < input.size {
             match commands.read() {
-                Ok(command) => in_transaction = command[0] == "MULTI" || (in_transaction && command[0] != "EXEC"),
-                Err(why) => return Ok(Checked { end, flaw: Some(input.unreadable_at(end, why)) }),
+                Ok(command) => {
+                    in_transaction =
+                        command[0] == "MULTI" || (in_transaction && command[0] != "EXEC")
+                }
+                Err(why) => {
+                    return Ok(Checked {
+                        end,
+                        flaw: Some(input.unreadable_at(end, why)),
+                    });
+                }
             }
             if !in_transaction {
                 end = commands.offset;
@@ -83,7 +99,11 @@ impl Copier<'_> {
             self.replay(input, end)?;
             self.review_suspects()?;
             if self.state.is_empty(Table::Stale)? {
-                return if self.job.options.dry_run { Ok(()) } else { self.put_deadlines_back() };
+                return if self.job.options.dry_run {
+                    Ok(())
+                } else {
+                    self.put_deadlines_back()
+                };
             }
             self.at.phase = Phase::Outdated;
         }
@@ -97,7 +117,10 @@ impl Copier<'_> {
         while self.at.applied < end && self.state.is_empty(Table::Stale)? {
             self.progress.lock().done = self.at.applied;
             self.job.check_abort()?;
-            self.apply(read_batch(&mut commands, end).map_err(|why| input.unreadable(why))?, None)?;
+            self.apply(
+                read_batch(&mut commands, end).map_err(|why| input.unreadable(why))?,
+                None,
+            )?;
         }
         Ok(())
     }

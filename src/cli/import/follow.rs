@@ -51,7 +51,12 @@ impl Copier<'_> {
                 let loaded = self.load_received(&primary, &spool, snapshot_at);
                 let applied = loaded.and_then(|()| self.apply_received(&mut primary, &spool));
                 spool.close();
-                (applied, receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                (
+                    applied,
+                    receiver
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                )
             });
             match applied? {
                 End::Finished => return Ok(()),
@@ -69,33 +74,52 @@ impl Copier<'_> {
         self.progress.lock().begin(Stage::Waiting, 0);
         let dir = self.state.dir.join("changes");
         let mut spool = Spool::open(dir.clone(), self.at.applied)?;
-        let received = matches!(self.at.phase, Phase::Snapshot | Phase::Changes).then(|| spool.received());
-        let open = || self.job.retry(|| Link::open(self.job, primary, &self.at.history, received));
+        let received =
+            matches!(self.at.phase, Phase::Snapshot | Phase::Changes).then(|| spool.received());
+        let open = || {
+            self.job
+                .retry(|| Link::open(self.job, primary, &self.at.history, received))
+        };
         let mut link = offered.map_or_else(open, Ok)?;
         let address = &primary.entrance.address;
         if let Some(offset) = link.snapshot_at {
             if self.at.phase != Phase::New {
-                let why =
-                    if received.is_some() { "its repl-backlog-size was too small" } else { "the copy is outdated" };
-                self.job.say(&format!("Copying {address} again from a new snapshot: {why}."));
+                let why = if received.is_some() {
+                    "its repl-backlog-size was too small"
+                } else {
+                    "the copy is outdated"
+                };
+                self.job.say(&format!(
+                    "Copying {address} again from a new snapshot: {why}."
+                ));
                 self.at.phase = Phase::Outdated;
                 self.save()?;
             }
             spool = Spool::create(dir, offset)?;
             link.download(self.job, &self.snapshot_path(), self.progress)?;
         } else {
-            self.job.say(&format!("Continuing the import of {address} where it stopped."));
+            self.job.say(&format!(
+                "Continuing the import of {address} where it stopped."
+            ));
         }
         spool.set_history(&link.history);
         Ok((link, spool))
     }
 
     /// Loads a snapshot that has just arrived, or the rest of an earlier one.
-    fn load_received(&mut self, primary: &Primary, spool: &Spool, snapshot_at: Option<u64>) -> Result<()> {
+    fn load_received(
+        &mut self,
+        primary: &Primary,
+        spool: &Spool,
+        snapshot_at: Option<u64>,
+    ) -> Result<()> {
         if self.at.phase == Phase::Changes {
             return Ok(());
         }
-        let input = Input::open(&self.snapshot_path(), format!("the snapshot of {}", primary.entrance.address))?;
+        let input = Input::open(
+            &self.snapshot_path(),
+            format!("the snapshot of {}", primary.entrance.address),
+        )?;
         let checked = self.check_snapshot(&input)?;
         checked.flaw.map_or(Ok(()), Err)?;
         if let Some(offset) = snapshot_at {
@@ -116,7 +140,10 @@ impl Copier<'_> {
             return Ok(End::Finished);
         }
         self.progress.lock().begin(Stage::Following, 0);
-        let mut commands = Commands::new(BufReader::with_capacity(BUFFER, spool.reader()), self.at.applied);
+        let mut commands = Commands::new(
+            BufReader::with_capacity(BUFFER, spool.reader()),
+            self.at.applied,
+        );
         let (mut rounds, mut round_due) = (Rounds::default(), Instant::now());
         while self.at.phase == Phase::Changes {
             self.job.check_abort()?;
@@ -169,7 +196,11 @@ impl Rounds {
     fn run(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
         match self.attempt(copier, primary, spool) {
             Err(Error::SourceUnavailable { .. } | Error::TargetUnavailable(_))
-                if self.failing_since.get_or_insert_with(Instant::now).elapsed() < copier.job.options.retry =>
+                if self
+                    .failing_since
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
+                    < copier.job.options.retry =>
             {
                 Ok(false)
             }
@@ -180,7 +211,12 @@ impl Rounds {
         }
     }
 
-    fn attempt(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
+    fn attempt(
+        &mut self,
+        copier: &mut Copier,
+        primary: &mut Primary,
+        spool: &Spool,
+    ) -> Result<bool> {
         let finishing = copier.job.finishing.load(Ordering::Relaxed);
         let (_, lag) = spool.lag();
         primary.locate()?;
@@ -191,7 +227,8 @@ impl Rounds {
         copier.review_suspects()?;
         copier.recopy(primary, spool)?;
         copier.save()?;
-        let has_reached = |offset: Option<u64>| offset.is_some_and(|offset| copier.at.applied >= offset);
+        let has_reached =
+            |offset: Option<u64>| offset.is_some_and(|offset| copier.at.applied >= offset);
         let mut progress = copier.progress.lock();
         progress.has_suspects = !copier.state.is_empty(Table::Suspect)?;
         if has_reached(self.reported.replace(offset)) && lag <= CAUGHT_UP {

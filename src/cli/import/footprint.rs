@@ -24,7 +24,11 @@ impl Footprint {
     /// None for a command that redynamo does not have.
     pub fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
         let spec = resolve(args).ok()?;
-        let named = spec.keys.positions(args).into_iter().filter_map(|at| args.get(at));
+        let named = spec
+            .keys
+            .positions(args)
+            .into_iter()
+            .filter_map(|at| args.get(at));
         let mut keys: Vec<_> = named.map(|key| (db, key.clone())).collect();
         let written = match spec.name {
             "COPY" | "SORT" | "GEORADIUS" | "GEORADIUSBYMEMBER" => {
@@ -56,8 +60,16 @@ impl Footprint {
             Group::Generic | Group::Scripting if spec.name != "MIGRATE" => None,
             _ => return None,
         };
-        let strays =
-            matches!(spec.run, Run::Script(_)) || spec.strays.is_some_and(|strays| strays(&Call { spec, args }));
-        Some(Footprint { written: written.min(keys.len()), keys, kind, db_argument, strays })
+        let strays = matches!(spec.run, Run::Script(_))
+            || spec
+                .strays
+                .is_some_and(|strays| strays(&Call { spec, args }));
+        Some(Footprint {
+            written: written.min(keys.len()),
+            keys,
+            kind,
+            db_argument,
+            strays,
+        })
     }
 }

@@ -25,8 +25,14 @@ pub struct Input {
 impl Input {
     /// Opens a file, a manifest, or a directory with one manifest.
     pub fn open(path: &Path, name: String) -> Result<Input> {
-        let mut input = Input { name, parts: Vec::new(), size: 0, fingerprint: String::new() };
-        let added = parts_of(path).and_then(|parts| parts.into_iter().try_for_each(|part| input.add(part)));
+        let mut input = Input {
+            name,
+            parts: Vec::new(),
+            size: 0,
+            fingerprint: String::new(),
+        };
+        let added =
+            parts_of(path).and_then(|parts| parts.into_iter().try_for_each(|part| input.add(part)));
         added.map_err(|error| input.unreadable(error))?;
         Ok(input)
     }
@@ -34,7 +40,9 @@ impl Input {
     fn add(&mut self, path: PathBuf) -> io::Result<()> {
         let facts = fs::metadata(&path)?;
         if !facts.is_file() {
-            return Err(io::Error::other("it is read twice, so it must be a regular file"));
+            return Err(io::Error::other(
+                "it is read twice, so it must be a regular file",
+            ));
         }
         self.size += facts.len();
         self.fingerprint += &format!("{} {}.{} ", facts.len(), facts.mtime(), facts.mtime_nsec());
@@ -43,11 +51,17 @@ impl Input {
     }
 
     pub fn unreadable(&self, why: impl Into<rdb::Error>) -> Error {
-        Error::Unreadable { what: self.name.clone(), why: why.into() }
+        Error::Unreadable {
+            what: self.name.clone(),
+            why: why.into(),
+        }
     }
 
     pub fn unreadable_at(&self, offset: u64, why: rdb::Error) -> Error {
-        Error::Unreadable { what: format!("{} beyond byte {offset}", self.name), why }
+        Error::Unreadable {
+            what: format!("{} beyond byte {offset}", self.name),
+            why,
+        }
     }
 
     pub fn read_from(&self, mut offset: u64) -> Result<Contents> {
@@ -56,7 +70,8 @@ impl Input {
             let skipped = offset.min(*size);
             offset -= skipped;
             let mut file = File::open(path).map_err(|error| self.unreadable(error))?;
-            file.seek(SeekFrom::Start(skipped)).map_err(|error| self.unreadable(error))?;
+            file.seek(SeekFrom::Start(skipped))
+                .map_err(|error| self.unreadable(error))?;
             all = Box::new(all.chain(file.take(size - skipped)));
         }
         Ok(BufReader::with_capacity(BUFFER, all))
@@ -64,7 +79,11 @@ impl Input {
 
     /// Whether it begins with a snapshot, rather than with commands.
     pub fn has_snapshot(&self) -> Result<bool> {
-        match self.read_from(0)?.fill_buf().map_err(|error| self.unreadable(error))? {
+        match self
+            .read_from(0)?
+            .fill_buf()
+            .map_err(|error| self.unreadable(error))?
+        {
             start if rdb::is_snapshot(start) => Ok(true),
             [b'*' | b'#', ..] => Ok(false),
             [] => Err(self.unreadable(io::Error::other("it is empty"))),
@@ -78,29 +97,45 @@ impl Input {
 }
 
 fn is_manifest(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "manifest")
+    path.extension()
+        .is_some_and(|extension| extension == "manifest")
 }
 
 fn parts_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
-        return if is_manifest(path) { listed_in(path) } else { Ok(vec![path.to_owned()]) };
+        return if is_manifest(path) {
+            listed_in(path)
+        } else {
+            Ok(vec![path.to_owned()])
+        };
     }
     let files = fs::read_dir(path)?.flatten().map(|entry| entry.path());
     match &files.filter(|file| is_manifest(file)).collect::<Vec<_>>()[..] {
         [manifest] => listed_in(manifest),
-        _ => Err(io::Error::other("a directory must hold exactly one AOF manifest")),
+        _ => Err(io::Error::other(
+            "a directory must hold exactly one AOF manifest",
+        )),
     }
 }
 
 /// The base file, then the increments. A line reads `file NAME seq N type b`.
 fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
     let mut parts = Vec::new();
-    for line in fs::read_to_string(manifest)?.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in fs::read_to_string(manifest)?
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
         let words = inline::split(line.as_bytes()).unwrap_or_default();
         let value = |name: &str| {
-            words.chunks_exact(2).find(|pair| pair[0] == name).and_then(|pair| str::from_utf8(&pair[1]).ok())
+            words
+                .chunks_exact(2)
+                .find(|pair| pair[0] == name)
+                .and_then(|pair| str::from_utf8(&pair[1]).ok())
         };
-        match (value("file").filter(|file| !file.contains('/')), value("type")) {
+        match (
+            value("file").filter(|file| !file.contains('/')),
+            value("type"),
+        ) {
             (Some(_), Some("h")) => {}
             (Some(file), _) if !manifest.with_file_name(file).exists() => {
                 return Err(io::Error::other(format!("its part {file:?} is missing")));

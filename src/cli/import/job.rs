@@ -39,7 +39,11 @@ impl Job {
     }
 
     pub fn check_abort(&self) -> Result<()> {
-        if self.aborting.load(Ordering::Relaxed) { Err(Error::Interrupted) } else { Ok(()) }
+        if self.aborting.load(Ordering::Relaxed) {
+            Err(Error::Interrupted)
+        } else {
+            Ok(())
+        }
     }
 
     /// Repeats an attempt while the source or target is unavailable, for as long as `--retry` says.

@@ -17,7 +17,10 @@ use crate::resp::Reply;
 pub const LIBRARIES: u8 = Db::OWN.0;
 
 pub fn library(name: &[u8]) -> Name {
-    Name { db: LIBRARIES, key: Bytes::copy_from_slice(&name[..name.len().min(MAX_KEY_BYTES)]) }
+    Name {
+        db: LIBRARIES,
+        key: Bytes::copy_from_slice(&name[..name.len().min(MAX_KEY_BYTES)]),
+    }
 }
 
 /// The library whose code begins with `#!lua name=...`.
@@ -35,13 +38,18 @@ impl Copier<'_> {
         }
         self.state.add(Table::Libraries, &name)?;
         match self.run_keyless(args!["FUNCTION", "LOAD", "REPLACE", code])? {
-            Some(Reply::Error(why)) => self.omit(&format!("FUNCTION LOAD was refused ({})", one_line(&why)), &name),
+            Some(Reply::Error(why)) => self.omit(
+                &format!("FUNCTION LOAD was refused ({})", one_line(&why)),
+                &name,
+            ),
             _ => Ok(()),
         }
     }
 
     pub fn delete_libraries(&mut self) -> Result<()> {
-        self.state.names(Table::Libraries).try_for_each(|name| self.delete_library(&name?))
+        self.state
+            .names(Table::Libraries)
+            .try_for_each(|name| self.delete_library(&name?))
     }
 
     fn delete_library(&mut self, name: &Name) -> Result<()> {
@@ -63,17 +71,26 @@ impl Copier<'_> {
                     if mode.iter().any(|word| word.eq_ignore_ascii_case(b"FLUSH")) {
                         self.delete_libraries()?;
                     }
-                    return codes.into_iter().try_for_each(|code| self.load_library(code));
+                    return codes
+                        .into_iter()
+                        .try_for_each(|code| self.load_library(code));
                 }
             }
             _ => {}
         }
-        Ok(self.state.omit("unsupported command", &format!("FUNCTION {}", one_line(subcommand)))?)
+        Ok(self.state.omit(
+            "unsupported command",
+            &format!("FUNCTION {}", one_line(subcommand)),
+        )?)
     }
 
     /// Runs a command that is safe to repeat after all before it; a dry run has no reply.
     pub fn run_keyless(&mut self, command: Args) -> Result<Option<Reply>> {
-        if self.job.options.dry_run { Ok(None) } else { Ok(self.target()?.ask_all(0, &[command])?.pop()) }
+        if self.job.options.dry_run {
+            Ok(None)
+        } else {
+            Ok(self.target()?.ask_all(0, &[command])?.pop())
+        }
     }
 }
 

@@ -30,26 +30,45 @@ pub struct Link {
 
 impl Link {
     /// Asks for the changes after `received`, or for a snapshot. `history` is empty at the first contact.
-    pub fn open(job: &Job, primary: &mut Primary, history: &str, received: Option<u64>) -> Result<Link> {
+    pub fn open(
+        job: &Job,
+        primary: &mut Primary,
+        history: &str,
+        received: Option<u64>,
+    ) -> Result<Link> {
         primary.locate()?;
         let (mut connection, primary) = (primary.connect()?, primary.at(&primary.entrance.address));
-        let (id, from) = received.map_or(("?", "-1".to_owned()), |offset| (history, (offset + 1).to_string()));
+        let (id, from) = received.map_or(("?", "-1".to_owned()), |offset| {
+            (history, (offset + 1).to_string())
+        });
         // Old servers refuse capabilities, and do without them.
         let greeted = connection.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"]);
         // Valkey 9 sends hashes with expiring fields only to replicas that can read them.
         let greeted = greeted.and_then(|_| connection.ask(&["REPLCONF", "version", "9.0.0"]));
-        greeted.and_then(|_| connection.send(&[["PSYNC", id, &from]])).map_err(|error| primary.broken(error))?;
-        let mut link = Link { primary, connection, history: history.to_owned(), snapshot_at: None };
+        greeted
+            .and_then(|_| connection.send(&[["PSYNC", id, &from]]))
+            .map_err(|error| primary.broken(error))?;
+        let mut link = Link {
+            primary,
+            connection,
+            history: history.to_owned(),
+            snapshot_at: None,
+        };
         let answer = link.line(job)?;
         match answer.split(' ').collect::<Vec<_>>()[..] {
             ["+CONTINUE"] if received.is_some() => {}
             ["+CONTINUE", id] if received.is_some() => id.clone_into(&mut link.history),
             // A source that came back empty must not erase the copy.
             ["+FULLRESYNC", id, _] if !history.is_empty() && id != history => {
-                return Err(Error::CannotResume("the source has a new replication id, as after a restart"));
+                return Err(Error::CannotResume(
+                    "the source has a new replication id, as after a restart",
+                ));
             }
             ["+FULLRESYNC", id, offset] => {
-                let offset = offset.parse::<i64>().ok().and_then(|offset| u64::try_from(offset).ok());
+                let offset = offset
+                    .parse::<i64>()
+                    .ok()
+                    .and_then(|offset| u64::try_from(offset).ok());
                 link.snapshot_at = Some(offset.ok_or_else(|| link.unexpected(&answer))?);
                 id.clone_into(&mut link.history);
             }
@@ -59,8 +78,13 @@ impl Link {
     }
 
     fn unexpected(&self, line: &str) -> Error {
-        let refusal = line.strip_prefix('-').map(|why| self.primary.checked(Ok(Reply::error(why.to_owned()))));
-        refusal.and_then(Result::err).unwrap_or_else(|| self.primary.refuses(format!("it answers PSYNC with {line:?}")))
+        let refusal = line
+            .strip_prefix('-')
+            .map(|why| self.primary.checked(Ok(Reply::error(why.to_owned()))));
+        refusal.and_then(Result::err).unwrap_or_else(|| {
+            self.primary
+                .refuses(format!("it answers PSYNC with {line:?}"))
+        })
     }
 
     /// The next line, after the empty ones that the source sends while it prepares a snapshot.
@@ -68,7 +92,10 @@ impl Link {
         loop {
             job.check_abort()?;
             let mut line = Vec::new();
-            match (&mut self.connection.input).take(BUFFER as u64).read_until(b'\n', &mut line) {
+            match (&mut self.connection.input)
+                .take(BUFFER as u64)
+                .read_until(b'\n', &mut line)
+            {
                 Ok(0) => return Err(self.primary.broken(ErrorKind::UnexpectedEof.into())),
                 Ok(1) => {}
                 Ok(_) => return Ok(one_line(&line)),
@@ -82,7 +109,9 @@ impl Link {
     pub fn download(&mut self, job: &Job, path: &Path, progress: &Mutex<Progress>) -> Result<()> {
         let header = self.line(job)?;
         let mark = header.strip_prefix("$EOF:").map(str::as_bytes);
-        let length = header.strip_prefix('$').and_then(|length| length.parse::<u64>().ok());
+        let length = header
+            .strip_prefix('$')
+            .and_then(|length| length.parse::<u64>().ok());
         if mark.is_none() && length.is_none() {
             return Err(self.unexpected(&header));
         }
@@ -93,12 +122,18 @@ impl Link {
         while length != Some(done) && mark != Some(&tail) {
             job.check_abort()?;
             let bytes = match self.connection.input.fill_buf() {
-                Ok([]) => return Err(self.primary.unavailable("it closed the connection during the snapshot")),
+                Ok([]) => {
+                    return Err(self
+                        .primary
+                        .unavailable("it closed the connection during the snapshot"));
+                }
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => return Err(self.primary.broken(error)),
             };
-            let count = length.map_or(u64::MAX, |length| length - done).min(bytes.len() as u64) as usize;
+            let count = length
+                .map_or(u64::MAX, |length| length - done)
+                .min(bytes.len() as u64) as usize;
             file.write_all(&bytes[..count])?;
             tail.extend(&bytes[count.saturating_sub(mark_length)..count]);
             tail.drain(..tail.len().saturating_sub(mark_length));
@@ -114,11 +149,20 @@ impl Link {
     pub fn receive(mut self, job: &Job, spool: &Spool) -> Result<Option<Link>> {
         loop {
             match self.receive_until_break(spool) {
-                Err(error @ Error::SourceUnavailable { .. }) => job.say(&format!("{error}. Reconnecting.")),
+                Err(error @ Error::SourceUnavailable { .. }) => {
+                    job.say(&format!("{error}. Reconnecting."))
+                }
                 outcome => return outcome.map(|()| None),
             }
             let reconnected = job.retry(|| {
-                let open = || Link::open(job, &mut self.primary, &self.history, Some(spool.received()));
+                let open = || {
+                    Link::open(
+                        job,
+                        &mut self.primary,
+                        &self.history,
+                        Some(spool.received()),
+                    )
+                };
                 (!spool.is_closed()).then(open).transpose()
             })?;
             match reconnected {
@@ -126,17 +170,24 @@ impl Link {
                 other => return Ok(other),
             }
             spool.set_history(&self.history);
-            job.say(&format!("Reconnected to {}; no change was missed.", self.primary.entrance.address));
+            job.say(&format!(
+                "Reconnected to {}; no change was missed.",
+                self.primary.entrance.address
+            ));
         }
     }
 
     fn receive_until_break(&mut self, spool: &Spool) -> Result<()> {
         let broken = |error| self.primary.broken(error);
-        self.connection.set_read_timeout(ACK_EVERY).map_err(broken)?;
+        self.connection
+            .set_read_timeout(ACK_EVERY)
+            .map_err(broken)?;
         let (mut heard, mut ack_due, mut writer) = (Instant::now(), Instant::now(), spool.writer());
         while !spool.is_closed() {
             if Instant::now() >= ack_due {
-                self.connection.send(&[["REPLCONF", "ACK", &spool.applied().to_string()]]).map_err(broken)?;
+                self.connection
+                    .send(&[["REPLCONF", "ACK", &spool.applied().to_string()]])
+                    .map_err(broken)?;
                 ack_due = Instant::now() + ACK_EVERY;
             }
             match self.connection.input.fill_buf() {

@@ -72,20 +72,39 @@ impl Import {
     /// Imports into the cluster of the node at `entrance`.
     pub fn run(self, entrance: Entrance) -> Result<(), impl std::error::Error> {
         let parts = match &self.origin {
-            Origin::Server(source) => Primary::discover(source)?.into_iter().map(Box::new).map(Part::Primary).collect(),
+            Origin::Server(source) => Primary::discover(source)?
+                .into_iter()
+                .map(Box::new)
+                .map(Part::Primary)
+                .collect(),
             Origin::File(path) => vec![Part::File(Input::open(path, path.display().to_string())?)],
         };
         let facts = match Facts::ask(&entrance) {
             Err(Error::TargetUnavailable(_)) if self.dry_run => Facts::default(),
             facts => facts?,
         };
-        if let Some((_, db)) = self.filter.moved.iter().find(|(_, to)| *to >= facts.databases) {
+        if let Some((_, db)) = self
+            .filter
+            .moved
+            .iter()
+            .find(|(_, to)| *to >= facts.databases)
+        {
             return Err(Error::TargetRefuses(format!("it has no database {db}")));
         }
         let bar = ProgressBar::no_length();
-        let job = Job { options: self, entrance, facts, bar, finishing: false.into(), aborting: false.into() };
+        let job = Job {
+            options: self,
+            entrance,
+            facts,
+            bar,
+            finishing: false.into(),
+            aborting: false.into(),
+        };
         if !job.has_target() {
-            job.say(&format!("No node answers at {}; checking against the default limits.", job.entrance.address));
+            job.say(&format!(
+                "No node answers at {}; checking against the default limits.",
+                job.entrance.address
+            ));
         }
         let directory = prepare_directory(&job, &parts)?;
         run(&job, directory, parts)
@@ -99,10 +118,15 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
         Origin::Server(source) => source.address.clone(),
         Origin::File(path) => std::path::absolute(path)?.display().to_string(),
     };
-    let digest = xxh3_64(format!("{origin} {:?} {}", options.filter, job.facts.cluster_id).as_bytes());
+    let digest =
+        xxh3_64(format!("{origin} {:?} {}", options.filter, job.facts.cluster_id).as_bytes());
     let name = format!("redynamo-import-{:08x}", digest as u32);
     let path = if options.dry_run {
-        options.state.clone().unwrap_or_default().join(format!("{name}-dry"))
+        options
+            .state
+            .clone()
+            .unwrap_or_default()
+            .join(format!("{name}-dry"))
     } else {
         options.state.clone().unwrap_or(PathBuf::from(name))
     };
@@ -116,7 +140,10 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
         source: format!("{:?} {}", options.filter, shapes.collect::<String>()),
         skips: options.policy == Policy::Skip,
     };
-    match directory.identity()?.filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run) {
+    match directory
+        .identity()?
+        .filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run)
+    {
         None => directory.clear()?,
         // A target that was flushed has nothing to continue from.
         Some(_) if options.restart || Target::new(job).databases_in_use()?.is_empty() => {
@@ -129,9 +156,13 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
             directory.clear()?;
         }
         Some(last) if last.source != identity.source => {
-            return Err(Error::CannotResume("the file, the source's slots or the filters have changed"));
+            return Err(Error::CannotResume(
+                "the file, the source's slots or the filters have changed",
+            ));
         }
-        Some(last) if last.skips && !identity.skips => return Err(Error::CannotResume("the last run had --skip")),
+        Some(last) if last.skips && !identity.skips => {
+            return Err(Error::CannotResume("the last run had --skip"));
+        }
         Some(_) => {}
     }
     directory.set_identity(&identity)?;
@@ -151,24 +182,44 @@ fn run(job: &Job, directory: Directory, parts: Vec<Part>) -> Result<()> {
     let outcome = copy_all(job, &mut copiers, parts, &progress);
     job.bar.finish_and_clear();
     let has_begun = copiers.iter().any(|copier| copier.at.phase != Phase::New);
-    let has_omitted = if has_begun { summary::print(job, &copiers, began.elapsed()) } else { Ok(false) };
+    let has_omitted = if has_begun {
+        summary::print(job, &copiers, began.elapsed())
+    } else {
+        Ok(false)
+    };
     drop(copiers);
     let has_suspects = progress.iter().any(|one| one.lock().has_suspects);
     if !has_begun || job.options.dry_run || (outcome.is_ok() && !job.is_live() && !has_suspects) {
-        return outcome.and(has_omitted).and(directory.remove().map_err(Error::from));
+        return outcome
+            .and(has_omitted)
+            .and(directory.remove().map_err(Error::from));
     }
-    job.say(&format!("Progress is kept in {}; delete it after the switch.", directory.path.display()));
-    let except = if outcome.and(has_omitted)? { ", except for what is listed above" } else { "" };
+    job.say(&format!(
+        "Progress is kept in {}; delete it after the switch.",
+        directory.path.display()
+    ));
+    let except = if outcome.and(has_omitted)? {
+        ", except for what is listed above"
+    } else {
+        ""
+    };
     if has_suspects {
         job.say(NODE_AWAY);
     } else {
-        job.say(&format!("Safe to switch: the target has everything written before you ended the import{except}."));
+        job.say(&format!(
+            "Safe to switch: the target has everything written before you ended the import{except}."
+        ));
     }
     Ok(())
 }
 
 /// Runs a thread for each part. The first error ends them all.
-fn copy_all(job: &Job, copiers: &mut [Copier], parts: Vec<Part>, progress: &[Mutex<Progress>]) -> Result<()> {
+fn copy_all(
+    job: &Job,
+    copiers: &mut [Copier],
+    parts: Vec<Part>,
+    progress: &[Mutex<Progress>],
+) -> Result<()> {
     let first_error = Mutex::new(None);
     let report = &|outcome: Result<()>| {
         if let Err(error) = outcome {
@@ -176,7 +227,9 @@ fn copy_all(job: &Job, copiers: &mut [Copier], parts: Vec<Part>, progress: &[Mut
             job.aborting.store(true, Ordering::Relaxed);
         }
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     scope(|threads| {
         let workers = copiers.iter_mut().zip(parts).map(|(copier, part)| {
             threads.spawn(move || match part {
@@ -185,7 +238,9 @@ fn copy_all(job: &Job, copiers: &mut [Copier], parts: Vec<Part>, progress: &[Mut
             })
         });
         let workers: Vec<_> = workers.collect();
-        report(runtime.block_on(watch(job, progress, || workers.iter().all(|worker| worker.is_finished()))));
+        report(runtime.block_on(watch(job, progress, || {
+            workers.iter().all(|worker| worker.is_finished())
+        })));
     });
     first_error.into_inner().map_or(Ok(()), Err)
 }
@@ -193,7 +248,10 @@ fn copy_all(job: &Job, copiers: &mut [Copier], parts: Vec<Part>, progress: &[Mut
 /// Shows progress and handles signals. The first finishes an import that has caught up and interrupts any other; the
 /// second ends the process, which the state is made to survive.
 async fn watch(job: &Job, progress: &[Mutex<Progress>], is_done: impl Fn() -> bool) -> Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) = (
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    );
     let (mut display, mut signalled) = (Display::new(job), false);
     while !is_done() {
         display.update(progress);
@@ -206,7 +264,11 @@ async fn watch(job: &Job, progress: &[Mutex<Progress>], is_done: impl Fn() -> bo
             job.say(&Error::Interrupted.to_string());
             std::process::exit(1);
         }
-        let request = if display.stage == Stage::CaughtUp { &job.finishing } else { &job.aborting };
+        let request = if display.stage == Stage::CaughtUp {
+            &job.finishing
+        } else {
+            &job.aborting
+        };
         request.store(true, Ordering::Relaxed);
     }
     Ok(())

@@ -87,7 +87,11 @@ impl Filter {
     }
 
     pub fn takes_key(&self, key: &[u8]) -> bool {
-        self.patterns.is_empty() || self.patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), key))
+        self.patterns.is_empty()
+            || self
+                .patterns
+                .iter()
+                .any(|pattern| glob::matches(pattern.as_bytes(), key))
     }
 
     pub fn takes_kind(&self, kind: Kind) -> bool {
@@ -96,12 +100,19 @@ impl Filter {
 
     /// None if another database has been mapped to its number: two are never merged.
     pub fn target_db(&self, db: u64) -> Option<u64> {
-        let target = self.moved.iter().find(|(from, _)| *from == db).map_or(db, |(_, to)| *to);
+        let target = self
+            .moved
+            .iter()
+            .find(|(from, _)| *from == db)
+            .map_or(db, |(_, to)| *to);
         (self.source_db(target) == db).then_some(target)
     }
 
     pub fn source_db(&self, db: u64) -> u64 {
-        self.moved.iter().find(|(_, to)| *to == db).map_or(db, |(from, _)| *from)
+        self.moved
+            .iter()
+            .find(|(_, to)| *to == db)
+            .map_or(db, |(from, _)| *from)
     }
 
     fn take(words: &mut Vec<String>) -> Result<Filter, Refusal> {
@@ -112,12 +123,20 @@ impl Filter {
         while let Some(name) = take_value(words, "--type") {
             let mut kinds = Kind::COLLECTIONS.into_iter().chain([Kind::Text]);
             let kind = kinds.find(|kind| name.eq_ignore_ascii_case(kind.name()));
-            filter.kinds.push(kind.ok_or_else(|| wrong("--type takes string, hash, list, set, zset or stream"))?);
+            filter.kinds.push(
+                kind.ok_or_else(|| wrong("--type takes string, hash, list, set, zset or stream"))?,
+            );
         }
         while let Some(pair) = take_value(words, "--db") {
-            let pair = pair.split_once(':').and_then(|(from, to)| from.parse().ok().zip(to.parse().ok()));
+            let pair = pair
+                .split_once(':')
+                .and_then(|(from, to)| from.parse().ok().zip(to.parse().ok()));
             let (from, to) = pair.ok_or_else(|| wrong("--db takes two numbers, as in --db 0:3"))?;
-            if filter.moved.iter().any(|other| other.0 == from || other.1 == to) {
+            if filter
+                .moved
+                .iter()
+                .any(|other| other.0 == from || other.1 == to)
+            {
                 return Err(wrong("--db names a database twice"));
             }
             filter.moved.push((from, to));
@@ -130,17 +149,32 @@ impl Import {
     /// Takes the import's own words out; those that name the target stay.
     pub fn take(words: &mut Vec<String>) -> Result<Import, Refusal> {
         let mut filter = Filter::take(words)?;
-        let policies = [("--fail", Policy::Fail), ("--skip", Policy::Skip), ("--replace", Policy::Replace)];
-        let policy = match policies.into_iter().filter(|(flag, _)| take_flag(words, flag)).collect::<Vec<_>>()[..] {
+        let policies = [
+            ("--fail", Policy::Fail),
+            ("--skip", Policy::Skip),
+            ("--replace", Policy::Replace),
+        ];
+        let policy = match policies
+            .into_iter()
+            .filter(|(flag, _)| take_flag(words, flag))
+            .collect::<Vec<_>>()[..]
+        {
             [] => Policy::Fail,
             [(_, policy)] => policy,
             _ => return Err(wrong("say only one of --fail, --skip and --replace")),
         };
         let [dry_run, list_omitted, restart] =
             ["--dry-run", "--list-omitted", "--restart"].map(|flag| take_flag(words, flag));
-        let [state, authority, certificate, key] = ["--state", "--source-cacert", "--source-cert", "--source-key"]
-            .map(|flag| take_value(words, flag).map(PathBuf::from));
-        let retry = take_value(words, "--retry").map_or(Ok(RETRY), |seconds| seconds.parse().map(Duration::from_secs));
+        let [state, authority, certificate, key] = [
+            "--state",
+            "--source-cacert",
+            "--source-cert",
+            "--source-key",
+        ]
+        .map(|flag| take_value(words, flag).map(PathBuf::from));
+        let retry = take_value(words, "--retry").map_or(Ok(RETRY), |seconds| {
+            seconds.parse().map(Duration::from_secs)
+        });
         let retry = retry.map_err(|_| wrong("--retry takes a number of seconds"))?;
         let source = take_source(words)?;
         let origin = match source.split_once("://") {
@@ -152,19 +186,33 @@ impl Import {
                     password: None,
                 });
                 let tls = match scheme {
-                    "rediss" | "valkeys" => Some(tls::for_source(authority.as_deref(), own.as_ref())?),
+                    "rediss" | "valkeys" => {
+                        Some(tls::for_source(authority.as_deref(), own.as_ref())?)
+                    }
                     "redis" | "valkey" if authority.is_none() && own.is_none() => None,
-                    "redis" | "valkey" => return Err(wrong("certificates for the source need a rediss:// URL")),
+                    "redis" | "valkey" => {
+                        return Err(wrong("certificates for the source need a rediss:// URL"));
+                    }
                     _ => return Err(wrong("a URL begins with redis:// or rediss://")),
                 };
                 // The URL is not quoted, since it may hold a password.
-                let malformed = || wrong("a URL has the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]");
+                let malformed =
+                    || wrong("a URL has the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]");
                 let (entrance, db) = parse_url(rest).ok_or_else(malformed)?;
                 filter.only_db = db;
                 Origin::Server(Entrance { tls, ..entrance })
             }
         };
-        Ok(Import { origin, filter, policy, dry_run, list_omitted, restart, state, retry })
+        Ok(Import {
+            origin,
+            filter,
+            policy,
+            dry_run,
+            list_omitted,
+            restart,
+            state,
+            retry,
+        })
     }
 }
 
@@ -177,22 +225,38 @@ fn take_source(words: &mut Vec<String>) -> Result<String, Refusal> {
         }
         at += if word.contains('=') { 1 } else { 2 };
     }
-    Err(wrong("name a source, such as redis://HOST:6379 or dump.rdb; 'redynamo help import' lists the options"))
+    Err(wrong(
+        "name a source, such as redis://HOST:6379 or dump.rdb; 'redynamo help import' lists the options",
+    ))
 }
 
 /// What follows the scheme. As with redis-cli, a login without a colon is a password.
 fn parse_url(rest: &str) -> Option<(Entrance, Option<u64>)> {
     let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
     let (user, password) = login.split_once(':').unwrap_or(("", login));
-    let decoded = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned());
+    let decoded = |text: &str| {
+        (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
+    };
     let (place, db) = rest.split_once('/').unwrap_or((rest, ""));
-    let db = if db.is_empty() { None } else { Some(db.parse().ok()?) };
+    let db = if db.is_empty() {
+        None
+    } else {
+        Some(db.parse().ok()?)
+    };
     let (host, port) = match place.rsplit_once(':') {
         Some((host, port)) if !place.ends_with(']') => (host, port.parse::<u16>().ok()?),
         _ => (place, 6379),
     };
     let address = (!host.is_empty()).then(|| format!("{host}:{port}"))?;
-    Some((Entrance { address, user: decoded(user), password: decoded(password), tls: None }, db))
+    Some((
+        Entrance {
+            address,
+            user: decoded(user),
+            password: decoded(password),
+            tls: None,
+        },
+        db,
+    ))
 }
 
 fn wrong(why: &str) -> Refusal {
@@ -209,10 +273,19 @@ mod tests {
             ("cache", "cache:6379", None, None, None),
             ("[::1]/", "[::1]:6379", None, None, None),
             ("secret@[::1]:7/2", "[::1]:7", None, Some("secret"), Some(2)),
-            ("app:a%20b@/:@cache:7", "cache:7", Some("app"), Some("a b@/:"), None),
+            (
+                "app:a%20b@/:@cache:7",
+                "cache:7",
+                Some("app"),
+                Some("a b@/:"),
+                None,
+            ),
         ] {
             let (got, got_db) = parse_url(url).unwrap();
-            assert_eq!((&*got.address, got.user.as_deref(), got.password.as_deref()), (address, user, password));
+            assert_eq!(
+                (&*got.address, got.user.as_deref(), got.password.as_deref()),
+                (address, user, password)
+            );
             assert_eq!(got_db, db);
         }
     }
@@ -232,7 +305,9 @@ mod tests {
             "redis://:hush@cache/first",
             "redis://:hush@cache --source-cacert ca.crt",
         ] {
-            let why = Import::take(&mut line.split(' ').map(str::to_owned).collect()).unwrap_err().to_string();
+            let why = Import::take(&mut line.split(' ').map(str::to_owned).collect())
+                .unwrap_err()
+                .to_string();
             assert!(!why.contains("hush"), "{why}");
         }
     }

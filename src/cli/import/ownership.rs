@@ -41,14 +41,20 @@ impl Copier<'_> {
         let mut target = Target::new(self.job);
         for db in target.databases_in_use()? {
             target.scan(db, &args!["SCAN"], |_, keys| {
-                for key in keys.into_iter().filter(|key| is_of_source(key) && self.job.options.filter.takes_key(key)) {
+                for key in keys
+                    .into_iter()
+                    .filter(|key| is_of_source(key) && self.job.options.filter.takes_key(key))
+                {
                     self.state.add(Table::Existing, &Name { db, key })?;
                 }
                 self.job.check_abort()
             })?;
         }
         let libraries = target.ask(0, args!["FUNCTION", "LIST"])?;
-        for name in items(&libraries).iter().filter_map(|listed| bulk(field(listed, "library_name"))) {
+        for name in items(&libraries)
+            .iter()
+            .filter_map(|listed| bulk(field(listed, "library_name")))
+        {
             self.state.add(Table::Existing, &library(&name))?;
         }
         self.has_existing = !self.state.is_empty(Table::Existing)?;
@@ -58,7 +64,11 @@ impl Copier<'_> {
     /// The target's database for one of the source, if it is imported and has a place.
     pub fn place_db(&self, db: u64) -> Option<u8> {
         let filter = &self.job.options.filter;
-        filter.target_db(db).filter(|to| filter.takes_db(db) && *to < self.job.facts.databases)?.try_into().ok()
+        filter
+            .target_db(db)
+            .filter(|to| filter.takes_db(db) && *to < self.job.facts.databases)?
+            .try_into()
+            .ok()
     }
 
     /// Where a key of the source goes. None if it is filtered out, or has no place, which is recorded.
@@ -68,9 +78,16 @@ impl Copier<'_> {
             return Ok(None);
         }
         let reason = match self.place_db(db) {
-            Some(db) if key.len() <= MAX_KEY_BYTES => return Ok(Some(Name { db, key: key.clone() })),
+            Some(db) if key.len() <= MAX_KEY_BYTES => {
+                return Ok(Some(Name {
+                    db,
+                    key: key.clone(),
+                }));
+            }
             Some(_) => format!("key longer than {MAX_KEY_BYTES} bytes"),
-            None => format!("database {db} has no place in the target; give it one with --db {db}:N"),
+            None => {
+                format!("database {db} has no place in the target; give it one with --db {db}:N")
+            }
         };
         self.state.omit(&reason, &show(db, key))?;
         Ok(None)
@@ -89,8 +106,12 @@ impl Copier<'_> {
         let policy = self.policy;
         let reason = match policy {
             Policy::Skip => "already in the target, and kept",
-            Policy::Fail if self.job.options.dry_run => "already in the target; say --replace or --skip",
-            Policy::Fail if self.is_still_there(name)? => return Err(Error::Conflict(self.show(name))),
+            Policy::Fail if self.job.options.dry_run => {
+                "already in the target; say --replace or --skip"
+            }
+            Policy::Fail if self.is_still_there(name)? => {
+                return Err(Error::Conflict(self.show(name)));
+            }
             Policy::Fail | Policy::Replace => {
                 self.state.remove(Table::Existing, name)?;
                 return Ok(Claim::Replaces);
@@ -101,7 +122,11 @@ impl Copier<'_> {
     }
 
     fn is_still_there(&mut self, name: &Name) -> Result<bool> {
-        Ok(name.db == LIBRARIES || self.target()?.ask(name.db, args!["EXISTS", name.key.clone()])? != Reply::Int(0))
+        Ok(name.db == LIBRARIES
+            || self
+                .target()?
+                .ask(name.db, args!["EXISTS", name.key.clone()])?
+                != Reply::Int(0))
     }
 
     fn show(&self, name: &Name) -> String {
@@ -122,14 +147,26 @@ impl Copier<'_> {
         let tables = [Table::Notes, Table::Stale].map(|table| self.state.pages(table, BATCH_OPS));
         for page in self.state.ledger().chain(tables.into_iter().flatten()) {
             let mut doomed = Vec::new();
-            for name in page?.into_iter().filter(|name| db.is_none_or(|db| db == name.db)) {
-                if !self.is_existing(&name)? && self.state.note(&name)?.is_none_or(|note| note.copied_at < offset) {
+            for name in page?
+                .into_iter()
+                .filter(|name| db.is_none_or(|db| db == name.db))
+            {
+                if !self.is_existing(&name)?
+                    && self
+                        .state
+                        .note(&name)?
+                        .is_none_or(|note| note.copied_at < offset)
+                {
                     doomed.push(name);
                 }
             }
             self.job.retry(|| {
                 doomed.iter().try_for_each(|name| self.delete(name))?;
-                if self.tick_off(Table::Notes, &doomed)? { Ok(()) } else { Err(self.unavailable()) }
+                if self.tick_off(Table::Notes, &doomed)? {
+                    Ok(())
+                } else {
+                    Err(self.unavailable())
+                }
             })?;
             self.job.check_abort()?;
         }
@@ -144,10 +181,16 @@ impl Copier<'_> {
         if self.at.phase == Phase::New {
             return Ok(());
         }
-        self.at = Checkpoint { phase: Phase::Outdated, history: self.at.history.clone(), ..Checkpoint::default() };
+        self.at = Checkpoint {
+            phase: Phase::Outdated,
+            history: self.at.history.clone(),
+            ..Checkpoint::default()
+        };
         self.save()?;
         self.delete_imported(None, NEVER)?;
         self.delete_libraries()?;
-        [Table::Stale, Table::Inexact, Table::Omitted].into_iter().try_for_each(|table| Ok(self.state.clear(table)?))
+        [Table::Stale, Table::Inexact, Table::Omitted]
+            .into_iter()
+            .try_for_each(|table| Ok(self.state.clear(table)?))
     }
 }

@@ -61,7 +61,12 @@ impl<'a> Display<'a> {
         if let Ok(style) = ProgressStyle::with_template("{bar:12} {msg}") {
             job.bar.set_style(style);
         }
-        Display { job, stage: Stage::Waiting, has_suspects: false, printed: (String::new(), Instant::now()) }
+        Display {
+            job,
+            stage: Stage::Waiting,
+            has_suspects: false,
+            printed: (String::new(), Instant::now()),
+        }
     }
 
     pub fn update(&mut self, all: &[Mutex<Progress>]) {
@@ -82,7 +87,10 @@ impl<'a> Display<'a> {
             });
         }
         let line = self.status(&all);
-        if self.job.bar.is_hidden() && self.printed.1.elapsed() >= LINE_EVERY && self.printed.0 != line {
+        if self.job.bar.is_hidden()
+            && self.printed.1.elapsed() >= LINE_EVERY
+            && self.printed.0 != line
+        {
             self.job.say(&line);
             self.printed = (line.clone(), Instant::now());
         }
@@ -91,26 +99,45 @@ impl<'a> Display<'a> {
 
     fn status(&self, all: &[Progress]) -> String {
         let slowest = || all.iter().filter(|one| one.stage == self.stage);
-        let (done, total) = (slowest().map(|one| one.done).sum(), slowest().map(|one| one.total).sum());
+        let (done, total) = (
+            slowest().map(|one| one.done).sum(),
+            slowest().map(|one| one.total).sum(),
+        );
         let bar = &self.job.bar;
-        bar.set_length(if total == 0 && self.stage < Stage::Following { u64::MAX } else { total });
+        bar.set_length(if total == 0 && self.stage < Stage::Following {
+            u64::MAX
+        } else {
+            total
+        });
         bar.set_position(done);
         let bytes = match total {
             0 => HumanBytes(done).to_string(),
-            _ => format!("{} of {}, {:#} left", HumanBytes(done), HumanBytes(total), HumanDuration(bar.eta())),
+            _ => format!(
+                "{} of {}, {:#} left",
+                HumanBytes(done),
+                HumanBytes(total),
+                HumanDuration(bar.eta())
+            ),
         };
         let keys = HumanCount(all.iter().map(|one| one.at.keys).sum());
         let changes = HumanCount(all.iter().map(|one| one.at.changes).sum());
-        let lags = all.iter().filter_map(|one| one.spool.as_ref()).map(|spool| spool.lag());
+        let lags = all
+            .iter()
+            .filter_map(|one| one.spool.as_ref())
+            .map(|spool| spool.lag());
         let lag = lags.reduce(|one, other| (one.0 + other.0, one.1.max(other.1)));
-        let lag = lag.map(|(bytes, time)| format!("; lag {}, {:.1} s", HumanBytes(bytes), time.as_secs_f64()));
+        let lag = lag.map(|(bytes, time)| {
+            format!("; lag {}, {:.1} s", HumanBytes(bytes), time.as_secs_f64())
+        });
         let lag = lag.unwrap_or_default();
         match self.stage {
             Stage::Waiting => "Waiting for the snapshot".to_owned(),
             Stage::Receiving => format!("Receiving the snapshot: {bytes}"),
             Stage::Checking => format!("Checking: {bytes}"),
             Stage::Copying => format!("Copying: {keys} keys, {bytes}{lag}"),
-            Stage::Following | Stage::CaughtUp => format!("Following: {keys} keys, {changes} changes{lag}"),
+            Stage::Following | Stage::CaughtUp => {
+                format!("Following: {keys} keys, {changes} changes{lag}")
+            }
         }
     }
 }

@@ -35,13 +35,25 @@ impl Copier<'_> {
         if self.state.is_empty(Table::Suspect)? {
             return Ok(());
         }
-        let Some(owners) = self.target()?.all_owners_ready()? else { return Ok(()) };
+        let Some(owners) = self.target()?.all_owners_ready()? else {
+            return Ok(());
+        };
         let all = owners.min(u8::MAX.into()).to_string();
         for page in self.state.pages(Table::Suspect, BATCH_OPS) {
             let names = page?;
             for name in &names {
                 self.state.add(Table::Stale, name)?;
-                self.push(Op::new(name, args!["DYNAMO.WITH", "R", all.clone(), "STRICT", "TYPE", name.key.clone()]))?;
+                self.push(Op::new(
+                    name,
+                    args![
+                        "DYNAMO.WITH",
+                        "R",
+                        all.clone(),
+                        "STRICT",
+                        "TYPE",
+                        name.key.clone()
+                    ],
+                ))?;
             }
             if !self.tick_off(Table::Suspect, &names)? {
                 break;
@@ -53,33 +65,91 @@ impl Copier<'_> {
     /// Corrects all keys that are inexact or stale.
     pub fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
         let with_expiry = primary.is_before_7;
-        self.fetch_each(primary, spool, Table::Inexact, &args!["XINFO", "GROUPS"], |copier, name, fetched| {
-            copier.adjust(name, Fetched { expires: fetched.expires.filter(|_| with_expiry), ..fetched })
-        })?;
-        self.fetch_each(primary, spool, Table::Stale, &args!["DUMP"], |copier, name, fetched| {
-            copier.at.recopied += 1;
-            match fetched.reply {
-                Reply::Bulk(dump) => copier.write_dump(name, dump, fetched.expires, fetched.offset),
-                Reply::Nil => copier.write_absent(name, Note { copied_at: fetched.offset, ..Note::default() }),
-                _ => copier.omit("the source refuses to DUMP it", name),
-            }
-        })?;
-        if self.state.is_empty(Table::Stale)? { Ok(()) } else { Err(self.unavailable()) }
+        self.fetch_each(
+            primary,
+            spool,
+            Table::Inexact,
+            &args!["XINFO", "GROUPS"],
+            |copier, name, fetched| {
+                copier.adjust(
+                    name,
+                    Fetched {
+                        expires: fetched.expires.filter(|_| with_expiry),
+                        ..fetched
+                    },
+                )
+            },
+        )?;
+        self.fetch_each(
+            primary,
+            spool,
+            Table::Stale,
+            &args!["DUMP"],
+            |copier, name, fetched| {
+                copier.at.recopied += 1;
+                match fetched.reply {
+                    Reply::Bulk(dump) => {
+                        copier.write_dump(name, dump, fetched.expires, fetched.offset)
+                    }
+                    Reply::Nil => copier.write_absent(
+                        name,
+                        Note {
+                            copied_at: fetched.offset,
+                            ..Note::default()
+                        },
+                    ),
+                    _ => copier.omit("the source refuses to DUMP it", name),
+                }
+            },
+        )?;
+        if self.state.is_empty(Table::Stale)? {
+            Ok(())
+        } else {
+            Err(self.unavailable())
+        }
     }
 
     fn adjust(&mut self, name: &Name, fetched: Fetched) -> Result<()> {
-        let Some(note) = self.state.note(name)? else { return Ok(()) };
+        let Some(note) = self.state.note(name)? else {
+            return Ok(());
+        };
         let deadline = fetched.expires.unwrap_or(note.deadline);
-        self.state.set_note(name, Note { deadline, inexact_until: fetched.offset, ..note })?;
-        let expiry = fetched.expires.map(|at| args!["PEXPIREAT", name.key.clone(), self.deadline(at)]);
+        self.state.set_note(
+            name,
+            Note {
+                deadline,
+                inexact_until: fetched.offset,
+                ..note
+            },
+        )?;
+        let expiry = fetched
+            .expires
+            .map(|at| args!["PEXPIREAT", name.key.clone(), self.deadline(at)]);
         let groups = items(fetched.reply).iter().filter_map(|group| {
-            let field = |name| items(group).chunks_exact(2).find(|pair| text(&pair[0]) == name).map(|pair| &pair[1]);
+            let field = |name| {
+                items(group)
+                    .chunks_exact(2)
+                    .find(|pair| text(&pair[0]) == name)
+                    .map(|pair| &pair[1])
+            };
             let (group, last) = (bulk(field("name")?)?, bulk(field("last-delivered-id")?)?);
             let read = int(field("entries-read")?).unwrap_or(-1).to_string();
-            Some(args!["XGROUP", "SETID", name.key.clone(), group, last, "ENTRIESREAD", read])
+            Some(args![
+                "XGROUP",
+                "SETID",
+                name.key.clone(),
+                group,
+                last,
+                "ENTRIESREAD",
+                read
+            ])
         });
         groups.chain(expiry).try_for_each(|command| {
-            self.push(Op { valid_until: note.deadline, recopy_on_error: true, ..Op::new(name, command) })
+            self.push(Op {
+                valid_until: note.deadline,
+                recopy_on_error: true,
+                ..Op::new(name, command)
+            })
         })
     }
 
@@ -95,10 +165,17 @@ impl Copier<'_> {
         for page in self.state.pages(table, PAGE) {
             let names = page?;
             primary.talk(|primary, connection| {
-                let requests: Vec<_> = names.iter().map(|name| self.request(primary, name, command)).collect();
-                connection.send(&requests.concat()).map_err(|error| primary.broken(error))?;
+                let requests: Vec<_> = names
+                    .iter()
+                    .map(|name| self.request(primary, name, command))
+                    .collect();
+                connection
+                    .send(&requests.concat())
+                    .map_err(|error| primary.broken(error))?;
                 names.iter().zip(&requests).try_for_each(|(name, request)| {
-                    let last = request.iter().try_fold(Reply::Nil, |_, _| primary.checked(connection.reply()))?;
+                    let last = request
+                        .iter()
+                        .try_fold(Reply::Nil, |_, _| primary.checked(connection.reply()))?;
                     write(self, name, fetched(primary, spool, &last)?)
                 })
             })?;
@@ -109,37 +186,59 @@ impl Copier<'_> {
     }
 
     fn request(&self, primary: &Primary, name: &Name, command: &Args) -> Vec<Args> {
-        let (db, key) = (self.job.options.filter.source_db(name.db.into()), || name.key.clone());
+        let (db, key) = (self.job.options.filter.source_db(name.db.into()), || {
+            name.key.clone()
+        });
         let mut request = vec![args!["SELECT", db.to_string()], args!["MULTI"]];
         if primary.is_before_7 {
-            request.extend([args!["TIME"], args!["PTTL", key()], args!["TIME"], args!["PTTL", key()], args!["TIME"]]);
+            request.extend([
+                args!["TIME"],
+                args!["PTTL", key()],
+                args!["TIME"],
+                args!["PTTL", key()],
+                args!["TIME"],
+            ]);
         } else {
             request.push(args!["PEXPIRETIME", key()]);
         }
-        request.extend([[command.clone(), args![key()]].concat(), args!["INFO", "replication"], args!["EXEC"]]);
+        request.extend([
+            [command.clone(), args![key()]].concat(),
+            args!["INFO", "replication"],
+            args!["EXEC"],
+        ]);
         request
     }
 }
 
 fn fetched<'a>(primary: &Primary, spool: &Spool, replies: &'a Reply) -> Result<Fetched<'a>> {
-    let [expiry @ .., reply, info] = items(replies) else { return Err(primary.unavailable("a transaction failed")) };
+    let [expiry @ .., reply, info] = items(replies) else {
+        return Err(primary.unavailable("a transaction failed"));
+    };
     let offset = primary.offset_in(&text(info), &spool.history())?;
     if !spool.wait_for(offset, STREAM_DELAY) {
         return Err(primary.unavailable("its changes do not arrive"));
     }
-    Ok(Fetched { offset, expires: deadline_of(expiry), reply })
+    Ok(Fetched {
+        offset,
+        expires: deadline_of(expiry),
+        reply,
+    })
 }
 
 /// From `PEXPIRETIME`, or from the `PTTL` during which the source's clock stayed within one millisecond.
 fn deadline_of(replies: &[Reply]) -> Option<u64> {
     let natural = |reply: &Reply| text(reply).parse::<u64>().ok();
     let millis = |time: &Reply| match items(time) {
-        [seconds, micros] => natural(seconds)?.checked_mul(1000)?.checked_add(natural(micros)? / 1000),
+        [seconds, micros] => natural(seconds)?
+            .checked_mul(1000)?
+            .checked_add(natural(micros)? / 1000),
         _ => None,
     };
     match replies {
         [at] => natural(at),
-        [before, left, after, ..] if millis(before) == millis(after) => millis(before)?.checked_add(natural(left)?),
+        [before, left, after, ..] if millis(before) == millis(after) => {
+            millis(before)?.checked_add(natural(left)?)
+        }
         [.., before, left, _] => millis(before)?.checked_add(natural(left)?),
         _ => None,
     }

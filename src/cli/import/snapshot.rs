@@ -35,12 +35,22 @@ impl Copier<'_> {
         let mut reader = input.snapshot()?;
         loop {
             let start = reader.position();
-            let read = reader.next_record().and_then(|record| Ok((record, pending_ids(|| reader.next_item())?)));
+            let read = reader
+                .next_record()
+                .and_then(|record| Ok((record, pending_ids(|| reader.next_item())?)));
             let (record, pending) = match read {
                 Ok((Some(record), pending)) => (record, pending),
-                Ok((None, _)) => return Ok(Checked { end: reader.position(), flaw: None }),
+                Ok((None, _)) => {
+                    return Ok(Checked {
+                        end: reader.position(),
+                        flaw: None,
+                    });
+                }
                 Err(why @ rdb::Error::Truncated) => {
-                    return Ok(Checked { end: start, flaw: Some(input.unreadable_at(start, why)) });
+                    return Ok(Checked {
+                        end: start,
+                        flaw: Some(input.unreadable_at(start, why)),
+                    });
                 }
                 Err(why @ rdb::Error::Checksum) => return Err(input.unreadable(why)),
                 Err(why) => return Err(input.unreadable_at(start, why)),
@@ -58,7 +68,12 @@ impl Copier<'_> {
 
     fn check_conflict(&mut self, record: &Record) -> Result<()> {
         let name = match record {
-            Record::Key(key @ Key { kind: Type::Known(_), .. }) if !self.has_expired(key) => self.wanted(key)?,
+            Record::Key(
+                key @ Key {
+                    kind: Type::Known(_),
+                    ..
+                },
+            ) if !self.has_expired(key) => self.wanted(key)?,
             Record::Library(code) if self.copies_libraries => Some(library_of(code)),
             _ => None,
         };
@@ -84,13 +99,18 @@ impl Copier<'_> {
                     if let Some(name) = self.wanted(&key)? {
                         self.state.list(&name);
                         self.at.expired += u64::from(self.has_expired(&key));
-                        self.at.keys += u64::from(self.write_key(input, start, &name, key, reader)?);
+                        self.at.keys +=
+                            u64::from(self.write_key(input, start, &name, key, reader)?);
                     }
                 }
                 Record::Library(code) => self.load_library(code)?,
                 // A replica passes its primary's stream on, which does not begin with a SELECT.
-                Record::Aux(name, db) if name == "repl-stream-db" => self.at.db = parse_u64(&db).unwrap_or(0),
-                Record::Aux(name, script) if name == "lua" => drop(self.run_keyless(args!["SCRIPT", "LOAD", script])?),
+                Record::Aux(name, db) if name == "repl-stream-db" => {
+                    self.at.db = parse_u64(&db).unwrap_or(0)
+                }
+                Record::Aux(name, script) if name == "lua" => {
+                    drop(self.run_keyless(args!["SCRIPT", "LOAD", script])?)
+                }
                 Record::Aux(..) => {}
                 Record::Omitted(what) => self.state.omit("not supported", &what)?,
             }
@@ -120,7 +140,11 @@ impl Copier<'_> {
             }
             self.job.check_abort()
         })?;
-        if self.tick_off(Table::Stale, &written)? && clean { Ok(()) } else { Err(self.unavailable()) }
+        if self.tick_off(Table::Stale, &written)? && clean {
+            Ok(())
+        } else {
+            Err(self.unavailable())
+        }
     }
 
     fn wanted(&self, key: &Key) -> Result<Option<Name>> {
@@ -129,7 +153,11 @@ impl Copier<'_> {
             Type::Known(kind) => filter.takes_kind(kind),
             Type::Foreign(_) => filter.kinds.is_empty(),
         };
-        if is_wanted { self.place(key.db, &key.name) } else { Ok(None) }
+        if is_wanted {
+            self.place(key.db, &key.name)
+        } else {
+            Ok(None)
+        }
     }
 
     fn has_expired(&self, key: &Key) -> bool {
@@ -147,13 +175,26 @@ impl Copier<'_> {
         if self.has_expired(&key) {
             return self.leave_out(name, 0).map(|()| false);
         }
-        let pending = if key.kind == Type::Known(Kind::Stream) { self.state.pending(start)? } else { Vec::new() };
+        let pending = if key.kind == Type::Known(Kind::Stream) {
+            self.state.pending(start)?
+        } else {
+            Vec::new()
+        };
         let progress = self.progress;
         let items = &mut || {
             progress.lock().done = reader.position();
             reader.next_item().map_err(|why| input.unreadable(why))
         };
-        self.write_value(name, Value { kind: key.kind, expires: key.expires, pending, items }, 0)
+        self.write_value(
+            name,
+            Value {
+                kind: key.kind,
+                expires: key.expires,
+                pending,
+                items,
+            },
+            0,
+        )
     }
 }
 
@@ -169,9 +210,15 @@ fn each_record(
     let mut reader = input.snapshot()?;
     while reader.position() < end {
         let start = reader.position();
-        let Some(record) = reader.next_record().map_err(|why| input.unreadable(why))? else { break };
+        let Some(record) = reader.next_record().map_err(|why| input.unreadable(why))? else {
+            break;
+        };
         visit(start, record, &mut reader)?;
-        while reader.next_item().map_err(|why| input.unreadable(why))?.is_some() {}
+        while reader
+            .next_item()
+            .map_err(|why| input.unreadable(why))?
+            .is_some()
+        {}
     }
     Ok(())
 }

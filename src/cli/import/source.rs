@@ -37,15 +37,23 @@ impl Primary {
             idle: None,
         };
         let info = text(&first.ask(&args!["INFO"])?);
-        let major = info_field(&info, "redis_version").and_then(|version| version.split('.').next()?.parse().ok());
+        let major = info_field(&info, "redis_version")
+            .and_then(|version| version.split('.').next()?.parse().ok());
         first.is_before_7 = major.is_some_and(|major: u32| major < 7);
-        if info_field(&info, "cluster_enabled") == Some("1") { first.primaries() } else { Ok(vec![first]) }
+        if info_field(&info, "cluster_enabled") == Some("1") {
+            first.primaries()
+        } else {
+            Ok(vec![first])
+        }
     }
 
     /// A handle with a connection of its own, to this node or another.
     pub fn at(&self, address: &str) -> Primary {
         Primary {
-            entrance: Entrance { address: address.to_owned(), ..self.entrance.clone() },
+            entrance: Entrance {
+                address: address.to_owned(),
+                ..self.entrance.clone()
+            },
             slots: self.slots.clone(),
             is_before_7: self.is_before_7,
             nodes: self.nodes.clone(),
@@ -68,18 +76,36 @@ impl Primary {
         nodes.dedup();
         let primaries = slots.into_iter().map(|(address, mut slots)| {
             slots.sort_by_key(|range| *range.start());
-            Primary { slots, nodes: nodes.clone(), ..self.at(&address) }
+            Primary {
+                slots,
+                nodes: nodes.clone(),
+                ..self.at(&address)
+            }
         });
         let mut primaries: Vec<_> = primaries.collect();
         primaries.sort_by_key(|primary| primary.slots.first().map(|range| *range.start()));
-        if primaries.is_empty() { Err(self.unavailable("its cluster serves no slots")) } else { Ok(primaries) }
+        if primaries.is_empty() {
+            Err(self.unavailable("its cluster serves no slots"))
+        } else {
+            Ok(primaries)
+        }
     }
 
     fn address_of(&self, server: &Reply) -> Option<String> {
-        let [named, Reply::Int(port), ..] = items(server) else { return None };
+        let [named, Reply::Int(port), ..] = items(server) else {
+            return None;
+        };
         let named = text(named);
-        let host = if named.is_empty() || named == "?" { host(&self.entrance.address) } else { &named };
-        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+        let host = if named.is_empty() || named == "?" {
+            host(&self.entrance.address)
+        } else {
+            &named
+        };
+        Some(if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        })
     }
 
     pub fn is_clustered(&self) -> bool {
@@ -100,18 +126,30 @@ impl Primary {
         for address in &self.nodes {
             primaries = primaries.or_else(|first| self.at(address).primaries().map_err(|_| first));
         }
-        let found = primaries?.into_iter().find(|primary| primary.slots == self.slots).ok_or(RESHARDED)?;
-        let idle = self.idle.take().filter(|_| found.entrance.address == self.entrance.address);
+        let found = primaries?
+            .into_iter()
+            .find(|primary| primary.slots == self.slots)
+            .ok_or(RESHARDED)?;
+        let idle = self
+            .idle
+            .take()
+            .filter(|_| found.entrance.address == self.entrance.address);
         *self = Primary { idle, ..found };
         Ok(())
     }
 
     pub fn unavailable(&self, why: impl Into<String>) -> Error {
-        Error::SourceUnavailable { address: self.entrance.address.clone(), why: why.into() }
+        Error::SourceUnavailable {
+            address: self.entrance.address.clone(),
+            why: why.into(),
+        }
     }
 
     pub fn refuses(&self, why: impl Into<String>) -> Error {
-        Error::SourceRefuses { address: self.entrance.address.clone(), why: why.into() }
+        Error::SourceRefuses {
+            address: self.entrance.address.clone(),
+            why: why.into(),
+        }
     }
 
     pub fn broken(&self, error: io::Error) -> Error {
@@ -138,7 +176,10 @@ impl Primary {
     }
 
     /// Lends a connection. After an error it is closed, since replies may be outstanding.
-    pub fn talk<T>(&mut self, work: impl FnOnce(&Primary, &mut Connection) -> Result<T>) -> Result<T> {
+    pub fn talk<T>(
+        &mut self,
+        work: impl FnOnce(&Primary, &mut Connection) -> Result<T>,
+    ) -> Result<T> {
         let mut connection = self.idle.take().map_or_else(|| self.connect(), Ok)?;
         let outcome = work(self, &mut connection)?;
         self.idle = Some(connection);
@@ -166,9 +207,14 @@ impl Primary {
 
     /// The keys of a command that only the source knows.
     pub fn keys_of(&mut self, command: &Args) -> Result<Args> {
-        self.talk(|primary, connection| match connection.ask(&[&args!["COMMAND", "GETKEYS"], &command[..]].concat()) {
-            Ok(Reply::Error(why)) if code(&why) == b"ERR" => Ok(Vec::new()),
-            reply => Ok(items(&primary.checked(reply)?).iter().filter_map(bulk).collect()),
+        self.talk(|primary, connection| {
+            match connection.ask(&[&args!["COMMAND", "GETKEYS"], &command[..]].concat()) {
+                Ok(Reply::Error(why)) if code(&why) == b"ERR" => Ok(Vec::new()),
+                reply => Ok(items(&primary.checked(reply)?)
+                    .iter()
+                    .filter_map(bulk)
+                    .collect()),
+            }
         })
     }
 }

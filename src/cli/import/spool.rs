@@ -42,9 +42,21 @@ impl Spool {
         {
             received += file.len() - received % SEGMENT;
         }
-        let arrivals = (received > applied).then(|| (received, Instant::now())).into_iter().collect();
-        let marks = Mutex::new(Marks { received, applied, arrivals, ..Marks::default() });
-        Ok(Spool { dir, marks, changed: Condvar::new() })
+        let arrivals = (received > applied)
+            .then(|| (received, Instant::now()))
+            .into_iter()
+            .collect();
+        let marks = Mutex::new(Marks {
+            received,
+            applied,
+            arrivals,
+            ..Marks::default()
+        });
+        Ok(Spool {
+            dir,
+            marks,
+            changed: Condvar::new(),
+        })
     }
 
     /// Opens it empty.
@@ -74,7 +86,13 @@ impl Spool {
     /// How many bytes wait, and for how long the oldest has.
     pub fn lag(&self) -> (u64, Duration) {
         let marks = self.marks.lock();
-        (marks.received - marks.applied, marks.arrivals.front().map_or(Duration::ZERO, |(_, at)| at.elapsed()))
+        (
+            marks.received - marks.applied,
+            marks
+                .arrivals
+                .front()
+                .map_or(Duration::ZERO, |(_, at)| at.elapsed()),
+        )
     }
 
     /// Forgets what lies before `applied`.
@@ -83,7 +101,8 @@ impl Spool {
         let passed = marks.arrivals.partition_point(|(end, _)| *end <= applied);
         marks.arrivals.drain(..passed);
         let before = std::mem::replace(&mut marks.applied, applied);
-        (before / SEGMENT..applied / SEGMENT).try_for_each(|number| fs::remove_file(self.dir.join(number.to_string())))
+        (before / SEGMENT..applied / SEGMENT)
+            .try_for_each(|number| fs::remove_file(self.dir.join(number.to_string())))
     }
 
     /// Tells the other thread that this one has ended.
@@ -99,16 +118,28 @@ impl Spool {
     /// Waits until the stream has been received up to `offset`, and says whether it has.
     pub fn wait_for(&self, offset: u64, patience: Duration) -> bool {
         let mut marks = self.marks.lock();
-        self.changed.wait_while_for(&mut marks, |marks| marks.received < offset && !marks.closed, patience);
+        self.changed.wait_while_for(
+            &mut marks,
+            |marks| marks.received < offset && !marks.closed,
+            patience,
+        );
         marks.received >= offset
     }
 
     pub fn writer(&self) -> Cursor<'_> {
-        Cursor { spool: self, offset: self.received(), file: None }
+        Cursor {
+            spool: self,
+            offset: self.received(),
+            file: None,
+        }
     }
 
     pub fn reader(&self) -> Cursor<'_> {
-        Cursor { spool: self, offset: self.applied(), file: None }
+        Cursor {
+            spool: self,
+            offset: self.applied(),
+            file: None,
+        }
     }
 }
 
@@ -121,13 +152,22 @@ pub struct Cursor<'a> {
 
 impl Cursor<'_> {
     /// Moves over up to `wanted` bytes within one file; `access` gets their position there and their number.
-    fn advance(&mut self, wanted: u64, access: impl FnOnce(&File, u64, usize) -> io::Result<()>) -> io::Result<usize> {
+    fn advance(
+        &mut self,
+        wanted: u64,
+        access: impl FnOnce(&File, u64, usize) -> io::Result<()>,
+    ) -> io::Result<usize> {
         let position = self.offset % SEGMENT;
         let file = match self.file.take() {
             Some(file) if position > 0 => file,
             _ => {
                 let path = self.spool.dir.join((self.offset / SEGMENT).to_string());
-                File::options().read(true).write(true).create(true).truncate(false).open(path)?
+                File::options()
+                    .read(true)
+                    .write(true)
+                    .create(true)
+                    .truncate(false)
+                    .open(path)?
             }
         };
         let count = wanted.min(SEGMENT - position);
@@ -138,7 +178,9 @@ impl Cursor<'_> {
 
     /// Appends some of `bytes`, and returns how many.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.advance(bytes.len() as u64, |file, at, count| file.write_all_at(&bytes[..count], at))?;
+        let count = self.advance(bytes.len() as u64, |file, at, count| {
+            file.write_all_at(&bytes[..count], at)
+        })?;
         let mut marks = self.spool.marks.lock();
         marks.received = self.offset;
         match marks.arrivals.back_mut() {
@@ -156,7 +198,9 @@ impl Read for Cursor<'_> {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let wanted = (self.spool.received() - self.offset).min(buffer.len() as u64);
-        self.advance(wanted, |file, at, count| file.read_exact_at(&mut buffer[..count], at))
+        self.advance(wanted, |file, at, count| {
+            file.read_exact_at(&mut buffer[..count], at)
+        })
     }
 }
 
@@ -170,13 +214,22 @@ mod tests {
         let open = || Spool::open(dir.path().to_owned(), SEGMENT - 2).unwrap();
         let first = open();
         let mut writer = first.writer();
-        assert_eq!((writer.append(b"abcde").unwrap(), writer.append(b"cde").unwrap()), (2, 3));
+        assert_eq!(
+            (
+                writer.append(b"abcde").unwrap(),
+                writer.append(b"cde").unwrap()
+            ),
+            (2, 3)
+        );
         let (spool, mut bytes) = (open(), [0; 5]);
         assert_eq!(spool.lag().0, 5);
         spool.reader().read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"abcde");
         spool.release(SEGMENT + 3).unwrap();
-        assert_eq!((spool.lag(), fs::read_dir(dir.path()).unwrap().count()), ((0, Duration::ZERO), 1));
+        assert_eq!(
+            (spool.lag(), fs::read_dir(dir.path()).unwrap().count()),
+            ((0, Duration::ZERO), 1)
+        );
         spool.close();
         assert!(spool.reader().read(&mut bytes).is_err());
     }

@@ -57,7 +57,12 @@ pub struct Note {
 
 impl Default for Note {
     fn default() -> Note {
-        Note { deadline: NEVER, field_deadline: NEVER, copied_at: 0, inexact_until: 0 }
+        Note {
+            deadline: NEVER,
+            field_deadline: NEVER,
+            copied_at: 0,
+            inexact_until: 0,
+        }
     }
 }
 
@@ -120,22 +125,64 @@ fn unpack<const N: usize>(bytes: &mut Bytes) -> io::Result<[u64; N]> {
 
 impl State {
     pub fn open(dir: &Path) -> io::Result<State> {
-        Ok(State { dir: dir.to_owned(), map: DiskMap::open(&dir.join("map"))?, unlisted: Vec::new() })
+        Ok(State {
+            dir: dir.to_owned(),
+            map: DiskMap::open(&dir.join("map"))?,
+            unlisted: Vec::new(),
+        })
     }
 
     pub fn checkpoint(&self) -> io::Result<Checkpoint> {
-        let Some(mut bytes) = self.map.get(&[Table::Checkpoint as u8])? else { return Ok(Checkpoint::default()) };
-        let [phase, position, applied, sent, db, keys, expired, changes, recopied] = unpack(&mut bytes)?;
+        let Some(mut bytes) = self.map.get(&[Table::Checkpoint as u8])? else {
+            return Ok(Checkpoint::default());
+        };
+        let [
+            phase,
+            position,
+            applied,
+            sent,
+            db,
+            keys,
+            expired,
+            changes,
+            recopied,
+        ] = unpack(&mut bytes)?;
         let phases = [Phase::New, Phase::Snapshot, Phase::Changes, Phase::Outdated];
-        let phase = phases.into_iter().find(|known| *known as u64 == phase).ok_or(ErrorKind::InvalidData)?;
+        let phase = phases
+            .into_iter()
+            .find(|known| *known as u64 == phase)
+            .ok_or(ErrorKind::InvalidData)?;
         let history = String::from_utf8_lossy(&bytes).into_owned();
-        Ok(Checkpoint { phase, position, applied, sent, db, keys, expired, changes, recopied, history })
+        Ok(Checkpoint {
+            phase,
+            position,
+            applied,
+            sent,
+            db,
+            keys,
+            expired,
+            changes,
+            recopied,
+            history,
+        })
     }
 
     pub fn save(&mut self, at: &Checkpoint) -> io::Result<()> {
-        let numbers =
-            [at.phase as u64, at.position, at.applied, at.sent, at.db, at.keys, at.expired, at.changes, at.recopied];
-        self.map.put(&[Table::Checkpoint as u8], &[&pack(numbers), at.history.as_bytes()].concat())?;
+        let numbers = [
+            at.phase as u64,
+            at.position,
+            at.applied,
+            at.sent,
+            at.db,
+            at.keys,
+            at.expired,
+            at.changes,
+            at.recopied,
+        ];
+        self.map.put(
+            &[Table::Checkpoint as u8],
+            &[&pack(numbers), at.history.as_bytes()].concat(),
+        )?;
         self.flush()
     }
 
@@ -143,7 +190,10 @@ impl State {
     pub fn flush(&mut self) -> io::Result<()> {
         if !self.unlisted.is_empty() {
             let names = std::mem::take(&mut self.unlisted);
-            self.map.put(&numbered_row(Table::Ledger, xxhash_rust::xxh3::xxh3_128(&names)), &names)?;
+            self.map.put(
+                &numbered_row(Table::Ledger, xxhash_rust::xxh3::xxh3_128(&names)),
+                &names,
+            )?;
         }
         self.map.flush()
     }
@@ -173,14 +223,26 @@ impl State {
     pub fn names(&self, table: Table) -> impl Iterator<Item = io::Result<Name>> + use<> {
         self.rows(table).map(|row| {
             let mut key = row?.0.slice(1..);
-            Ok(Name { db: key.try_get_u8()?, key })
+            Ok(Name {
+                db: key.try_get_u8()?,
+                key,
+            })
         })
     }
 
     /// The names that a table has now, `size` at a time.
-    pub fn pages(&self, table: Table, size: usize) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
+    pub fn pages(
+        &self,
+        table: Table,
+        size: usize,
+    ) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
         let mut names = self.names(table).fuse().peekable();
-        std::iter::from_fn(move || names.peek().is_some().then(|| names.by_ref().take(size).collect()))
+        std::iter::from_fn(move || {
+            names
+                .peek()
+                .is_some()
+                .then(|| names.by_ref().take(size).collect())
+        })
     }
 
     pub fn is_empty(&self, table: Table) -> io::Result<bool> {
@@ -188,17 +250,30 @@ impl State {
     }
 
     pub fn clear(&self, table: Table) -> io::Result<()> {
-        self.rows(table).try_for_each(|row| self.map.remove(&row?.0))
+        self.rows(table)
+            .try_for_each(|row| self.map.remove(&row?.0))
     }
 
     pub fn note(&self, name: &Name) -> io::Result<Option<Note>> {
-        let Some(mut bytes) = self.map.get(&row(Table::Notes, name))? else { return Ok(None) };
+        let Some(mut bytes) = self.map.get(&row(Table::Notes, name))? else {
+            return Ok(None);
+        };
         let [deadline, field_deadline, copied_at, inexact_until] = unpack(&mut bytes)?;
-        Ok(Some(Note { deadline, field_deadline, copied_at, inexact_until }))
+        Ok(Some(Note {
+            deadline,
+            field_deadline,
+            copied_at,
+            inexact_until,
+        }))
     }
 
     pub fn set_note(&self, name: &Name, note: Note) -> io::Result<()> {
-        let numbers = [note.deadline, note.field_deadline, note.copied_at, note.inexact_until];
+        let numbers = [
+            note.deadline,
+            note.field_deadline,
+            note.copied_at,
+            note.inexact_until,
+        ];
         self.map.put(&row(Table::Notes, name), &pack(numbers))
     }
 
@@ -214,24 +289,41 @@ impl State {
             let (mut bytes, mut names) = (row?.1, Vec::new());
             while let Ok(db) = bytes.try_get_u8() {
                 let length = bytes.try_get_u32()? as usize;
-                names.push(Name { db, key: bytes.split_to(length.min(bytes.len())) });
+                names.push(Name {
+                    db,
+                    key: bytes.split_to(length.min(bytes.len())),
+                });
             }
             Ok(names)
         })
     }
 
     pub fn set_pending(&self, position: u64, ids: &[StreamId]) -> io::Result<()> {
-        self.map.put(&numbered_row(Table::Pending, position.into()), &pack(ids.iter().flat_map(|id| [id.ms, id.seq])))
+        self.map.put(
+            &numbered_row(Table::Pending, position.into()),
+            &pack(ids.iter().flat_map(|id| [id.ms, id.seq])),
+        )
     }
 
     pub fn pending(&self, position: u64) -> io::Result<Vec<StreamId>> {
-        let mut bytes = self.map.get(&numbered_row(Table::Pending, position.into()))?.unwrap_or_default();
-        Ok(std::iter::from_fn(|| unpack(&mut bytes).ok()).map(|[ms, seq]| StreamId { ms, seq }).collect())
+        let mut bytes = self
+            .map
+            .get(&numbered_row(Table::Pending, position.into()))?
+            .unwrap_or_default();
+        Ok(std::iter::from_fn(|| unpack(&mut bytes).ok())
+            .map(|[ms, seq]| StreamId { ms, seq })
+            .collect())
     }
 
     /// Records that `subject`, or a part of it, was left out.
     pub fn omit(&self, reason: &str, subject: &str) -> io::Result<()> {
-        let mut row = [&[Table::Omitted as u8], reason.as_bytes(), b"\n", subject.as_bytes()].concat();
+        let mut row = [
+            &[Table::Omitted as u8],
+            reason.as_bytes(),
+            b"\n",
+            subject.as_bytes(),
+        ]
+        .concat();
         // Subjects that differ only after the cut still count as two.
         row.truncate(MAX_KEY_BYTES);
         row.put_u64(xxhash_rust::xxh3::xxh3_64(subject.as_bytes()));
@@ -242,7 +334,9 @@ impl State {
     pub fn omitted(&self) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
         self.rows(Table::Omitted).map(|row| {
             let key = row?.0;
-            let text = String::from_utf8_lossy(key.get(1..key.len().saturating_sub(8)).unwrap_or_default());
+            let text = String::from_utf8_lossy(
+                key.get(1..key.len().saturating_sub(8)).unwrap_or_default(),
+            );
             let (reason, subject) = text.split_once('\n').ok_or(ErrorKind::InvalidData)?;
             Ok((reason.to_owned(), subject.to_owned()))
         })

@@ -16,16 +16,28 @@ const EXAMPLE_LENGTH: usize = 80;
 
 /// Returns whether anything was left out.
 pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<bool> {
-    let sum = |of: fn(&Checkpoint) -> u64| copiers.iter().map(|copier| of(&copier.progress.lock().at)).sum::<u64>();
+    let sum = |of: fn(&Checkpoint) -> u64| {
+        copiers
+            .iter()
+            .map(|copier| of(&copier.progress.lock().at))
+            .sum::<u64>()
+    };
     let mut line = format!(
         "{} {} keys ({}) and {} changes in {:.1} s",
-        if job.options.dry_run { "Dry run, nothing written: read" } else { "Imported" },
+        if job.options.dry_run {
+            "Dry run, nothing written: read"
+        } else {
+            "Imported"
+        },
         HumanCount(sum(|at| at.keys)),
         HumanBytes(sum(|at| at.position)),
         HumanCount(sum(|at| at.changes)),
         took.as_secs_f64(),
     );
-    for (count, what) in [(sum(|at| at.expired), "already expired"), (sum(|at| at.recopied), "copied again")] {
+    for (count, what) in [
+        (sum(|at| at.expired), "already expired"),
+        (sum(|at| at.recopied), "copied again"),
+    ] {
         if count > 0 {
             line += &format!("; {} {what}", HumanCount(count));
         }
@@ -41,7 +53,10 @@ pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<bool> {
         let (count, examples) = reasons.entry(reason).or_default();
         *count += 1;
         if examples.len() < EXAMPLES {
-            let cut = subject.char_indices().nth(EXAMPLE_LENGTH).map(|(at, _)| format!("{}...", &subject[..at]));
+            let cut = subject
+                .char_indices()
+                .nth(EXAMPLE_LENGTH)
+                .map(|(at, _)| format!("{}...", &subject[..at]));
             examples.push(cut.unwrap_or(subject));
         }
     }
@@ -49,8 +64,16 @@ pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<bool> {
         job.say("Left out (--list-omitted names every key):");
     }
     for (reason, (count, examples)) in &reasons {
-        let more = if *count > EXAMPLES as u64 { ", ..." } else { "" };
-        job.say(&format!("  {} x {reason}: {}{more}", HumanCount(*count), examples.join(", ")));
+        let more = if *count > EXAMPLES as u64 {
+            ", ..."
+        } else {
+            ""
+        };
+        job.say(&format!(
+            "  {} x {reason}: {}{more}",
+            HumanCount(*count),
+            examples.join(", ")
+        ));
     }
     Ok(!reasons.is_empty())
 }

@@ -30,7 +30,12 @@ pub struct Facts {
 
 impl Default for Facts {
     fn default() -> Facts {
-        Facts { cluster_id: String::new(), databases: 16, longest_value: MAX_STRING_BYTES as u64, partitions: None }
+        Facts {
+            cluster_id: String::new(),
+            databases: 16,
+            longest_value: MAX_STRING_BYTES as u64,
+            partitions: None,
+        }
     }
 }
 
@@ -38,18 +43,29 @@ impl Facts {
     pub fn ask(entrance: &Entrance) -> Result<Facts> {
         let mut node = open(entrance)?;
         let info = text(&checked(node.ask(&["INFO", "everything"]))?);
-        let unfit = |what| Error::TargetRefuses(format!("{} is {what}; name a node's --port", entrance.address));
-        let cluster_id = info_field(&info, "cluster_id").ok_or_else(|| unfit("no redynamo node"))?.to_owned();
+        let unfit = |what| {
+            Error::TargetRefuses(format!(
+                "{} is {what}; name a node's --port",
+                entrance.address
+            ))
+        };
+        let cluster_id = info_field(&info, "cluster_id")
+            .ok_or_else(|| unfit("no redynamo node"))?
+            .to_owned();
         if info_field(&info, "cluster_enabled") == Some("1") {
             return Err(unfit("a port for cluster clients"));
         }
         let settings = checked(node.ask(&["CONFIG", "GET", "databases", "proto-max-bulk-len"]))?;
-        let (setting, usual) = (|name| text(field(&settings, name)).parse(), Facts::default());
+        let (setting, usual) = (
+            |name| text(field(&settings, name)).parse(),
+            Facts::default(),
+        );
         Ok(Facts {
             cluster_id,
             databases: setting("databases").unwrap_or(usual.databases),
             longest_value: setting("proto-max-bulk-len").unwrap_or(usual.longest_value),
-            partitions: info_field(&info, "partitions").and_then(|count| Partitions::new(count.parse().ok()?)),
+            partitions: info_field(&info, "partitions")
+                .and_then(|count| Partitions::new(count.parse().ok()?)),
         })
     }
 }
@@ -79,7 +95,9 @@ fn classify(error: &[u8]) -> Failure {
         b"ERR" | b"WRONGTYPE" | b"NOGROUP" | b"BUSYGROUP" | b"NOSCRIPT" | b"INVALIDOBJ" => {
             Failure::Rejected(one_line(error))
         }
-        b"MISCONF" | b"OOM" | b"NOPERM" | b"NOAUTH" | b"WRONGPASS" => Failure::Fatal(one_line(error)),
+        b"MISCONF" | b"OOM" | b"NOPERM" | b"NOAUTH" | b"WRONGPASS" => {
+            Failure::Fatal(one_line(error))
+        }
         _ => Failure::Uncertain(one_line(error)),
     }
 }
@@ -95,7 +113,11 @@ fn checked(reply: io::Result<Reply>) -> Result<Reply, Failure> {
 fn open(entrance: &Entrance) -> Result<Connection, Failure> {
     let mut node = Connection::open(entrance).map_err(|error| {
         let why = format!("{}: {}", entrance.address, describe(&error));
-        if error.kind() == ErrorKind::PermissionDenied { Failure::Fatal(why) } else { Failure::Uncertain(why) }
+        if error.kind() == ErrorKind::PermissionDenied {
+            Failure::Fatal(why)
+        } else {
+            Failure::Uncertain(why)
+        }
     })?;
     checked(node.ask(&["HELLO", "3"]))?;
     Ok(node)
@@ -120,11 +142,20 @@ pub struct Sent {
 
 impl<'a> Target<'a> {
     pub fn new(job: &'a Job) -> Target<'a> {
-        Target { job, members: Vec::new(), lanes: Vec::new(), routes: Vec::new(), connected: None }
+        Target {
+            job,
+            members: Vec::new(),
+            lanes: Vec::new(),
+            routes: Vec::new(),
+            connected: None,
+        }
     }
 
     fn connect(&mut self) -> Result<()> {
-        if self.connected.is_some_and(|since| since.elapsed() < ROUTES_LAST) {
+        if self
+            .connected
+            .is_some_and(|since| since.elapsed() < ROUTES_LAST)
+        {
             return Ok(());
         }
         let mut connected = self.connect_through(&self.job.entrance);
@@ -138,9 +169,18 @@ impl<'a> Target<'a> {
 
     fn connect_through(&mut self, first: &Entrance) -> Result<(), Failure> {
         let members = checked(open(first)?.ask(&["DYNAMO.NODES"]))?;
-        self.members = items(&members).iter().map(|member| first.at(&Node::of(member))).collect();
+        self.members = items(&members)
+            .iter()
+            .map(|member| first.at(&Node::of(member)))
+            .collect();
         self.lanes.clear();
-        self.routes = (0..self.job.facts.partitions.map_or(1, Partitions::count).into()).collect();
+        self.routes = (0..self
+            .job
+            .facts
+            .partitions
+            .map_or(1, Partitions::count)
+            .into())
+            .collect();
         for member in items(&members) {
             let node = Node::of(member);
             if *field(member, "myself") == Reply::Bool(true) {
@@ -150,7 +190,11 @@ impl<'a> Target<'a> {
                 let _ = self.add_lanes(&first.at(&node), &node.name);
             }
         }
-        if self.lanes.is_empty() { Err(Failure::Uncertain("it has no members".to_owned())) } else { Ok(()) }
+        if self.lanes.is_empty() {
+            Err(Failure::Uncertain("it has no members".to_owned()))
+        } else {
+            Ok(())
+        }
     }
 
     fn add_lanes(&mut self, entrance: &Entrance, name: &str) -> Result<(), Failure> {
@@ -160,15 +204,23 @@ impl<'a> Target<'a> {
             // Behind a tunnel, the address that a member announces may lead to another cluster.
             let info = text(&checked(node.ask(&["INFO", "redynamo"]))?);
             if info_field(&info, "cluster_id") != Some(&self.job.facts.cluster_id) {
-                return Err(Failure::Fatal(format!("{} belongs to another cluster now", entrance.address)));
+                return Err(Failure::Fatal(format!(
+                    "{} belongs to another cluster now",
+                    entrance.address
+                )));
             }
             // Otherwise a command could be evaluated by a node that lacks the one before it.
             checked(node.ask(&["DYNAMO.QUORUM", "STRICT", "yes"]))?;
             self.lanes.push(node);
         }
         let terms = checked(self.lanes[first].ask(&["DYNAMO.TERMS"]))?;
-        let own = items(&terms).iter().filter(|term| text(field(term, "coordinator")) == name);
-        for (nth, partition) in own.filter_map(|term| int(field(term, "partition"))).enumerate() {
+        let own = items(&terms)
+            .iter()
+            .filter(|term| text(field(term, "coordinator")) == name);
+        for (nth, partition) in own
+            .filter_map(|term| int(field(term, "partition")))
+            .enumerate()
+        {
             if let Some(route) = self.routes.get_mut(partition as usize) {
                 *route = first + nth % LANES_PER_NODE;
             }
@@ -180,12 +232,23 @@ impl<'a> Target<'a> {
     pub fn send(&mut self, ops: Vec<Op>) -> Result<Sent> {
         self.job.retry(|| self.connect())?;
         let planned = schedule(&ops, self.lanes.len(), |name| {
-            let partition = self.job.facts.partitions.map_or(0, |all| all.of_key(&name.key).0);
+            let partition = self
+                .job
+                .facts
+                .partitions
+                .map_or(0, |all| all.of_key(&name.key).0);
             self.routes[usize::from(partition)] % self.lanes.len()
         });
-        let written: Vec<_> =
-            self.lanes.iter_mut().zip(&planned).map(|(lane, order)| write_lane(lane.output(), &ops, order)).collect();
-        Ok(Sent { ops, lanes: planned.into_iter().zip(written).collect() })
+        let written: Vec<_> = self
+            .lanes
+            .iter_mut()
+            .zip(&planned)
+            .map(|(lane, order)| write_lane(lane.output(), &ops, order))
+            .collect();
+        Ok(Sent {
+            ops,
+            lanes: planned.into_iter().zip(written).collect(),
+        })
     }
 
     /// How each op of a batch failed, if it did.
@@ -195,25 +258,34 @@ impl<'a> Target<'a> {
             let mut broken = written.as_ref().err().map(describe);
             let mut next = || match &broken {
                 Some(why) => Err(Failure::Uncertain(why.clone())),
-                None => checked(lane.reply().inspect_err(|error| broken = Some(describe(error)))),
+                None => checked(
+                    lane.reply()
+                        .inspect_err(|error| broken = Some(describe(error))),
+                ),
             };
             for run in runs(&sent.ops, order) {
                 let selected = next();
                 for unit in run {
                     let replies = queued(&sent.ops, unit).map_or(1, |count| count + 2);
                     match (0..replies).fold(selected.clone(), |before, _| before.and(next())) {
-                        Err(failure) => unit.iter().for_each(|at| failures[*at] = Some(failure.clone())),
+                        Err(failure) => unit
+                            .iter()
+                            .for_each(|at| failures[*at] = Some(failure.clone())),
                         Ok(Reply::Array(each)) if replies > 1 => {
                             // From the end, since a DEL may come first.
                             let answered = unit.iter().rev().zip(each.into_iter().rev());
-                            answered.for_each(|(at, reply)| failures[*at] = checked(Ok(reply)).err());
+                            answered
+                                .for_each(|(at, reply)| failures[*at] = checked(Ok(reply)).err());
                         }
                         Ok(_) => {}
                     }
                 }
             }
         }
-        if failures.iter().any(|failure| matches!(failure, Some(Failure::Uncertain(_)))) {
+        if failures
+            .iter()
+            .any(|failure| matches!(failure, Some(Failure::Uncertain(_))))
+        {
             self.connected = None;
         }
         failures
@@ -240,16 +312,29 @@ impl<'a> Target<'a> {
 
     /// The reply to one command that is safe to repeat, and must succeed.
     pub fn ask(&mut self, db: u8, command: Args) -> Result<Reply> {
-        Ok(checked(Ok(self.ask_all(db, &[command])?.pop().unwrap_or(Reply::Nil)))?)
+        Ok(checked(Ok(self
+            .ask_all(db, &[command])?
+            .pop()
+            .unwrap_or(Reply::Nil)))?)
     }
 
     /// Runs `SCAN` or `HSCAN key` to its end.
-    pub fn scan(&mut self, db: u8, command: &Args, mut visit: impl FnMut(&mut Self, Args) -> Result<()>) -> Result<()> {
+    pub fn scan(
+        &mut self,
+        db: u8,
+        command: &Args,
+        mut visit: impl FnMut(&mut Self, Args) -> Result<()>,
+    ) -> Result<()> {
         let mut cursor = Bytes::from("0");
         loop {
-            let reply = self.ask(db, [command.clone(), args![cursor, "COUNT", "1000"]].concat())?;
+            let reply = self.ask(
+                db,
+                [command.clone(), args![cursor, "COUNT", "1000"]].concat(),
+            )?;
             let [Reply::Bulk(next), page] = items(&reply) else {
-                return Err(Error::TargetRefuses("its reply to a scan is malformed".to_owned()));
+                return Err(Error::TargetRefuses(
+                    "its reply to a scan is malformed".to_owned(),
+                ));
             };
             visit(self, items(page).iter().filter_map(bulk).collect())?;
             if next == "0" {
@@ -273,8 +358,16 @@ impl<'a> Target<'a> {
     /// How many members own data, if all of them are up and have caught up.
     pub fn all_owners_ready(&mut self) -> Result<Option<usize>> {
         let members = self.ask(0, args!["DYNAMO.NODES"])?;
-        let owners = || items(&members).iter().filter(|member| Node::of(member).owned > 0);
-        let is_ready = |member| ["live", "ready"].iter().all(|state| *field(member, state) == Reply::Bool(true));
+        let owners = || {
+            items(&members)
+                .iter()
+                .filter(|member| Node::of(member).owned > 0)
+        };
+        let is_ready = |member| {
+            ["live", "ready"]
+                .iter()
+                .all(|state| *field(member, state) == Reply::Bool(true))
+        };
         Ok(owners().all(is_ready).then(|| owners().count()))
     }
 }

@@ -27,7 +27,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 const ELEMENT_OVERHEAD: usize = 9;
 
 pub const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
-const LONG_NAME: &str = "a field or member longer than 64 KB together with its key; the others were copied";
+const LONG_NAME: &str =
+    "a field or member longer than 64 KB together with its key; the others were copied";
 
 /// A value that is about to be read.
 pub struct Value<'a> {
@@ -39,7 +40,9 @@ pub struct Value<'a> {
 }
 
 /// Reads a value to its end, and returns the sorted ids that are pending in any group.
-pub fn pending_ids(mut next: impl FnMut() -> Result<Option<Item>, rdb::Error>) -> Result<Vec<StreamId>, rdb::Error> {
+pub fn pending_ids(
+    mut next: impl FnMut() -> Result<Option<Item>, rdb::Error>,
+) -> Result<Vec<StreamId>, rdb::Error> {
     let mut ids = Vec::new();
     while let Some(item) = next()? {
         if let Item::Pending { id, .. } = item {
@@ -56,13 +59,22 @@ impl Copier<'_> {
     pub fn write_value(&mut self, name: &Name, value: Value, copied_at: u64) -> Result<bool> {
         let deadline = value.expires.unwrap_or(NEVER);
         let field_deadline = match value.kind {
-            Type::Foreign(kind) => self.omit(&format!("type {kind} is not supported"), name).map(|()| None)?,
+            Type::Foreign(kind) => self
+                .omit(&format!("type {kind} is not supported"), name)
+                .map(|()| None)?,
             Type::Known(kind) if !self.job.options.filter.takes_kind(kind) => None,
             Type::Known(Kind::Text) => self.write_string(name, value)?.then_some(NEVER),
             Type::Known(kind) => self.write_collection(name, kind, value)?,
         };
-        let Some(field_deadline) = field_deadline else { return self.leave_out(name, copied_at).map(|()| false) };
-        let note = Note { deadline, field_deadline, copied_at, inexact_until: 0 };
+        let Some(field_deadline) = field_deadline else {
+            return self.leave_out(name, copied_at).map(|()| false);
+        };
+        let note = Note {
+            deadline,
+            field_deadline,
+            copied_at,
+            inexact_until: 0,
+        };
         if note != Note::default() && (self.job.is_live() || self.postpones) {
             self.state.set_note(name, note)?;
         }
@@ -72,7 +84,14 @@ impl Copier<'_> {
     /// Removes the copy of a key that the source has and the target is not to have. A change to it must not build on
     /// nothing, so it counts as expired.
     pub fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
-        self.write_absent(name, Note { deadline: 0, copied_at, ..Note::default() })
+        self.write_absent(
+            name,
+            Note {
+                deadline: 0,
+                copied_at,
+                ..Note::default()
+            },
+        )
     }
 
     pub fn write_absent(&mut self, name: &Name, note: Note) -> Result<()> {
@@ -84,14 +103,35 @@ impl Copier<'_> {
     }
 
     /// Writes the value of a `DUMP` payload.
-    pub fn write_dump(&mut self, name: &Name, dump: &[u8], expires: Option<u64>, copied_at: u64) -> Result<()> {
-        let pending = Payload::open(dump).and_then(|mut payload| pending_ids(|| payload.next_item()));
+    pub fn write_dump(
+        &mut self,
+        name: &Name,
+        dump: &[u8],
+        expires: Option<u64>,
+        copied_at: u64,
+    ) -> Result<()> {
+        let pending =
+            Payload::open(dump).and_then(|mut payload| pending_ids(|| payload.next_item()));
         match pending.and_then(|pending| Ok((pending, Payload::open(dump)?))) {
             Ok((pending, mut payload)) => {
                 let kind = payload.kind.clone();
-                let items =
-                    &mut || payload.next_item().map_err(|why| Error::Unreadable { what: "a value".into(), why });
-                self.write_value(name, Value { kind, expires, pending, items }, copied_at).map(drop)
+                let items = &mut || {
+                    payload.next_item().map_err(|why| Error::Unreadable {
+                        what: "a value".into(),
+                        why,
+                    })
+                };
+                self.write_value(
+                    name,
+                    Value {
+                        kind,
+                        expires,
+                        pending,
+                        items,
+                    },
+                    copied_at,
+                )
+                .map(drop)
             }
             Err(why) => {
                 self.omit(&format!("unreadable value: {why}"), name)?;
@@ -119,14 +159,27 @@ impl Copier<'_> {
             return Ok(false);
         }
         let mut command = args!["SET", name.key.clone(), last];
-        command.extend(value.expires.into_iter().flat_map(|at| ["PXAT".into(), self.deadline(at)]));
-        self.push(Op { value_file, ..Op::new(name, command) })?;
+        command.extend(
+            value
+                .expires
+                .into_iter()
+                .flat_map(|at| ["PXAT".into(), self.deadline(at)]),
+        );
+        self.push(Op {
+            value_file,
+            ..Op::new(name, command)
+        })?;
         Ok(true)
     }
 
     fn unnamed_file(&self) -> Result<File> {
         let path = self.state.dir.join("value");
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)?;
         fs::remove_file(path)?;
         Ok(file)
     }
@@ -148,9 +201,15 @@ impl Copier<'_> {
             writer.copier.job.check_abort()?;
         }
         writer.end_chunk()?;
-        std::mem::take(&mut writer.closing).into_iter().try_for_each(|command| writer.push(command))?;
+        std::mem::take(&mut writer.closing)
+            .into_iter()
+            .try_for_each(|command| writer.push(command))?;
         if let Some(at) = value.expires {
-            writer.push(args!["PEXPIREAT", name.key.clone(), writer.copier.deadline(at)])?;
+            writer.push(args![
+                "PEXPIREAT",
+                name.key.clone(),
+                writer.copier.deadline(at)
+            ])?;
         }
         Ok(Some(writer.field_deadline))
     }
@@ -181,12 +240,18 @@ struct Writer<'a, 'job> {
 }
 
 impl<'a, 'job> Writer<'a, 'job> {
-    fn new(copier: &'a mut Copier<'job>, name: &'a Name, replaces: bool, pending: Vec<StreamId>) -> Self {
+    fn new(
+        copier: &'a mut Copier<'job>,
+        name: &'a Name,
+        replaces: bool,
+        pending: Vec<StreamId>,
+    ) -> Self {
         Writer {
             copier,
             name,
             replaces,
-            longest_name: MAX_ROW_KEY_BYTES.saturating_sub(RowKey::head(Db(0), &name.key).len() + ELEMENT_OVERHEAD),
+            longest_name: MAX_ROW_KEY_BYTES
+                .saturating_sub(RowKey::head(Db(0), &name.key).len() + ELEMENT_OVERHEAD),
             chunk: Vec::new(),
             chunk_bytes: 0,
             after_chunk: Vec::new(),
@@ -224,14 +289,26 @@ impl<'a, 'job> Writer<'a, 'job> {
             Item::Text(element) | Item::Element(element) => {
                 self.add(if kind == Kind::List { "RPUSH" } else { "SADD" }, [element])
             }
-            Item::Scored { member, score } => {
-                self.add("ZADD", [Bytes::copy_from_slice(format_f64(score).as_bytes()), member])
-            }
-            Item::Field { name, value, expires } => {
+            Item::Scored { member, score } => self.add(
+                "ZADD",
+                [Bytes::copy_from_slice(format_f64(score).as_bytes()), member],
+            ),
+            Item::Field {
+                name,
+                value,
+                expires,
+            } => {
                 if let Some(at) = expires {
                     self.field_deadline = self.field_deadline.min(at);
                     let at = self.copier.deadline(at);
-                    self.after_chunk.push(args!["HPEXPIREAT", self.key(), at, "FIELDS", "1", name.clone()]);
+                    self.after_chunk.push(args![
+                        "HPEXPIREAT",
+                        self.key(),
+                        at,
+                        "FIELDS",
+                        "1",
+                        name.clone()
+                    ]);
                 }
                 self.add("HSET", [name, value])
             }
@@ -240,32 +317,79 @@ impl<'a, 'job> Writer<'a, 'job> {
                 self.has_entries = true;
                 self.push([args!["XADD", self.key(), id.to_string()], fields].concat())
             }
-            Item::StreamState { last_id, max_deleted, entries_added } => {
+            Item::StreamState {
+                last_id,
+                max_deleted,
+                entries_added,
+            } => {
                 if !self.has_entries {
                     self.push(args!["XGROUP", "CREATE", self.key(), "", "0", "MKSTREAM"])?;
                     self.push(args!["XGROUP", "DESTROY", self.key(), ""])?;
                 }
                 self.add_placeholders(None)?;
-                let set = args!["XSETID", self.key(), last_id.to_string(), "MAXDELETEDID", max_deleted.to_string()];
-                let with_added = |count: u64| [set.clone(), args!["ENTRIESADDED", count.to_string()]].concat();
+                let set = args![
+                    "XSETID",
+                    self.key(),
+                    last_id.to_string(),
+                    "MAXDELETEDID",
+                    max_deleted.to_string()
+                ];
+                let with_added =
+                    |count: u64| [set.clone(), args!["ENTRIESADDED", count.to_string()]].concat();
                 if self.placeholders > 0 {
                     self.closing.push(with_added(entries_added));
                 }
                 // Before the groups, since none can have read more entries than were added.
                 self.push(with_added(entries_added.saturating_add(self.placeholders)))
             }
-            Item::Group { name, last_id, entries_read } => {
+            Item::Group {
+                name,
+                last_id,
+                entries_read,
+            } => {
                 self.group = name.clone();
                 let read = entries_read.map_or("-1".to_owned(), |count| count.to_string());
-                self.push(args!["XGROUP", "CREATE", self.key(), name, last_id.to_string(), "ENTRIESREAD", read])
+                self.push(args![
+                    "XGROUP",
+                    "CREATE",
+                    self.key(),
+                    name,
+                    last_id.to_string(),
+                    "ENTRIESREAD",
+                    read
+                ])
             }
             Item::Consumer { name, .. } => {
                 self.consumer = name.clone();
-                self.push(args!["XGROUP", "CREATECONSUMER", self.key(), self.group.clone(), name])
+                self.push(args![
+                    "XGROUP",
+                    "CREATECONSUMER",
+                    self.key(),
+                    self.group.clone(),
+                    name
+                ])
             }
-            Item::Pending { id, delivered, deliveries } => {
-                let claim = args!["XCLAIM", self.key(), self.group.clone(), self.consumer.clone(), "0", id.to_string()];
-                let how = args!["TIME", delivered.to_string(), "RETRYCOUNT", deliveries.to_string(), "FORCE", "JUSTID"];
+            Item::Pending {
+                id,
+                delivered,
+                deliveries,
+            } => {
+                let claim = args![
+                    "XCLAIM",
+                    self.key(),
+                    self.group.clone(),
+                    self.consumer.clone(),
+                    "0",
+                    id.to_string()
+                ];
+                let how = args![
+                    "TIME",
+                    delivered.to_string(),
+                    "RETRYCOUNT",
+                    deliveries.to_string(),
+                    "FORCE",
+                    "JUSTID"
+                ];
                 self.push([claim, how].concat())
             }
             Item::Omitted(what) => self.copier.omit(what, self.name),
@@ -274,13 +398,20 @@ impl<'a, 'job> Writer<'a, 'job> {
 
     /// Adds the pending ids before the entry `next`, or all that are left.
     fn add_placeholders(&mut self, next: Option<StreamId>) -> Result<()> {
-        while let Some(id) = self.pending.next_if(|id| next.is_none_or(|next| *id < next)) {
+        while let Some(id) = self
+            .pending
+            .next_if(|id| next.is_none_or(|next| *id < next))
+        {
             self.push(args!["XADD", self.key(), id.to_string(), "", ""])?;
             self.placeholders += 1;
             // Unlike XDEL, trimming leaves the highest deleted id alone, which XSETID cannot set back to 0.
             match next {
-                _ if self.has_entries => self.closing.push(args!["XDEL", self.key(), id.to_string()]),
-                Some(first) => self.closing = vec![args!["XTRIM", self.key(), "MINID", first.to_string()]],
+                _ if self.has_entries => {
+                    self.closing.push(args!["XDEL", self.key(), id.to_string()])
+                }
+                Some(first) => {
+                    self.closing = vec![args!["XTRIM", self.key(), "MINID", first.to_string()]]
+                }
                 None => self.closing = vec![args!["XTRIM", self.key(), "MAXLEN", "0"]],
             }
         }
@@ -294,16 +425,26 @@ impl<'a, 'job> Writer<'a, 'job> {
         }
         self.chunk_bytes += words.iter().map(Bytes::len).sum::<usize>();
         self.chunk.extend(words);
-        if self.chunk.len() >= CHUNK_ARGS || self.chunk_bytes >= CHUNK_BYTES { self.end_chunk() } else { Ok(()) }
+        if self.chunk.len() >= CHUNK_ARGS || self.chunk_bytes >= CHUNK_BYTES {
+            self.end_chunk()
+        } else {
+            Ok(())
+        }
     }
 
     fn end_chunk(&mut self) -> Result<()> {
         self.chunk_bytes = 0;
         let chunk = Some(std::mem::take(&mut self.chunk)).filter(|chunk| !chunk.is_empty());
-        chunk.into_iter().chain(std::mem::take(&mut self.after_chunk)).try_for_each(|command| self.push(command))
+        chunk
+            .into_iter()
+            .chain(std::mem::take(&mut self.after_chunk))
+            .try_for_each(|command| self.push(command))
     }
 
     fn push(&mut self, command: Args) -> Result<()> {
-        self.copier.push(Op { replaces: std::mem::take(&mut self.replaces), ..Op::new(self.name, command) })
+        self.copier.push(Op {
+            replaces: std::mem::take(&mut self.replaces),
+            ..Op::new(self.name, command)
+        })
     }
 }

@@ -42,13 +42,23 @@ impl Connection {
         let stream: Box<dyn Duplex> = match &entrance.tls {
             None => Box::new(socket.try_clone()?),
             Some(tls) => {
-                let name = ServerName::try_from(host(&entrance.address).to_owned()).map_err(io::Error::other)?;
+                let name = ServerName::try_from(host(&entrance.address).to_owned())
+                    .map_err(io::Error::other)?;
                 let session = ClientConnection::new(tls.clone(), name).map_err(io::Error::other)?;
                 Box::new(StreamOwned::new(session, socket.try_clone()?))
             }
         };
-        let mut connection = Connection { input: BufReader::with_capacity(BUFFER, stream), socket };
-        let greeting = match (entrance.user.as_deref().filter(|user| *user != DEFAULT_USER), &entrance.password) {
+        let mut connection = Connection {
+            input: BufReader::with_capacity(BUFFER, stream),
+            socket,
+        };
+        let greeting = match (
+            entrance
+                .user
+                .as_deref()
+                .filter(|user| *user != DEFAULT_USER),
+            &entrance.password,
+        ) {
             (None, None) => vec!["PING"],
             (None, Some(password)) => vec!["AUTH", password],
             (Some(user), password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
@@ -58,7 +68,9 @@ impl Connection {
             // The server's own text may quote the password.
             return Err(match code(&why) {
                 b"NOAUTH" => denied("it wants a password"),
-                b"WRONGPASS" | b"ERR" if greeting.len() > 1 => denied("the user or password is wrong"),
+                b"WRONGPASS" | b"ERR" if greeting.len() > 1 => {
+                    denied("the user or password is wrong")
+                }
                 _ => io::Error::other(one_line(&why)),
             });
         }
@@ -77,7 +89,9 @@ impl Connection {
 
     pub fn send<A: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[A]>]) -> io::Result<()> {
         let mut out = self.output();
-        commands.iter().try_for_each(|command| write_command(&mut out, command.as_ref()))?;
+        commands
+            .iter()
+            .try_for_each(|command| write_command(&mut out, command.as_ref()))?;
         out.flush()
     }
 
@@ -93,7 +107,10 @@ impl Connection {
 
 /// The host of `host:port`, without brackets.
 pub fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+    address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']'])
 }
 
 /// The first word of an error reply.
@@ -103,7 +120,11 @@ pub fn code(error: &[u8]) -> &[u8] {
 
 /// A server's text, short and without control characters.
 pub fn one_line(text: &[u8]) -> String {
-    String::from_utf8_lossy(text).chars().filter(|letter| !letter.is_control()).take(300).collect()
+    String::from_utf8_lossy(text)
+        .chars()
+        .filter(|letter| !letter.is_control())
+        .take(300)
+        .collect()
 }
 
 pub fn is_timeout(error: &io::Error) -> bool {
@@ -113,7 +134,9 @@ pub fn is_timeout(error: &io::Error) -> bool {
 /// What happened to a connection, in plainer words than the system's.
 pub fn describe(error: &io::Error) -> String {
     match error.kind() {
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => "it closed the connection".to_owned(),
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
+            "it closed the connection".to_owned()
+        }
         _ if is_timeout(error) => "it does not answer".to_owned(),
         _ => error.to_string(),
     }
@@ -121,12 +144,17 @@ pub fn describe(error: &io::Error) -> String {
 
 /// A field of the reply to `INFO`.
 pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    info.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// The bytes of a bulk reply.
 pub fn bulk(reply: &Reply) -> Option<Bytes> {
-    if let Reply::Bulk(bytes) = reply { Some(bytes.clone()) } else { None }
+    if let Reply::Bulk(bytes) = reply {
+        Some(bytes.clone())
+    } else {
+        None
+    }
 }
 
 pub fn write_header(out: &mut impl Write, mark: u8, count: u64) -> io::Result<()> {
@@ -143,7 +171,9 @@ pub fn write_bulk(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
 
 pub fn write_command(out: &mut impl Write, command: &[impl AsRef<[u8]>]) -> io::Result<()> {
     write_header(out, b'*', command.len() as u64)?;
-    command.iter().try_for_each(|word| write_bulk(out, word.as_ref()))
+    command
+        .iter()
+        .try_for_each(|word| write_bulk(out, word.as_ref()))
 }
 
 const MALFORMED: rdb::Error = rdb::Error::Damaged("command");
@@ -158,7 +188,11 @@ pub struct Commands<R> {
 
 impl<R: BufRead> Commands<R> {
     pub fn new(input: R, offset: u64) -> Commands<R> {
-        Commands { input, line: Vec::new(), offset }
+        Commands {
+            input,
+            line: Vec::new(),
+            offset,
+        }
     }
 
     /// The next command, with its name in upper case; an annotation reads as `PING`.
@@ -184,18 +218,26 @@ impl<R: BufRead> Commands<R> {
             }
             command.push(word.into());
         }
-        if command.is_empty() { Err(MALFORMED) } else { Ok(command) }
+        if command.is_empty() {
+            Err(MALFORMED)
+        } else {
+            Ok(command)
+        }
     }
 
     fn read_line(&mut self) -> io::Result<()> {
         self.line.clear();
-        self.offset += (&mut self.input).take(BUFFER as u64).read_until(b'\n', &mut self.line)? as u64;
+        self.offset += (&mut self.input)
+            .take(BUFFER as u64)
+            .read_until(b'\n', &mut self.line)? as u64;
         Ok(())
     }
 
     fn number(&self, mark: u8) -> Result<u64, rdb::Error> {
         match &self.line[..] {
-            [first, digits @ .., b'\r', b'\n'] if *first == mark => parse_u64(digits).ok_or(MALFORMED),
+            [first, digits @ .., b'\r', b'\n'] if *first == mark => {
+                parse_u64(digits).ok_or(MALFORMED)
+            }
             [first, ..] if *first != mark => Err(MALFORMED),
             [.., b'\n'] => Err(MALFORMED),
             _ => Err(rdb::Error::Truncated),
@@ -216,10 +258,24 @@ mod tests {
         assert_eq!(commands.read().unwrap(), args!["SET", "", "a\r\nb"]);
         assert_eq!(commands.offset, 7 + LOGGED.len() as u64);
         for end in 0..LOGGED.len() {
-            assert!(matches!(Commands::new(&LOGGED[..end], 0).read(), Err(rdb::Error::Truncated)), "{end}");
+            assert!(
+                matches!(
+                    Commands::new(&LOGGED[..end], 0).read(),
+                    Err(rdb::Error::Truncated)
+                ),
+                "{end}"
+            );
         }
-        for wrong in ["SET a b\r\n", "*0\r\n", "*1\r\n$1\r\nabc\r\n", "*1\r\n$18446744073709551615\r\n"] {
-            assert!(Commands::new(wrong.as_bytes(), 0).read().is_err(), "{wrong}");
+        for wrong in [
+            "SET a b\r\n",
+            "*0\r\n",
+            "*1\r\n$1\r\nabc\r\n",
+            "*1\r\n$18446744073709551615\r\n",
+        ] {
+            assert!(
+                Commands::new(wrong.as_bytes(), 0).read().is_err(),
+                "{wrong}"
+            );
         }
     }
 
@@ -229,7 +285,10 @@ mod tests {
         for _ in 0..5000 {
             let mut log = LOGGED.repeat(3);
             for _ in 0..2 {
-                log.insert(rng.below(log.len() as u64) as usize, *rng.pick(b"*$#\r\n-09x").unwrap());
+                log.insert(
+                    rng.below(log.len() as u64) as usize,
+                    *rng.pick(b"*$#\r\n-09x").unwrap(),
+                );
             }
             let mut commands = Commands::new(&log[..], 0);
             while commands.read().is_ok() {

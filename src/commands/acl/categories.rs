@@ -60,5 +60,8 @@ pub fn categories(spec: &Spec) -> Vec<&'static str> {
         "slow" => !fast,
         _ => false,
     };
-    CATEGORIES.into_iter().filter(|category| declared.contains(category) || implied(category)).collect()
+    CATEGORIES
+        .into_iter()
+        .filter(|category| declared.contains(category) || implied(category))
+        .collect()
 }

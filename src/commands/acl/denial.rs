@@ -67,25 +67,39 @@ const MAX_OBJECT_BYTES: usize = 1024;
 impl Denial {
     pub(super) fn new(reason: Reason, command: &Spec, args: &[Bytes], at: usize) -> Denial {
         match args.get(at).filter(|_| at > 0) {
-            Some(arg) => Denial { at, ..Denial::of(reason, arg) },
+            Some(arg) => Denial {
+                at,
+                ..Denial::of(reason, arg)
+            },
             None => Denial::of(reason, command.full_name().as_bytes()),
         }
     }
 
     /// One about something that is no argument.
     pub fn of(reason: Reason, object: &[u8]) -> Denial {
-        Denial { reason, at: 0, object: Bytes::copy_from_slice(&object[..object.len().min(MAX_OBJECT_BYTES)]) }
+        Denial {
+            reason,
+            at: 0,
+            object: Bytes::copy_from_slice(&object[..object.len().min(MAX_OBJECT_BYTES)]),
+        }
     }
 
     /// The error that the user is answered with.
     pub fn error(&self, user: &[u8], context: Context) -> String {
         let (brief, late) = match self.reason {
             Reason::UnnamedKeys => return format!("ERR {}", self.explanation(user)),
-            Reason::Command => (self.explanation(user), " to execute the command or subcommand"),
-            Reason::Key => ("No permissions to access a key".to_owned(), " to touch the specified keys"),
-            Reason::Channel => {
-                ("No permissions to access a channel".to_owned(), " to access one of the channels used as arguments")
-            }
+            Reason::Command => (
+                self.explanation(user),
+                " to execute the command or subcommand",
+            ),
+            Reason::Key => (
+                "No permissions to access a key".to_owned(),
+                " to touch the specified keys",
+            ),
+            Reason::Channel => (
+                "No permissions to access a channel".to_owned(),
+                " to access one of the channels used as arguments",
+            ),
             other => (format!("No permissions to access {}", other.word()), ""),
         };
         match context {
@@ -100,14 +114,27 @@ impl Denial {
 
     /// What `ACL DRYRUN` tells an administrator.
     pub fn explanation(&self, user: &[u8]) -> String {
-        let (user, object) = (String::from_utf8_lossy(user), String::from_utf8_lossy(&self.object));
+        let (user, object) = (
+            String::from_utf8_lossy(user),
+            String::from_utf8_lossy(&self.object),
+        );
         match self.reason {
             Reason::UnnamedKeys => {
-                format!("{} option of SORT denied due to insufficient ACL permissions.", object.to_uppercase())
+                format!(
+                    "{} option of SORT denied due to insufficient ACL permissions.",
+                    object.to_uppercase()
+                )
             }
-            Reason::Command => format!("User {user} has no permissions to run the '{object}' command"),
-            Reason::Database => format!("User {user} has no permissions to access database {object}"),
-            other => format!("User {user} has no permissions to access the '{object}' {}", other.word()),
+            Reason::Command => {
+                format!("User {user} has no permissions to run the '{object}' command")
+            }
+            Reason::Database => {
+                format!("User {user} has no permissions to access database {object}")
+            }
+            other => format!(
+                "User {user} has no permissions to access the '{object}' {}",
+                other.word()
+            ),
         }
     }
 }

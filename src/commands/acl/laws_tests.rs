@@ -35,14 +35,19 @@ const CALLS: [&str; 16] = [
 ];
 
 fn rules() -> impl Strategy<Value = Vec<Bytes>> {
-    let all: Vec<Bytes> = RULES.split_whitespace().map(|rule| rule.replace('_', " ").into()).collect();
+    let all: Vec<Bytes> = RULES
+        .split_whitespace()
+        .map(|rule| rule.replace('_', " ").into())
+        .collect();
     proptest::collection::vec(select(all), 0..12)
 }
 
 /// Rules that are refused are left out.
 fn changed(user: Option<&User>, rules: &[Bytes]) -> User {
     let user = user.cloned().unwrap_or_else(|| User::new(false));
-    rules.chunks(1).fold(user, |user, rule| user.clone().with(rule, false).unwrap_or(user))
+    rules.chunks(1).fold(user, |user, rule| {
+        user.clone().with(rule, false).unwrap_or(user)
+    })
 }
 
 fn user(rules: &str) -> User {
@@ -51,14 +56,27 @@ fn user(rules: &str) -> User {
 
 fn refusal(user: &User, line: &str, db: u8) -> Option<Reason> {
     let args = args(line);
-    user.check(&Call { spec: resolve(&args).unwrap(), args: &args }, Db(db)).err().map(|denial| denial.reason)
+    user.check(
+        &Call {
+            spec: resolve(&args).unwrap(),
+            args: &args,
+        },
+        Db(db),
+    )
+    .err()
+    .map(|denial| denial.reason)
 }
 
 /// A bit for each thing that the user may do.
 fn rights(user: &User) -> u64 {
-    let calls = CALLS.iter().flat_map(|line| [0, 1].map(|db| refusal(user, line, db).is_none()));
+    let calls = CALLS
+        .iter()
+        .flat_map(|line| [0, 1].map(|db| refusal(user, line, db).is_none()));
     let logins = [b"a", b"b", b"c"].map(|password| user.has_password(&PasswordHash::of(password)));
-    calls.chain(logins).chain([user.is_enabled()]).fold(1, |bits, may| bits << 1 | u64::from(may))
+    calls
+        .chain(logins)
+        .chain([user.is_enabled()])
+        .fold(1, |bits, may| bits << 1 | u64::from(may))
 }
 
 proptest! {
@@ -147,12 +165,22 @@ fn two_sides_that_each_take_a_right_away_leave_the_rest() {
 #[test]
 fn every_command_that_names_keys_needs_a_pattern_for_them() {
     let keyless = user("+@all &*");
-    for spec in everything().filter(|spec| spec.group != Group::PubSub && spec.group != Group::Cluster) {
+    for spec in
+        everything().filter(|spec| spec.group != Group::PubSub && spec.group != Group::Cluster)
+    {
         let names_keys = spec.syntax.split([' ', '[', ']']).any(|word| word == "key");
-        assert!(!names_keys || spec.container == "DEBUG" || !matches!(spec.keys, Keys::None), "{}", spec.full_name());
+        assert!(
+            !names_keys || spec.container == "DEBUG" || !matches!(spec.keys, Keys::None),
+            "{}",
+            spec.full_name()
+        );
         let args = vec![Bytes::from("1"); usize::from(spec.arity.unsigned_abs()) + 2];
         if !spec.keys.positions(&args).is_empty() {
-            assert!(keyless.check(&Call { spec, args: &args }, Db(0)).is_err(), "{}", spec.full_name());
+            assert!(
+                keyless.check(&Call { spec, args: &args }, Db(0)).is_err(),
+                "{}",
+                spec.full_name()
+            );
         }
     }
 }
@@ -177,10 +205,27 @@ fn a_prefix_and_a_second_spelling_give_no_right() {
 #[test]
 fn a_user_stays_in_its_databases() {
     let app = user("+@all ~* &* db=1,2");
-    for line in ["GET k", "DBSIZE", "SCAN 0", "FLUSHDB", "WATCH k", "EVAL s 0", "DYNAMO.WHERE k"] {
-        assert_eq!([0, 1].map(|db| refusal(&app, line, db)), [Some(Reason::Database), None], "{line}");
+    for line in [
+        "GET k",
+        "DBSIZE",
+        "SCAN 0",
+        "FLUSHDB",
+        "WATCH k",
+        "EVAL s 0",
+        "DYNAMO.WHERE k",
+    ] {
+        assert_eq!(
+            [0, 1].map(|db| refusal(&app, line, db)),
+            [Some(Reason::Database), None],
+            "{line}"
+        );
     }
-    for line in ["SELECT 0", "MOVE k 3", "COPY k l REPLACE DB 2 DB 3", "FLUSHALL"] {
+    for line in [
+        "SELECT 0",
+        "MOVE k 3",
+        "COPY k l REPLACE DB 2 DB 3",
+        "FLUSHALL",
+    ] {
         assert_eq!(refusal(&app, line, 1), Some(Reason::Database), "{line}");
     }
     for line in ["SELECT 2", "PING", "AUTH x", "PUBLISH c m", "MULTI"] {
@@ -191,10 +236,16 @@ fn a_user_stays_in_its_databases() {
 #[test]
 fn reading_data_and_reshaping_the_cluster_are_rights_apart() {
     let of = |name: &str| categories(by_full_name(format!("dynamo|{name}").as_bytes()).unwrap());
-    for name in "join leave drain remove replace weight zone replicas layout backup restore sync hot slow".split(' ') {
+    for name in
+        "join leave drain remove replace weight zone replicas layout backup restore sync hot slow"
+            .split(' ')
+    {
         assert_eq!(of(name), ["admin", "slow", "dangerous", "dynamo"], "{name}");
     }
-    assert_eq!([of("get")[0], of("where")[0], of("put")[0], of("del")[0]], ["read", "read", "write", "write"]);
+    assert_eq!(
+        [of("get")[0], of("where")[0], of("put")[0], of("del")[0]],
+        ["read", "read", "write", "write"]
+    );
 }
 
 #[test]

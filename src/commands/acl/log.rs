@@ -36,22 +36,56 @@ struct Entry {
 
 impl DenialLog {
     /// Notes that `user` was refused something, and keeps at most `limit` entries.
-    pub fn add(&self, denial: &Denial, context: Context, user: &[u8], client: &ClientFacts, now_ms: u64, limit: usize) {
+    pub fn add(
+        &self,
+        denial: &Denial,
+        context: Context,
+        user: &[u8],
+        client: &ClientFacts,
+        now_ms: u64,
+        limit: usize,
+    ) {
         let context = match context {
             Context::TopLevel => "toplevel",
             Context::Queued | Context::Exec => "multi",
             Context::Script => "lua",
         };
-        let what = [denial.reason.word().into(), context.into(), denial.object.clone(), Bytes::copy_from_slice(user)];
+        let what = [
+            denial.reason.word().into(),
+            context.into(),
+            denial.object.clone(),
+            Bytes::copy_from_slice(user),
+        ];
         let client = line(client).trim_end_matches('\n').to_owned();
-        let Entries { latest_first, next_id } = &mut *self.0.lock();
-        let joins = |entry: &Entry| entry.what == what && entry.last_ms.abs_diff(now_ms) <= JOINED_WITHIN_MS;
-        let entry = match latest_first.iter().take(JOINED_AMONG).position(joins).and_then(|at| latest_first.remove(at))
+        let Entries {
+            latest_first,
+            next_id,
+        } = &mut *self.0.lock();
+        let joins = |entry: &Entry| {
+            entry.what == what && entry.last_ms.abs_diff(now_ms) <= JOINED_WITHIN_MS
+        };
+        let entry = match latest_first
+            .iter()
+            .take(JOINED_AMONG)
+            .position(joins)
+            .and_then(|at| latest_first.remove(at))
         {
-            Some(earlier) => Entry { count: earlier.count + 1, client, last_ms: now_ms, ..earlier },
+            Some(earlier) => Entry {
+                count: earlier.count + 1,
+                client,
+                last_ms: now_ms,
+                ..earlier
+            },
             None => {
                 *next_id += 1;
-                Entry { what, id: *next_id - 1, count: 1, client, first_ms: now_ms, last_ms: now_ms }
+                Entry {
+                    what,
+                    id: *next_id - 1,
+                    count: 1,
+                    client,
+                    first_ms: now_ms,
+                    last_ms: now_ms,
+                }
             }
         };
         latest_first.push_front(entry);
@@ -71,11 +105,20 @@ impl DenialLog {
                 ("context", context),
                 ("object", object),
                 ("username", user),
-                ("age-seconds", Reply::Double(now_ms.saturating_sub(entry.last_ms) as f64 / 1000.0)),
+                (
+                    "age-seconds",
+                    Reply::Double(now_ms.saturating_sub(entry.last_ms) as f64 / 1000.0),
+                ),
                 ("client-info", Reply::bulk(entry.client.clone())),
                 ("entry-id", Reply::Int(entry.id.cast_signed())),
-                ("timestamp-created", Reply::Int(entry.first_ms.cast_signed())),
-                ("timestamp-last-updated", Reply::Int(entry.last_ms.cast_signed())),
+                (
+                    "timestamp-created",
+                    Reply::Int(entry.first_ms.cast_signed()),
+                ),
+                (
+                    "timestamp-last-updated",
+                    Reply::Int(entry.last_ms.cast_signed()),
+                ),
             ])
         }))
     }

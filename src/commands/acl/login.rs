@@ -36,7 +36,9 @@ impl Session {
     /// Becomes a user, if the credential is good for it; else nothing changes.
     pub fn log_in(&mut self, users: &Users, name: &[u8], credential: Credential) -> bool {
         let generation = users.generation();
-        let Some((user, removals)) = users.get(name) else { return false };
+        let Some((user, removals)) = users.get(name) else {
+            return false;
+        };
         let accepted = match credential {
             Credential::Nothing => user.has_no_password(),
             Credential::Password(hash) => user.has_password(&hash),
@@ -47,7 +49,11 @@ impl Session {
         }
         self.authenticated = true;
         self.user = Bytes::copy_from_slice(name);
-        self.login = Login { restricted: Some(user).filter(|user| !user.may_do_everything()), removals, generation };
+        self.login = Login {
+            restricted: Some(user).filter(|user| !user.may_do_everything()),
+            removals,
+            generation,
+        };
         true
     }
 
@@ -78,7 +84,8 @@ impl Session {
     /// Whether its user may make a call in a database.
     #[inline]
     pub fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
-        self.restricted().map_or(Ok(()), |user| user.check(call, db))
+        self.restricted()
+            .map_or(Ok(()), |user| user.check(call, db))
     }
 
     /// Where its commands are called now.
@@ -94,14 +101,28 @@ impl Session {
     pub fn caller(&self, command: &[u8]) -> Option<Bytes> {
         self.restricted()?;
         let client = format!("{} {} {} ", self.login.removals, self.id, self.addr);
-        Some([client.as_bytes(), &command.to_ascii_lowercase(), b" ", &self.user].concat().into())
+        Some(
+            [
+                client.as_bytes(),
+                &command.to_ascii_lowercase(),
+                b" ",
+                &self.user,
+            ]
+            .concat()
+            .into(),
+        )
     }
 
     /// The session behind [`Session::caller`], with the rights that its user has here, and the command that it called.
     pub fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
         let mut words = caller.splitn(5, |byte| *byte == b' ');
         let mut text = || String::from_utf8(words.next()?.to_vec()).ok();
-        let (removals, id, addr, command) = (text()?.parse().ok()?, text()?.parse().ok()?, text()?, text()?);
+        let (removals, id, addr, command) = (
+            text()?.parse().ok()?,
+            text()?.parse().ok()?,
+            text()?,
+            text()?,
+        );
         let mut session = Session::new(id, addr, String::new(), true);
         session.user = Bytes::copy_from_slice(words.next()?);
         session.login.removals = removals;

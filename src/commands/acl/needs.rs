@@ -30,24 +30,33 @@ impl Needs {
     /// The needs of a command; none of one that only nodes send.
     #[inline]
     pub fn of(spec: &Spec) -> Option<&'static Needs> {
-        static ALL: LazyLock<Vec<Needs>> = LazyLock::new(|| everything().enumerate().map(Needs::new).collect());
+        static ALL: LazyLock<Vec<Needs>> =
+            LazyLock::new(|| everything().enumerate().map(Needs::new).collect());
         ALL.get(place(spec)?)
     }
 
     fn new((own, spec): (usize, &'static Spec)) -> Needs {
         let undotted = by_full_name(spec.full_name().replace('.', "|").as_bytes());
-        let command = find(spec.container.as_bytes()).filter(|parent| parent.internal).or(undotted).unwrap_or(spec);
+        let command = find(spec.container.as_bytes())
+            .filter(|parent| parent.internal)
+            .or(undotted)
+            .unwrap_or(spec);
         let first = access_words(spec, 0);
         let has_keys = !matches!(spec.keys, Keys::None) && !first.contains(&"not_key");
-        let is_data = categories(spec).iter().any(|name| ["keyspace", "read", "write"].contains(name));
+        let is_data = categories(spec)
+            .iter()
+            .any(|name| ["keyspace", "read", "write"].contains(name));
         Needs {
             command,
             place: place(command).unwrap_or(own),
             uses_db: has_keys || (is_data && spec.group != Group::Scripting),
             has_keys,
             one_key: match spec.keys {
-                Keys::Range { first: at, last, .. }
-                    if last == at.cast_signed() && spec.reach == Reach::None && spec.strays.is_none() =>
+                Keys::Range {
+                    first: at, last, ..
+                } if last == at.cast_signed()
+                    && spec.reach == Reach::None
+                    && spec.strays.is_none() =>
                 {
                     Some((at, rights(first)))
                 }

@@ -29,7 +29,12 @@ impl Permitted {
     /// All commands, or none.
     pub fn new(all: bool) -> Permitted {
         let whole = everything().map(|_| all).collect();
-        Permitted { from_all: all, rules: Vec::new(), whole, first_arguments: BTreeSet::new() }
+        Permitted {
+            from_all: all,
+            rules: Vec::new(),
+            whole,
+            first_arguments: BTreeSet::new(),
+        }
     }
 
     pub fn is_all(&self) -> bool {
@@ -43,7 +48,9 @@ impl Permitted {
     pub fn contains(&self, place: usize, first: Option<&Bytes>) -> bool {
         self.has_whole(place)
             || first.is_some_and(|first| {
-                self.first_arguments.iter().any(|(of, word)| *of == place && word.eq_ignore_ascii_case(first))
+                self.first_arguments
+                    .iter()
+                    .any(|(of, word)| *of == place && word.eq_ignore_ascii_case(first))
             })
     }
 
@@ -60,7 +67,10 @@ impl Permitted {
             return Ok(());
         }
         if let Some(category) = name.strip_prefix(b"@") {
-            let category = CATEGORIES.iter().find(|known| known.as_bytes() == category).ok_or(RuleError::Unknown)?;
+            let category = CATEGORIES
+                .iter()
+                .find(|known| known.as_bytes() == category)
+                .ok_or(RuleError::Unknown)?;
             for spec in nameable().filter(|spec| categories(spec).contains(category)) {
                 self.set(spec, permits);
             }
@@ -75,55 +85,86 @@ impl Permitted {
 
     /// Keeps a rule, in place of the earlier ones that it overrides entirely.
     pub fn note(&mut self, permits: bool, name: Vec<u8>) {
-        self.rules.retain(|(_, earlier)| !matches!(earlier.strip_prefix(&name[..]), Some([] | [b'|', ..])));
+        self.rules.retain(|(_, earlier)| {
+            !matches!(earlier.strip_prefix(&name[..]), Some([] | [b'|', ..]))
+        });
         self.rules.push((permits, name));
     }
 
     fn add_first_argument(&mut self, permits: bool, name: &[u8]) -> Result<(), RuleError> {
-        let bar = name.iter().rposition(|byte| *byte == b'|').filter(|_| permits).ok_or(RuleError::Unknown)?;
-        let (spec, first) = (named(&name[..bar]).ok_or(RuleError::Unknown)?, &name[bar + 1..]);
+        let bar = name
+            .iter()
+            .rposition(|byte| *byte == b'|')
+            .filter(|_| permits)
+            .ok_or(RuleError::Unknown)?;
+        let (spec, first) = (
+            named(&name[..bar]).ok_or(RuleError::Unknown)?,
+            &name[bar + 1..],
+        );
         if !spec.container.is_empty() {
             return Err(RuleError::FirstArgument);
         }
         if first.is_empty() || !is_word(first) {
             return Err(RuleError::Syntax);
         }
-        let needs = Needs::of(spec).filter(|_| spec.children.is_empty() || spec.internal).ok_or(RuleError::Unknown)?;
+        let needs = Needs::of(spec)
+            .filter(|_| spec.children.is_empty() || spec.internal)
+            .ok_or(RuleError::Unknown)?;
         self.first_arguments.insert((needs.place, first.to_vec()));
         Ok(())
     }
 
     fn set(&mut self, spec: &Spec, permits: bool) {
-        for needs in std::iter::once(spec).chain(spec.children).filter_map(Needs::of) {
+        for needs in std::iter::once(spec)
+            .chain(spec.children)
+            .filter_map(Needs::of)
+        {
             if let Some(whole) = self.whole.get_mut(needs.place) {
                 *whole = permits;
             }
-            self.first_arguments.retain(|(place, _)| *place != needs.place);
+            self.first_arguments
+                .retain(|(place, _)| *place != needs.place);
         }
     }
 
     /// The rules that make this set.
     pub fn words(&self) -> Vec<Vec<u8>> {
         let word = |permits: bool, name: &[u8]| [if permits { b"+" } else { b"-" }, name].concat();
-        let rules = self.rules.iter().map(|(permits, name)| word(*permits, name));
-        std::iter::once(word(self.from_all, b"@all")).chain(rules).collect()
+        let rules = self
+            .rules
+            .iter()
+            .map(|(permits, name)| word(*permits, name));
+        std::iter::once(word(self.from_all, b"@all"))
+            .chain(rules)
+            .collect()
     }
 
     /// The commands that both sets have.
     pub fn intersection(&self, other: &Permitted) -> Permitted {
         // Commands of later versions are in a set that begins with all of them.
-        let mut both = if self.from_all && !other.from_all { other.clone() } else { self.clone() };
+        let mut both = if self.from_all && !other.from_all {
+            other.clone()
+        } else {
+            self.clone()
+        };
         // A container comes before its subcommands, so their rules correct what its rule did.
         for needs in nameable().filter_map(Needs::of) {
             let (place, name) = (needs.place, needs.command.full_name().into_bytes());
             let whole = self.has_whole(place) && other.has_whole(place);
-            let has = |set: &Permitted, first| set.has_whole(place) || set.first_arguments.contains(first);
-            let firsts = || self.first_arguments.union(&other.first_arguments).filter(|(of, _)| *of == place);
+            let has = |set: &Permitted, first| {
+                set.has_whole(place) || set.first_arguments.contains(first)
+            };
+            let firsts = || {
+                self.first_arguments
+                    .union(&other.first_arguments)
+                    .filter(|(of, _)| *of == place)
+            };
             if both.has_whole(place) != whole || firsts().next().is_some() {
                 both.set(needs.command, whole);
                 both.note(whole, name.clone());
             }
-            for first in firsts().filter(|first| !whole && has(self, *first) && has(other, *first)) {
+            for first in firsts().filter(|first| !whole && has(self, *first) && has(other, *first))
+            {
                 both.first_arguments.insert(first.clone());
                 both.note(true, [&name[..], b"|", &first.1].concat());
             }
@@ -134,7 +175,8 @@ impl Permitted {
 
 /// Every command under the one name that stands for it.
 fn nameable() -> impl Iterator<Item = &'static Spec> {
-    everything().filter(|spec| Needs::of(spec).is_some_and(|needs| std::ptr::eq(needs.command, *spec)))
+    everything()
+        .filter(|spec| Needs::of(spec).is_some_and(|needs| std::ptr::eq(needs.command, *spec)))
 }
 
 /// The command of a name. In `debug|sleep` the second word is a first argument, as in Redis.
@@ -144,5 +186,7 @@ fn named(name: &[u8]) -> Option<&'static Spec> {
 }
 
 fn is_foreign(name: &[u8]) -> bool {
-    FOREIGN.split_whitespace().any(|foreign| foreign.as_bytes() == name)
+    FOREIGN
+        .split_whitespace()
+        .any(|foreign| foreign.as_bytes() == name)
 }

@@ -24,12 +24,17 @@ pub struct Record {
 
 impl Record {
     pub(super) fn new(name: &[u8]) -> Record {
-        Record { name: Bytes::copy_from_slice(name), ..Record::default() }
+        Record {
+            name: Bytes::copy_from_slice(name),
+            ..Record::default()
+        }
     }
 
     /// Replaces all versions by `user`, or by a removal.
     pub(super) fn write(&mut self, actor: u64, user: Option<&User>) {
-        self.writes.values_mut().for_each(|(_, version)| *version = None);
+        self.writes
+            .values_mut()
+            .for_each(|(_, version)| *version = None);
         let (number, version) = self.writes.entry(actor).or_default();
         *number = number.saturating_add(1);
         *version = Some(user.map(User::encode).unwrap_or_default());
@@ -47,12 +52,15 @@ impl Record {
     }
 
     fn versions(&self) -> impl Iterator<Item = &Bytes> {
-        self.writes.values().filter_map(|(_, version)| version.as_ref())
+        self.writes
+            .values()
+            .filter_map(|(_, version)| version.as_ref())
     }
 
     /// Whether it has siblings that differ.
     pub fn is_in_conflict(&self) -> bool {
-        self.versions().any(|version| Some(version) != self.versions().next())
+        self.versions()
+            .any(|version| Some(version) != self.versions().next())
     }
 
     /// The user; none if it is removed. A version that cannot be read here gives no rights.
@@ -60,7 +68,9 @@ impl Record {
         if self.versions().any(Bytes::is_empty) {
             return None;
         }
-        let siblings = self.versions().map(|version| User::decode(version).unwrap_or_else(|_| User::new(false)));
+        let siblings = self
+            .versions()
+            .map(|version| User::decode(version).unwrap_or_else(|_| User::new(false)));
         siblings.reduce(|both, next| both.intersection(&next))
     }
 
@@ -74,7 +84,9 @@ impl Record {
             out.put_u64(*actor);
             put_varint(&mut out, *number);
             out.put_u8(version.is_some().into());
-            version.iter().for_each(|version| put_bytes(&mut out, version));
+            version
+                .iter()
+                .for_each(|version| put_bytes(&mut out, version));
         }
         out
     }
@@ -85,7 +97,11 @@ impl Record {
         record.removals = reader.varint()?;
         for _ in 0..reader.count()? {
             let (actor, number) = (reader.u64()?, reader.varint()?);
-            let version = if reader.u8()? == 0 { None } else { Some(Bytes::copy_from_slice(&reader.bytes()?)) };
+            let version = if reader.u8()? == 0 {
+                None
+            } else {
+                Some(Bytes::copy_from_slice(&reader.bytes()?))
+            };
             record.writes.insert(actor, (number, version));
         }
         Ok(record)
@@ -95,6 +111,8 @@ impl Record {
 /// Versions hold the hashes of passwords.
 impl std::fmt::Debug for Record {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Record").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Record")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }

@@ -24,7 +24,9 @@ pub enum RuleError {
     AfterAllChannels,
     #[error("The password you are trying to remove from the user does not exist")]
     NoSuchPassword,
-    #[error("The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters")]
+    #[error(
+        "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+    )]
     Hash,
     #[error("The provided database ID is out of range")]
     Database,
@@ -48,13 +50,18 @@ pub struct BadRule {
 
 impl BadRule {
     pub(super) fn new(rule: &[u8], why: RuleError) -> BadRule {
-        BadRule { rule: String::from_utf8_lossy(rule).into_owned(), why }
+        BadRule {
+            rule: String::from_utf8_lossy(rule).into_owned(),
+            why,
+        }
     }
 
     /// The cause for a log: it names the rule only if that is about a command.
     pub fn cause(&self) -> String {
         match self.why {
-            RuleError::Unknown => format!("Error in applying operation '{}': {}", self.rule, self.why),
+            RuleError::Unknown => {
+                format!("Error in applying operation '{}': {}", self.rule, self.why)
+            }
             why => why.to_string(),
         }
     }
@@ -62,15 +69,22 @@ impl BadRule {
 
 /// Whether a name or a pattern can stand as one word in a line.
 pub fn is_word(text: &[u8]) -> bool {
-    !text.iter().any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))
+    !text
+        .iter()
+        .any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))
 }
 
 /// The rules that `words` make: a selector reaches from a word that begins with `(` to one that ends with `)`.
 pub(super) fn rules_of(mut words: &[Bytes]) -> Result<Vec<Vec<u8>>, BadRule> {
     let mut rules = Vec::new();
     while let [first, ..] = words {
-        let last = if first.starts_with(b"(") { words.iter().position(|word| word.ends_with(b")")) } else { Some(0) };
-        let (rule, rest) = words.split_at(last.ok_or_else(|| BadRule::new(first, RuleError::Unmatched))? + 1);
+        let last = if first.starts_with(b"(") {
+            words.iter().position(|word| word.ends_with(b")"))
+        } else {
+            Some(0)
+        };
+        let (rule, rest) =
+            words.split_at(last.ok_or_else(|| BadRule::new(first, RuleError::Unmatched))? + 1);
         rules.push(rule.join(&b' '));
         words = rest;
     }

@@ -30,16 +30,28 @@ struct Pattern {
 fn head(name: &[u8]) -> u64 {
     match name.first_chunk() {
         Some(first) => u64::from_le_bytes(*first),
-        None => name.iter().rev().fold(0, |head, byte| head << 8 | u64::from(*byte)),
+        None => name
+            .iter()
+            .rev()
+            .fold(0, |head, byte| head << 8 | u64::from(*byte)),
     }
 }
 
 impl Pattern {
     fn new(text: &[u8], rights: u8) -> Pattern {
-        let literal = text.iter().take_while(|byte| !b"*?[\\".contains(byte)).count();
+        let literal = text
+            .iter()
+            .take_while(|byte| !b"*?[\\".contains(byte))
+            .count();
         let mask = head(&[0xff; 8][..literal.min(8)]);
         let prefix = (&text[literal..] == b"*").then_some(literal);
-        Pattern { text: text.to_vec(), rights, head: head(text) & mask, mask, prefix }
+        Pattern {
+            text: text.to_vec(),
+            rights,
+            head: head(text) & mask,
+            mask,
+            prefix,
+        }
     }
 }
 
@@ -75,19 +87,38 @@ impl Selector {
     /// One that permits no command. `all_channels` is what `acl-pubsub-default` says.
     pub fn new(all_channels: bool) -> Selector {
         let channels = (!all_channels).then(Vec::new);
-        Selector { commands: Permitted::new(false), keys: Some(Vec::new()), channels, databases: None }
+        Selector {
+            commands: Permitted::new(false),
+            keys: Some(Vec::new()),
+            channels,
+            databases: None,
+        }
     }
 
     pub fn everything() -> Selector {
-        Selector { commands: Permitted::new(true), keys: None, channels: None, databases: None }
+        Selector {
+            commands: Permitted::new(true),
+            keys: None,
+            channels: None,
+            databases: None,
+        }
     }
 
     pub fn is_everything(&self) -> bool {
-        self.commands.is_all() && self.keys.is_none() && self.channels.is_none() && self.databases.is_none()
+        self.commands.is_all()
+            && self.keys.is_none()
+            && self.channels.is_none()
+            && self.databases.is_none()
     }
 
     pub fn rule_count(&self) -> usize {
-        1 + self.commands.rule_count() + self.keys.iter().chain(&self.channels).map(Vec::len).sum::<usize>()
+        1 + self.commands.rule_count()
+            + self
+                .keys
+                .iter()
+                .chain(&self.channels)
+                .map(Vec::len)
+                .sum::<usize>()
     }
 
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
@@ -102,10 +133,17 @@ impl Selector {
             b"nocommands" => self.commands = Permitted::new(false),
             [b'd', b'b', b'=', list @ ..] => self.databases = Some(databases(list)?),
             [sign @ (b'+' | b'-'), name @ ..] => self.commands.apply(*sign == b'+', name)?,
-            [b'&', ..] => add(self.channels.as_mut().ok_or(RuleError::AfterAllChannels)?, &rule[1..], READ | WRITE)?,
+            [b'&', ..] => add(
+                self.channels.as_mut().ok_or(RuleError::AfterAllChannels)?,
+                &rule[1..],
+                READ | WRITE,
+            )?,
             lower @ [b'~' | b'%', ..] => {
                 let keys = self.keys.as_mut().ok_or(RuleError::AfterAllKeys)?;
-                let tilde = lower.iter().position(|byte| *byte == b'~').unwrap_or(lower.len());
+                let tilde = lower
+                    .iter()
+                    .position(|byte| *byte == b'~')
+                    .unwrap_or(lower.len());
                 let rights = match &lower[..tilde] {
                     b"" | b"%rw" | b"%wr" => READ | WRITE,
                     b"%r" => READ,
@@ -124,8 +162,14 @@ impl Selector {
     pub fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
         needs.one_key.is_some_and(|(at, rights)| {
             self.commands.has_whole(needs.place)
-                && self.databases.as_ref().is_none_or(|databases| databases.contains(&db.0.into()))
-                && self.keys.as_ref().is_none_or(|patterns| any_fits(patterns, call.arg(at), rights))
+                && self
+                    .databases
+                    .as_ref()
+                    .is_none_or(|databases| databases.contains(&db.0.into()))
+                && self
+                    .keys
+                    .as_ref()
+                    .is_none_or(|patterns| any_fits(patterns, call.arg(at), rights))
         })
     }
 
@@ -135,16 +179,31 @@ impl Selector {
         // The command behind a prefix is checked by itself.
         let is_prefix = matches!(call.spec.run, Run::Prefix(_));
         if let Some(databases) = self.databases.as_ref().filter(|_| !is_prefix) {
-            check_databases(databases, call, needs.uses_db.then_some(db)).map_err(|at| denied(Reason::Database, at))?;
+            check_databases(databases, call, needs.uses_db.then_some(db))
+                .map_err(|at| denied(Reason::Database, at))?;
         }
-        if !self.commands.contains(needs.place, call.args.get(1)) && !call.spec.flags.has(Flags::NO_AUTH) {
+        if !self.commands.contains(needs.place, call.args.get(1))
+            && !call.spec.flags.has(Flags::NO_AUTH)
+        {
             return Err(denied(Reason::Command, 0));
         }
         if let Some(patterns) = self.keys.as_ref().filter(|_| needs.has_keys && !is_prefix) {
             check_keys(patterns, call).map_err(|at| denied(Reason::Key, at))?;
-            let reads_all = || patterns.iter().any(|pattern| pattern.text == b"*" && pattern.rights & READ != 0);
-            if call.spec.strays.is_some_and(|strays| strays(call) && !reads_all()) {
-                let option = call.args.windows(2).skip(2).position(|pair| pair[1].contains(&b'*'));
+            let reads_all = || {
+                patterns
+                    .iter()
+                    .any(|pattern| pattern.text == b"*" && pattern.rights & READ != 0)
+            };
+            if call
+                .spec
+                .strays
+                .is_some_and(|strays| strays(call) && !reads_all())
+            {
+                let option = call
+                    .args
+                    .windows(2)
+                    .skip(2)
+                    .position(|pair| pair[1].contains(&b'*'));
                 return Err(denied(Reason::UnnamedKeys, option.map_or(0, |at| at + 2)));
             }
         }
@@ -160,12 +219,20 @@ impl Selector {
 
     /// A client's pattern must be one of the selector's, letter for letter.
     pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
-        let Some(patterns) = &self.channels else { return true };
-        if is_pattern { patterns.iter().any(|pattern| pattern.text == name) } else { any_fits(patterns, name, 0) }
+        let Some(patterns) = &self.channels else {
+            return true;
+        };
+        if is_pattern {
+            patterns.iter().any(|pattern| pattern.text == name)
+        } else {
+            any_fits(patterns, name, 0)
+        }
     }
 
     pub fn key_words(&self) -> Vec<Vec<u8>> {
-        let Some(patterns) = &self.keys else { return vec![b"~*".to_vec()] };
+        let Some(patterns) = &self.keys else {
+            return vec![b"~*".to_vec()];
+        };
         let word = |pattern: &Pattern| {
             let front: &[u8] = match pattern.rights {
                 READ => b"%R~",
@@ -180,14 +247,28 @@ impl Selector {
     }
 
     pub fn channel_words(&self) -> Vec<Vec<u8>> {
-        let Some(patterns) = &self.channels else { return vec![b"&*".to_vec()] };
-        patterns.iter().map(|pattern| [b"&", &pattern.text[..]].concat()).collect()
+        let Some(patterns) = &self.channels else {
+            return vec![b"&*".to_vec()];
+        };
+        patterns
+            .iter()
+            .map(|pattern| [b"&", &pattern.text[..]].concat())
+            .collect()
     }
 
     /// None where all databases are permitted: Redis has no word for that, and is to read what is saved here.
     pub fn database_word(&self) -> Option<Vec<u8>> {
-        let numbers: Vec<String> = self.databases.as_ref()?.iter().map(i64::to_string).collect();
-        Some(if numbers.is_empty() { b"resetdbs".to_vec() } else { format!("db={}", numbers.join(",")).into_bytes() })
+        let numbers: Vec<String> = self
+            .databases
+            .as_ref()?
+            .iter()
+            .map(i64::to_string)
+            .collect();
+        Some(if numbers.is_empty() {
+            b"resetdbs".to_vec()
+        } else {
+            format!("db={}", numbers.join(",")).into_bytes()
+        })
     }
 
     /// The rules that make it, with spaces between them.
@@ -204,7 +285,11 @@ impl Selector {
     pub fn intersection(&self, other: &Selector) -> Selector {
         let patterns = |mine: &Vec<Pattern>, theirs: &Vec<Pattern>| {
             let common = |pattern: &Pattern| {
-                let rights = pattern.rights & theirs.iter().find(|their| their.text == pattern.text)?.rights;
+                let rights = pattern.rights
+                    & theirs
+                        .iter()
+                        .find(|their| their.text == pattern.text)?
+                        .rights;
                 (rights != 0).then(|| Pattern::new(&pattern.text, rights))
             };
             mine.iter().filter_map(common).collect()
@@ -213,13 +298,19 @@ impl Selector {
             commands: self.commands.intersection(&other.commands),
             keys: narrower(&self.keys, &other.keys, patterns),
             channels: narrower(&self.channels, &other.channels, patterns),
-            databases: narrower(&self.databases, &other.databases, |mine, theirs| mine & theirs),
+            databases: narrower(&self.databases, &other.databases, |mine, theirs| {
+                mine & theirs
+            }),
         }
     }
 }
 
 /// The intersection of two sets, where none stands for everything.
-pub(super) fn narrower<T: Clone>(one: &Option<T>, other: &Option<T>, common: impl Fn(&T, &T) -> T) -> Option<T> {
+pub(super) fn narrower<T: Clone>(
+    one: &Option<T>,
+    other: &Option<T>,
+    common: impl Fn(&T, &T) -> T,
+) -> Option<T> {
     match (one, other) {
         (Some(one), Some(other)) => Some(common(one, other)),
         (only, None) | (None, only) => only.clone(),
@@ -254,7 +345,11 @@ fn check_keys(patterns: &[Pattern], call: &Call) -> Result<(), usize> {
 }
 
 /// The error is the position of the argument that names a database which is not permitted, or 0 if none names it.
-fn check_databases(permitted: &BTreeSet<i64>, call: &Call, current: Option<Db>) -> Result<(), usize> {
+fn check_databases(
+    permitted: &BTreeSet<i64>,
+    call: &Call,
+    current: Option<Db>,
+) -> Result<(), usize> {
     // What is no number the command itself refuses.
     let refused = |at: &usize| parse_i64(call.arg(*at)).is_some_and(|db| !permitted.contains(&db));
     let at = match call.spec.reach {

@@ -22,15 +22,27 @@ impl PasswordHash {
     /// Hashes a password.
     pub fn of(password: &[u8]) -> PasswordHash {
         let mut digits = [0; 64];
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(digest(&SHA256, password).as_ref()) {
-            pair.copy_from_slice(&[byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]));
+        for (pair, byte) in digits
+            .chunks_exact_mut(2)
+            .zip(digest(&SHA256, password).as_ref())
+        {
+            pair.copy_from_slice(
+                &[byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]),
+            );
         }
         PasswordHash(digits)
     }
 
     fn parse(digits: &[u8]) -> Result<PasswordHash, RuleError> {
-        let is_hex = digits.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        digits.try_into().ok().filter(|_| is_hex).map(PasswordHash).ok_or(RuleError::Hash)
+        let is_hex = digits
+            .iter()
+            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        digits
+            .try_into()
+            .ok()
+            .filter(|_| is_hex)
+            .map(PasswordHash)
+            .ok_or(RuleError::Hash)
     }
 
     /// The digits.
@@ -60,25 +72,41 @@ impl User {
     /// A user that is off and may do nothing. `all_channels` is what `acl-pubsub-default` says.
     pub fn new(all_channels: bool) -> User {
         let root = Selector::new(all_channels);
-        User { enabled: false, sanitizes: true, passwords: Some(Vec::new()), root, selectors: Vec::new() }
+        User {
+            enabled: false,
+            sanitizes: true,
+            passwords: Some(Vec::new()),
+            root,
+            selectors: Vec::new(),
+        }
     }
 
     /// The user `default` before anybody has changed it.
     pub fn unrestricted() -> User {
-        User { enabled: true, sanitizes: true, passwords: None, root: Selector::everything(), selectors: Vec::new() }
+        User {
+            enabled: true,
+            sanitizes: true,
+            passwords: None,
+            root: Selector::everything(),
+            selectors: Vec::new(),
+        }
     }
 
     /// This user after some rules.
     pub fn with(mut self, words: &[Bytes], all_channels: bool) -> Result<User, BadRule> {
         for rule in rules_of(words)? {
-            self.apply(&rule, all_channels).map_err(|why| BadRule::new(&rule, why))?;
+            self.apply(&rule, all_channels)
+                .map_err(|why| BadRule::new(&rule, why))?;
         }
         Ok(self)
     }
 
     /// This user with one password only, or with `nopass`.
     pub fn with_password(self, password: Option<PasswordHash>) -> User {
-        User { passwords: password.map(|hash| vec![hash]), ..self }
+        User {
+            passwords: password.map(|hash| vec![hash]),
+            ..self
+        }
     }
 
     fn apply(&mut self, rule: &[u8], all_channels: bool) -> Result<(), RuleError> {
@@ -108,7 +136,11 @@ impl User {
             _ => self.root.apply(rule)?,
         }
         let count = self.hashes().len() + self.all().map(Selector::rule_count).sum::<usize>();
-        if count > MAX_RULES { Err(RuleError::TooMany) } else { Ok(()) }
+        if count > MAX_RULES {
+            Err(RuleError::TooMany)
+        } else {
+            Ok(())
+        }
     }
 
     fn add_password(&mut self, hash: PasswordHash) {
@@ -118,7 +150,11 @@ impl User {
     }
 
     fn remove_password(&mut self, hash: PasswordHash) -> Result<(), RuleError> {
-        let at = self.hashes().iter().position(|known| *known == hash).ok_or(RuleError::NoSuchPassword)?;
+        let at = self
+            .hashes()
+            .iter()
+            .position(|known| *known == hash)
+            .ok_or(RuleError::NoSuchPassword)?;
         self.passwords.get_or_insert_default().remove(at);
         Ok(())
     }
@@ -143,7 +179,9 @@ impl User {
 
     /// Whether a password is one of its own. Takes as long whichever it is, and wherever it differs.
     pub fn has_password(&self, given: &PasswordHash) -> bool {
-        let found = self.hashes().iter().fold(Choice::from(0), |found, known| found | known.0.ct_eq(&given.0));
+        let found = self.hashes().iter().fold(Choice::from(0), |found, known| {
+            found | known.0.ct_eq(&given.0)
+        });
         self.has_no_password() | bool::from(found)
     }
 
@@ -154,7 +192,8 @@ impl User {
 
     /// Whether it may be subscribed to a channel, or to a pattern.
     pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
-        self.all().any(|selector| selector.has_channel(name, is_pattern))
+        self.all()
+            .any(|selector| selector.has_channel(name, is_pattern))
     }
 
     /// Whether it may make a call in a database.
@@ -163,14 +202,20 @@ impl User {
             return Ok(());
         }
         self.check_one(call, db)?;
-        call.behind_prefix().map_or(Ok(()), |inner| self.check_one(&inner, db))
+        call.behind_prefix()
+            .map_or(Ok(()), |inner| self.check_one(&inner, db))
     }
 
     fn check_one(&self, call: &Call, db: Db) -> Result<(), Denial> {
-        let needs = Needs::of(call.spec).ok_or_else(|| Denial::new(Reason::Command, call.spec, &[], 0))?;
-        let Err(mut nearest) = self.root.check(call, needs, db) else { return Ok(()) };
+        let needs =
+            Needs::of(call.spec).ok_or_else(|| Denial::new(Reason::Command, call.spec, &[], 0))?;
+        let Err(mut nearest) = self.root.check(call, needs, db) else {
+            return Ok(());
+        };
         for selector in &self.selectors {
-            let Err(denial) = selector.check(call, needs, db) else { return Ok(()) };
+            let Err(denial) = selector.check(call, needs, db) else {
+                return Ok(());
+            };
             nearest = nearest.max(denial);
         }
         Err(nearest)
@@ -179,46 +224,91 @@ impl User {
     /// A user with no right and no password but those that both have.
     pub fn intersection(&self, other: &User) -> User {
         fn common<T: Clone + PartialEq>(mine: &[T], theirs: &[T]) -> Vec<T> {
-            mine.iter().filter(|item| theirs.contains(item)).cloned().collect()
+            mine.iter()
+                .filter(|item| theirs.contains(item))
+                .cloned()
+                .collect()
         }
         User {
             enabled: self.enabled && other.enabled,
             sanitizes: self.sanitizes || other.sanitizes,
-            passwords: narrower(&self.passwords, &other.passwords, |mine, theirs| common(mine, theirs)),
-            root: if self.root == other.root { self.root.clone() } else { self.root.intersection(&other.root) },
+            passwords: narrower(&self.passwords, &other.passwords, |mine, theirs| {
+                common(mine, theirs)
+            }),
+            root: if self.root == other.root {
+                self.root.clone()
+            } else {
+                self.root.intersection(&other.root)
+            },
             selectors: common(&self.selectors, &other.selectors),
         }
     }
 
     fn flags(&self) -> impl Iterator<Item = &'static str> {
         let state = if self.enabled { "on" } else { "off" };
-        let payload = if self.sanitizes { "sanitize-payload" } else { "skip-sanitize-payload" };
-        [Some(state), self.has_no_password().then_some("nopass"), Some(payload)].into_iter().flatten()
+        let payload = if self.sanitizes {
+            "sanitize-payload"
+        } else {
+            "skip-sanitize-payload"
+        };
+        [
+            Some(state),
+            self.has_no_password().then_some("nopass"),
+            Some(payload),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     fn login_text(&self) -> Vec<u8> {
-        let hashes = self.hashes().iter().map(|hash| [b"#", hash.as_bytes()].concat());
-        self.flags().map(Vec::from).chain(hashes).collect::<Vec<_>>().join(&b' ')
+        let hashes = self
+            .hashes()
+            .iter()
+            .map(|hash| [b"#", hash.as_bytes()].concat());
+        self.flags()
+            .map(Vec::from)
+            .chain(hashes)
+            .collect::<Vec<_>>()
+            .join(&b' ')
     }
 
     /// Its line in `ACL LIST` and in an ACL file.
     pub fn line(&self, name: &[u8]) -> Vec<u8> {
-        let mut words = vec![b"user".to_vec(), name.to_vec(), self.login_text(), self.root.text()];
-        words.extend(self.selectors.iter().map(|selector| [b"(", &selector.text()[..], b")"].concat()));
+        let mut words = vec![
+            b"user".to_vec(),
+            name.to_vec(),
+            self.login_text(),
+            self.root.text(),
+        ];
+        words.extend(
+            self.selectors
+                .iter()
+                .map(|selector| [b"(", &selector.text()[..], b")"].concat()),
+        );
         words.join(&b' ')
     }
 
     /// As nodes store and send it: a line of flags and passwords, then one for each selector. Unlike [`User::line`] it
     /// gives no meaning to quotes and parentheses, which patterns may contain.
     pub fn encode(&self) -> Bytes {
-        std::iter::once(self.login_text()).chain(self.all().map(Selector::text)).collect::<Vec<_>>().join(&b'\n').into()
+        std::iter::once(self.login_text())
+            .chain(self.all().map(Selector::text))
+            .collect::<Vec<_>>()
+            .join(&b'\n')
+            .into()
     }
 
     /// Reads what [`User::encode`] wrote, also in a later version that has more commands.
     pub fn decode(text: &[u8]) -> Result<User, RuleError> {
-        let mut lines = text.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
+        let mut lines = text
+            .split(|byte| *byte == b'\n')
+            .map(|line| line.split(|byte| *byte == b' '));
         let mut user = User::new(false);
-        lines.next().into_iter().flatten().try_for_each(|rule| user.apply(rule, false))?;
+        lines
+            .next()
+            .into_iter()
+            .flatten()
+            .try_for_each(|rule| user.apply(rule, false))?;
         let mut selectors = lines.map(|rules| {
             let mut selector = Selector::new(false);
             for rule in rules {
@@ -245,14 +335,37 @@ impl User {
                 ("keys", selector.key_words()),
                 ("channels", selector.channel_words()),
             ];
-            let lists = lists.into_iter().chain(selector.database_word().map(|word| ("databases", vec![word])));
+            let lists = lists.into_iter().chain(
+                selector
+                    .database_word()
+                    .map(|word| ("databases", vec![word])),
+            );
             lists.map(|(name, words)| (name, Reply::bulk(words.join(&b' '))))
         };
         let login = [
-            ("flags", Reply::Set(self.flags().map(Reply::bulk_static).collect())),
-            ("passwords", Reply::array(self.hashes().iter().map(|hash| Reply::bulk(hash.0.to_vec())))),
+            (
+                "flags",
+                Reply::Set(self.flags().map(Reply::bulk_static).collect()),
+            ),
+            (
+                "passwords",
+                Reply::array(
+                    self.hashes()
+                        .iter()
+                        .map(|hash| Reply::bulk(hash.0.to_vec())),
+                ),
+            ),
         ];
-        let selectors = Reply::array(self.selectors.iter().map(|selector| Reply::map(fields(selector))));
-        Reply::map(login.into_iter().chain(fields(&self.root)).chain([("selectors", selectors)]))
+        let selectors = Reply::array(
+            self.selectors
+                .iter()
+                .map(|selector| Reply::map(fields(selector))),
+        );
+        Reply::map(
+            login
+                .into_iter()
+                .chain(fields(&self.root))
+                .chain([("selectors", selectors)]),
+        )
     }
 }

@@ -61,7 +61,11 @@ impl Users {
             unsent: BTreeSet::new(),
         };
         table.resolve(DEFAULT);
-        Users { actor, generation: AtomicU64::new(1), table: Mutex::new(table) }
+        Users {
+            actor,
+            generation: AtomicU64::new(1),
+            table: Mutex::new(table),
+        }
     }
 
     /// A number that is another one after each change.
@@ -81,12 +85,18 @@ impl Users {
 
     /// All users in the order of their names.
     pub fn all(&self) -> Vec<(Bytes, Arc<User>)> {
-        self.table.lock().accounts.iter().map(|(name, (user, _))| (name.clone(), user.clone())).collect()
+        self.table
+            .lock()
+            .accounts
+            .iter()
+            .map(|(name, (user, _))| (name.clone(), user.clone()))
+            .collect()
     }
 
     /// Whether a new connection is `default` without a login.
     pub fn is_open(&self) -> bool {
-        self.get(DEFAULT).is_some_and(|(user, _)| user.is_enabled() && user.has_no_password())
+        self.get(DEFAULT)
+            .is_some_and(|(user, _)| user.is_enabled() && user.has_no_password())
     }
 
     /// Whether the cluster has a record of this name, be it a tombstone.
@@ -95,7 +105,11 @@ impl Users {
     }
 
     /// Changes a user, or makes one. No merge comes between reading and writing it.
-    pub fn update<E>(&self, name: &[u8], change: impl FnOnce(Option<&User>) -> Result<User, E>) -> Result<(), E> {
+    pub fn update<E>(
+        &self,
+        name: &[u8],
+        change: impl FnOnce(Option<&User>) -> Result<User, E>,
+    ) -> Result<(), E> {
         let mut table = self.table.lock();
         let user = change(table.accounts.get(name).map(|(user, _)| &**user))?;
         if name == DEFAULT && user.has_no_password() {
@@ -115,7 +129,11 @@ impl Users {
         let mut table = self.table.lock();
         let exists = table.accounts.contains_key(name) && table.records.contains_key(name);
         if exists {
-            self.write(&mut table, name, (name == DEFAULT).then(User::unrestricted).as_ref());
+            self.write(
+                &mut table,
+                name,
+                (name == DEFAULT).then(User::unrestricted).as_ref(),
+            );
         }
         exists
     }
@@ -124,7 +142,12 @@ impl Users {
     pub fn set_requirepass(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = password;
-        match table.records.get(DEFAULT).and_then(Record::user).filter(|user| !user.has_no_password()) {
+        match table
+            .records
+            .get(DEFAULT)
+            .and_then(Record::user)
+            .filter(|user| !user.has_no_password())
+        {
             Some(user) => self.write(&mut table, DEFAULT, Some(&user.with_password(password))),
             None => {
                 table.resolve(DEFAULT);
@@ -163,16 +186,29 @@ impl Users {
     /// The records that were written here since the last call.
     pub fn take_unsent(&self) -> Vec<Record> {
         let mut table = self.table.lock();
-        std::mem::take(&mut table.unsent).iter().filter_map(|name| table.records.get(name).cloned()).collect()
+        std::mem::take(&mut table.unsent)
+            .iter()
+            .filter_map(|name| table.records.get(name).cloned())
+            .collect()
     }
 
     /// Hands `store` the records that changed since it last succeeded, or `all`. Calls do not overtake each other.
-    pub fn store<T, E>(&self, all: bool, store: impl FnOnce(Vec<&Record>) -> Result<T, E>) -> Result<T, E> {
+    pub fn store<T, E>(
+        &self,
+        all: bool,
+        store: impl FnOnce(Vec<&Record>) -> Result<T, E>,
+    ) -> Result<T, E> {
         let mut table = self.table.lock();
         if all {
             table.unstored = table.records.keys().cloned().collect();
         }
-        let stored = store(table.unstored.iter().filter_map(|name| table.records.get(name)).collect())?;
+        let stored = store(
+            table
+                .unstored
+                .iter()
+                .filter_map(|name| table.records.get(name))
+                .collect(),
+        )?;
         table.unstored.clear();
         Ok(stored)
     }
@@ -198,12 +234,24 @@ impl Table {
         let record = self.records.get(name);
         let mut user = record.and_then(Record::user);
         if name == DEFAULT {
-            let shared = user.unwrap_or_else(|| if record.is_some() { User::new(false) } else { User::unrestricted() });
-            user = Some(if shared.has_no_password() { shared.with_password(self.requirepass) } else { shared });
+            let shared = user.unwrap_or_else(|| {
+                if record.is_some() {
+                    User::new(false)
+                } else {
+                    User::unrestricted()
+                }
+            });
+            user = Some(if shared.has_no_password() {
+                shared.with_password(self.requirepass)
+            } else {
+                shared
+            });
         }
         let removals = record.map_or(0, |record| record.removals);
         match user {
-            Some(user) => self.accounts.insert(Bytes::copy_from_slice(name), (Arc::new(user), removals)),
+            Some(user) => self
+                .accounts
+                .insert(Bytes::copy_from_slice(name), (Arc::new(user), removals)),
             None => self.accounts.remove(name),
         };
     }

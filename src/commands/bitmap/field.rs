@@ -9,8 +9,7 @@ use crate::commands::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, View};
 use crate::resp::Reply;
 
-const BAD_TYPE: &str =
-    "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
+const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
 
 /// How wide an integer is, and whether its first bit is a sign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,22 +26,42 @@ impl Width {
             Some(b'u') => (false, 63),
             _ => return Err(BAD_TYPE.into()),
         };
-        let bits = arg.get(1..).and_then(parse_i64).filter(|bits| (1..=most).contains(bits));
-        Ok(Width { signed, bits: bits.and_then(|bits| u32::try_from(bits).ok()).ok_or(BAD_TYPE)? })
+        let bits = arg
+            .get(1..)
+            .and_then(parse_i64)
+            .filter(|bits| (1..=most).contains(bits));
+        Ok(Width {
+            signed,
+            bits: bits
+                .and_then(|bits| u32::try_from(bits).ok())
+                .ok_or(BAD_TYPE)?,
+        })
     }
 
     fn least(self) -> i128 {
-        if self.signed { -(1 << (self.bits - 1)) } else { 0 }
+        if self.signed {
+            -(1 << (self.bits - 1))
+        } else {
+            0
+        }
     }
 
     fn most(self) -> i128 {
-        if self.signed { (1 << (self.bits - 1)) - 1 } else { (1 << self.bits) - 1 }
+        if self.signed {
+            (1 << (self.bits - 1)) - 1
+        } else {
+            (1 << self.bits) - 1
+        }
     }
 
     /// The integer whose lowest bits these are.
     fn wrap(self, number: i128) -> i128 {
         let low = number & ((1 << self.bits) - 1);
-        if low > self.most() { low - (1 << self.bits) } else { low }
+        if low > self.most() {
+            low - (1 << self.bits)
+        } else {
+            low
+        }
     }
 
     fn is_too_far_below(self, number: i64) -> bool {
@@ -60,9 +79,17 @@ enum Overflow {
 
 impl Overflow {
     fn parse(arg: &[u8]) -> Result<Overflow, CommandError> {
-        let all = [("WRAP", Self::Wrap), ("SAT", Self::Saturate), ("FAIL", Self::Fail)];
-        let found = all.into_iter().find(|(word, _)| arg.eq_ignore_ascii_case(word.as_bytes()));
-        found.map(|(_, overflow)| overflow).ok_or("ERR Invalid OVERFLOW type specified".into())
+        let all = [
+            ("WRAP", Self::Wrap),
+            ("SAT", Self::Saturate),
+            ("FAIL", Self::Fail),
+        ];
+        let found = all
+            .into_iter()
+            .find(|(word, _)| arg.eq_ignore_ascii_case(word.as_bytes()));
+        found
+            .map(|(_, overflow)| overflow)
+            .ok_or("ERR Invalid OVERFLOW type specified".into())
     }
 
     /// `number` as it fits; none if it is not to be written.
@@ -101,7 +128,9 @@ impl Step {
         let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
         while let Some(word) = args.next_arg() {
             let left = args.rest().len();
-            let is = |name: &str, takes: usize| left >= takes && word.eq_ignore_ascii_case(name.as_bytes());
+            let is = |name: &str, takes: usize| {
+                left >= takes && word.eq_ignore_ascii_case(name.as_bytes())
+            };
             if is("OVERFLOW", 1) {
                 overflow = Overflow::parse(args.expect()?)?;
                 continue;
@@ -129,15 +158,23 @@ impl Step {
 
     fn read(&self, text: &[u8]) -> i128 {
         let bits = self.at..self.at + u64::from(self.width.bits);
-        let bit = |at: u64| text.get((at / 8) as usize).is_some_and(|byte| byte & (0x80 >> (at % 8)) != 0);
-        self.width.wrap(bits.fold(0, |number, at| number << 1 | i128::from(bit(at))))
+        let bit = |at: u64| {
+            text.get((at / 8) as usize)
+                .is_some_and(|byte| byte & (0x80 >> (at % 8)) != 0)
+        };
+        self.width
+            .wrap(bits.fold(0, |number, at| number << 1 | i128::from(bit(at))))
     }
 
     fn write(&self, text: &mut [u8], number: i128) {
         for (at, shift) in (self.at..).zip((0..self.width.bits).rev()) {
             let mask = 0x80 >> (at % 8);
             if let Some(byte) = text.get_mut((at / 8) as usize) {
-                *byte = if number >> shift & 1 == 1 { *byte | mask } else { *byte & !mask };
+                *byte = if number >> shift & 1 == 1 {
+                    *byte | mask
+                } else {
+                    *byte & !mask
+                };
             }
         }
     }
@@ -156,9 +193,15 @@ impl Step {
             Deed::Set(new, overflow) => (new.into(), overflow),
             Deed::Add(more, overflow) => (old + i128::from(more), overflow),
         };
-        let Some(new) = overflow.fit(new, self.width) else { return Reply::Nil };
+        let Some(new) = overflow.fit(new, self.width) else {
+            return Reply::Nil;
+        };
         self.write(text, new);
-        number(if matches!(self.deed, Deed::Set(..)) { old } else { new })
+        number(if matches!(self.deed, Deed::Set(..)) {
+            old
+        } else {
+            new
+        })
     }
 }
 
@@ -177,8 +220,14 @@ fn number(number: i128) -> Reply {
 pub(super) fn bitfield(call: &Call, draft: &mut Draft) -> Answer {
     let (key, steps) = (call.arg(1), Step::parse_all(call.cursor(2))?);
     let old = draft.text(key)?;
-    let needs = steps.iter().filter(|step| step.deed != Deed::Get).map(Step::needs).max();
-    let Some(needs) = needs else { return Ok(read_all(&steps, &old.unwrap_or_default())) };
+    let needs = steps
+        .iter()
+        .filter(|step| step.deed != Deed::Get)
+        .map(Step::needs)
+        .max();
+    let Some(needs) = needs else {
+        return Ok(read_all(&steps, &old.unwrap_or_default()));
+    };
     let mut text = BytesMut::from(old.as_deref().unwrap_or_default());
     grow(&mut text, needs);
     let replies: Vec<Reply> = steps.iter().map(|step| step.run(&mut text)).collect();
@@ -194,7 +243,10 @@ pub(super) fn bitfield_ro(call: &Call, view: &mut View) -> Answer {
     if steps.iter().any(|step| step.deed != Deed::Get) {
         return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
     }
-    Ok(read_all(&steps, &view.text(call.arg(1))?.unwrap_or_default()))
+    Ok(read_all(
+        &steps,
+        &view.text(call.arg(1))?.unwrap_or_default(),
+    ))
 }
 
 fn read_all(steps: &[Step], text: &[u8]) -> Reply {
@@ -210,7 +262,10 @@ mod tests {
     fn width() -> impl Strategy<Value = Width> {
         prop_oneof![
             (1u32..=64).prop_map(|bits| Width { signed: true, bits }),
-            (1u32..=63).prop_map(|bits| Width { signed: false, bits }),
+            (1u32..=63).prop_map(|bits| Width {
+                signed: false,
+                bits
+            }),
         ]
     }
 

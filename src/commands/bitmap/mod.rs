@@ -21,43 +21,90 @@ use crate::resp::Reply;
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("SETBIT", "key offset value", setbit)
-        .doc("Sets or clears a bit of a string, padding it with zeros up to there.", "2.2.0", "O(N), N the length")
+        .doc(
+            "Sets or clears a bit of a string, padding it with zeros up to there.",
+            "2.2.0",
+            "O(N), N the length",
+        )
         .arity(4)
         .flags(Flags::DENYOOM),
-    read("GETBIT", "key offset", getbit).doc("Returns a bit of a string.", "2.2.0", "O(1)").arity(3).flags(Flags::FAST),
+    read("GETBIT", "key offset", getbit)
+        .doc("Returns a bit of a string.", "2.2.0", "O(1)")
+        .arity(3)
+        .flags(Flags::FAST),
     read("BITCOUNT", "key [start end [BYTE | BIT]]", bitcount)
-        .doc("Counts the bits of a string that are set.", "2.6.0", "O(N), N the bytes looked at")
+        .doc(
+            "Counts the bits of a string that are set.",
+            "2.6.0",
+            "O(N), N the bytes looked at",
+        )
         .arity(-2),
     read("BITPOS", "key bit [start [end [BYTE | BIT]]]", bitpos)
-        .doc("Finds the first bit of a string that is set, or clear.", "2.8.7", "O(N), N the bytes looked at")
+        .doc(
+            "Finds the first bit of a string that is set, or clear.",
+            "2.8.7",
+            "O(N), N the bytes looked at",
+        )
         .arity(-3),
-    write("BITOP", "<AND | OR | XOR | NOT> destkey key [key ...]", bitop)
-        .doc("Writes what a bitwise operation makes of several strings.", "2.6.0", "O(N), N the bytes of all strings")
-        .arity(-4)
-        .flags(Flags::DENYOOM)
-        .keys(Keys::Range { first: 2, last: -1, step: 1 })
-        .access(&[&["OW", "update"], &["RO", "access"]]),
+    write(
+        "BITOP",
+        "<AND | OR | XOR | NOT> destkey key [key ...]",
+        bitop,
+    )
+    .doc(
+        "Writes what a bitwise operation makes of several strings.",
+        "2.6.0",
+        "O(N), N the bytes of all strings",
+    )
+    .arity(-4)
+    .flags(Flags::DENYOOM)
+    .keys(Keys::Range {
+        first: 2,
+        last: -1,
+        step: 1,
+    })
+    .access(&[&["OW", "update"], &["RO", "access"]]),
     write(
         "BITFIELD",
         "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | \
          INCRBY encoding offset increment> ...]",
         field::bitfield,
     )
-    .doc("Reads and changes integers of any width within a string.", "3.2.0", "O(1) for each of them")
+    .doc(
+        "Reads and changes integers of any width within a string.",
+        "3.2.0",
+        "O(1) for each of them",
+    )
     .arity(-2)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]]),
-    read("BITFIELD_RO", "key [GET encoding offset [GET encoding offset ...]]", field::bitfield_ro)
-        .doc("Reads integers of any width within a string.", "6.0.0", "O(1) for each of them")
-        .arity(-2)
-        .flags(Flags::FAST),
+    read(
+        "BITFIELD_RO",
+        "key [GET encoding offset [GET encoding offset ...]]",
+        field::bitfield_ro,
+    )
+    .doc(
+        "Reads integers of any width within a string.",
+        "6.0.0",
+        "O(1) for each of them",
+    )
+    .arity(-2)
+    .flags(Flags::FAST),
 ];
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Bitmap, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Bitmap, Run::Write(run)).keys(Keys::FIRST)
 }
 
@@ -66,8 +113,12 @@ const BAD_BIT: &str = "ERR bit is not an integer or out of range";
 
 /// The number of a bit that a string may have.
 fn offset(arg: &[u8], times: u64) -> Result<u64, CommandError> {
-    let number = parse_i64(arg).and_then(|number| u64::try_from(number).ok()).and_then(|at| at.checked_mul(times));
-    number.filter(|at| at >> 3 < MAX_STRING_BYTES as u64).ok_or(BAD_OFFSET.into())
+    let number = parse_i64(arg)
+        .and_then(|number| u64::try_from(number).ok())
+        .and_then(|at| at.checked_mul(times));
+    number
+        .filter(|at| at >> 3 < MAX_STRING_BYTES as u64)
+        .ok_or(BAD_OFFSET.into())
 }
 
 /// The byte in which a bit is, and what the bit counts there.
@@ -85,7 +136,10 @@ fn setbit(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let old = draft.text(key)?;
     let (byte, mask) = place(at);
-    let was = old.as_ref().and_then(|text| text.get(byte)).map(|byte| byte & mask != 0);
+    let was = old
+        .as_ref()
+        .and_then(|text| text.get(byte))
+        .map(|byte| byte & mask != 0);
     // A bit that is as it is to be makes no new version, unless the string has yet to grow to it.
     if was != Some(set) {
         let mut text = BytesMut::from(&old.unwrap_or_default()[..]);
@@ -106,11 +160,15 @@ fn grow(text: &mut BytesMut, bytes: usize) {
 fn getbit(call: &Call, view: &mut View) -> Answer {
     let (byte, mask) = place(offset(call.arg(2), 1)?);
     let text = view.text(call.arg(1))?.unwrap_or_default();
-    Ok(Reply::Int(text.get(byte).is_some_and(|byte| byte & mask != 0).into()))
+    Ok(Reply::Int(
+        text.get(byte).is_some_and(|byte| byte & mask != 0).into(),
+    ))
 }
 
 fn bitcount(call: &Call, view: &mut View) -> Answer {
-    let Some(text) = view.text(call.arg(1))? else { return Ok(Reply::Int(0)) };
+    let Some(text) = view.text(call.arg(1))? else {
+        return Ok(Reply::Int(0));
+    };
     let mut args = call.cursor(2);
     let span = match args.rest() {
         [] => Span::whole(&text),
@@ -129,7 +187,11 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
 
 /// What positions are counted in: bytes, unless told otherwise.
 fn unit(args: &mut Cursor) -> Result<Unit, CommandError> {
-    let unit = if args.take("BIT") { Unit::Bit } else { Unit::Byte };
+    let unit = if args.take("BIT") {
+        Unit::Bit
+    } else {
+        Unit::Byte
+    };
     if unit == Unit::Byte && !args.take("BYTE") {
         args.finish()?;
     }
@@ -143,17 +205,25 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
         _ => return Err("ERR The bit argument must be 1 or 0.".into()),
     };
     // What is not there is an endless row of zeros.
-    let Some(text) = view.text(call.arg(1))? else { return Ok(Reply::Int(if set { -1 } else { 0 })) };
+    let Some(text) = view.text(call.arg(1))? else {
+        return Ok(Reply::Int(if set { -1 } else { 0 }));
+    };
     let args = call.cursor(3).rest();
     if args.len() > 3 {
         return Err(SYNTAX.into());
     }
     let mut args = call.cursor(3);
-    let start = if args.rest().is_empty() { 0 } else { args.expect_int()? };
+    let start = if args.rest().is_empty() {
+        0
+    } else {
+        args.expect_int()?
+    };
     let end = args.next_arg();
     let unit = unit(&mut args)?;
     let end = end.map(|end| super::call::int(end)).transpose()?;
-    let Some(span) = Span::of(&text, start, end, unit) else { return Ok(Reply::Int(-1)) };
+    let Some(span) = Span::of(&text, start, end, unit) else {
+        return Ok(Reply::Int(-1));
+    };
     let found = span.find(&text, set).map(|at| at as i64);
     // Zeros go on behind a string of ones, unless the client named its end.
     let behind = (!set && end.is_none()).then_some(text.len() as i64 * 8);
@@ -175,8 +245,15 @@ pub enum Operation {
 
 impl Operation {
     fn named(name: &[u8]) -> Option<Operation> {
-        let all = [("AND", Self::And), ("OR", Self::Or), ("XOR", Self::Xor), ("NOT", Self::Not)];
-        all.into_iter().find(|(word, _)| name.eq_ignore_ascii_case(word.as_bytes())).map(|(_, operation)| operation)
+        let all = [
+            ("AND", Self::And),
+            ("OR", Self::Or),
+            ("XOR", Self::Xor),
+            ("NOT", Self::Not),
+        ];
+        all.into_iter()
+            .find(|(word, _)| name.eq_ignore_ascii_case(word.as_bytes()))
+            .map(|(_, operation)| operation)
     }
 
     /// What becomes of strings of any length; short ones are followed by zeros.
@@ -189,11 +266,13 @@ impl Operation {
         }
         for text in texts.iter().skip(1) {
             let padded = text.iter().copied().chain(std::iter::repeat(0));
-            out.iter_mut().zip(padded).for_each(|(byte, other)| match self {
-                Self::And => *byte &= other,
-                Self::Or => *byte |= other,
-                Self::Xor | Self::Not => *byte ^= other,
-            });
+            out.iter_mut()
+                .zip(padded)
+                .for_each(|(byte, other)| match self {
+                    Self::And => *byte &= other,
+                    Self::Or => *byte |= other,
+                    Self::Xor | Self::Not => *byte ^= other,
+                });
         }
         out
     }
@@ -213,7 +292,11 @@ pub fn operation(call: &Call) -> Result<Operation, CommandError> {
 
 fn bitop(call: &Call, draft: &mut Draft) -> Answer {
     let operation = operation(call)?;
-    let texts = call.cursor(3).rest().iter().map(|key| Ok(draft.text(key)?.unwrap_or_default()));
+    let texts = call
+        .cursor(3)
+        .rest()
+        .iter()
+        .map(|key| Ok(draft.text(key)?.unwrap_or_default()));
     let out = operation.of(&texts.collect::<Result<Vec<_>, Fault>>()?);
     let (key, len) = (call.arg(2), out.len());
     if out.is_empty() {
@@ -255,7 +338,14 @@ mod tests {
     #[test]
     fn no_bit_lies_behind_the_longest_string() {
         assert_eq!(offset(b"4294967295", 1), Ok(u64::from(u32::MAX)));
-        for text in ["4294967296", "-1", "x", "", "9223372036854775807", "9223372036854775808"] {
+        for text in [
+            "4294967296",
+            "-1",
+            "x",
+            "",
+            "9223372036854775807",
+            "9223372036854775808",
+        ] {
             assert_eq!(offset(text.as_bytes(), 1), Err(BAD_OFFSET.into()), "{text}");
         }
         assert_eq!(offset(b"9223372036854775807", 64), Err(BAD_OFFSET.into()));

@@ -26,14 +26,28 @@ impl Span {
     pub(super) fn of(text: &[u8], start: i64, end: Option<i64>, unit: Unit) -> Option<Span> {
         let bits = if unit == Unit::Byte { 8 } else { 1 };
         let len = text.len() as i64 * 8 / bits;
-        let from_front = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };
-        let (start, last) = (from_front(start), from_front(end.unwrap_or(-1)).min(len - 1));
-        (start <= last).then(|| Span { first: (start * bits) as u64, after: ((last + 1) * bits) as u64 })
+        let from_front = |at: i64| {
+            if at < 0 {
+                at.saturating_add(len).max(0)
+            } else {
+                at
+            }
+        };
+        let (start, last) = (
+            from_front(start),
+            from_front(end.unwrap_or(-1)).min(len - 1),
+        );
+        (start <= last).then(|| Span {
+            first: (start * bits) as u64,
+            after: ((last + 1) * bits) as u64,
+        })
     }
 
     /// How many of its bits are set.
     pub(super) fn count(self, text: &[u8]) -> u64 {
-        self.bytes(text).map(|(_, byte, mask)| u64::from((byte & mask).count_ones())).sum()
+        self.bytes(text)
+            .map(|(_, byte, mask)| u64::from((byte & mask).count_ones()))
+            .sum()
     }
 
     /// Its first bit that is set, or clear.
@@ -49,7 +63,9 @@ impl Span {
     fn bytes(self, text: &[u8]) -> impl Iterator<Item = (u64, u8, u8)> {
         let (from, to) = (self.first / 8, self.after.div_ceil(8));
         let bytes = text.get(from as usize..to as usize).unwrap_or_default();
-        (from..).zip(bytes.iter().copied()).map(move |(at, byte)| (at, byte, self.mask(at)))
+        (from..)
+            .zip(bytes.iter().copied())
+            .map(move |(at, byte)| (at, byte, self.mask(at)))
     }
 
     /// Which bits of the byte `at` belong to it.

@@ -69,12 +69,28 @@ impl Changes {
     }
 
     fn patch(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<Patch, Fault> {
-        let Dirty::Rows { kind, deadline, former } = dirty else { return Ok(Patch::Impossible) };
+        let Dirty::Rows {
+            kind,
+            deadline,
+            former,
+        } = dirty
+        else {
+            return Ok(Patch::Impossible);
+        };
         let holds = view.holds(key)?;
         // A deadline hides elements without changing their rows.
-        let has_expired = (*deadline).min(holds.ends).ms().is_some_and(|ms| ms < view.now());
-        let held = holds.parts.last().copied().filter(|held| held.kind == *kind && !has_expired);
-        let Some(held) = held else { return Ok(Patch::Impossible) };
+        let has_expired = (*deadline)
+            .min(holds.ends)
+            .ms()
+            .is_some_and(|ms| ms < view.now());
+        let held = holds
+            .parts
+            .last()
+            .copied()
+            .filter(|held| held.kind == *kind && !has_expired);
+        let Some(held) = held else {
+            return Ok(Patch::Impossible);
+        };
         let patch = match kind {
             Kind::List => list_changes(view, key, held, former, self)?,
             Kind::Stream => stream_changes(view, key, former, self)?,
@@ -88,7 +104,13 @@ impl Changes {
         Ok(patch)
     }
 
-    fn patch_members(&mut self, view: &mut View, key: &[u8], held: Held, former: &FormerRows) -> Result<Patch, Fault> {
+    fn patch_members(
+        &mut self,
+        view: &mut View,
+        key: &[u8],
+        held: Held,
+        former: &FormerRows,
+    ) -> Result<Patch, Fault> {
         let now = view.now();
         for row in former.keys() {
             let member = member_of(&RowKey::element_of(row));
@@ -120,7 +142,14 @@ impl Changes {
             (Some(text), None) => self.command(&[b"SET", key, text]),
             (Some(text), Some(_)) => self.command(&[b"SET", key, text, b"PXAT", expiry.as_bytes()]),
             (None, _) => {
-                self.command(&[b"RESTORE", key, expiry.as_bytes(), &encoded.value.payload(), b"REPLACE", b"ABSTTL"]);
+                self.command(&[
+                    b"RESTORE",
+                    key,
+                    expiry.as_bytes(),
+                    &encoded.value.payload(),
+                    b"REPLACE",
+                    b"ABSTTL",
+                ]);
             }
         }
         // Redis and Valkey share the command for these, and no payload.
@@ -129,7 +158,8 @@ impl Changes {
         {
             let now = view.now();
             view.each(key, held, |field| {
-                let expiry = Visible::of(field.cell.versions(), now).and_then(|field| expiry_of(&field, now));
+                let expiry = Visible::of(field.cell.versions(), now)
+                    .and_then(|field| expiry_of(&field, now));
                 self.expire_field(key, &member_of(&field.name), expiry);
                 Ok::<(), Fault>(())
             })?;
@@ -140,7 +170,10 @@ impl Changes {
     fn expire_field(&mut self, key: &[u8], field: &Bytes, expires_ms: Option<u64>) {
         if let Some(ms) = expires_ms {
             let ms = ms.to_string();
-            encode_command(&[b"HPEXPIREAT", key, ms.as_bytes(), b"FIELDS", b"1", field], &mut self.field_expiries);
+            encode_command(
+                &[b"HPEXPIREAT", key, ms.as_bytes(), b"FIELDS", b"1", field],
+                &mut self.field_expiries,
+            );
         }
     }
 }

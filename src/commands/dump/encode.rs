@@ -48,25 +48,59 @@ impl KeyEncoder {
     /// An encoder for the key as it is visible at `now`. Without a `version` it writes all but the times at which
     /// consumers were last active, which are not worth shutting out Redis 7.0 for.
     pub fn new(now: u64, version: Option<Version>) -> KeyEncoder {
-        KeyEncoder { now, version, head: Arc::default(), collection: None, had_siblings: false }
+        KeyEncoder {
+            now,
+            version,
+            head: Arc::default(),
+            collection: None,
+            had_siblings: false,
+        }
     }
 
     /// Takes the next row, without what clears hide of it.
     pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
-        let tag = RowKey::split(row).map(|(tag, _)| tag).filter(|tag| tag.role() != Role::Index);
-        let Some((tag, kind)) = tag.zip(tag.and_then(Tag::kind)) else { return Ok(()) };
+        let tag = RowKey::split(row)
+            .map(|(tag, _)| tag)
+            .filter(|tag| tag.role() != Role::Index);
+        let Some((tag, kind)) = tag.zip(tag.and_then(Tag::kind)) else {
+            return Ok(());
+        };
         if tag == Tag::HEAD {
             self.had_siblings = has_siblings(&cell, self.now);
             self.head = cell;
             return Ok(());
         }
-        let hidden_until = of_whole(self.head.versions()).ms().filter(|ms| *ms < self.now);
-        let Some(cell) = seen(cell, Held { kind, count: 0, hidden_until }, self.now) else { return Ok(()) };
+        let hidden_until = of_whole(self.head.versions())
+            .ms()
+            .filter(|ms| *ms < self.now);
+        let Some(cell) = seen(
+            cell,
+            Held {
+                kind,
+                count: 0,
+                hidden_until,
+            },
+            self.now,
+        ) else {
+            return Ok(());
+        };
         self.had_siblings |= tag.role() == Role::Element && has_siblings(&cell, self.now);
         // Of several kinds the greatest answers, and its rows come last.
-        self.had_siblings |= self.collection.take_if(|collection| collection.kind != kind).is_some();
-        let collection = self.collection.get_or_insert_with(|| Collection::new(kind, self.version));
-        collection.add(tag, Element { name: RowKey::element_of(row), cell }, self.now)
+        self.had_siblings |= self
+            .collection
+            .take_if(|collection| collection.kind != kind)
+            .is_some();
+        let collection = self
+            .collection
+            .get_or_insert_with(|| Collection::new(kind, self.version));
+        collection.add(
+            tag,
+            Element {
+                name: RowKey::element_of(row),
+                cell,
+            },
+            self.now,
+        )
     }
 
     /// The key, unless it is absent.
@@ -74,19 +108,32 @@ impl KeyEncoder {
         let text = Visible::of(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
         let ((value, dropped_expiries), deadline) = match self.collection {
-            Some(collection) => (collection.finish(self.now, self.version), of_whole(self.head.versions())),
+            Some(collection) => (
+                collection.finish(self.now, self.version),
+                of_whole(self.head.versions()),
+            ),
             None => text.map(|text| ((Value::string(text.text()), 0), text.deadline()))?,
         };
         // What is visible in spite of a past deadline was written after it, and stays.
         let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
-        Some(Encoded { value, expires_ms, had_siblings, dropped_expiries })
+        Some(Encoded {
+            value,
+            expires_ms,
+            had_siblings,
+            dropped_expiries,
+        })
     }
 }
 
 impl Collection {
     fn new(kind: Kind, version: Option<Version>) -> Collection {
         let stream = StreamEncoder::new(version.unwrap_or(Version::Redis7));
-        Collection { kind, waiting: Vec::new(), writer: CollectionWriter::default(), stream }
+        Collection {
+            kind,
+            waiting: Vec::new(),
+            writer: CollectionWriter::default(),
+            stream,
+        }
     }
 
     fn add(&mut self, tag: Tag, element: Element, now: u64) -> Result<(), Fault> {
@@ -102,11 +149,19 @@ impl Collection {
 
     fn write_waiting(&mut self, now: u64) {
         for element in self.waiting.drain(..) {
-            let Some(visible) = Visible::of(element.cell.versions(), now) else { continue };
+            let Some(visible) = Visible::of(element.cell.versions(), now) else {
+                continue;
+            };
             match self.kind {
                 Kind::List => self.writer.element(&visible.text()),
-                Kind::Zset => self.writer.scored(&member_of(&element.name), visible.score()),
-                Kind::Hash => self.writer.field(&member_of(&element.name), &visible.text(), expiry_of(&visible, now)),
+                Kind::Zset => self
+                    .writer
+                    .scored(&member_of(&element.name), visible.score()),
+                Kind::Hash => self.writer.field(
+                    &member_of(&element.name),
+                    &visible.text(),
+                    expiry_of(&visible, now),
+                ),
                 _ => self.writer.element(&member_of(&element.name)),
             }
         }
@@ -121,7 +176,11 @@ impl Collection {
         }
         self.write_waiting(now);
         let version = version.unwrap_or(Version::Redis74);
-        let dropped = if version < Version::Redis74 { self.writer.expiring_fields() } else { 0 };
+        let dropped = if version < Version::Redis74 {
+            self.writer.expiring_fields()
+        } else {
+            0
+        };
         (self.writer.finish(self.kind, version), dropped)
     }
 }
@@ -134,14 +193,22 @@ pub(super) fn expiry_of(field: &Visible, now: u64) -> Option<u64> {
 fn has_siblings(cell: &Cell, now: u64) -> bool {
     let differ = |visible: Visible| {
         let mut values = visible.values().map(|(_, value)| &value.data);
-        values.next().is_some_and(|first| values.any(|other| other != first))
+        values
+            .next()
+            .is_some_and(|first| values.any(|other| other != first))
     };
     cell.versions().len() > 1 && Visible::of(cell.versions(), now).is_some_and(differ)
 }
 
 /// Encodes a key of a view; see [`KeyEncoder::new`].
-pub fn encode_key(view: &mut View, key: &[u8], version: Option<Version>) -> Result<Option<Encoded>, Fault> {
-    let Some(kind) = view.kind(key)? else { return Ok(None) };
+pub fn encode_key(
+    view: &mut View,
+    key: &[u8],
+    version: Option<Version>,
+) -> Result<Option<Encoded>, Fault> {
+    let Some(kind) = view.kind(key)? else {
+        return Ok(None);
+    };
     let head = view.head_row(key);
     let mut encoder = KeyEncoder::new(view.now(), version);
     encoder.add(&head, view.cell(key)?)?;
@@ -156,7 +223,8 @@ pub fn encode_key(view: &mut View, key: &[u8], version: Option<Version>) -> Resu
         let mut from = Some(RowKey::element(&head, *tag, b""));
         while let Some(first) = from {
             let (rows, next) = view.rows(&first, &end, PAGE)?;
-            rows.into_iter().try_for_each(|(row, cell)| encoder.add(&row, cell))?;
+            rows.into_iter()
+                .try_for_each(|(row, cell)| encoder.add(&row, cell))?;
             from = next;
         }
     }

@@ -21,7 +21,9 @@ pub(super) fn list_changes(
     let (mut added, mut rewritten, mut removed) = (Vec::new(), Vec::new(), Vec::new());
     for (row, before) in former {
         let position = RowKey::element_of(row);
-        let element = view.element(key, held, &position)?.map(|element| element.text(view.now()));
+        let element = view
+            .element(key, held, &position)?
+            .map(|element| element.text(view.now()));
         match (Visible::of(before.versions(), 0), element) {
             (None, Some(element)) => added.push((position, element)),
             (Some(_), Some(element)) => rewritten.push((position, element)),
@@ -29,7 +31,9 @@ pub(super) fn list_changes(
             (None, None) => {}
         }
     }
-    let Some((first, last)) = kept_ends(view, key, held, &added)? else { return Ok(Patch::Impossible) };
+    let Some((first, last)) = kept_ends(view, key, held, &added)? else {
+        return Ok(Patch::Impossible);
+    };
     let (left, right) = added.split_at(added.partition_point(|(position, _)| *position < first));
     if right.first().is_some_and(|(position, _)| *position < last) {
         return Ok(Patch::Impossible);
@@ -39,10 +43,19 @@ pub(super) fn list_changes(
     let popped_right = removed.extract_if(.., |position| *position > last).count();
     if popped_left + popped_right > 0 {
         let end = format!("-{}", popped_right + 1);
-        out.command(&[b"LTRIM", key, popped_left.to_string().as_bytes(), end.as_bytes()]);
+        out.command(&[
+            b"LTRIM",
+            key,
+            popped_left.to_string().as_bytes(),
+            end.as_bytes(),
+        ]);
     }
-    left.iter().rev().for_each(|(_, element)| out.command(&[b"LPUSH", key, element]));
-    right.iter().for_each(|(_, element)| out.command(&[b"RPUSH", key, element]));
+    left.iter()
+        .rev()
+        .for_each(|(_, element)| out.command(&[b"LPUSH", key, element]));
+    right
+        .iter()
+        .for_each(|(_, element)| out.command(&[b"RPUSH", key, element]));
     if !removed.is_empty() {
         // Redis removes by value only, so these elements first get one that no other has.
         let mark = format!("removed:{:016x}{:016x}", view.chance(), view.chance());
@@ -50,7 +63,12 @@ pub(super) fn list_changes(
             let index = view.rank(key, held, Kind::List.tag(), position)? + marked;
             out.command(&[b"LSET", key, index.to_string().as_bytes(), mark.as_bytes()]);
         }
-        out.command(&[b"LREM", key, removed.len().to_string().as_bytes(), mark.as_bytes()]);
+        out.command(&[
+            b"LREM",
+            key,
+            removed.len().to_string().as_bytes(),
+            mark.as_bytes(),
+        ]);
     }
     for (position, element) in rewritten {
         let index = view.rank(key, held, Kind::List.tag(), &position)?;
@@ -60,16 +78,41 @@ pub(super) fn list_changes(
 }
 
 /// The positions of the first and the last element that the replica has already.
-fn kept_ends(view: &mut View, key: &[u8], held: Held, added: &[Placed]) -> Result<Option<(Bytes, Bytes)>, Fault> {
-    let is_kept = |position: &Bytes| added.binary_search_by(|(other, _)| other.cmp(position)).is_err();
+fn kept_ends(
+    view: &mut View,
+    key: &[u8],
+    held: Held,
+    added: &[Placed],
+) -> Result<Option<(Bytes, Bytes)>, Fault> {
+    let is_kept = |position: &Bytes| {
+        added
+            .binary_search_by(|(other, _)| other.cmp(position))
+            .is_err()
+    };
     let limit = (added.len() + 1).min(PAGE);
     let mut outermost = |backwards: bool| {
         let mut resume: Option<Bytes> = None;
         loop {
             let (page, next) = if backwards {
-                view.page_back(key, held, Span { from: b"", to: resume.as_deref() }, limit)?
+                view.page_back(
+                    key,
+                    held,
+                    Span {
+                        from: b"",
+                        to: resume.as_deref(),
+                    },
+                    limit,
+                )?
             } else {
-                view.page(key, held, Span { from: resume.as_deref().unwrap_or_default(), to: None }, limit)?
+                view.page(
+                    key,
+                    held,
+                    Span {
+                        from: resume.as_deref().unwrap_or_default(),
+                        to: None,
+                    },
+                    limit,
+                )?
             };
             let found = page.into_iter().map(|element| element.name).find(is_kept);
             if found.is_some() || next.is_none() {

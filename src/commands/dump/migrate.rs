@@ -49,7 +49,10 @@ pub struct Target {
 
 impl fmt::Debug for Target {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Target").field("host", &self.host).field("port", &self.port).finish_non_exhaustive()
+        out.debug_struct("Target")
+            .field("host", &self.host)
+            .field("port", &self.port)
+            .finish_non_exhaustive()
     }
 }
 
@@ -80,11 +83,18 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
 
 /// The positions of user names and passwords, ascending.
 pub fn secrets(args: &[Bytes]) -> Vec<usize> {
-    options(args).filter(|(name, _)| name.starts_with(b"AUTH")).flat_map(|(_, values)| values).collect()
+    options(args)
+        .filter(|(name, _)| name.starts_with(b"AUTH"))
+        .flat_map(|(_, values)| values)
+        .collect()
 }
 
 pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
-    let mut target = Target { host: call.arg(1).clone(), port: call.arg(2).clone(), login: Vec::new() };
+    let mut target = Target {
+        host: call.arg(1).clone(),
+        port: call.arg(2).clone(),
+        login: Vec::new(),
+    };
     let (mut copy, mut replace) = (false, false);
     for (name, values) in options(call.args) {
         match &name[..] {
@@ -100,7 +110,10 @@ pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, Comma
             _ => return Err(SYNTAX.into()),
         }
     }
-    let timeout_ms = u64::try_from(call.int(5)?).ok().filter(|ms| *ms > 0).unwrap_or(DEFAULT_TIMEOUT_MS);
+    let timeout_ms = u64::try_from(call.int(5)?)
+        .ok()
+        .filter(|ms| *ms > 0)
+        .unwrap_or(DEFAULT_TIMEOUT_MS);
     Ok(ClusterCall::Migrate(Box::new(Migration {
         target,
         db: call.int(4)?,

@@ -20,41 +20,70 @@ pub const PAYLOAD_VERSION: Option<Version> = Some(Version::Redis74);
 
 const BY_SIZE: &str = "O(N), N the size of the value";
 const DANGEROUS: &[&str] = &["keyspace", "dangerous"];
-const RESTORE_SYNTAX: &str = "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]";
+const RESTORE_SYNTAX: &str =
+    "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]";
 const MIGRATE_SYNTAX: &str = "host port <key | \"\"> destination-db timeout [COPY] [REPLACE] \
                               [AUTH password | AUTH2 username password] [KEYS key [key ...]]";
 
 pub(super) const DUMP: Spec = Spec::new("DUMP", "key", Group::Generic, Run::Read(dump))
-    .doc("Returns the value of a key in Redis' serialized form.", "2.6.0", BY_SIZE)
+    .doc(
+        "Returns the value of a key in Redis' serialized form.",
+        "2.6.0",
+        BY_SIZE,
+    )
     .arity(2)
     .keys(Keys::FIRST)
     .tips(&["nondeterministic_output"]);
 
-pub(super) const RESTORE: Spec = Spec::new("RESTORE", RESTORE_SYNTAX, Group::Generic, Run::Write(restore::restore))
-    .doc("Creates a key from what DUMP returned here, in Redis or in Valkey.", "2.6.0", BY_SIZE)
-    .arity(-4)
-    .flags(Flags::DENYOOM)
-    .keys(Keys::FIRST)
-    .access(&[&["OW", "update"]])
-    .categories(DANGEROUS);
+pub(super) const RESTORE: Spec = Spec::new(
+    "RESTORE",
+    RESTORE_SYNTAX,
+    Group::Generic,
+    Run::Write(restore::restore),
+)
+.doc(
+    "Creates a key from what DUMP returned here, in Redis or in Valkey.",
+    "2.6.0",
+    BY_SIZE,
+)
+.arity(-4)
+.flags(Flags::DENYOOM)
+.keys(Keys::FIRST)
+.access(&[&["OW", "update"]])
+.categories(DANGEROUS);
 
-pub(super) const RESTORE_ASKING: Spec = Spec { name: "RESTORE-ASKING", group: Group::Server, ..RESTORE }
-    .doc("RESTORE, as MIGRATE sends it from a node of a Redis Cluster.", "3.0.0", BY_SIZE)
-    .flags(Flags::ASKING)
-    .internal();
+pub(super) const RESTORE_ASKING: Spec = Spec {
+    name: "RESTORE-ASKING",
+    group: Group::Server,
+    ..RESTORE
+}
+.doc(
+    "RESTORE, as MIGRATE sends it from a node of a Redis Cluster.",
+    "3.0.0",
+    BY_SIZE,
+)
+.flags(Flags::ASKING)
+.internal();
 
-pub(super) const MIGRATE: Spec = Spec::new("MIGRATE", MIGRATE_SYNTAX, Group::Generic, Run::Cluster(migrate::parse))
-    .doc("Moves or copies keys to another server.", "2.6.0", BY_SIZE)
-    .arity(-6)
-    .flags(Flags::WRITE.and(Flags::MOVABLEKEYS))
-    .keys(Keys::Found(migrate::keys))
-    .access(&[&["RW", "access", "delete"]])
-    .tips(&["nondeterministic_output"])
-    .categories(DANGEROUS);
+pub(super) const MIGRATE: Spec = Spec::new(
+    "MIGRATE",
+    MIGRATE_SYNTAX,
+    Group::Generic,
+    Run::Cluster(migrate::parse),
+)
+.doc("Moves or copies keys to another server.", "2.6.0", BY_SIZE)
+.arity(-6)
+.flags(Flags::WRITE.and(Flags::MOVABLEKEYS))
+.keys(Keys::Found(migrate::keys))
+.access(&[&["RW", "access", "delete"]])
+.tips(&["nondeterministic_output"])
+.categories(DANGEROUS);
 
 fn dump(call: &Call, view: &mut View) -> Answer {
     let encoded = encode_key(view, call.arg(1), PAYLOAD_VERSION)?;
-    Ok(Reply::bulk_or_nil(encoded.map(|encoded| encoded.value.payload())))
+    Ok(Reply::bulk_or_nil(
+        encoded.map(|encoded| encoded.value.payload()),
+    ))
 }
 
 #[cfg(test)]

@@ -20,7 +20,8 @@ use crate::resp::Reply;
 pub const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 /// The error for a payload whose value cannot be read.
 pub const BAD_FORMAT: &str = "ERR Bad data format";
-const TOO_LARGE: &str = "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
+const TOO_LARGE: &str =
+    "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
 
 /// What a row takes in a message between nodes, beside its key and data.
 const ROW_BYTES: usize = 64;
@@ -44,10 +45,12 @@ impl Options {
                 options.absolute = true;
             } else if options.frequency.is_none() && rest.take("IDLETIME") {
                 let seconds = u64::try_from(rest.expect_int()?);
-                options.idle_seconds = Some(seconds.map_err(|_| "ERR Invalid IDLETIME value, must be >= 0")?);
+                options.idle_seconds =
+                    Some(seconds.map_err(|_| "ERR Invalid IDLETIME value, must be >= 0")?);
             } else if options.idle_seconds.is_none() && rest.take("FREQ") {
                 let frequency = u8::try_from(rest.expect_int()?);
-                options.frequency = Some(frequency.map_err(|_| "ERR Invalid FREQ value, must be >= 0 and <= 255")?);
+                options.frequency =
+                    Some(frequency.map_err(|_| "ERR Invalid FREQ value, must be >= 0 and <= 255")?);
             } else {
                 return Err(SYNTAX.into());
             }
@@ -73,9 +76,17 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
     }
     let ttl = u64::try_from(call.int(2)?).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
     let payload = Payload::open(call.arg(3))?;
-    let Type::Known(kind) = payload.kind else { return Err(BAD_FORMAT.into()) };
+    let Type::Known(kind) = payload.kind else {
+        return Err(BAD_FORMAT.into());
+    };
     let mut items = bounded_items(payload, key);
-    let expires_ms = (ttl > 0).then(|| if options.absolute { ttl } else { ttl.saturating_add(draft.now()) });
+    let expires_ms = (ttl > 0).then(|| {
+        if options.absolute {
+            ttl
+        } else {
+            ttl.saturating_add(draft.now())
+        }
+    });
     if expires_ms.is_some_and(|ms| i64::try_from(ms).is_err()) {
         return Err(invalid_expire("restore"));
     }
@@ -85,12 +96,19 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::ok());
     }
     if kind == Kind::Text {
-        let Some(Item::Text(text)) = items.next().transpose()? else { return Err(BAD_FORMAT.into()) };
+        let Some(Item::Text(text)) = items.next().transpose()? else {
+            return Err(BAD_FORMAT.into());
+        };
         draft.set(key, text, Ttl::Set(expires_ms.into()))?;
     } else {
         draft.remove(key)?;
         if kind == Kind::Stream {
-            restore_stream(draft, key, items, call.arg(3).starts_with(&[STREAM_WITHOUT_COUNTERS]))?;
+            restore_stream(
+                draft,
+                key,
+                items,
+                call.arg(3).starts_with(&[STREAM_WITHOUT_COUNTERS]),
+            )?;
         } else {
             restore_collection(draft, key, kind, items)?;
         }
@@ -103,7 +121,10 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// The items of a payload, as long as their rows fit into one message: a short payload can unfold into very many.
-fn bounded_items(mut payload: Payload, key: &[u8]) -> impl Iterator<Item = Result<Item, CommandError>> {
+fn bounded_items(
+    mut payload: Payload,
+    key: &[u8],
+) -> impl Iterator<Item = Result<Item, CommandError>> {
     let mut room = MAX_STRING_BYTES;
     let (mut group, mut consumer) = (0, 0);
     std::iter::from_fn(move || payload.next_item().transpose()).map(move |item| {
@@ -123,7 +144,9 @@ fn bounded_items(mut payload: Payload, key: &[u8]) -> impl Iterator<Item = Resul
             Item::Pending { .. } => group + consumer,
             _ => 0,
         };
-        room = room.checked_sub(ROW_BYTES + key.len() + size).ok_or(TOO_LARGE)?;
+        room = room
+            .checked_sub(ROW_BYTES + key.len() + size)
+            .ok_or(TOO_LARGE)?;
         Ok(item)
     })
 }
@@ -146,11 +169,19 @@ fn restore_collection(
             }
             Item::Element(member) => (member, Bytes::new(), Deadline::Never),
             Item::Scored { member, score } => (member, to_value(score), Deadline::Never),
-            Item::Field { expires: Some(ms), .. } if ms <= draft.now() => continue,
+            Item::Field {
+                expires: Some(ms), ..
+            } if ms <= draft.now() => continue,
             // The value is copied, since a slice would keep its whole listpack in the cache.
-            Item::Field { name, value, expires } => {
-                (name, Bytes::copy_from_slice(&value), expires.map(|ms| ms.min(LATEST_FIELD_EXPIRY)).into())
-            }
+            Item::Field {
+                name,
+                value,
+                expires,
+            } => (
+                name,
+                Bytes::copy_from_slice(&value),
+                expires.map(|ms| ms.min(LATEST_FIELD_EXPIRY)).into(),
+            ),
             _ => return Err(BAD_FORMAT.into()),
         };
         let is_new = draft.put_element(key, kind, &name_of(&name), value, Ttl::Set(deadline))?;

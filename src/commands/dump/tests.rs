@@ -15,9 +15,19 @@ const VALUES: &[(&[&str], &str)] = &[
     (&["PFADD k a b c"], "PFCOUNT k"),
     (&["RPUSH k a '' a 7", "LPUSH k z"], "LRANGE k 0 -1"),
     (&["SADD k z a m 1"], "SMEMBERS k"),
-    (&["ZADD k -inf a 0.1 b", "ZINCRBY k 0.2 b"], "ZRANGE k 0 -1 WITHSCORES"),
+    (
+        &["ZADD k -inf a 0.1 b", "ZINCRBY k 0.2 b"],
+        "ZRANGE k 0 -1 WITHSCORES",
+    ),
     (&["HSET k z 1 a 2 m 3"], "HGETALL k"),
-    (&["HSET k a 1 b 2 c 3", "HEXPIRE k 9 FIELDS 1 a", "HEXPIRE k 99 FIELDS 1 c"], "HPTTL k FIELDS 3 a b c"),
+    (
+        &[
+            "HSET k a 1 b 2 c 3",
+            "HEXPIRE k 9 FIELDS 1 a",
+            "HEXPIRE k 99 FIELDS 1 c",
+        ],
+        "HPTTL k FIELDS 3 a b c",
+    ),
     (&["XGROUP CREATE k g 0 MKSTREAM"], "XINFO STREAM k FULL"),
     (
         &[
@@ -35,17 +45,27 @@ const VALUES: &[(&[&str], &str)] = &[
 
 fn holding(lines: &[&str]) -> Replica {
     let mut replica = Replica::new(1);
-    lines.iter().for_each(|line| assert!(!replica.run(line).is_error(), "{line}"));
+    lines
+        .iter()
+        .for_each(|line| assert!(!replica.run(line).is_error(), "{line}"));
     replica
 }
 
 fn dump(replica: &mut Replica) -> Bytes {
-    let Reply::Bulk(payload) = replica.run("DUMP k") else { panic!("no payload") };
+    let Reply::Bulk(payload) = replica.run("DUMP k") else {
+        panic!("no payload")
+    };
     payload
 }
 
 fn restore(replica: &mut Replica, payload: Bytes) -> Reply {
-    replica.call(&["RESTORE".into(), "k".into(), "0".into(), payload, "REPLACE".into()])
+    replica.call(&[
+        "RESTORE".into(),
+        "k".into(),
+        "0".into(),
+        payload,
+        "REPLACE".into(),
+    ])
 }
 
 fn sealed(body: &[u8], version: u16) -> Bytes {
@@ -60,7 +80,11 @@ fn every_value_is_restored_in_place_of_every_other() {
         for (former, _) in VALUES {
             let mut target = holding(&[former, &["EXPIRE k 100"][..]].concat());
             assert_eq!(restore(&mut target, dump(&mut source)), Reply::ok());
-            assert_eq!(target.run(show), source.run(show), "{lines:?} over {former:?}");
+            assert_eq!(
+                target.run(show),
+                source.run(show),
+                "{lines:?} over {former:?}"
+            );
             assert_eq!(target.run("TTL k"), Reply::Int(-1));
         }
     }
@@ -79,7 +103,11 @@ fn a_bad_payload_leaves_the_key_as_it_was() {
         (sealed(b"\x02\x00", 9), BAD_FORMAT),
         (sealed(b"\x02\x02\x01a\x01a", 9), BAD_FORMAT),
     ] {
-        assert_eq!(restore(&mut replica, payload.clone()), Reply::error(error), "{payload:?}");
+        assert_eq!(
+            restore(&mut replica, payload.clone()),
+            Reply::error(error),
+            "{payload:?}"
+        );
         assert_eq!(replica.run("GET k"), Reply::bulk("before"));
     }
 }
@@ -101,12 +129,24 @@ fn a_changed_payload_is_refused_or_gives_a_sound_value() {
                 }
             }
             let mut replica = Replica::new(1);
-            if restore(&mut replica, sealed(&body, 12)).is_error() || replica.run("EXISTS k") == Reply::Int(0) {
+            if restore(&mut replica, sealed(&body, 12)).is_error()
+                || replica.run("EXISTS k") == Reply::Int(0)
+            {
                 continue;
             }
             taken += 1;
-            assert_eq!(restore(&mut Replica::new(2), dump(&mut replica)), Reply::ok(), "{body:?}");
-            for line in [show, "XINFO CONSUMERS k g", "XADD k * f v", "XAUTOCLAIM k g c 0 0", "XINFO GROUPS k"] {
+            assert_eq!(
+                restore(&mut Replica::new(2), dump(&mut replica)),
+                Reply::ok(),
+                "{body:?}"
+            );
+            for line in [
+                show,
+                "XINFO CONSUMERS k g",
+                "XADD k * f v",
+                "XAUTOCLAIM k g c 0 0",
+                "XINFO GROUPS k",
+            ] {
                 replica.run(line);
             }
         }
@@ -127,8 +167,15 @@ fn concurrent_writes_are_dumped_as_reads_answer_them() {
         let (mut one, mut other, mut copy) = (holding(&[here]), Replica::new(2), Replica::new(3));
         other.run(there);
         other.tell(&mut one);
-        let encoded = one.view(Db(0), |view| encode_key(view, b"k", None)).unwrap().unwrap();
+        let encoded = one
+            .view(Db(0), |view| encode_key(view, b"k", None))
+            .unwrap()
+            .unwrap();
         restore(&mut copy, encoded.value.payload());
-        assert_eq!((copy.run(show), encoded.had_siblings), (one.run(show), loses), "{here}");
+        assert_eq!(
+            (copy.run(show), encoded.had_siblings),
+            (one.run(show), loses),
+            "{here}"
+        );
     }
 }

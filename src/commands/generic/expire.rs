@@ -27,7 +27,9 @@ fn expire_as(call: &Call, draft: &mut Draft, when: When) -> Answer {
     let key = call.arg(1);
     let conditions = Conditions::parse(call.cursor(3))?;
     let time = when.time(call.arg(2), draft.now(), call.spec)?;
-    let Some(current) = draft.deadline(key)? else { return Ok(Reply::Int(0)) };
+    let Some(current) = draft.deadline(key)? else {
+        return Ok(Reply::Int(0));
+    };
     if !conditions.allow(time, current) {
         return Ok(Reply::Int(0));
     }
@@ -57,11 +59,17 @@ impl Conditions {
                 b"xx" => asked.xx = true,
                 b"gt" => asked.gt = true,
                 b"lt" => asked.lt = true,
-                _ => return Err(format!("ERR Unsupported option {}", quoted(word, usize::MAX)).into()),
+                _ => {
+                    return Err(
+                        format!("ERR Unsupported option {}", quoted(word, usize::MAX)).into(),
+                    );
+                }
             }
         }
         if asked.nx && (asked.xx || asked.gt || asked.lt) {
-            return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into());
+            return Err(
+                "ERR NX and XX, GT or LT options at the same time are not compatible".into(),
+            );
         }
         if asked.gt && asked.lt {
             return Err("ERR GT and LT options at the same time are not compatible".into());
@@ -74,13 +82,18 @@ impl Conditions {
         // No deadline is the latest of all.
         let later = current.is_some_and(|current| time > current);
         let earlier = current.is_none_or(|current| time < current);
-        !(self.nx && current.is_some() || self.xx && current.is_none() || self.gt && !later || self.lt && !earlier)
+        !(self.nx && current.is_some()
+            || self.xx && current.is_none()
+            || self.gt && !later
+            || self.lt && !earlier)
     }
 }
 
 pub(super) fn persist(call: &Call, draft: &mut Draft) -> Answer {
     let ends = matches!(draft.deadline(call.arg(1))?, Some(Deadline::At(_)));
-    Ok(Reply::Int((ends && draft.expire(call.arg(1), Deadline::Never)?).into()))
+    Ok(Reply::Int(
+        (ends && draft.expire(call.arg(1), Deadline::Never)?).into(),
+    ))
 }
 
 pub(super) fn ttl(call: &Call, view: &mut View) -> Answer {

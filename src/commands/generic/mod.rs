@@ -15,7 +15,11 @@ use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 
 const FAST: Flags = Flags::FAST;
-const TWO_KEYS: Keys = Keys::Range { first: 1, last: 2, step: 1 };
+const TWO_KEYS: Keys = Keys::Range {
+    first: 1,
+    last: 2,
+    step: 1,
+};
 
 /// Every command of the family, and those of Redis' server family that concern keys.
 pub const TABLE: &[Spec] = &[
@@ -223,7 +227,8 @@ const SORT_SYNTAX: &str = "key [BY pattern] [LIMIT offset count] [GET pattern [G
                            [STORE destination]";
 const SORT_RO_SYNTAX: &str =
     "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]";
-const SORTING: &str = "O(N*log(N)), N the number of elements, and a look at each key that a pattern names";
+const SORTING: &str =
+    "O(N*log(N)), N the number of elements, and a look at each key that a pattern names";
 const SORTED: &[&str] = &["set", "sortedset", "list", "dangerous"];
 const CONNECTION: &[&str] = &["connection"];
 const TO_ALL: &[&str] = &["request_policy:all_shards", "response_policy:agg_min"];
@@ -252,11 +257,19 @@ const OBJECT: &[Spec] = &[
         .tips(&["nondeterministic_output"]),
 ];
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Generic, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Generic, Run::Write(run)).keys(Keys::FIRST)
 }
 
@@ -272,7 +285,11 @@ const fn object(name: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec
     read(name, "key", run)
         .of("OBJECT")
         .arity(3)
-        .keys(Keys::Range { first: 2, last: 2, step: 1 })
+        .keys(Keys::Range {
+            first: 2,
+            last: 2,
+            step: 1,
+        })
         .access(&[&["RO"]])
         .only_looks()
 }
@@ -294,7 +311,9 @@ fn count(call: &Call, mut counts: impl FnMut(&[u8]) -> Result<bool, Fault>) -> A
 }
 
 fn kind(call: &Call, view: &mut View) -> Answer {
-    Ok(Reply::status(view.kind(call.arg(1))?.map_or("none", Kind::name)))
+    Ok(Reply::status(
+        view.kind(call.arg(1))?.map_or("none", Kind::name),
+    ))
 }
 
 fn rename(call: &Call, draft: &mut Draft) -> Answer {
@@ -302,7 +321,8 @@ fn rename(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn renamenx(call: &Call, draft: &mut Draft) -> Answer {
-    rename_over(call, draft, |draft, key| Ok(!draft.exists(key)?)).map(|done| Reply::Int(done.into()))
+    rename_over(call, draft, |draft, key| Ok(!draft.exists(key)?))
+        .map(|done| Reply::Int(done.into()))
 }
 
 /// Renames where `may` allows what lies under the new name to go; says whether it did. A key's own name is allowed and

@@ -22,7 +22,9 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
     match view.kind(key)? {
         Some(kind @ (Kind::Set | Kind::Hash | Kind::Zset)) => {
             let held = view.open(key, kind)?;
-            let encoding = held.map(|held| piece::encoding(view, key, held)).transpose()?;
+            let encoding = held
+                .map(|held| piece::encoding(view, key, held))
+                .transpose()?;
             Ok(encoding.map_or(Reply::Nil, |(name, _)| Reply::bulk_static(name)))
         }
         // What Redis calls them when they are large.
@@ -75,12 +77,32 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
                     between policies at runtime LRU and LFU data will take some time to adjust."
             .into());
     }
-    let elements = cell.local().into_iter().flat_map(|local| &local.parts).map(|part| part.latest);
-    let written = cell.versions().iter().map(|version| version.stamp.ms()).chain(elements).max().unwrap_or(now);
-    let used = usage.last_ms.map_or(written, |last| if usage.backdated { last } else { last.max(written) });
-    Ok(Reply::Int(i64::try_from(now.saturating_sub(used) / 1000).unwrap_or(i64::MAX)))
+    let elements = cell
+        .local()
+        .into_iter()
+        .flat_map(|local| &local.parts)
+        .map(|part| part.latest);
+    let written = cell
+        .versions()
+        .iter()
+        .map(|version| version.stamp.ms())
+        .chain(elements)
+        .max()
+        .unwrap_or(now);
+    let used = usage.last_ms.map_or(written, |last| {
+        if usage.backdated {
+            last
+        } else {
+            last.max(written)
+        }
+    });
+    Ok(Reply::Int(
+        i64::try_from(now.saturating_sub(used) / 1000).unwrap_or(i64::MAX),
+    ))
 }
 
 fn of_text(call: &Call, view: &mut View, answer: impl Fn(&Bytes) -> Reply) -> Answer {
-    Ok(view.text(call.arg(2))?.map_or(Reply::Nil, |text| answer(&text)))
+    Ok(view
+        .text(call.arg(2))?
+        .map_or(Reply::Nil, |text| answer(&text)))
 }

@@ -63,18 +63,36 @@ impl Pattern {
         if text == "#" {
             return Pattern::Element;
         }
-        let Some(star) = text.iter().position(|byte| *byte == b'*') else { return Pattern::Nothing };
+        let Some(star) = text.iter().position(|byte| *byte == b'*') else {
+            return Pattern::Nothing;
+        };
         let rest = text.slice(star + 1..);
-        let arrow = rest.windows(2).position(|pair| pair == b"->").filter(|at| at + 2 < rest.len());
+        let arrow = rest
+            .windows(2)
+            .position(|pair| pair == b"->")
+            .filter(|at| at + 2 < rest.len());
         let behind = arrow.map_or_else(|| rest.clone(), |at| rest.slice(..at));
-        Pattern::Key { before: text.slice(..star), behind, field: arrow.map(|at| rest.slice(at + 2..)) }
+        Pattern::Key {
+            before: text.slice(..star),
+            behind,
+            field: arrow.map(|at| rest.slice(at + 2..)),
+        }
     }
 
     /// The key that it names for an element, and the field if it names one.
     pub fn key_of(&self, element: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
-        let Pattern::Key { before, behind, field } = self else { return None };
+        let Pattern::Key {
+            before,
+            behind,
+            field,
+        } = self
+        else {
+            return None;
+        };
         let mut key = BytesMut::with_capacity(before.len() + element.len() + behind.len());
-        [before, element, behind].into_iter().for_each(|part| key.put_slice(part));
+        [before, element, behind]
+            .into_iter()
+            .for_each(|part| key.put_slice(part));
         Some((key.freeze(), field.clone()))
     }
 }
@@ -82,8 +100,14 @@ impl Pattern {
 impl Sort {
     /// Reads the options behind the key.
     pub fn parse(call: &Call) -> Result<Sort, CommandError> {
-        let mut sort =
-            Sort { by: By::Element, gets: Vec::new(), descending: false, alpha: false, limit: None, store: None };
+        let mut sort = Sort {
+            by: By::Element,
+            gets: Vec::new(),
+            descending: false,
+            alpha: false,
+            limit: None,
+            store: None,
+        };
         let mut rest = call.cursor(2);
         while let Some(option) = rest.next_arg() {
             let mut value = || rest.expect();
@@ -110,7 +134,11 @@ impl Sort {
 
     /// The pattern by which elements are weighed.
     pub fn weighed_by(&self) -> Option<&Pattern> {
-        if let By::Pattern(pattern) = &self.by { Some(pattern) } else { None }
+        if let By::Pattern(pattern) = &self.by {
+            Some(pattern)
+        } else {
+            None
+        }
     }
 
     /// Whether it looks at keys that its arguments do not name.
@@ -135,19 +163,27 @@ impl Sort {
             true if self.descending => elements.reverse(),
             true => {}
         }
-        let Some((start, count)) = self.limit else { return Ok(elements) };
+        let Some((start, count)) = self.limit else {
+            return Ok(elements);
+        };
         let start = usize::try_from(start.max(0)).unwrap_or(usize::MAX);
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         Ok(elements.into_iter().skip(start).take(count).collect())
     }
 
     /// What is shown of the elements: what each of [`Sort::gets`] names, `found` in the order in which keys are named.
-    pub fn show(&self, elements: &[Bytes], found: impl IntoIterator<Item = Option<Bytes>>) -> Vec<Option<Bytes>> {
+    pub fn show(
+        &self,
+        elements: &[Bytes],
+        found: impl IntoIterator<Item = Option<Bytes>>,
+    ) -> Vec<Option<Bytes>> {
         let mut found = found.into_iter();
         if self.gets.is_empty() {
             return elements.iter().cloned().map(Some).collect();
         }
-        let pairs = elements.iter().flat_map(|element| self.gets.iter().map(move |get| (element, get)));
+        let pairs = elements
+            .iter()
+            .flat_map(|element| self.gets.iter().map(move |get| (element, get)));
         let shown = pairs.map(|(element, get)| match get {
             Pattern::Element => Some(element.clone()),
             Pattern::Key { .. } => found.next().flatten(),
@@ -158,16 +194,28 @@ impl Sort {
 
     /// Elements by their weights, or by themselves. Numbers that are the same are in the order of their elements' bytes, texts
     /// stay as they were.
-    fn in_order(&self, elements: Vec<Bytes>, weights: Option<Vec<Option<Bytes>>>) -> Result<Vec<Bytes>, CommandError> {
+    fn in_order(
+        &self,
+        elements: Vec<Bytes>,
+        weights: Option<Vec<Option<Bytes>>>,
+    ) -> Result<Vec<Bytes>, CommandError> {
         let weights = weights.unwrap_or_else(|| elements.iter().cloned().map(Some).collect());
-        let directed = |order: Ordering| if self.descending { order.reverse() } else { order };
+        let directed = |order: Ordering| {
+            if self.descending {
+                order.reverse()
+            } else {
+                order
+            }
+        };
         if self.alpha || self.by == By::Nothing {
             let mut weighed: Vec<_> = weights.into_iter().zip(elements).collect();
             let text = |weight: &Option<Bytes>| weight.as_ref().map(|text| self.compared(text));
             weighed.sort_by(|(a, _), (b, _)| directed(text(a).cmp(&text(b))));
             return Ok(weighed.into_iter().map(|(_, element)| element).collect());
         }
-        let numbers = weights.iter().map(|weight| weight.as_deref().map_or(Some(0.0), number));
+        let numbers = weights
+            .iter()
+            .map(|weight| weight.as_deref().map_or(Some(0.0), number));
         let numbers: Option<Vec<f64>> = numbers.collect();
         let numbers = numbers.ok_or("ERR One or more scores can't be converted into double")?;
         let mut weighed: Vec<_> = numbers.into_iter().zip(elements).collect();
@@ -178,35 +226,64 @@ impl Sort {
 
     /// What of a text is compared. Redis has C compare what is only shown, which sees nothing behind a NUL.
     fn compared(&self, text: &Bytes) -> Bytes {
-        let end = text.iter().position(|byte| *byte == 0).filter(|_| self.store.is_none());
+        let end = text
+            .iter()
+            .position(|byte| *byte == 0)
+            .filter(|_| self.store.is_none());
         text.slice(..end.unwrap_or(text.len()))
     }
 }
 
 /// A number as C reads it: behind spaces, up to a NUL, and nothing is 0.
 fn number(text: &[u8]) -> Option<f64> {
-    let text = text.split(|byte| *byte == 0).next().unwrap_or_default().trim_ascii_start();
-    if text.is_empty() { Some(0.0) } else { parse_f64(text) }
+    let text = text
+        .split(|byte| *byte == 0)
+        .next()
+        .unwrap_or_default()
+        .trim_ascii_start();
+    if text.is_empty() {
+        Some(0.0)
+    } else {
+        parse_f64(text)
+    }
 }
 
 /// The elements of a key in the order in which it has them.
-pub fn elements_of(look: &mut impl Look, key: &[u8]) -> Result<(Option<Kind>, Vec<Bytes>), CommandError> {
+pub fn elements_of(
+    look: &mut impl Look,
+    key: &[u8],
+) -> Result<(Option<Kind>, Vec<Bytes>), CommandError> {
     let (holds, now) = (look.holds(key)?, look.now());
-    let Some(kind) = holds.kind() else { return Ok((None, Vec::new())) };
-    let Some(held) = holds.part(kind).filter(|_| matches!(kind, Kind::List | Kind::Set | Kind::Zset)) else {
+    let Some(kind) = holds.kind() else {
+        return Ok((None, Vec::new()));
+    };
+    let Some(held) = holds
+        .part(kind)
+        .filter(|_| matches!(kind, Kind::List | Kind::Set | Kind::Zset))
+    else {
         return Err(WRONG_TYPE.into());
     };
     if kind == Kind::Zset {
         let members = Window::end(false, u64::MAX).read(look, key, held)?;
-        return Ok((Some(kind), members.into_iter().map(|scored| scored.member).collect()));
+        return Ok((
+            Some(kind),
+            members.into_iter().map(|scored| scored.member).collect(),
+        ));
     }
     let mut elements = Vec::new();
     if kind == Kind::Zset {
         let members = Window::end(false, u64::MAX).read(look, key, held)?;
-        return Ok((Some(kind), members.into_iter().map(|scored| scored.member).collect()));
+        return Ok((
+            Some(kind),
+            members.into_iter().map(|scored| scored.member).collect(),
+        ));
     }
     look.each(key, held, |element| {
-        elements.push(if kind == Kind::List { element.text(now) } else { member_of(&element) });
+        elements.push(if kind == Kind::List {
+            element.text(now)
+        } else {
+            member_of(&element)
+        });
         Ok::<(), Fault>(())
     })?;
     Ok((Some(kind), elements))
@@ -239,7 +316,11 @@ pub(super) fn sort_ro(call: &Call, view: &mut View) -> Answer {
     let sort = Sort::parse(call)?;
     let (kind, elements) = elements_of(view, call.arg(1))?;
     let elements = sort.arrange(kind, elements, None)?;
-    Ok(Reply::array(sort.show(&elements, None).into_iter().map(Reply::bulk_or_nil)))
+    Ok(Reply::array(
+        sort.show(&elements, None)
+            .into_iter()
+            .map(Reply::bulk_or_nil),
+    ))
 }
 
 pub(super) fn sort(call: &Call, draft: &mut Draft) -> Answer {
@@ -247,7 +328,9 @@ pub(super) fn sort(call: &Call, draft: &mut Draft) -> Answer {
     let (kind, elements) = elements_of(draft, call.arg(1))?;
     let elements = sort.arrange(kind, elements, None)?;
     let shown = sort.show(&elements, None);
-    let Some(target) = &sort.store else { return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil))) };
+    let Some(target) = &sort.store else {
+        return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)));
+    };
     let shown: Vec<Bytes> = shown.into_iter().map(Option::unwrap_or_default).collect();
     list::replace(draft, target, &shown)?;
     Ok(Reply::Int(i64::try_from(shown.len()).unwrap_or(i64::MAX)))
@@ -264,18 +347,34 @@ mod tests {
     #[test]
     fn patterns_name_keys_and_fields_as_in_redis() {
         assert_eq!(key("w_*", b"1"), Some(("w_1".into(), None)));
-        assert_eq!(key("a*b*->f->g", b"1"), Some(("a1b*".into(), Some("f->g".into()))));
-        assert_eq!(key("a*->", b"1"), Some(("a1->".into(), None)), "an arrow to nothing is a part of the name");
-        assert_eq!(key("a->b*", b"1"), Some(("a->b1".into(), None)), "and so is one before the element");
+        assert_eq!(
+            key("a*b*->f->g", b"1"),
+            Some(("a1b*".into(), Some("f->g".into())))
+        );
+        assert_eq!(
+            key("a*->", b"1"),
+            Some(("a1->".into(), None)),
+            "an arrow to nothing is a part of the name"
+        );
+        assert_eq!(
+            key("a->b*", b"1"),
+            Some(("a->b1".into(), None)),
+            "and so is one before the element"
+        );
         assert_eq!((key("#", b"1"), key("constant", b"1")), (None, None));
     }
 
     #[test]
     fn the_last_store_counts_and_only_where_an_option_stands() {
         let args = |line: &str| -> Vec<Bytes> {
-            line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+            line.split(' ')
+                .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+                .collect()
         };
-        assert_eq!(keys(&args("SORT k BY store GET store STORE a store b")), [1, 9]);
+        assert_eq!(
+            keys(&args("SORT k BY store GET store STORE a store b")),
+            [1, 9]
+        );
         assert_eq!(keys(&args("SORT k LIMIT store 1 DESC")), [1]);
         assert_eq!(keys(&args("SORT k STORE")), [1]);
     }

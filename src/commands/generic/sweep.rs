@@ -33,7 +33,12 @@ pub(super) fn copy(call: &Call, session: &Session) -> Asked {
     if db == session.db && source == destination {
         return Err(SAME_OBJECT.into());
     }
-    Ok(ClusterCall::CopyTo { source, destination, db, replace })
+    Ok(ClusterCall::CopyTo {
+        source,
+        destination,
+        db,
+        replace,
+    })
 }
 
 pub(super) fn move_key(call: &Call, session: &Session) -> Asked {
@@ -45,13 +50,18 @@ pub(super) fn move_key(call: &Call, session: &Session) -> Asked {
     if db == session.db {
         return Err(SAME_OBJECT.into());
     }
-    Ok(ClusterCall::Move { key: call.arg(1).clone(), db })
+    Ok(ClusterCall::Move {
+        key: call.arg(1).clone(),
+        db,
+    })
 }
 
 /// A database by its number. Whether there are so many is for whoever runs the call to know.
 fn database(arg: &Bytes) -> Result<Db, CommandError> {
     let number = ranged(arg, i32::MIN.into(), i32::MAX.into())?;
-    u8::try_from(number).map(Db).map_err(|_| DB_OUT_OF_RANGE.into())
+    u8::try_from(number)
+        .map(Db)
+        .map_err(|_| DB_OUT_OF_RANGE.into())
 }
 
 /// An integer within bounds, with Redis' words for one that is not.
@@ -83,12 +93,17 @@ pub(super) fn keys(call: &Call, _: &Session) -> Asked {
 
 pub(super) fn scan(call: &Call, _: &Session) -> Asked {
     // Clients read cursors as signed numbers, so none beyond those is ever given out.
-    let cursor = parse_u64(call.arg(1)).filter(|cursor| i64::try_from(*cursor).is_ok()).ok_or("ERR invalid cursor")?;
+    let cursor = parse_u64(call.arg(1))
+        .filter(|cursor| i64::try_from(*cursor).is_ok())
+        .ok_or("ERR invalid cursor")?;
     let (mut pattern, mut kind, mut count) = (None, None, 10);
     let mut rest = call.cursor(2);
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"COUNT") {
-            count = u64::try_from(rest.expect_int()?).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
+            count = u64::try_from(rest.expect_int()?)
+                .ok()
+                .filter(|count| *count > 0)
+                .ok_or(SYNTAX)?;
         } else if word.eq_ignore_ascii_case(b"MATCH") {
             pattern = Some(rest.expect()?.clone());
         } else if word.eq_ignore_ascii_case(b"TYPE") {
@@ -97,7 +112,12 @@ pub(super) fn scan(call: &Call, _: &Session) -> Asked {
             return Err(SYNTAX.into());
         }
     }
-    Ok(ClusterCall::Scan { cursor, pattern, kind, count })
+    Ok(ClusterCall::Scan {
+        cursor,
+        pattern,
+        kind,
+        count,
+    })
 }
 
 pub(super) fn dbsize(_: &Call, _: &Session) -> Asked {
@@ -124,7 +144,10 @@ fn check_flush(call: &Call) -> Result<(), CommandError> {
 }
 
 pub(super) fn wait(call: &Call, _: &Session) -> Asked {
-    Ok(ClusterCall::Wait { replicas: call.int(1)?, timeout_ms: timeout(call.arg(2))? })
+    Ok(ClusterCall::Wait {
+        replicas: call.int(1)?,
+        timeout_ms: timeout(call.arg(2))?,
+    })
 }
 
 pub(super) fn waitaof(call: &Call, _: &Session) -> Asked {
@@ -133,7 +156,11 @@ pub(super) fn waitaof(call: &Call, _: &Session) -> Asked {
     if replicas < 0 {
         return Err("ERR value is out of range, must be positive".into());
     }
-    Ok(ClusterCall::WaitAof { local, replicas, timeout_ms: timeout(call.arg(3))? })
+    Ok(ClusterCall::WaitAof {
+        local,
+        replicas,
+        timeout_ms: timeout(call.arg(3))?,
+    })
 }
 
 fn timeout(arg: &Bytes) -> Result<u64, CommandError> {

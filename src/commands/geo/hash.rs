@@ -36,14 +36,25 @@ impl Point {
     /// The point, if it has a place.
     pub fn new(longitude: f64, latitude: f64) -> Option<Point> {
         let within = |value: f64, (from, to): (f64, f64)| (from..=to).contains(&value);
-        (within(longitude, LONGITUDES) && within(latitude, LATITUDES)).then_some(Point { longitude, latitude })
+        (within(longitude, LONGITUDES) && within(latitude, LATITUDES)).then_some(Point {
+            longitude,
+            latitude,
+        })
     }
 
     /// The middle of what a score names.
     pub fn of_score(score: f64) -> Point {
-        let area = Tile { bits: bits_of(score), steps: STEPS }.area();
-        let middle = |(low, high): (f64, f64), (from, to): (f64, f64)| ((low + high) / 2.0).clamp(from, to);
-        Point { longitude: middle(area.longitude, LONGITUDES), latitude: middle(area.latitude, LATITUDES) }
+        let area = Tile {
+            bits: bits_of(score),
+            steps: STEPS,
+        }
+        .area();
+        let middle =
+            |(low, high): (f64, f64), (from, to): (f64, f64)| ((low + high) / 2.0).clamp(from, to);
+        Point {
+            longitude: middle(area.longitude, LONGITUDES),
+            latitude: middle(area.latitude, LATITUDES),
+        }
     }
 
     /// Its score.
@@ -95,7 +106,10 @@ pub struct Area {
 
 impl Tile {
     fn at(point: Point, steps: u32) -> Tile {
-        Tile { bits: interleaved(point, LATITUDES, steps), steps }
+        Tile {
+            bits: interleaved(point, LATITUDES, steps),
+            steps,
+        }
     }
 
     fn area(self) -> Area {
@@ -104,21 +118,36 @@ impl Tile {
             (edge(at), edge(at.wrapping_add(1)))
         };
         let (latitude, longitude) = apart(self.bits);
-        Area { longitude: edges(longitude, LONGITUDES), latitude: edges(latitude, LATITUDES) }
+        Area {
+            longitude: edges(longitude, LONGITUDES),
+            latitude: edges(latitude, LATITUDES),
+        }
     }
 
     /// The tile so many to the east and north; around the earth, and from pole to pole.
     fn beside(self, east: i32, north: i32) -> Tile {
         let (latitude, longitude) = apart(self.bits);
         let mask = ((1u64 << self.steps) - 1) as u32;
-        let moved = |at: u32, by: i32| if by == 0 { at } else { at.wrapping_add_signed(by) & mask };
-        Tile { bits: spread(moved(latitude, north)) | spread(moved(longitude, east)) << 1, steps: self.steps }
+        let moved = |at: u32, by: i32| {
+            if by == 0 {
+                at
+            } else {
+                at.wrapping_add_signed(by) & mask
+            }
+        };
+        Tile {
+            bits: spread(moved(latitude, north)) | spread(moved(longitude, east)) << 1,
+            steps: self.steps,
+        }
     }
 
     /// From which score to before which one its points lie.
     pub fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS - self.steps);
-        ((self.bits << shift) as f64, ((self.bits + 1) << shift) as f64)
+        (
+            (self.bits << shift) as f64,
+            ((self.bits + 1) << shift) as f64,
+        )
     }
 }
 
@@ -134,20 +163,35 @@ fn bits_of(score: f64) -> u64 {
 
 /// A point's coordinates as numbers of `steps` bits, latitude in the even places.
 fn interleaved(point: Point, latitudes: (f64, f64), steps: u32) -> u64 {
-    let part = |value: f64, (from, to): (f64, f64)| (((value - from) / (to - from)) * (1u64 << steps) as f64) as u32;
+    let part = |value: f64, (from, to): (f64, f64)| {
+        (((value - from) / (to - from)) * (1u64 << steps) as f64) as u32
+    };
     spread(part(point.latitude, latitudes)) | spread(part(point.longitude, LONGITUDES)) << 1
 }
 
 /// The bits of a number in the even places.
 fn spread(number: u32) -> u64 {
-    let halves = [(16, 0x0000_ffff_0000_ffff), (8, 0x00ff_00ff_00ff_00ff), (4, 0x0f0f_0f0f_0f0f_0f0f)];
+    let halves = [
+        (16, 0x0000_ffff_0000_ffff),
+        (8, 0x00ff_00ff_00ff_00ff),
+        (4, 0x0f0f_0f0f_0f0f_0f0f),
+    ];
     let pairs = [(2, 0x3333_3333_3333_3333), (1, 0x5555_5555_5555_5555)];
-    halves.into_iter().chain(pairs).fold(u64::from(number), |bits, (shift, mask)| (bits | bits << shift) & mask)
+    halves
+        .into_iter()
+        .chain(pairs)
+        .fold(u64::from(number), |bits, (shift, mask)| {
+            (bits | bits << shift) & mask
+        })
 }
 
 /// The numbers of the bits in the even and in the odd places.
 fn apart(bits: u64) -> (u32, u32) {
-    let gathered = |bits: u64| (0..32).fold(0u32, |number, at| number | ((bits >> (2 * at) & 1) as u32) << at);
+    let gathered = |bits: u64| {
+        (0..32).fold(0u32, |number, at| {
+            number | ((bits >> (2 * at) & 1) as u32) << at
+        })
+    };
     (gathered(bits), gathered(bits >> 1))
 }
 
@@ -164,10 +208,16 @@ impl Shape {
     /// How far a point is from the middle, if it lies within.
     pub fn distance(self, middle: Point, point: Point) -> Option<f64> {
         match self {
-            Shape::Circle(radius) => Some(middle.distance(point)).filter(|distance| *distance <= radius),
+            Shape::Circle(radius) => {
+                Some(middle.distance(point)).filter(|distance| *distance <= radius)
+            }
             Shape::Rectangle(width, height) => {
-                let beside = Point { longitude: middle.longitude, latitude: point.latitude };
-                let within = point.distance_north(middle) <= height / 2.0 && point.distance(beside) <= width / 2.0;
+                let beside = Point {
+                    longitude: middle.longitude,
+                    latitude: point.latitude,
+                };
+                let within = point.distance_north(middle) <= height / 2.0
+                    && point.distance(beside) <= width / 2.0;
                 within.then(|| middle.distance(point))
             }
         }
@@ -177,7 +227,8 @@ impl Shape {
     pub fn tiles(self, middle: Point) -> Vec<Tile> {
         let (bounds, mut steps) = (self.bounds(middle), self.steps(middle.latitude));
         let tile = Tile::at(middle, steps);
-        let [north, south, east, west] = [(0, 1), (0, -1), (1, 0), (-1, 0)].map(|(x, y)| tile.beside(x, y).area());
+        let [north, south, east, west] =
+            [(0, 1), (0, -1), (1, 0), (-1, 0)].map(|(x, y)| tile.beside(x, y).area());
         let is_covered = north.latitude.1 >= bounds.latitude.1
             && south.latitude.0 <= bounds.latitude.0
             && east.longitude.1 >= bounds.longitude.1
@@ -196,7 +247,17 @@ impl Shape {
             ];
             steps < 2 || !beyond.contains(&(true, true))
         };
-        let around = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
+        let around = [
+            (0, 0),
+            (0, 1),
+            (0, -1),
+            (1, 0),
+            (-1, 0),
+            (1, 1),
+            (-1, 1),
+            (1, -1),
+            (-1, -1),
+        ];
         let mut tiles: Vec<Tile> = Vec::new();
         for (east, north) in around.into_iter().filter(needed) {
             let next = tile.beside(east, north);
@@ -212,7 +273,9 @@ impl Shape {
     fn steps(self, latitude: f64) -> u32 {
         let mut reach = match self {
             Shape::Circle(radius) => radius,
-            Shape::Rectangle(width, height) => ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt(),
+            Shape::Rectangle(width, height) => {
+                ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
+            }
         };
         if reach == 0.0 {
             return STEPS;
@@ -233,12 +296,22 @@ impl Shape {
             Shape::Circle(radius) => (radius, radius),
             Shape::Rectangle(width, height) => (width / 2.0, height / 2.0),
         };
-        let Point { longitude, latitude } = middle;
+        let Point {
+            longitude,
+            latitude,
+        } = middle;
         let up = height / EARTH / DEGREE;
         // It is widest on the side of the nearer pole.
-        let widest = if latitude < 0.0 { latitude - up } else { latitude + up };
+        let widest = if latitude < 0.0 {
+            latitude - up
+        } else {
+            latitude + up
+        };
         let across = width / EARTH / (widest * DEGREE).cos() / DEGREE;
-        Area { longitude: (longitude - across, longitude + across), latitude: (latitude - up, latitude + up) }
+        Area {
+            longitude: (longitude - across, longitude + across),
+            latitude: (latitude - up, latitude + up),
+        }
     }
 }
 
@@ -255,7 +328,10 @@ mod tests {
     #[test]
     fn places_have_the_scores_texts_and_distances_that_redis_gives_them() {
         let (palermo, catania) = (point(13.361389, 38.115556), point(15.087269, 37.502669));
-        assert_eq!((palermo.score(), catania.score()), (3_479_099_956_230_698.0, 3_479_447_370_796_909.0));
+        assert_eq!(
+            (palermo.score(), catania.score()),
+            (3_479_099_956_230_698.0, 3_479_447_370_796_909.0)
+        );
         assert_eq!(Point::of_score(palermo.score()).text(), "sqc8b49rny0");
         let distance = Point::of_score(palermo.score()).distance(Point::of_score(catania.score()));
         assert_eq!(format!("{distance:.4}"), "166274.1516");

@@ -95,20 +95,31 @@ pub const TABLE: &[Spec] = &[
 
 const NEAR: &str = "O(N+M*log(M)), N the places nearby, M those within";
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Geo, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
-    Spec::new(name, syntax, Group::Geo, Run::Write(run)).keys(Keys::FIRST).flags(Flags::DENYOOM)
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
+    Spec::new(name, syntax, Group::Geo, Run::Write(run))
+        .keys(Keys::FIRST)
+        .flags(Flags::DENYOOM)
 }
 
 /// Takes longitude and latitude off the front.
 fn point(rest: &mut Cursor) -> Result<Point, CommandError> {
     let mut degrees = || parse_f64(rest.expect()?).ok_or(CommandError::from(NOT_A_FLOAT));
     let (longitude, latitude) = (degrees()?, degrees()?);
-    Point::new(longitude, latitude)
-        .ok_or_else(|| format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
+    Point::new(longitude, latitude).ok_or_else(|| {
+        format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into()
+    })
 }
 
 /// How many metres a unit has.
@@ -130,7 +141,10 @@ fn distance(far: f64) -> Reply {
 
 /// Longitude and latitude as people read them.
 fn coordinates(point: Point) -> Reply {
-    Reply::array([point.longitude, point.latitude].map(|degrees| Reply::Decimal(format_17_places(degrees).into())))
+    Reply::array(
+        [point.longitude, point.latitude]
+            .map(|degrees| Reply::Decimal(format_17_places(degrees).into())),
+    )
 }
 
 fn geoadd(call: &Call, draft: &mut Draft) -> Answer {
@@ -173,6 +187,8 @@ fn geodist(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Zset)?;
     let one = score(view, call.arg(1), held, call.arg(2))?;
     let other = score(view, call.arg(1), held, call.arg(3))?;
-    let far = one.zip(other).map(|(one, other)| Point::of_score(one).distance(Point::of_score(other)) / metres);
+    let far = one
+        .zip(other)
+        .map(|(one, other)| Point::of_score(one).distance(Point::of_score(other)) / metres);
     Ok(far.map_or(Reply::Nil, distance))
 }

@@ -85,7 +85,9 @@ impl Source<'_> {
             return Ok(None);
         }
         let score = score(look, self.key, self.held, member)?;
-        Ok(Some(Point::of_score(score.ok_or("ERR could not decode requested zset member")?)))
+        Ok(Some(Point::of_score(
+            score.ok_or("ERR could not decode requested zset member")?,
+        )))
     }
 }
 
@@ -99,8 +101,15 @@ impl Asked {
         };
         let at = if stores { 2 } else { 1 };
         let key = call.arg(at);
-        let source = Source { key, held: look.open(key, Kind::Zset)? };
-        let mut asked = Asked { metres: 1.0, target: stores.then(|| call.arg(1).clone()), ..Asked::default() };
+        let source = Source {
+            key,
+            held: look.open(key, Kind::Zset)?,
+        };
+        let mut asked = Asked {
+            metres: 1.0,
+            target: stores.then(|| call.arg(1).clone()),
+            ..Asked::default()
+        };
         let mut rest = call.cursor(at + 1);
         match form {
             Form::Search => {}
@@ -143,7 +152,9 @@ impl Asked {
             () if rest.take("ASC") => self.order = Some(Order::Nearest),
             () if rest.take("DESC") => self.order = Some(Order::Farthest),
             () if rest.rest().len() > 1 && rest.take("COUNT") => {
-                let count = u64::try_from(rest.expect_int()?).ok().filter(|count| *count > 0);
+                let count = u64::try_from(rest.expect_int()?)
+                    .ok()
+                    .filter(|count| *count > 0);
                 self.count = count.ok_or("ERR COUNT must be > 0")?;
             }
             () => return Ok(false),
@@ -158,18 +169,29 @@ impl Asked {
         source: &Source,
         stores: bool,
     ) -> Result<bool, CommandError> {
-        let (left, from_point) = (rest.rest().len(), self.middle.is_some() && !self.around_member);
+        let (left, from_point) = (
+            rest.rest().len(),
+            self.middle.is_some() && !self.around_member,
+        );
         match () {
             () if stores && rest.take("STOREDIST") => self.store_distance = true,
             () if left > 1 && !from_point && rest.take("FROMMEMBER") => {
                 self.middle = source.point(look, rest.expect()?)?;
                 self.around_member = true;
             }
-            () if left > 2 && !self.around_member && rest.take("FROMLONLAT") => self.middle = Some(point(rest)?),
-            () if left > 2 && !matches!(self.shape, Some(Shape::Rectangle(..))) && rest.take("BYRADIUS") => {
+            () if left > 2 && !self.around_member && rest.take("FROMLONLAT") => {
+                self.middle = Some(point(rest)?)
+            }
+            () if left > 2
+                && !matches!(self.shape, Some(Shape::Rectangle(..)))
+                && rest.take("BYRADIUS") =>
+            {
                 self.circle(rest)?;
             }
-            () if left > 3 && !matches!(self.shape, Some(Shape::Circle(_))) && rest.take("BYBOX") => {
+            () if left > 3
+                && !matches!(self.shape, Some(Shape::Circle(_)))
+                && rest.take("BYBOX") =>
+            {
                 self.rectangle(rest)?;
             }
             () => return Ok(false),
@@ -213,16 +235,32 @@ impl Asked {
 
     fn check(&self, call: &Call, form: Form) -> Result<(), CommandError> {
         let is_search = form == Form::Search;
-        if self.target.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
-            let what = if is_search { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
-            return Err(format!("ERR {what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options").into());
+        if self.target.is_some() && (self.with_distance || self.with_hash || self.with_coordinates)
+        {
+            let what = if is_search {
+                "GEOSEARCHSTORE"
+            } else {
+                "STORE option in GEORADIUS"
+            };
+            return Err(format!(
+                "ERR {what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+            )
+            .into());
         }
         let name = || String::from_utf8_lossy(call.arg(0)).into_owned();
         if is_search && self.middle.is_none() && !self.around_member {
-            return Err(format!("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {}", name()).into());
+            return Err(format!(
+                "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {}",
+                name()
+            )
+            .into());
         }
         if is_search && self.shape.is_none() {
-            return Err(format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {}", name()).into());
+            return Err(format!(
+                "ERR exactly one of BYRADIUS and BYBOX can be specified for {}",
+                name()
+            )
+            .into());
         }
         if self.any && self.count == 0 {
             return Err("ERR the ANY argument requires COUNT argument".into());
@@ -231,21 +269,40 @@ impl Asked {
     }
 
     /// The places, in the order that was asked for.
-    fn find(&self, look: &mut impl Look, key: &[u8], held: Option<Held>) -> Result<Vec<Found>, Fault> {
-        let (Some(held), Some(middle), Some(shape)) = (held, self.middle, self.shape) else { return Ok(Vec::new()) };
-        let most = if self.any { self.count as usize } else { usize::MAX };
+    fn find(
+        &self,
+        look: &mut impl Look,
+        key: &[u8],
+        held: Option<Held>,
+    ) -> Result<Vec<Found>, Fault> {
+        let (Some(held), Some(middle), Some(shape)) = (held, self.middle, self.shape) else {
+            return Ok(Vec::new());
+        };
+        let most = if self.any {
+            self.count as usize
+        } else {
+            usize::MAX
+        };
         let mut found = Vec::new();
         for tile in shape.tiles(middle) {
             if found.len() >= most {
                 break;
             }
-            find_in(look, key, held, tile, &mut found, most, |point| shape.distance(middle, point))?;
+            find_in(look, key, held, tile, &mut found, most, |point| {
+                shape.distance(middle, point)
+            })?;
         }
         // Without an order the nearest are meant, unless any will do.
-        let order = self.order.or((self.count > 0 && !self.any).then_some(Order::Nearest));
+        let order = self
+            .order
+            .or((self.count > 0 && !self.any).then_some(Order::Nearest));
         match order {
-            Some(Order::Nearest) => found.sort_by(|one: &Found, other| one.far.total_cmp(&other.far)),
-            Some(Order::Farthest) => found.sort_by(|one: &Found, other| other.far.total_cmp(&one.far)),
+            Some(Order::Nearest) => {
+                found.sort_by(|one: &Found, other| one.far.total_cmp(&other.far))
+            }
+            Some(Order::Farthest) => {
+                found.sort_by(|one: &Found, other| other.far.total_cmp(&one.far))
+            }
             None => {}
         }
         if self.count > 0 {
@@ -255,7 +312,11 @@ impl Asked {
     }
 
     fn show(&self, found: Found) -> Reply {
-        let Found { scored: Scored { member, score }, point, far } = found;
+        let Found {
+            scored: Scored { member, score },
+            point,
+            far,
+        } = found;
         if !(self.with_distance || self.with_hash || self.with_coordinates) {
             return Reply::Bulk(member);
         }
@@ -264,13 +325,29 @@ impl Asked {
             self.with_hash.then_some(Reply::Int(score as i64)),
             self.with_coordinates.then(|| coordinates(point)),
         ];
-        Reply::array([Reply::Bulk(member)].into_iter().chain(parts.into_iter().flatten()))
+        Reply::array(
+            [Reply::Bulk(member)]
+                .into_iter()
+                .chain(parts.into_iter().flatten()),
+        )
     }
 
     /// The places as members of another sorted set.
     fn stored(&self, found: Vec<Found>) -> Vec<Scored> {
-        let score = |found: &Found| if self.store_distance { found.far / self.metres } else { found.scored.score };
-        found.into_iter().map(|found| Scored { score: score(&found), ..found.scored }).collect()
+        let score = |found: &Found| {
+            if self.store_distance {
+                found.far / self.metres
+            } else {
+                found.scored.score
+            }
+        };
+        found
+            .into_iter()
+            .map(|found| Scored {
+                score: score(&found),
+                ..found.scored
+            })
+            .collect()
     }
 }
 
@@ -288,9 +365,15 @@ fn find_in(
     let to = place_at(place_of(to), b"");
     let mut from = place_at(place_of(from), b"");
     loop {
-        let window = Window { from: from.clone(), to: Some(to.clone()), ..Window::end(false, PAGE as u64) };
+        let window = Window {
+            from: from.clone(),
+            to: Some(to.clone()),
+            ..Window::end(false, PAGE as u64)
+        };
         let page = window.read(look, key, held)?;
-        let Some(last) = page.last() else { return Ok(()) };
+        let Some(last) = page.last() else {
+            return Ok(());
+        };
         from = [&last.place()[..], &[0]].concat().into();
         for scored in page {
             let point = Point::of_score(scored.score);
@@ -307,7 +390,9 @@ fn find_in(
 pub fn geosearch(call: &Call, view: &mut View) -> Answer {
     let (asked, held) = Asked::parse(call, view)?;
     let found = asked.find(view, call.arg(1), held)?;
-    Ok(Reply::array(found.into_iter().map(|found| asked.show(found))))
+    Ok(Reply::array(
+        found.into_iter().map(|found| asked.show(found)),
+    ))
 }
 
 /// GEOSEARCHSTORE, and GEORADIUS, which stores if it is told to.
@@ -316,7 +401,9 @@ pub fn store(call: &Call, draft: &mut Draft) -> Answer {
     let found = asked.find(draft, source(call), held)?;
     match &asked.target {
         Some(target) => Ok(replace(draft, target, &asked.stored(found))?),
-        None => Ok(Reply::array(found.into_iter().map(|found| asked.show(found)))),
+        None => Ok(Reply::array(
+            found.into_iter().map(|found| asked.show(found)),
+        )),
     }
 }
 
@@ -328,5 +415,9 @@ pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, Comman
 }
 
 fn source<'a>(call: &Call<'a>) -> &'a Bytes {
-    call.arg(if call.spec.name == "GEOSEARCHSTORE" { 2 } else { 1 })
+    call.arg(if call.spec.name == "GEOSEARCHSTORE" {
+        2
+    } else {
+        1
+    })
 }

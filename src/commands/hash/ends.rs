@@ -71,12 +71,22 @@ pub const LATER: &[Spec] = &[
     .access(&[&["RW", "update"]]),
 ];
 
-const fn ends(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
-    write(name, syntax, run).arity(-6).flags(Flags::DENYOOM.and(Flags::FAST)).access(&[&["RW", "update"]])
+const fn ends(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
+    write(name, syntax, run)
+        .arity(-6)
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .access(&[&["RW", "update"]])
 }
 
 const fn tells(name: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
-    read(name, "key FIELDS numfields field [field ...]", run).arity(-5).flags(Flags::FAST).access(&[&["RO", "access"]])
+    read(name, "key FIELDS numfields field [field ...]", run)
+        .arity(-5)
+        .flags(Flags::FAST)
+        .access(&[&["RO", "access"]])
 }
 
 /// There is no such field.
@@ -100,15 +110,24 @@ fn moment(call: &Call, when: When, arg: &[u8], now: u64) -> Result<u64, CommandE
         return Err("ERR invalid expire time, must be >= 0".into());
     }
     let at = when.time(arg, now, call.spec)?;
-    u64::try_from(at).ok().filter(|_| at <= LAST).ok_or_else(|| invalid_expire(&call.spec.full_name()))
+    u64::try_from(at)
+        .ok()
+        .filter(|_| at <= LAST)
+        .ok_or_else(|| invalid_expire(&call.spec.full_name()))
 }
 
 /// `FIELDS numfields` and so many fields, which are all that is left. `uncounted` refuses what is no such number.
-fn fields<'a>(call: &Call, rest: &mut Cursor<'a>, uncounted: &'static str) -> Result<&'a [Bytes], CommandError> {
+fn fields<'a>(
+    call: &Call,
+    rest: &mut Cursor<'a>,
+    uncounted: &'static str,
+) -> Result<&'a [Bytes], CommandError> {
     if !rest.take("FIELDS") {
         return Err(NO_FIELDS.into());
     }
-    let count = rest.next_arg().ok_or_else(|| wrong_arity(&call.spec.full_name()))?;
+    let count = rest
+        .next_arg()
+        .ok_or_else(|| wrong_arity(&call.spec.full_name()))?;
     let count = counted(count).ok_or(uncounted)?;
     let named = rest.rest();
     if count != named.len() {
@@ -119,19 +138,37 @@ fn fields<'a>(call: &Call, rest: &mut Cursor<'a>, uncounted: &'static str) -> Re
 
 /// A number of fields: one at least.
 fn counted(arg: &[u8]) -> Option<usize> {
-    int(arg).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0)
+    int(arg)
+        .ok()
+        .and_then(|count| usize::try_from(count).ok())
+        .filter(|count| *count > 0)
 }
 
-fn each_field(fields: &[Bytes], mut each: impl FnMut(&Bytes) -> Result<i64, CommandError>) -> Answer {
-    Ok(Reply::Array(fields.iter().map(|field| each(field).map(Reply::Int)).collect::<Result<_, _>>()?))
+fn each_field(
+    fields: &[Bytes],
+    mut each: impl FnMut(&Bytes) -> Result<i64, CommandError>,
+) -> Answer {
+    Ok(Reply::Array(
+        fields
+            .iter()
+            .map(|field| each(field).map(Reply::Int))
+            .collect::<Result<_, _>>()?,
+    ))
 }
 
 /// When a field ends; none if there is no such field.
-fn end_of(look: &mut impl Look, key: &[u8], held: Option<Held>, field: &[u8]) -> Result<Option<Deadline>, Fault> {
+fn end_of(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Option<Held>,
+    field: &[u8],
+) -> Result<Option<Deadline>, Fault> {
     let Some(held) = held else { return Ok(None) };
     let now = look.now();
     let element = look.element(key, held, &name_of(field))?;
-    Ok(element.and_then(|element| Visible::of(element.cell.versions(), now).map(|visible| visible.deadline())))
+    Ok(element.and_then(|element| {
+        Visible::of(element.cell.versions(), now).map(|visible| visible.deadline())
+    }))
 }
 
 fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
@@ -139,10 +176,18 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     let held = draft.open(key, Kind::Hash)?;
     let at = moment(call, when, call.arg(2), draft.now())?;
     let mut rest = call.cursor(3);
-    let word = ["NX", "XX", "GT", "LT"].into_iter().find(|word| rest.take(word));
-    let fields = fields(call, &mut rest, "ERR Parameter `numFields` should be greater than 0")?;
+    let word = ["NX", "XX", "GT", "LT"]
+        .into_iter()
+        .find(|word| rest.take(word));
+    let fields = fields(
+        call,
+        &mut rest,
+        "ERR Parameter `numFields` should be greater than 0",
+    )?;
     each_field(fields, |field| {
-        let Some(end) = end_of(draft, key, held, field)? else { return Ok(NO_FIELD) };
+        let Some(end) = end_of(draft, key, held, field)? else {
+            return Ok(NO_FIELD);
+        };
         let allowed = match (word, end.ms()) {
             (Some("NX"), end) => end.is_none(),
             (Some("XX"), end) => end.is_some(),
@@ -152,7 +197,11 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
         };
         match allowed {
             false => Ok(REFUSED),
-            true => Ok(if end_at(draft, key, field, Deadline::At(at))? { GONE } else { DONE }),
+            true => Ok(if end_at(draft, key, field, Deadline::At(at))? {
+                GONE
+            } else {
+                DONE
+            }),
         }
     })
 }
@@ -214,7 +263,12 @@ fn getex(call: &Call, draft: &mut Draft) -> Answer {
     let end = match When::option(call.arg(2)) {
         Some(when) => {
             rest.next_arg();
-            Some(Deadline::At(moment(call, when, rest.expect()?, draft.now())?))
+            Some(Deadline::At(moment(
+                call,
+                when,
+                rest.expect()?,
+                draft.now(),
+            )?))
         }
         None => rest.take("PERSIST").then_some(Deadline::Never),
     };
@@ -244,7 +298,9 @@ impl<'a> Setting<'a> {
         let arity = || wrong_arity(&call.spec.full_name());
         while !rest.take("FIELDS") {
             let word = rest.next_arg().ok_or_else(arity)?;
-            let (when, is) = (When::option(word), |name: &str| word.eq_ignore_ascii_case(name.as_bytes()));
+            let (when, is) = (When::option(word), |name: &str| {
+                word.eq_ignore_ascii_case(name.as_bytes())
+            });
             if is("FXX") || is("FNX") {
                 if there.replace(is("FXX")).is_some() {
                     return Err("ERR Only one of FXX or FNX arguments can be specified".into());
@@ -252,7 +308,10 @@ impl<'a> Setting<'a> {
             } else if when.is_none() && !is("KEEPTTL") {
                 return Err(format!("ERR unknown argument: {}", quoted(word, word.len())).into());
             } else if ttl.is_some() {
-                return Err("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified".into());
+                return Err(
+                    "ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified"
+                        .into(),
+                );
             } else {
                 ttl = Some(match when {
                     Some(when) => Ttl::Set(Deadline::At(moment(call, when, rest.expect()?, now)?)),
@@ -260,12 +319,22 @@ impl<'a> Setting<'a> {
                 });
             }
         }
-        let count = rest.next_arg().filter(|_| rest.rest().len() >= 2).ok_or_else(arity)?;
-        let (count, pairs) = (counted(count).ok_or("ERR invalid number of fields")?, rest.rest());
+        let count = rest
+            .next_arg()
+            .filter(|_| rest.rest().len() >= 2)
+            .ok_or_else(arity)?;
+        let (count, pairs) = (
+            counted(count).ok_or("ERR invalid number of fields")?,
+            rest.rest(),
+        );
         if count.checked_mul(2) != Some(pairs.len()) {
             return Err(arity());
         }
-        Ok(Setting { there, ttl: ttl.unwrap_or(Ttl::Set(Deadline::Never)), pairs })
+        Ok(Setting {
+            there,
+            ttl: ttl.unwrap_or(Ttl::Set(Deadline::Never)),
+            pairs,
+        })
     }
 }
 
@@ -286,7 +355,9 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
     }
     for pair in pairs.chunks_exact(2) {
         match ttl {
-            Ttl::Set(end) if end <= Deadline::At(now) => draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?,
+            Ttl::Set(end) if end <= Deadline::At(now) => {
+                draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?
+            }
             _ => draft.put_element(key, Kind::Hash, &name_of(&pair[0]), kept(&pair[1]), ttl)?,
         };
     }

@@ -26,39 +26,70 @@ use crate::resp::{Reply, Shape};
 /// Every command of the family that Redis 7.2 has.
 pub const TABLE: &[Spec] = &[
     write("HSET", "key field value [field value ...]", hset)
-        .doc("Writes fields of a hash; creates the key if need be.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Writes fields of a hash; creates the key if need be.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]]),
     write("HMSET", "key field value [field value ...]", hmset)
-        .doc("Writes fields of a hash; creates the key if need be.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Writes fields of a hash; creates the key if need be.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .deprecated("4.0.0", "`HSET` with multiple field-value pairs"),
     write("HSETNX", "key field value", hsetnx)
-        .doc("Writes a field of a hash unless it is there.", "2.0.0", "O(1)")
+        .doc(
+            "Writes a field of a hash unless it is there.",
+            "2.0.0",
+            "O(1)",
+        )
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]]),
     write("HDEL", "key field [field ...]", hdel)
-        .doc("Removes fields of a hash.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Removes fields of a hash.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]]),
     write("HINCRBY", "key field increment", hincrby)
-        .doc("Adds to the integer in a field, 0 if there is none; concurrent ones all count.", "2.0.0", "O(1)")
+        .doc(
+            "Adds to the integer in a field, 0 if there is none; concurrent ones all count.",
+            "2.0.0",
+            "O(1)",
+        )
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]]),
     write("HINCRBYFLOAT", "key field increment", hincrbyfloat)
-        .doc("Adds to the number in a field, 0 if there is none; concurrent ones become siblings.", "2.6.0", "O(1)")
+        .doc(
+            "Adds to the number in a field, 0 if there is none; concurrent ones become siblings.",
+            "2.6.0",
+            "O(1)",
+        )
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]]),
-    read("HGET", "key field", hget).doc("Returns a field of a hash.", "2.0.0", "O(1)").arity(3).flags(Flags::FAST),
+    read("HGET", "key field", hget)
+        .doc("Returns a field of a hash.", "2.0.0", "O(1)")
+        .arity(3)
+        .flags(Flags::FAST),
     read("HMGET", "key field [field ...]", hmget)
-        .doc("Returns several fields of a hash.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Returns several fields of a hash.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(-3)
         .flags(Flags::FAST),
     read("HEXISTS", "key field", hexists)
@@ -77,40 +108,72 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("HGETALL", "key", hgetall)
-        .doc("Returns all fields of a hash with their values.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Returns all fields of a hash with their values.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("HKEYS", "key", hkeys)
-        .doc("Returns all fields of a hash.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Returns all fields of a hash.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("HVALS", "key", hvals)
-        .doc("Returns all values of a hash.", "2.0.0", "O(N), N the number of fields")
+        .doc(
+            "Returns all values of a hash.",
+            "2.0.0",
+            "O(N), N the number of fields",
+        )
         .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("HRANDFIELD", "key [count [WITHVALUES]]", hrandfield)
-        .doc("Returns fields of a hash at random.", "6.2.0", "O(N), N the number of fields returned")
+        .doc(
+            "Returns fields of a hash at random.",
+            "6.2.0",
+            "O(N), N the number of fields returned",
+        )
         .arity(-2)
         .tips(&["nondeterministic_output"]),
     read("HSCAN", "key cursor [MATCH pattern] [COUNT count]", hscan)
-        .doc("Returns fields of a hash a part at a time.", "2.8.0", "O(N), N the number of fields returned")
+        .doc(
+            "Returns fields of a hash a part at a time.",
+            "2.8.0",
+            "O(N), N the number of fields returned",
+        )
         .arity(-3)
         .tips(&["nondeterministic_output"]),
 ];
 
 pub use ends::LATER;
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Hash, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Hash, Run::Write(run)).keys(Keys::FIRST)
 }
 
 /// The events that a call on a hash is known by, where `longer` says how the number of fields changed.
 pub fn events(call: &Call, longer: Ordering) -> SmallVec<[&'static str; 2]> {
-    let ended = if longer == Ordering::Less { "hdel" } else { "hexpire" };
+    let ended = if longer == Ordering::Less {
+        "hdel"
+    } else {
+        "hexpire"
+    };
     let one = |name| SmallVec::from_slice(&[name]);
     match call.spec.name {
         "HDEL" | "HGETDEL" => one("hdel"),
@@ -148,7 +211,13 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
 
 /// Writes a field, its time to live included; says whether it is new.
 fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<bool, Fault> {
-    draft.put_element(key, Kind::Hash, &name_of(field), kept(value), Ttl::Set(Deadline::Never))
+    draft.put_element(
+        key,
+        Kind::Hash,
+        &name_of(field),
+        kept(value),
+        Ttl::Set(Deadline::Never),
+    )
 }
 
 fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
@@ -199,57 +268,90 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
 /// Redis looks at what is to be added before it looks at the key.
 fn check_float(by: &[u8]) -> Result<(), CommandError> {
     let number = parse_long_double(by).ok_or(NOT_A_FLOAT)?;
-    if number.is_finite() { Ok(()) } else { Err("ERR value is NaN or Infinity".into()) }
+    if number.is_finite() {
+        Ok(())
+    } else {
+        Err("ERR value is NaN or Infinity".into())
+    }
 }
 
 /// The value of a field of what was opened.
-fn text(look: &mut impl Look, key: &[u8], held: Option<Held>, field: &[u8]) -> Result<Option<Bytes>, Fault> {
+fn text(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Option<Held>,
+    field: &[u8],
+) -> Result<Option<Bytes>, Fault> {
     let Some(held) = held else { return Ok(None) };
     let now = look.now();
-    Ok(look.element(key, held, &name_of(field))?.map(|element| element.text(now)))
+    Ok(look
+        .element(key, held, &name_of(field))?
+        .map(|element| element.text(now)))
 }
 
 fn hget(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::bulk_or_nil(text(view, call.arg(1), held, call.arg(2))?))
+    Ok(Reply::bulk_or_nil(text(
+        view,
+        call.arg(1),
+        held,
+        call.arg(2),
+    )?))
 }
 
 fn hmget(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
     let fields = call.args.get(2..).unwrap_or_default();
-    let values = fields.iter().map(|field| Ok(Reply::bulk_or_nil(text(view, call.arg(1), held, field)?)));
+    let values = fields
+        .iter()
+        .map(|field| Ok(Reply::bulk_or_nil(text(view, call.arg(1), held, field)?)));
     Ok(Reply::Array(values.collect::<Result<_, Fault>>()?))
 }
 
 fn hexists(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::Int(text(view, call.arg(1), held, call.arg(2))?.is_some().into()))
+    Ok(Reply::Int(
+        text(view, call.arg(1), held, call.arg(2))?.is_some().into(),
+    ))
 }
 
 fn hstrlen(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::Int(text(view, call.arg(1), held, call.arg(2))?.map_or(0, |text| text.len() as i64)))
+    Ok(Reply::Int(
+        text(view, call.arg(1), held, call.arg(2))?.map_or(0, |text| text.len() as i64),
+    ))
 }
 
 fn hlen(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::Int(held.map_or(0, |held| i64::try_from(held.count).unwrap_or(i64::MAX))))
+    Ok(Reply::Int(held.map_or(0, |held| {
+        i64::try_from(held.count).unwrap_or(i64::MAX)
+    })))
 }
 
 fn hgetall(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    let pair = |element: &Element, now| [Reply::Bulk(member_of(element)), Reply::Bulk(element.text(now))];
+    let pair = |element: &Element, now| {
+        [
+            Reply::Bulk(member_of(element)),
+            Reply::Bulk(element.text(now)),
+        ]
+    };
     all(view, call.arg(1), held, Shape::Map, pair)
 }
 
 fn hkeys(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    all(view, call.arg(1), held, Shape::Array, |element, _| [Reply::Bulk(member_of(element))])
+    all(view, call.arg(1), held, Shape::Array, |element, _| {
+        [Reply::Bulk(member_of(element))]
+    })
 }
 
 fn hvals(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    all(view, call.arg(1), held, Shape::Array, |element, now| [Reply::Bulk(element.text(now))])
+    all(view, call.arg(1), held, Shape::Array, |element, now| {
+        [Reply::Bulk(element.text(now))]
+    })
 }
 
 fn hrandfield(call: &Call, view: &mut View) -> Answer {
@@ -260,14 +362,27 @@ fn hrandfield(call: &Call, view: &mut View) -> Answer {
         Some(_) => return Err(SYNTAX.into()),
         None => false,
     };
-    if with_values && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2) {
+    if with_values
+        && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2)
+    {
         return Err("ERR value is out of range".into());
     }
     let held = view.open(key, Kind::Hash)?;
-    let Some(held) = held else { return Ok(if count.is_some() { Reply::Array(Vec::new()) } else { Reply::Nil }) };
+    let Some(held) = held else {
+        return Ok(if count.is_some() {
+            Reply::Array(Vec::new())
+        } else {
+            Reply::Nil
+        });
+    };
     let now = view.now();
     let found = draw(view, key, held, count.unwrap_or(Draw::Different(1)))?;
-    let pairs = found.iter().map(|element| (Reply::Bulk(member_of(element)), Reply::Bulk(element.text(now))));
+    let pairs = found.iter().map(|element| {
+        (
+            Reply::Bulk(member_of(element)),
+            Reply::Bulk(element.text(now)),
+        )
+    });
     Ok(match (count, with_values) {
         (None, _) => pairs.map(|(field, _)| field).next().unwrap_or(Reply::Nil),
         (Some(_), false) => Reply::Array(pairs.map(|(field, _)| field).collect()),
@@ -277,6 +392,9 @@ fn hrandfield(call: &Call, view: &mut View) -> Answer {
 
 fn hscan(call: &Call, view: &mut View) -> Answer {
     scan(call, view, Kind::Hash, |element: &Element, now, _| {
-        vec![Reply::Bulk(member_of(element)), Reply::Bulk(element.text(now))]
+        vec![
+            Reply::Bulk(member_of(element)),
+            Reply::Bulk(element.text(now)),
+        ]
     })
 }

@@ -19,20 +19,33 @@ use crate::resp::Reply;
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("PFADD", "key [element [element ...]]", pfadd)
-        .doc("Notes elements in a HyperLogLog; creates the key if need be.", "2.8.9", "O(N), N the number of elements")
+        .doc(
+            "Notes elements in a HyperLogLog; creates the key if need be.",
+            "2.8.9",
+            "O(N), N the number of elements",
+        )
         .arity(-2)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]]),
-    Spec::new("PFCOUNT", "key [key ...]", Group::Hyperloglog, Run::Read(pfcount))
+    Spec::new(
+        "PFCOUNT",
+        "key [key ...]",
+        Group::Hyperloglog,
+        Run::Read(pfcount),
+    )
+    .doc(
+        "Tells about how many different elements were noted, in all keys together.",
+        "2.8.9",
+        "O(N), N the number of keys",
+    )
+    .arity(-2)
+    .keys(Keys::ALL),
+    write("PFMERGE", "destkey [sourcekey [sourcekey ...]]", pfmerge)
         .doc(
-            "Tells about how many different elements were noted, in all keys together.",
+            "Notes in one HyperLogLog what others have noted.",
             "2.8.9",
             "O(N), N the number of keys",
         )
-        .arity(-2)
-        .keys(Keys::ALL),
-    write("PFMERGE", "destkey [sourcekey [sourcekey ...]]", pfmerge)
-        .doc("Notes in one HyperLogLog what others have noted.", "2.8.9", "O(N), N the number of keys")
         .arity(-2)
         .flags(Flags::DENYOOM)
         .keys(Keys::ALL)
@@ -41,12 +54,20 @@ pub const TABLE: &[Spec] = &[
         .doc("Shows how a HyperLogLog is kept.", "2.8.9", "N/A")
         .arity(3)
         .flags(Flags::DENYOOM.and(Flags::ADMIN))
-        .keys(Keys::Range { first: 2, last: 2, step: 1 })
+        .keys(Keys::Range {
+            first: 2,
+            last: 2,
+            step: 1,
+        })
         .access(&[&["RW", "access"]])
         .internal(),
 ];
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Hyperloglog, Run::Write(run)).keys(Keys::FIRST)
 }
 
@@ -69,7 +90,9 @@ impl From<Invalid> for CommandError {
 /// What all siblings of a key have noted; none if it is absent. The one that a plain read answers says what kind of thing
 /// the key holds; siblings that are something else say nothing.
 fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
-    let Some(visible) = Visible::of(cell.versions(), now) else { return Ok(None) };
+    let Some(visible) = Visible::of(cell.versions(), now) else {
+        return Ok(None);
+    };
     let mut registers = Registers::decode(&visible.text())?;
     for (_, value) in visible.values() {
         if let Ok(other) = Registers::decode(&value.data) {
@@ -106,10 +129,15 @@ fn pfadd(call: &Call, draft: &mut Draft) -> Answer {
 
 fn pfcount(call: &Call, view: &mut View) -> Answer {
     let all = noted_in_all(call.keys(), view)?;
-    Ok(Reply::Int(i64::try_from(all.estimate()).unwrap_or(i64::MAX)))
+    Ok(Reply::Int(
+        i64::try_from(all.estimate()).unwrap_or(i64::MAX),
+    ))
 }
 
-fn noted_in_all<'a>(keys: impl Iterator<Item = &'a Bytes>, view: &mut View) -> Result<Registers, CommandError> {
+fn noted_in_all<'a>(
+    keys: impl Iterator<Item = &'a Bytes>,
+    view: &mut View,
+) -> Result<Registers, CommandError> {
     let mut all = Registers::default();
     for key in keys {
         let now = view.now();
@@ -158,11 +186,19 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
     let mut registers = noted_in(draft, key)?.ok_or("ERR The specified key does not exist")?;
     let is = |name: &str| what.eq_ignore_ascii_case(name.as_bytes());
     if is("ENCODING") {
-        return Ok(Reply::status(if registers.encoding == Encoding::Dense { "dense" } else { "sparse" }));
+        return Ok(Reply::status(if registers.encoding == Encoding::Dense {
+            "dense"
+        } else {
+            "sparse"
+        }));
     }
     if !is("GETREG") && !is("TODENSE") {
         let what: Bytes = what.clone();
-        return Err(format!("ERR Unknown PFDEBUG subcommand '{}'", String::from_utf8_lossy(&what)).into());
+        return Err(format!(
+            "ERR Unknown PFDEBUG subcommand '{}'",
+            String::from_utf8_lossy(&what)
+        )
+        .into());
     }
     // GETREG writes registers one by one as well, in Redis.
     let changes = registers.encoding == Encoding::Sparse;
@@ -173,7 +209,9 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
     if is("TODENSE") {
         return Ok(Reply::Int(changes.into()));
     }
-    Ok(Reply::array(registers.iter().map(|register| Reply::Int(register.into()))))
+    Ok(Reply::array(
+        registers.iter().map(|register| Reply::Int(register.into())),
+    ))
 }
 
 #[cfg(test)]

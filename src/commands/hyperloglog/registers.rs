@@ -49,7 +49,10 @@ pub struct Registers {
 
 impl Default for Registers {
     fn default() -> Self {
-        Registers { each: vec![0; REGISTERS].into(), encoding: Encoding::Sparse }
+        Registers {
+            each: vec![0; REGISTERS].into(),
+            encoding: Encoding::Sparse,
+        }
     }
 }
 
@@ -59,18 +62,33 @@ impl Registers {
     /// # Errors
     /// What is wrong with it.
     pub fn decode(text: &[u8]) -> Result<Registers, Invalid> {
-        let (Some(magic), Some(encoding)) = (text.first_chunk::<4>(), text.get(4)) else { return Err(Invalid::Other) };
-        let body = text.get(HEADER..).filter(|_| magic == MAGIC).ok_or(Invalid::Other)?;
+        let (Some(magic), Some(encoding)) = (text.first_chunk::<4>(), text.get(4)) else {
+            return Err(Invalid::Other);
+        };
+        let body = text
+            .get(HEADER..)
+            .filter(|_| magic == MAGIC)
+            .ok_or(Invalid::Other)?;
         match encoding {
-            0 if text.len() == DENSE_BYTES => Ok(Registers { each: dense(body), encoding: Encoding::Dense }),
-            1 => runs(body).map(|each| Registers { each, encoding: Encoding::Sparse }).ok_or(Invalid::Damaged),
+            0 if text.len() == DENSE_BYTES => Ok(Registers {
+                each: dense(body),
+                encoding: Encoding::Dense,
+            }),
+            1 => runs(body)
+                .map(|each| Registers {
+                    each,
+                    encoding: Encoding::Sparse,
+                })
+                .ok_or(Invalid::Damaged),
             _ => Err(Invalid::Other),
         }
     }
 
     /// The string that holds them; runs, as long as these take `sparse_bytes` at most and can hold them.
     pub fn encode(&self, sparse_bytes: usize) -> Vec<u8> {
-        let sparse = (self.encoding == Encoding::Sparse).then(|| self.as_runs(sparse_bytes)).flatten();
+        let sparse = (self.encoding == Encoding::Sparse)
+            .then(|| self.as_runs(sparse_bytes))
+            .flatten();
         let encoding = if sparse.is_some() { 1 } else { 0 };
         let mut text = Vec::with_capacity(HEADER + sparse.as_ref().map_or(DENSE_BYTES, Vec::len));
         text.extend_from_slice(MAGIC);
@@ -81,7 +99,10 @@ impl Registers {
         }
         match sparse {
             Some(runs) => text.extend_from_slice(&runs),
-            None => self.each.chunks(4).for_each(|four| text.extend_from_slice(&packed(four))),
+            None => self
+                .each
+                .chunks(4)
+                .for_each(|four| text.extend_from_slice(&packed(four))),
         }
         text
     }
@@ -105,7 +126,9 @@ impl Registers {
     pub fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur64(element);
         let rank = ((hash >> INDEX_BITS) | 1 << RANK_BITS).trailing_zeros() as u8 + 1;
-        let Some(register) = self.each.get_mut(hash as usize & (REGISTERS - 1)) else { return false };
+        let Some(register) = self.each.get_mut(hash as usize & (REGISTERS - 1)) else {
+            return false;
+        };
         let grows = *register < rank;
         *register = rank.max(*register);
         grows
@@ -113,7 +136,10 @@ impl Registers {
 
     /// Takes in all that `other` has noted.
     pub fn merge(&mut self, other: &Registers) {
-        self.each.iter_mut().zip(&other.each).for_each(|(own, other)| *own = (*own).max(*other));
+        self.each
+            .iter_mut()
+            .zip(&other.each)
+            .for_each(|(own, other)| *own = (*own).max(*other));
         self.encoding = self.encoding.max(other.encoding);
     }
 
@@ -144,12 +170,19 @@ impl Registers {
 }
 
 fn dense(body: &[u8]) -> Box<[u8]> {
-    let triples = body.chunks_exact(3).filter_map(|triple| triple.first_chunk::<3>());
-    triples.flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2]).collect()
+    let triples = body
+        .chunks_exact(3)
+        .filter_map(|triple| triple.first_chunk::<3>());
+    triples
+        .flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
+        .collect()
 }
 
 fn packed(four: &[u8]) -> [u8; 3] {
-    let bits = four.iter().rev().fold(0u32, |bits, register| bits << 6 | u32::from(register & 63));
+    let bits = four
+        .iter()
+        .rev()
+        .fold(0u32, |bits, register| bits << 6 | u32::from(register & 63));
     let [a, b, c, _] = bits.to_le_bytes();
     [a, b, c]
 }
@@ -161,7 +194,10 @@ fn runs(body: &[u8]) -> Option<Box<[u8]>> {
     while let Some(first) = bytes.next() {
         let (value, times) = match first >> 6 {
             0 => (0, usize::from(first & 63) + 1),
-            1 => (0, (usize::from(first & 63) << 8 | usize::from(bytes.next()?)) + 1),
+            1 => (
+                0,
+                (usize::from(first & 63) << 8 | usize::from(bytes.next()?)) + 1,
+            ),
             _ => ((first >> 2 & 31) + 1, usize::from(first & 3) + 1),
         };
         if out.len() + times > REGISTERS {
@@ -231,12 +267,21 @@ fn murmur64(data: &[u8]) -> u64 {
     let mut hash = SEED ^ (data.len() as u64).wrapping_mul(M);
     let mut chunks = data.chunks_exact(8);
     for chunk in &mut chunks {
-        let word = chunk.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)).wrapping_mul(M);
+        let word = chunk
+            .iter()
+            .rev()
+            .fold(0, |word, byte| word << 8 | u64::from(*byte))
+            .wrapping_mul(M);
         hash = (hash ^ (word ^ word >> R).wrapping_mul(M)).wrapping_mul(M);
     }
     let rest = chunks.remainder();
     if !rest.is_empty() {
-        hash = (hash ^ rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte))).wrapping_mul(M);
+        hash = (hash
+            ^ rest
+                .iter()
+                .rev()
+                .fold(0, |word, byte| word << 8 | u64::from(*byte)))
+        .wrapping_mul(M);
     }
     hash = (hash ^ hash >> R).wrapping_mul(M);
     hash ^ hash >> R
@@ -301,18 +346,29 @@ mod tests {
     fn the_estimate_is_within_three_percent() {
         for count in [0u32, 1, 10, 100, 1_000, 10_000, 100_000] {
             let estimate = of(0..count).estimate() as f64;
-            assert!((estimate - f64::from(count)).abs() <= f64::from(count) * 0.03, "{count}: {estimate}");
+            assert!(
+                (estimate - f64::from(count)).abs() <= f64::from(count) * 0.03,
+                "{count}: {estimate}"
+            );
         }
     }
 
     #[test]
     fn an_empty_one_is_a_single_run_of_zeros() {
-        assert_eq!(Registers::default().encode(3000), b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff");
+        assert_eq!(
+            Registers::default().encode(3000),
+            b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff"
+        );
     }
 
     #[test]
     fn what_is_something_else_is_told_from_what_is_damaged() {
-        for text in [&b""[..], b"HYLL", b"hello world, this is a text", b"HYLL\x00\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff"] {
+        for text in [
+            &b""[..],
+            b"HYLL",
+            b"hello world, this is a text",
+            b"HYLL\x00\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff",
+        ] {
             assert_eq!(Registers::decode(text), Err(Invalid::Other), "{text:?}");
         }
         for body in [&b""[..], b"\x7f", b"\x7f\xff\x00", b"\x7f\xfe", b"\x80"] {

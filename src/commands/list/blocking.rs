@@ -15,7 +15,11 @@ use crate::resp::{Arguments, Reply};
 const WAITS: Flags = Flags::BLOCKING;
 
 pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
-    .doc("Removes the first element of the first list that has any, and waits for one.", "2.0.0", PER_KEY)
+    .doc(
+        "Removes the first element of the first list that has any, and waits for one.",
+        "2.0.0",
+        PER_KEY,
+    )
     .arity(-3)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
@@ -23,42 +27,70 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
     .waits(FOR_ANY);
 
 pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
-    .doc("Removes the last element of the first list that has any, and waits for one.", "2.0.0", PER_KEY)
+    .doc(
+        "Removes the last element of the first list that has any, and waits for one.",
+        "2.0.0",
+        PER_KEY,
+    )
     .arity(-3)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
     .waits(FOR_ANY);
 
-pub(super) const BLMPOP: Spec = write("BLMPOP", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]", blmpop)
-    .doc("Removes elements from an end of the first list that has any, and waits for one.", "7.0.0", PER_RETURNED)
-    .arity(-5)
-    .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
-    .keys(Keys::Found(counted_keys_after_timeout))
-    .access(TAKES)
-    .waits(&Waits {
-        patience: |call| {
-            Counted::parse(call, 2)?;
-            Patience::seconds(call.arg(1)).map(Some)
-        },
-        keys: |call| counted_keys_after_timeout(call.args),
-        kind: Some(Kind::List),
-        alone: |call, at| {
-            let keys = counted_keys_after_timeout(call.args).len();
-            with_arguments(call, 2..3 + keys, [Bytes::from_static(b"1"), call.arg(at).clone()])
-        },
-    });
+pub(super) const BLMPOP: Spec = write(
+    "BLMPOP",
+    "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
+    blmpop,
+)
+.doc(
+    "Removes elements from an end of the first list that has any, and waits for one.",
+    "7.0.0",
+    PER_RETURNED,
+)
+.arity(-5)
+.flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
+.keys(Keys::Found(counted_keys_after_timeout))
+.access(TAKES)
+.waits(&Waits {
+    patience: |call| {
+        Counted::parse(call, 2)?;
+        Patience::seconds(call.arg(1)).map(Some)
+    },
+    keys: |call| counted_keys_after_timeout(call.args),
+    kind: Some(Kind::List),
+    alone: |call, at| {
+        let keys = counted_keys_after_timeout(call.args).len();
+        with_arguments(
+            call,
+            2..3 + keys,
+            [Bytes::from_static(b"1"), call.arg(at).clone()],
+        )
+    },
+});
 
-pub(super) const BLMOVE: Spec = write("BLMOVE", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout", blmove)
-    .doc("Moves an element from an end of a list to an end of another, and waits for one.", "6.2.0", "O(1)")
-    .arity(6)
-    .flags(WAITS.and(Flags::DENYOOM))
-    .keys(TWO)
-    .access(MOVES)
-    .waits(FOR_SOURCE);
+pub(super) const BLMOVE: Spec = write(
+    "BLMOVE",
+    "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
+    blmove,
+)
+.doc(
+    "Moves an element from an end of a list to an end of another, and waits for one.",
+    "6.2.0",
+    "O(1)",
+)
+.arity(6)
+.flags(WAITS.and(Flags::DENYOOM))
+.keys(TWO)
+.access(MOVES)
+.waits(FOR_SOURCE);
 
 pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", brpoplpush)
-    .doc("Moves the last element of a list to the beginning of another, and waits for one.", "2.2.0", "O(1)")
+    .doc(
+        "Moves the last element of a list to the beginning of another, and waits for one.",
+        "2.2.0",
+        "O(1)",
+    )
     .arity(4)
     .flags(WAITS.and(Flags::DENYOOM))
     .keys(TWO)
@@ -67,7 +99,11 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
     .waits(FOR_SOURCE);
 
 const PER_KEY: &str = "O(N), N the number of keys";
-const ALL_BUT_TIMEOUT: Keys = Keys::Range { first: 1, last: -2, step: 1 };
+const ALL_BUT_TIMEOUT: Keys = Keys::Range {
+    first: 1,
+    last: -2,
+    step: 1,
+};
 
 /// For any of the keys, with the timeout behind them.
 const FOR_ANY: &Waits = &Waits {
@@ -84,7 +120,11 @@ pub(super) const NEVER: &Waits = &Waits {
     kind: Some(Kind::List),
     alone: |call, at| {
         let keys = counted_keys(call.args).len();
-        with_arguments(call, 1..2 + keys, [Bytes::from_static(b"1"), call.arg(at).clone()])
+        with_arguments(
+            call,
+            1..2 + keys,
+            [Bytes::from_static(b"1"), call.arg(at).clone()],
+        )
     },
 };
 

@@ -27,13 +27,20 @@ pub enum End {
 
 /// A position that a row's name gives; there is no other name.
 pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
-    Position::decode(name).ok_or_else(|| Fault::Store("an element of a list has no position".into()))
+    Position::decode(name)
+        .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
 }
 
 /// Puts elements one after the other at an end of a list, which was begun.
 pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Result<(), Fault> {
     let bounds = draft.part(key, Kind::List)?.and_then(|part| part.bounds);
-    let outermost = bounds.map(|bounds| if end == End::Left { bounds.first.clone() } else { bounds.last.clone() });
+    let outermost = bounds.map(|bounds| {
+        if end == End::Left {
+            bounds.first.clone()
+        } else {
+            bounds.last.clone()
+        }
+    });
     let mut outermost = outermost.map(|name| position_of(&name)).transpose()?;
     for element in elements {
         let (left, right) = match end {
@@ -41,26 +48,45 @@ pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Resu
             End::Right => (outermost.as_ref(), None),
         };
         let position = Position::between(left, right, draft.next_dot());
-        draft.put_element(key, Kind::List, &position.encode(), kept(element), Ttl::Set(Deadline::Never))?;
+        draft.put_element(
+            key,
+            Kind::List,
+            &position.encode(),
+            kept(element),
+            Ttl::Set(Deadline::Never),
+        )?;
         outermost = Some(position);
     }
     Ok(())
 }
 
 /// Takes up to `count` elements from an end of what was opened, and answers them in that order.
-pub(super) fn pop(draft: &mut Draft, key: &[u8], held: Held, end: End, count: u64) -> Result<Vec<Element>, Fault> {
+pub(super) fn pop(
+    draft: &mut Draft,
+    key: &[u8],
+    held: Held,
+    end: End,
+    count: u64,
+) -> Result<Vec<Element>, Fault> {
     let popped = from_end(draft, key, held, end, count)?;
     remove(draft, key, held, &popped)?;
     Ok(popped)
 }
 
 /// Removes elements of what was opened: all there are of many as a whole, which takes one row.
-pub(super) fn remove(draft: &mut Draft, key: &[u8], held: Held, elements: &[Element]) -> Result<(), Fault> {
+pub(super) fn remove(
+    draft: &mut Draft,
+    key: &[u8],
+    held: Held,
+    elements: &[Element],
+) -> Result<(), Fault> {
     const MANY: usize = 100;
     if elements.len() >= MANY && elements.len() as u64 >= held.count && remove_all(draft, key)? {
         return Ok(());
     }
-    elements.iter().try_for_each(|element| draft.remove_found(key, held, element).map(drop))
+    elements
+        .iter()
+        .try_for_each(|element| draft.remove_found(key, held, element).map(drop))
 }
 
 /// Removes a list as a whole; not if the key holds something beside it.
@@ -82,7 +108,10 @@ pub fn pop_first<'k>(
     for key in keys {
         if let Some(held) = draft.open(key, Kind::List)? {
             let (popped, now) = (pop(draft, key, held, end, count)?, draft.now());
-            return Ok(Some((key, popped.iter().map(|element| element.text(now)).collect())));
+            return Ok(Some((
+                key,
+                popped.iter().map(|element| element.text(now)).collect(),
+            )));
         }
     }
     Ok(None)
@@ -106,12 +135,18 @@ pub(super) fn rpushx(call: &Call, draft: &mut Draft) -> Answer {
 
 fn push_all(call: &Call, draft: &mut Draft, end: End, only_there: bool) -> Answer {
     let (key, elements) = (call.arg(1), call.args.get(2..).unwrap_or_default());
-    let held = if only_there { draft.open(key, Kind::List)? } else { draft.begin(key, Kind::List)? };
+    let held = if only_there {
+        draft.open(key, Kind::List)?
+    } else {
+        draft.begin(key, Kind::List)?
+    };
     if only_there && held.is_none() {
         return Ok(Reply::Int(0));
     }
     push(draft, key, end, elements)?;
-    let count = held.map_or(0, |held| held.count).saturating_add(elements.len() as u64);
+    let count = held
+        .map_or(0, |held| held.count)
+        .saturating_add(elements.len() as u64);
     Ok(Reply::Int(i64::try_from(count).unwrap_or(i64::MAX)))
 }
 
@@ -130,7 +165,11 @@ fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
     }
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
     let Some(held) = draft.open(key, Kind::List)? else {
-        return Ok(if count.is_some() { Reply::NilArray } else { Reply::Nil });
+        return Ok(if count.is_some() {
+            Reply::NilArray
+        } else {
+            Reply::Nil
+        });
     };
     let (popped, now) = (pop(draft, key, held, end, count.unwrap_or(1))?, draft.now());
     let mut popped = popped.iter().map(|element| Reply::Bulk(element.text(now)));
@@ -147,7 +186,10 @@ pub(super) fn counted_keys(args: &[Bytes]) -> Vec<usize> {
 
 /// The keys behind their number at `at`.
 pub(super) fn counted_keys_at(args: &[Bytes], at: usize) -> Vec<usize> {
-    let count = args.get(at).and_then(|arg| parse_i64(arg)).and_then(|count| usize::try_from(count).ok());
+    let count = args
+        .get(at)
+        .and_then(|arg| parse_i64(arg))
+        .and_then(|count| usize::try_from(count).ok());
     let first = at + 1;
     (first..args.len().min(count.unwrap_or(0).saturating_add(first))).collect()
 }
@@ -166,9 +208,15 @@ pub(super) struct Counted<'a> {
 impl<'a> Counted<'a> {
     /// Reads it from argument `at` on.
     pub(super) fn parse(call: &Call<'a>, at: usize) -> Result<Counted<'a>, CommandError> {
-        let number = |arg: &Bytes| parse_i64(arg).and_then(|number| u64::try_from(number).ok()).filter(|n| *n > 0);
+        let number = |arg: &Bytes| {
+            parse_i64(arg)
+                .and_then(|number| u64::try_from(number).ok())
+                .filter(|n| *n > 0)
+        };
         let keys = number(call.arg(at)).ok_or("ERR numkeys should be greater than 0")?;
-        let keys = usize::try_from(keys).ok().and_then(|count| call.args.get(at + 1..(at + 1).checked_add(count)?));
+        let keys = usize::try_from(keys)
+            .ok()
+            .and_then(|count| call.args.get(at + 1..(at + 1).checked_add(count)?));
         let keys = keys.ok_or(SYNTAX)?;
         let mut rest = call.cursor(at + 1 + keys.len());
         let (end, mut count) = (end_of(rest.expect()?)?, None);
@@ -178,14 +226,21 @@ impl<'a> Counted<'a> {
             }
             count = Some(number(rest.expect()?).ok_or("ERR count should be greater than 0")?);
         }
-        Ok(Counted { keys, end, count: count.unwrap_or(1) })
+        Ok(Counted {
+            keys,
+            end,
+            count: count.unwrap_or(1),
+        })
     }
 
     /// Does it.
     pub(super) fn pop(self, draft: &mut Draft) -> Answer {
         let popped = pop_first(draft, self.keys, self.end, self.count)?;
         Ok(popped.map_or(Reply::NilArray, |(key, elements)| {
-            Reply::array([Reply::Bulk(key.clone()), Reply::array(elements.into_iter().map(Reply::Bulk))])
+            Reply::array([
+                Reply::Bulk(key.clone()),
+                Reply::array(elements.into_iter().map(Reply::Bulk)),
+            ])
         }))
     }
 }
@@ -202,14 +257,24 @@ pub(super) fn rpoplpush(call: &Call, draft: &mut Draft) -> Answer {
 /// Moves an element between the two keys of a call.
 pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -> Answer {
     let (source, target) = (call.arg(1), call.arg(2));
-    let Some(held) = draft.open(source, Kind::List)? else { return Ok(Reply::Nil) };
+    let Some(held) = draft.open(source, Kind::List)? else {
+        return Ok(Reply::Nil);
+    };
     draft.open(target, Kind::List)?;
-    let Some(element) = from_end(draft, source, held, from, 1)?.pop() else { return Ok(Reply::Nil) };
+    let Some(element) = from_end(draft, source, held, from, 1)?.pop() else {
+        return Ok(Reply::Nil);
+    };
     let text = element.text(draft.now());
     if source == target && (held.count == 1 || from == to) {
         // It goes where it is.
         let name = &element.name;
-        draft.put_element(source, Kind::List, name, text.clone(), Ttl::Set(Deadline::Never))?;
+        draft.put_element(
+            source,
+            Kind::List,
+            name,
+            text.clone(),
+            Ttl::Set(Deadline::Never),
+        )?;
         return Ok(Reply::Bulk(text));
     }
     draft.begin(target, Kind::List)?;

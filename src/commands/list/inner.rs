@@ -20,7 +20,9 @@ use crate::resp::{Reply, Shape};
 
 pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::List)?;
-    Ok(Reply::Int(held.map_or(0, |held| i64::try_from(held.count).unwrap_or(i64::MAX))))
+    Ok(Reply::Int(held.map_or(0, |held| {
+        i64::try_from(held.count).unwrap_or(i64::MAX)
+    })))
 }
 
 /// First and number of the elements from `start` to `stop`, both included and from the end if negative; as many as there
@@ -30,46 +32,83 @@ fn between(start: i64, stop: i64, count: u64) -> (u64, u64) {
         true => i128::from(count) + i128::from(index),
         false => i128::from(index),
     };
-    let (first, behind) = (from_front(start).max(0), (from_front(stop) + 1).min(i128::from(count)));
-    if first >= behind { (0, 0) } else { (first as u64, (behind - first) as u64) }
+    let (first, behind) = (
+        from_front(start).max(0),
+        (from_front(stop) + 1).min(i128::from(count)),
+    );
+    if first >= behind {
+        (0, 0)
+    } else {
+        (first as u64, (behind - first) as u64)
+    }
 }
 
 pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
     let (key, start, stop) = (call.arg(1), call.int(2)?, call.int(3)?);
-    let Some(held) = view.open(key, Kind::List)? else { return Ok(Reply::Array(Vec::new())) };
+    let Some(held) = view.open(key, Kind::List)? else {
+        return Ok(Reply::Array(Vec::new()));
+    };
     let (first, len) = between(start, stop, held.count);
     let show = |element: &Element, now| [Reply::Bulk(element.text(now))];
     if len > READ_AT_ONCE && held.hidden_until.is_none() {
-        let start = slice(view, key, held, first, 1)?.pop().map(|element| element.name).unwrap_or_default();
+        let start = slice(view, key, held, first, 1)?
+            .pop()
+            .map(|element| element.name)
+            .unwrap_or_default();
         return scrolled(view, key, held, (&start, len), Shape::Array, show);
     }
     let (elements, now) = (slice(view, key, held, first, len)?, view.now());
-    Ok(Reply::array(elements.iter().flat_map(|element| show(element, now))))
+    Ok(Reply::array(
+        elements.iter().flat_map(|element| show(element, now)),
+    ))
 }
 
 /// The element at an index, from the end if that is negative.
-pub fn at_index(look: &mut impl Look, key: &[u8], held: Held, index: i64) -> Result<Option<Element>, Fault> {
-    let (end, skipped) = if index < 0 { (End::Right, !index) } else { (End::Left, index) };
+pub fn at_index(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+    index: i64,
+) -> Result<Option<Element>, Fault> {
+    let (end, skipped) = if index < 0 {
+        (End::Right, !index)
+    } else {
+        (End::Left, index)
+    };
     let skipped = skipped.unsigned_abs();
     if skipped >= held.count {
         return Ok(None);
     }
-    let first = if end == End::Right { held.count - 1 - skipped } else { skipped };
+    let first = if end == End::Right {
+        held.count - 1 - skipped
+    } else {
+        skipped
+    };
     Ok(slice(look, key, held, first, 1)?.pop())
 }
 
 pub(super) fn lindex(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
-    let Some(held) = view.open(key, Kind::List)? else { return Ok(Reply::Nil) };
+    let Some(held) = view.open(key, Kind::List)? else {
+        return Ok(Reply::Nil);
+    };
     let element = at_index(view, key, held, call.int(2)?)?;
-    Ok(Reply::bulk_or_nil(element.map(|element| element.text(view.now()))))
+    Ok(Reply::bulk_or_nil(
+        element.map(|element| element.text(view.now())),
+    ))
 }
 
 pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let held = draft.open(key, Kind::List)?.ok_or(NO_SUCH_KEY)?;
     let element = at_index(draft, key, held, call.int(2)?)?.ok_or("ERR index out of range")?;
-    draft.put_element(key, Kind::List, &element.name, kept(call.arg(3)), Ttl::Set(Deadline::Never))?;
+    draft.put_element(
+        key,
+        Kind::List,
+        &element.name,
+        kept(call.arg(3)),
+        Ttl::Set(Deadline::Never),
+    )?;
     Ok(Reply::ok())
 }
 
@@ -89,7 +128,11 @@ fn seek(
             return ControlFlow::Break(());
         }
         distance += 1;
-        if element.text(now) == wanted { found(element, distance - 1) } else { ControlFlow::Continue(()) }
+        if element.text(now) == wanted {
+            found(element, distance - 1)
+        } else {
+            ControlFlow::Continue(())
+        }
     })
 }
 
@@ -100,11 +143,23 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
         () if call.arg(2).eq_ignore_ascii_case(b"AFTER") => false,
         () => return Err(SYNTAX.into()),
     };
-    let Some(held) = draft.open(key, Kind::List)? else { return Ok(Reply::Int(0)) };
-    let Some((left, right)) = neighbours(draft, key, held, pivot, before)? else { return Ok(Reply::Int(-1)) };
+    let Some(held) = draft.open(key, Kind::List)? else {
+        return Ok(Reply::Int(0));
+    };
+    let Some((left, right)) = neighbours(draft, key, held, pivot, before)? else {
+        return Ok(Reply::Int(-1));
+    };
     let position = Position::between(left.as_ref(), right.as_ref(), draft.next_dot());
-    draft.put_element(key, Kind::List, &position.encode(), kept(call.arg(4)), Ttl::Set(Deadline::Never))?;
-    Ok(Reply::Int(i64::try_from(held.count.saturating_add(1)).unwrap_or(i64::MAX)))
+    draft.put_element(
+        key,
+        Kind::List,
+        &position.encode(),
+        kept(call.arg(4)),
+        Ttl::Set(Deadline::Never),
+    )?;
+    Ok(Reply::Int(
+        i64::try_from(held.count.saturating_add(1)).unwrap_or(i64::MAX),
+    ))
 }
 
 /// Between which two elements the place before or behind a pivot lies.
@@ -125,24 +180,43 @@ fn neighbours(
         }
         if element.text(now) == pivot {
             let at = Some(element.name);
-            found = Some(if before { (last.take(), at) } else { (at, None) });
-            return if before { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+            found = Some(if before {
+                (last.take(), at)
+            } else {
+                (at, None)
+            });
+            return if before {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            };
         }
         last = Some(element.name);
         ControlFlow::Continue(())
     })?;
     let position = |name: Option<Bytes>| name.map(|name| position_of(&name)).transpose();
-    found.map(|(left, right)| Ok((position(left)?, position(right)?))).transpose()
+    found
+        .map(|(left, right)| Ok((position(left)?, position(right)?)))
+        .transpose()
 }
 
 pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
     let (key, count, wanted) = (call.arg(1), within_signs(call.arg(2))?, call.arg(3));
-    let Some(held) = draft.open(key, Kind::List)? else { return Ok(Reply::Int(0)) };
-    let (from, most) = (if count < 0 { End::Right } else { End::Left }, count.unsigned_abs());
+    let Some(held) = draft.open(key, Kind::List)? else {
+        return Ok(Reply::Int(0));
+    };
+    let (from, most) = (
+        if count < 0 { End::Right } else { End::Left },
+        count.unsigned_abs(),
+    );
     let mut found = Vec::new();
     seek(draft, (key, held), from, wanted, u64::MAX, |element, _| {
         found.push(element);
-        if found.len() as u64 == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if found.len() as u64 == most {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     })?;
     remove(draft, key, held, &found)?;
     Ok(Reply::Int(i64::try_from(found.len()).unwrap_or(i64::MAX)))
@@ -150,14 +224,28 @@ pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn ltrim(call: &Call, draft: &mut Draft) -> Answer {
     let (key, start, stop) = (call.arg(1), call.int(2)?, call.int(3)?);
-    let Some(held) = draft.open(key, Kind::List)? else { return Ok(Reply::ok()) };
+    let Some(held) = draft.open(key, Kind::List)? else {
+        return Ok(Reply::ok());
+    };
     let (first, len) = between(start, stop, held.count);
     if len == 0 && remove_all(draft, key)? {
         return Ok(Reply::ok());
     }
-    let mut trimmed = from_end(draft, key, held, End::Left, if len == 0 { held.count } else { first })?;
+    let mut trimmed = from_end(
+        draft,
+        key,
+        held,
+        End::Left,
+        if len == 0 { held.count } else { first },
+    )?;
     if len > 0 {
-        trimmed.extend(from_end(draft, key, held, End::Right, held.count - first - len)?);
+        trimmed.extend(from_end(
+            draft,
+            key,
+            held,
+            End::Right,
+            held.count - first - len,
+        )?);
     }
     remove(draft, key, held, &trimmed)?;
     Ok(Reply::ok())
@@ -171,9 +259,19 @@ struct Search {
 
 impl Search {
     fn parse(call: &Call) -> Result<Search, CommandError> {
-        let (mut search, mut rest) = (Search { rank: 1, count: None, most: u64::MAX }, call.cursor(3));
+        let (mut search, mut rest) = (
+            Search {
+                rank: 1,
+                count: None,
+                most: u64::MAX,
+            },
+            call.cursor(3),
+        );
         let positive = |arg: &Bytes, refusal: &'static str| {
-            int(arg).ok().and_then(|number| u64::try_from(number).ok()).ok_or(CommandError::from(refusal))
+            int(arg)
+                .ok()
+                .and_then(|number| u64::try_from(number).ok())
+                .ok_or(CommandError::from(refusal))
         };
         while let Some(option) = rest.next_arg() {
             let value = rest.expect()?;
@@ -205,16 +303,35 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
     let (mut skipped, mut indexes) = (search.rank.unsigned_abs() - 1, Vec::new());
     let most = search.count.unwrap_or(1);
     if let Some(held) = view.open(key, Kind::List)? {
-        let from = if search.rank < 0 { End::Right } else { End::Left };
-        seek(view, (key, held), from, call.arg(2), search.most, |_, distance| {
-            if skipped > 0 {
-                skipped -= 1;
-                return ControlFlow::Continue(());
-            }
-            let index = if from == End::Left { distance } else { held.count.saturating_sub(distance + 1) };
-            indexes.push(Reply::Int(i64::try_from(index).unwrap_or(i64::MAX)));
-            if indexes.len() as u64 == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
+        let from = if search.rank < 0 {
+            End::Right
+        } else {
+            End::Left
+        };
+        seek(
+            view,
+            (key, held),
+            from,
+            call.arg(2),
+            search.most,
+            |_, distance| {
+                if skipped > 0 {
+                    skipped -= 1;
+                    return ControlFlow::Continue(());
+                }
+                let index = if from == End::Left {
+                    distance
+                } else {
+                    held.count.saturating_sub(distance + 1)
+                };
+                indexes.push(Reply::Int(i64::try_from(index).unwrap_or(i64::MAX)));
+                if indexes.len() as u64 == most {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            },
+        )?;
     }
     Ok(match search.count {
         Some(_) => Reply::Array(indexes),

@@ -19,10 +19,18 @@ fn list(side: &mut Replica) -> Vec<String> {
         Reply::Long(long) => long.whole(),
         short => short,
     };
-    let Reply::Array(items) = reply else { panic!("no list: {reply:?}") };
+    let Reply::Array(items) = reply else {
+        panic!("no list: {reply:?}")
+    };
     items
         .iter()
-        .map(|item| if let Reply::Bulk(text) = item { String::from_utf8_lossy(text).into_owned() } else { panic!() })
+        .map(|item| {
+            if let Reply::Bulk(text) = item {
+                String::from_utf8_lossy(text).into_owned()
+            } else {
+                panic!()
+            }
+        })
         .collect()
 }
 
@@ -31,7 +39,9 @@ fn act(side: &mut Replica, name: char, steps: &[Step]) -> Vec<String> {
     let mut put = Vec::new();
     for (number, (what, at)) in steps.iter().enumerate() {
         let (there, new) = (list(side), format!("{name}{number}"));
-        let old = there.get(at % there.len().max(1)).map_or("none", String::as_str);
+        let old = there
+            .get(at % there.len().max(1))
+            .map_or("none", String::as_str);
         let line = match what {
             0 | 1 => format!("RPUSH l {new}"),
             2 | 3 => format!("LPUSH l {new}"),
@@ -50,7 +60,10 @@ fn act(side: &mut Replica, name: char, steps: &[Step]) -> Vec<String> {
 
 /// Elements of `of` that are in `list`, in the order of `list`.
 fn among(list: &[String], of: &[String]) -> Vec<String> {
-    list.iter().filter(|element| of.contains(element)).cloned().collect()
+    list.iter()
+        .filter(|element| of.contains(element))
+        .cloned()
+        .collect()
 }
 
 proptest! {

@@ -28,50 +28,94 @@ pub use walk::{slice, walk};
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("LPUSH", "key element [element ...]", ends::lpush)
-        .doc("Puts elements before a list; creates the key if need be.", "1.0.0", PER_ELEMENT)
+        .doc(
+            "Puts elements before a list; creates the key if need be.",
+            "1.0.0",
+            PER_ELEMENT,
+        )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
     write("RPUSH", "key element [element ...]", ends::rpush)
-        .doc("Puts elements behind a list; creates the key if need be.", "1.0.0", PER_ELEMENT)
+        .doc(
+            "Puts elements behind a list; creates the key if need be.",
+            "1.0.0",
+            PER_ELEMENT,
+        )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
     write("LPUSHX", "key element [element ...]", ends::lpushx)
-        .doc("Puts elements before a list that is there.", "2.2.0", PER_ELEMENT)
+        .doc(
+            "Puts elements before a list that is there.",
+            "2.2.0",
+            PER_ELEMENT,
+        )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
     write("RPUSHX", "key element [element ...]", ends::rpushx)
-        .doc("Puts elements behind a list that is there.", "2.2.0", PER_ELEMENT)
+        .doc(
+            "Puts elements behind a list that is there.",
+            "2.2.0",
+            PER_ELEMENT,
+        )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
     write("LPOP", "key [count]", ends::lpop)
-        .doc("Removes the first elements of a list and returns them.", "1.0.0", PER_RETURNED)
+        .doc(
+            "Removes the first elements of a list and returns them.",
+            "1.0.0",
+            PER_RETURNED,
+        )
         .arity(-2)
         .flags(Flags::FAST)
         .access(TAKES),
     write("RPOP", "key [count]", ends::rpop)
-        .doc("Removes the last elements of a list and returns them.", "1.0.0", PER_RETURNED)
+        .doc(
+            "Removes the last elements of a list and returns them.",
+            "1.0.0",
+            PER_RETURNED,
+        )
         .arity(-2)
         .flags(Flags::FAST)
         .access(TAKES),
-    write("LMPOP", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]", ends::lmpop)
-        .doc("Removes elements from an end of the first list that has any.", "7.0.0", PER_RETURNED)
-        .arity(-4)
-        .flags(Flags::MOVABLEKEYS)
-        .keys(Keys::Found(ends::counted_keys))
-        .access(TAKES)
-        .waits(blocking::NEVER),
-    write("LMOVE", "source destination <LEFT | RIGHT> <LEFT | RIGHT>", ends::lmove)
-        .doc("Moves an element from an end of a list to an end of another.", "6.2.0", "O(1)")
-        .arity(5)
-        .flags(Flags::DENYOOM)
-        .keys(TWO)
-        .access(MOVES),
+    write(
+        "LMPOP",
+        "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
+        ends::lmpop,
+    )
+    .doc(
+        "Removes elements from an end of the first list that has any.",
+        "7.0.0",
+        PER_RETURNED,
+    )
+    .arity(-4)
+    .flags(Flags::MOVABLEKEYS)
+    .keys(Keys::Found(ends::counted_keys))
+    .access(TAKES)
+    .waits(blocking::NEVER),
+    write(
+        "LMOVE",
+        "source destination <LEFT | RIGHT> <LEFT | RIGHT>",
+        ends::lmove,
+    )
+    .doc(
+        "Moves an element from an end of a list to an end of another.",
+        "6.2.0",
+        "O(1)",
+    )
+    .arity(5)
+    .flags(Flags::DENYOOM)
+    .keys(TWO)
+    .access(MOVES),
     write("RPOPLPUSH", "source destination", ends::rpoplpush)
-        .doc("Moves the last element of a list to the beginning of another.", "1.2.0", "O(1)")
+        .doc(
+            "Moves the last element of a list to the beginning of another.",
+            "1.2.0",
+            "O(1)",
+        )
         .arity(3)
         .flags(Flags::DENYOOM)
         .keys(TWO)
@@ -83,34 +127,66 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("LRANGE", "key start stop", inner::lrange)
-        .doc("Returns elements of a list from one index to another.", "1.0.0", TO_INDEX)
+        .doc(
+            "Returns elements of a list from one index to another.",
+            "1.0.0",
+            TO_INDEX,
+        )
         .arity(4),
     read("LINDEX", "key index", inner::lindex)
-        .doc("Returns the element of a list at an index.", "1.0.0", TO_INDEX)
+        .doc(
+            "Returns the element of a list at an index.",
+            "1.0.0",
+            TO_INDEX,
+        )
         .arity(3),
-    read("LPOS", "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", inner::lpos)
-        .doc("Returns at which index a list has an element.", "6.0.6", "O(N), N the number of elements looked at")
-        .arity(-3),
+    read(
+        "LPOS",
+        "key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
+        inner::lpos,
+    )
+    .doc(
+        "Returns at which index a list has an element.",
+        "6.0.6",
+        "O(N), N the number of elements looked at",
+    )
+    .arity(-3),
     write("LSET", "key index element", inner::lset)
-        .doc("Writes the element of a list at an index.", "1.0.0", TO_INDEX)
+        .doc(
+            "Writes the element of a list at an index.",
+            "1.0.0",
+            TO_INDEX,
+        )
         .arity(4)
         .flags(Flags::DENYOOM)
         .access(&[&["RW", "update"]]),
-    write("LINSERT", "key <BEFORE | AFTER> pivot element", inner::linsert)
-        .doc(
-            "Puts an element beside another one of a list.",
-            "2.2.0",
-            "O(N), N the number of elements before the pivot",
-        )
-        .arity(5)
-        .flags(Flags::DENYOOM)
-        .access(INSERTS),
+    write(
+        "LINSERT",
+        "key <BEFORE | AFTER> pivot element",
+        inner::linsert,
+    )
+    .doc(
+        "Puts an element beside another one of a list.",
+        "2.2.0",
+        "O(N), N the number of elements before the pivot",
+    )
+    .arity(5)
+    .flags(Flags::DENYOOM)
+    .access(INSERTS),
     write("LREM", "key count element", inner::lrem)
-        .doc("Removes elements of a list that equal one.", "1.0.0", "O(N), N the number of elements looked at")
+        .doc(
+            "Removes elements of a list that equal one.",
+            "1.0.0",
+            "O(N), N the number of elements looked at",
+        )
         .arity(4)
         .access(&[&["RW", "delete"]]),
     write("LTRIM", "key start stop", inner::ltrim)
-        .doc("Removes all of a list but what lies from one index to another.", "1.0.0", "O(N), N the number removed")
+        .doc(
+            "Removes all of a list but what lies from one index to another.",
+            "1.0.0",
+            "O(N), N the number removed",
+        )
         .arity(4)
         .access(&[&["RW", "delete"]]),
     blocking::BLPOP,
@@ -123,16 +199,28 @@ pub const TABLE: &[Spec] = &[
 const PER_ELEMENT: &str = "O(1) for each element";
 const PER_RETURNED: &str = "O(N), N the number of elements returned";
 const TO_INDEX: &str = "O(M+N/18000), M elements returned, once the N there are are counted, which the first call does";
-const TWO: Keys = Keys::Range { first: 1, last: 2, step: 1 };
+const TWO: Keys = Keys::Range {
+    first: 1,
+    last: 2,
+    step: 1,
+};
 const INSERTS: &[&[&str]] = &[&["RW", "insert"]];
 const TAKES: &[&[&str]] = &[&["RW", "access", "delete"]];
 const MOVES: &[&[&str]] = &[&["RW", "access", "delete"], &["RW", "insert"]];
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::List, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::List, Run::Write(run)).keys(Keys::FIRST)
 }
 
@@ -154,7 +242,12 @@ pub fn events(call: &Call, longer: Ordering) -> SmallVec<[&'static str; 2]> {
         "LTRIM" => one("ltrim"),
         "LINSERT" => one("linsert"),
         "LMPOP" | "BLMPOP" => {
-            let behind_keys = call.spec.keys.positions(call.args).last().map_or(0, |last| last + 1);
+            let behind_keys = call
+                .spec
+                .keys
+                .positions(call.args)
+                .last()
+                .map_or(0, |last| last + 1);
             one(popped(end_of(call.arg(behind_keys)).unwrap_or(End::Left)))
         }
         _ => match (ends_moved(call), longer) {

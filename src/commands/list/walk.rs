@@ -34,8 +34,24 @@ fn walk_in_pages(
     loop {
         let place = at.as_deref();
         let (elements, next) = match from {
-            End::Left => look.page(key, held, Span { from: place.unwrap_or_default(), to: None }, limit)?,
-            End::Right => look.page_back(key, held, Span { from: b"", to: place }, limit)?,
+            End::Left => look.page(
+                key,
+                held,
+                Span {
+                    from: place.unwrap_or_default(),
+                    to: None,
+                },
+                limit,
+            )?,
+            End::Right => look.page_back(
+                key,
+                held,
+                Span {
+                    from: b"",
+                    to: place,
+                },
+                limit,
+            )?,
         };
         if elements.into_iter().try_for_each(&mut each).is_break() || next.is_none() {
             return Ok(());
@@ -45,7 +61,13 @@ fn walk_in_pages(
 }
 
 /// Up to `len` elements of what was opened, in the order from an end.
-pub fn from_end(look: &mut impl Look, key: &[u8], held: Held, end: End, len: u64) -> Result<Vec<Element>, Fault> {
+pub fn from_end(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+    end: End,
+    len: u64,
+) -> Result<Vec<Element>, Fault> {
     let mut taken = Vec::new();
     if len == 0 {
         return Ok(taken);
@@ -56,15 +78,32 @@ pub fn from_end(look: &mut impl Look, key: &[u8], held: Held, end: End, len: u64
         taken.push(element);
         return Ok(taken);
     }
-    walk_in_pages(look, key, held, end, usize::try_from(len).unwrap_or(PAGE), |element| {
-        taken.push(element);
-        if taken.len() as u64 == len { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
+    walk_in_pages(
+        look,
+        key,
+        held,
+        end,
+        usize::try_from(len).unwrap_or(PAGE),
+        |element| {
+            taken.push(element);
+            if taken.len() as u64 == len {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        },
+    )?;
     Ok(taken)
 }
 
 /// `len` elements of what was opened from index `first` on.
-pub fn slice(look: &mut impl Look, key: &[u8], held: Held, first: u64, len: u64) -> Result<Vec<Element>, Fault> {
+pub fn slice(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Held,
+    first: u64,
+    len: u64,
+) -> Result<Vec<Element>, Fault> {
     let mut taken = Vec::new();
     let mut from = match first {
         0 => Some(Bytes::new()),
@@ -74,7 +113,15 @@ pub fn slice(look: &mut impl Look, key: &[u8], held: Held, first: u64, len: u64)
         && let left @ 1.. = len.saturating_sub(taken.len() as u64)
     {
         let limit = usize::try_from(left).unwrap_or(PAGE).min(PAGE);
-        let (page, next) = look.page(key, held, Span { from: &place, to: None }, limit)?;
+        let (page, next) = look.page(
+            key,
+            held,
+            Span {
+                from: &place,
+                to: None,
+            },
+            limit,
+        )?;
         taken.extend(page);
         from = next;
     }

@@ -12,11 +12,22 @@ use crate::commands::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 
 /// `FCALL` and its kin.
 pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
-    Spec::new(name, "function numkeys [key [key ...]] [arg [arg ...]]", Group::Scripting, Run::Script(called))
-        .doc(summary, "7.0.0", "Depends on the function that is executed.")
-        .arity(-3)
-        .keys(Keys::Found(|args| super::keys_of(args).unwrap_or_default().collect()))
-        .flags(RUNS)
+    Spec::new(
+        name,
+        "function numkeys [key [key ...]] [arg [arg ...]]",
+        Group::Scripting,
+        Run::Script(called),
+    )
+    .doc(
+        summary,
+        "7.0.0",
+        "Depends on the function that is executed.",
+    )
+    .arity(-3)
+    .keys(Keys::Found(|args| {
+        super::keys_of(args).unwrap_or_default().collect()
+    }))
+    .flags(RUNS)
 }
 
 /// `FUNCTION` and its subcommands.
@@ -27,61 +38,97 @@ pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, R
     .children(SUBCOMMANDS);
 
 const SUBCOMMANDS: &[Spec] = &[
-    sub("DELETE", "library-name", delete).arity(3).flags(WRITES).tips(SHARDS).doc(
-        "Deletes a library and its functions.",
-        "7.0.0",
-        "O(1)",
-    ),
+    sub("DELETE", "library-name", delete)
+        .arity(3)
+        .flags(WRITES)
+        .tips(SHARDS)
+        .doc("Deletes a library and its functions.", "7.0.0", "O(1)"),
     sub("DUMP", "", |_, _| asked(AboutFunctions::Dump)).doc(
         "Packs all libraries into one text, for FUNCTION RESTORE.",
         "7.0.0",
         "O(N) where N is the number of functions",
     ),
-    sub("FLUSH", "[ASYNC | SYNC]", flush).arity(-2).flags(WRITES).tips(SHARDS).doc(
-        "Deletes all libraries.",
-        "7.0.0",
-        "O(N) where N is the number of functions deleted",
-    ),
-    help::spec("FUNCTION", Group::Scripting, "7.0.0"),
-    sub("KILL", "", |_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: true })))
-        .flags(Flags::ALLOW_BUSY)
-        .tips(super::ONE)
-        .doc("Ends the function that has run for too long.", "7.0.0", "O(1)"),
-    sub("LIST", "[LIBRARYNAME library-name-pattern] [WITHCODE]", list)
+    sub("FLUSH", "[ASYNC | SYNC]", flush)
         .arity(-2)
-        .tips(&["nondeterministic_output_order"])
-        .doc("Lists libraries and their functions.", "7.0.0", "O(N) where N is the number of functions"),
-    sub("LOAD", "[REPLACE] function-code", load).arity(-3).flags(WRITES.and(Flags::DENYOOM)).tips(SHARDS).doc(
-        "Makes a library known to the cluster.",
+        .flags(WRITES)
+        .tips(SHARDS)
+        .doc(
+            "Deletes all libraries.",
+            "7.0.0",
+            "O(N) where N is the number of functions deleted",
+        ),
+    help::spec("FUNCTION", Group::Scripting, "7.0.0"),
+    sub("KILL", "", |_, _| {
+        Ok(ClusterCall::Scripts(AboutScripts::Kill { function: true }))
+    })
+    .flags(Flags::ALLOW_BUSY)
+    .tips(super::ONE)
+    .doc(
+        "Ends the function that has run for too long.",
         "7.0.0",
-        "O(1) (considering compilation time is redundant)",
+        "O(1)",
     ),
-    sub("RESTORE", "serialized-value [FLUSH | APPEND | REPLACE]", restore)
+    sub(
+        "LIST",
+        "[LIBRARYNAME library-name-pattern] [WITHCODE]",
+        list,
+    )
+    .arity(-2)
+    .tips(&["nondeterministic_output_order"])
+    .doc(
+        "Lists libraries and their functions.",
+        "7.0.0",
+        "O(N) where N is the number of functions",
+    ),
+    sub("LOAD", "[REPLACE] function-code", load)
         .arity(-3)
         .flags(WRITES.and(Flags::DENYOOM))
         .tips(SHARDS)
         .doc(
-            "Takes in libraries that FUNCTION DUMP has packed.",
+            "Makes a library known to the cluster.",
             "7.0.0",
-            "O(N) where N is the number of functions on the payload",
+            "O(1) (considering compilation time is redundant)",
         ),
-    sub("STATS", "", |_, _| asked(AboutFunctions::Stats)).flags(Flags::ALLOW_BUSY).tips(STATS).doc(
-        "Says which function runs, and how many there are.",
+    sub(
+        "RESTORE",
+        "serialized-value [FLUSH | APPEND | REPLACE]",
+        restore,
+    )
+    .arity(-3)
+    .flags(WRITES.and(Flags::DENYOOM))
+    .tips(SHARDS)
+    .doc(
+        "Takes in libraries that FUNCTION DUMP has packed.",
         "7.0.0",
-        "O(1)",
+        "O(N) where N is the number of functions on the payload",
     ),
+    sub("STATS", "", |_, _| asked(AboutFunctions::Stats))
+        .flags(Flags::ALLOW_BUSY)
+        .tips(STATS)
+        .doc(
+            "Says which function runs, and how many there are.",
+            "7.0.0",
+            "O(1)",
+        ),
 ];
 
 const WRITES: Flags = Flags::WRITE;
 const SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
-const STATS: &[&str] = &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"];
+const STATS: &[&str] = &[
+    "nondeterministic_output",
+    "request_policy:all_shards",
+    "response_policy:special",
+];
 
 const fn sub(
     name: &'static str,
     syntax: &'static str,
     run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Scripting, Run::Cluster(run)).of("FUNCTION").arity(2).flags(Flags::NOSCRIPT)
+    Spec::new(name, syntax, Group::Scripting, Run::Cluster(run))
+        .of("FUNCTION")
+        .arity(2)
+        .flags(Flags::NOSCRIPT)
 }
 
 /// What is asked about functions.
@@ -136,7 +183,11 @@ fn asked(about: AboutFunctions) -> Result<ClusterCall, CommandError> {
 fn called(call: &Call) -> Result<ScriptCall, CommandError> {
     parse_i64(call.arg(2)).ok_or("ERR Bad number of keys provided")?;
     let keys = super::keys_of(call.args)?;
-    Ok(ScriptCall { script: Script::Function(call.arg(1).clone()), keys, read_only: call.spec.name == "FCALL_RO" })
+    Ok(ScriptCall {
+        script: Script::Function(call.arg(1).clone()),
+        keys,
+        read_only: call.spec.name == "FCALL_RO",
+    })
 }
 
 fn delete(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -146,7 +197,11 @@ fn delete(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     match call.args.get(2..) {
         None | Some([]) => asked(AboutFunctions::Flush),
-        Some([how]) if [&b"sync"[..], b"async"].iter().any(|known| how.eq_ignore_ascii_case(known)) => {
+        Some([how])
+            if [&b"sync"[..], b"async"]
+                .iter()
+                .any(|known| how.eq_ignore_ascii_case(known)) =>
+        {
             asked(AboutFunctions::Flush)
         }
         Some([_]) => Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".into()),
@@ -160,9 +215,20 @@ fn list(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
         if !with_code && cursor.take("withcode") {
             with_code = true;
         } else if pattern.is_none() && cursor.take("libraryname") {
-            pattern = Some(cursor.next_arg().ok_or("ERR library name argument was not given")?.clone());
+            pattern = Some(
+                cursor
+                    .next_arg()
+                    .ok_or("ERR library name argument was not given")?
+                    .clone(),
+            );
         } else {
-            let word = String::from_utf8_lossy(cursor.rest().first().map(|word| &word[..]).unwrap_or_default());
+            let word = String::from_utf8_lossy(
+                cursor
+                    .rest()
+                    .first()
+                    .map(|word| &word[..])
+                    .unwrap_or_default(),
+            );
             return Err(format!("ERR Unknown argument {word}").into());
         }
     }
@@ -174,20 +240,37 @@ fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
         Some([options @ .., code]) => (options, code.clone()),
         _ => return Err("ERR Function code is missing".into()),
     };
-    if let Some(other) = options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
-        return Err(format!("ERR Unknown option given: {}", String::from_utf8_lossy(other)).into());
+    if let Some(other) = options
+        .iter()
+        .find(|option| !option.eq_ignore_ascii_case(b"replace"))
+    {
+        return Err(format!(
+            "ERR Unknown option given: {}",
+            String::from_utf8_lossy(other)
+        )
+        .into());
     }
-    asked(AboutFunctions::Load { code, replace: !options.is_empty() })
+    asked(AboutFunctions::Load {
+        code,
+        replace: !options.is_empty(),
+    })
 }
 
 fn restore(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    let policy = match call.args.get(3..).unwrap_or_default() {
-        [] => Policy::Append,
-        [policy] if policy.eq_ignore_ascii_case(b"append") => Policy::Append,
-        [policy] if policy.eq_ignore_ascii_case(b"replace") => Policy::Replace,
-        [policy] if policy.eq_ignore_ascii_case(b"flush") => Policy::Flush,
-        [_] => return Err("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.".into()),
-        _ => return Err(misused(call)),
-    };
-    asked(AboutFunctions::Restore { payload: call.arg(2).clone(), policy })
+    let policy =
+        match call.args.get(3..).unwrap_or_default() {
+            [] => Policy::Append,
+            [policy] if policy.eq_ignore_ascii_case(b"append") => Policy::Append,
+            [policy] if policy.eq_ignore_ascii_case(b"replace") => Policy::Replace,
+            [policy] if policy.eq_ignore_ascii_case(b"flush") => Policy::Flush,
+            [_] => return Err(
+                "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
+                    .into(),
+            ),
+            _ => return Err(misused(call)),
+        };
+    asked(AboutFunctions::Restore {
+        payload: call.arg(2).clone(),
+        policy,
+    })
 }

@@ -63,9 +63,32 @@ pub struct What<'a> {
 /// # Errors
 /// [`ELSEWHERE`], faults, and that it was ended: then nothing of the draft may be kept.
 pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
-    let (overseer, What { program, function, keys, args, read_only }) = (around.overseer.clone(), *what);
-    let mut host = Held { draft, around, read_only, end: None };
-    let reply = lua::run(&lua::Run { program, function, keys, args, overseer: overseer.clone() }, &mut host);
+    let (
+        overseer,
+        What {
+            program,
+            function,
+            keys,
+            args,
+            read_only,
+        },
+    ) = (around.overseer.clone(), *what);
+    let mut host = Held {
+        draft,
+        around,
+        read_only,
+        end: None,
+    };
+    let reply = lua::run(
+        &lua::Run {
+            program,
+            function,
+            keys,
+            args,
+            overseer: overseer.clone(),
+        },
+        &mut host,
+    );
     match host.end {
         // Somebody may have taken care of that already, and have answered something else.
         None => match overseer.must_end() {
@@ -112,7 +135,9 @@ impl Held<'_, '_, '_> {
             // Time stands still while a script runs.
             ("", "TIME") => {
                 let now = self.draft.now();
-                Some(Reply::array([now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string()))))
+                Some(Reply::array(
+                    [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
+                ))
             }
             ("", "SELECT") => {
                 let chosen = parse_i64(call.arg(1)).and_then(|db| u8::try_from(db).ok());
@@ -130,7 +155,11 @@ impl Host for Held<'_, '_, '_> {
             Err(refused) => return Called::Answered(refused),
         };
         let call = Call { spec, args: &args };
-        if let Some(Err(refused)) = self.around.caller.map(|caller| caller.may(&call, self.draft.db())) {
+        if let Some(Err(refused)) = self
+            .around
+            .caller
+            .map(|caller| caller.may(&call, self.draft.db()))
+        {
             return Called::Answered(refused);
         }
         let answer = match spec.run {
@@ -160,6 +189,10 @@ impl Host for Held<'_, '_, '_> {
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {
-        may_call(self.around.caller.map(|caller| caller.session), args, self.draft.db())
+        may_call(
+            self.around.caller.map(|caller| caller.session),
+            args,
+            self.draft.db(),
+        )
     }
 }

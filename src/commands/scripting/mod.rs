@@ -22,13 +22,33 @@ use crate::base::num::parse_i64;
 /// The table.
 pub static TABLE: &[Spec] = &[
     eval("EVAL", "script", "Runs a script.", "2.6.0").access(ANY),
-    eval("EVALSHA", "sha1", "Runs a script that the cluster knows, by the SHA-1 of its text.", "2.6.0").access(ANY),
-    eval("EVALSHA_RO", "sha1", "Runs a script that the cluster knows, which may not write.", "7.0.0")
+    eval(
+        "EVALSHA",
+        "sha1",
+        "Runs a script that the cluster knows, by the SHA-1 of its text.",
+        "2.6.0",
+    )
+    .access(ANY),
+    eval(
+        "EVALSHA_RO",
+        "sha1",
+        "Runs a script that the cluster knows, which may not write.",
+        "7.0.0",
+    )
+    .flags(Flags::READONLY)
+    .access(READS),
+    eval(
+        "EVAL_RO",
+        "script",
+        "Runs a script that may not write.",
+        "7.0.0",
+    )
+    .flags(Flags::READONLY)
+    .access(READS),
+    functions::fcall("FCALL", "Runs a function.").access(ANY),
+    functions::fcall("FCALL_RO", "Runs a function that may not write.")
         .flags(Flags::READONLY)
         .access(READS),
-    eval("EVAL_RO", "script", "Runs a script that may not write.", "7.0.0").flags(Flags::READONLY).access(READS),
-    functions::fcall("FCALL", "Runs a function.").access(ANY),
-    functions::fcall("FCALL_RO", "Runs a function that may not write.").flags(Flags::READONLY).access(READS),
     functions::CONTAINER,
     Spec::new("SCRIPT", "", Group::Scripting, Run::Container)
         .doc("Manages scripts.", "2.6.0", "Depends on subcommand.")
@@ -39,10 +59,18 @@ pub static TABLE: &[Spec] = &[
 
 const ANY: &[&[&str]] = &[&["RW", "access", "update"]];
 const READS: &[&[&str]] = &[&["RO", "access"]];
-const RUNS: Flags =
-    Flags::NOSCRIPT.and(Flags::STALE).and(Flags::SKIP_MONITOR).and(Flags::MOVABLEKEYS).and(Flags::NO_MANDATORY_KEYS);
+const RUNS: Flags = Flags::NOSCRIPT
+    .and(Flags::STALE)
+    .and(Flags::SKIP_MONITOR)
+    .and(Flags::MOVABLEKEYS)
+    .and(Flags::NO_MANDATORY_KEYS);
 
-const fn eval(name: &'static str, what: &'static str, summary: &'static str, since: &'static str) -> Spec {
+const fn eval(
+    name: &'static str,
+    what: &'static str,
+    summary: &'static str,
+    since: &'static str,
+) -> Spec {
     // The syntax of each is spelled out: a constant cannot join two texts.
     let syntax = match what.as_bytes() {
         b"sha1" => "sha1 numkeys [key [key ...]] [arg [arg ...]]",
@@ -51,11 +79,16 @@ const fn eval(name: &'static str, what: &'static str, summary: &'static str, sin
     Spec::new(name, syntax, Group::Scripting, Run::Script(called))
         .doc(summary, since, "Depends on the script that is executed.")
         .arity(-3)
-        .keys(Keys::Found(|args| keys_of(args).unwrap_or_default().collect()))
+        .keys(Keys::Found(|args| {
+            keys_of(args).unwrap_or_default().collect()
+        }))
         .flags(RUNS)
 }
 
-const EVERY: &[&str] = &["request_policy:all_shards", "response_policy:agg_logical_and"];
+const EVERY: &[&str] = &[
+    "request_policy:all_shards",
+    "response_policy:agg_logical_and",
+];
 const NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 const ONE: &[&str] = &["request_policy:all_shards", "response_policy:one_succeeded"];
 
@@ -88,7 +121,10 @@ const SCRIPT: &[Spec] = &[
 ];
 
 const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
-    Spec::new(name, syntax, Group::Scripting, run).of("SCRIPT").arity(2).flags(Flags::NOSCRIPT)
+    Spec::new(name, syntax, Group::Scripting, run)
+        .of("SCRIPT")
+        .arity(2)
+        .flags(Flags::NOSCRIPT)
 }
 
 /// How a script is called.
@@ -156,16 +192,26 @@ fn called(call: &Call) -> Result<ScriptCall, CommandError> {
         true => Script::Sha(sha_of(call.arg(1)).ok_or(NO_SCRIPT)?),
         false => Script::Text(call.arg(1).clone()),
     };
-    Ok(ScriptCall { script, keys, read_only: call.spec.flags.has(Flags::READONLY) })
+    Ok(ScriptCall {
+        script,
+        keys,
+        read_only: call.spec.flags.has(Flags::READONLY),
+    })
 }
 
 /// Where the keys stand: as many as the second argument says.
 fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
-    let count = args.get(2).and_then(|count| parse_i64(count)).ok_or(super::errors::NOT_AN_INTEGER)?;
+    let count = args
+        .get(2)
+        .and_then(|count| parse_i64(count))
+        .ok_or(super::errors::NOT_AN_INTEGER)?;
     if count < 0 {
         return Err("ERR Number of keys can't be negative".into());
     }
-    let end = usize::try_from(count).ok().and_then(|count| count.checked_add(3)).filter(|end| *end <= args.len());
+    let end = usize::try_from(count)
+        .ok()
+        .and_then(|count| count.checked_add(3))
+        .filter(|end| *end <= args.len());
     Ok(3..end.ok_or("ERR Number of keys can't be greater than number of args")?)
 }
 
@@ -175,18 +221,27 @@ fn sha_of(given: &Bytes) -> Option<Bytes> {
 }
 
 fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    Ok(ClusterCall::Scripts(AboutScripts::Load(call.arg(2).clone())))
+    Ok(ClusterCall::Scripts(AboutScripts::Load(
+        call.arg(2).clone(),
+    )))
 }
 
 fn exists(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     let shas = call.args.get(2..).unwrap_or_default();
-    Ok(ClusterCall::Scripts(AboutScripts::Exist(shas.iter().map(|sha| sha_of(sha).unwrap_or_default()).collect())))
+    Ok(ClusterCall::Scripts(AboutScripts::Exist(
+        shas.iter()
+            .map(|sha| sha_of(sha).unwrap_or_default())
+            .collect(),
+    )))
 }
 
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     match call.args.get(2..) {
         None | Some([]) => {}
-        Some([how]) if [&b"sync"[..], b"async"].iter().any(|known| how.eq_ignore_ascii_case(known)) => {}
+        Some([how])
+            if [&b"sync"[..], b"async"]
+                .iter()
+                .any(|known| how.eq_ignore_ascii_case(known)) => {}
         _ => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
     }
     Ok(ClusterCall::Scripts(AboutScripts::Flush))
@@ -210,21 +265,36 @@ mod tests {
 
     fn call(line: &str) -> Result<ScriptCall, CommandError> {
         let args = args(line);
-        called(&Call { spec: resolve(&args)?, args: &args })
+        called(&Call {
+            spec: resolve(&args)?,
+            args: &args,
+        })
     }
 
     #[test]
     fn a_call_says_which_script_and_which_keys() {
         let eval = call("EVAL x 2 a b c").unwrap();
-        assert_eq!((eval.script, eval.keys, eval.read_only), (Script::Text("x".into()), 3..5, false));
+        assert_eq!(
+            (eval.script, eval.keys, eval.read_only),
+            (Script::Text("x".into()), 3..5, false)
+        );
         let sha = "A".repeat(40);
         let known = call(&format!("EVALSHA_RO {sha} 0")).unwrap();
-        assert_eq!((known.script, known.keys, known.read_only), (Script::Sha("a".repeat(40).into()), 3..3, true));
+        assert_eq!(
+            (known.script, known.keys, known.read_only),
+            (Script::Sha("a".repeat(40).into()), 3..3, true)
+        );
         for (line, error) in [
             ("EVAL x a", "ERR value is not an integer or out of range"),
             ("EVAL x -1", "ERR Number of keys can't be negative"),
-            ("EVAL x 2 a", "ERR Number of keys can't be greater than number of args"),
-            ("EVAL x 9223372036854775807", "ERR Number of keys can't be greater than number of args"),
+            (
+                "EVAL x 2 a",
+                "ERR Number of keys can't be greater than number of args",
+            ),
+            (
+                "EVAL x 9223372036854775807",
+                "ERR Number of keys can't be greater than number of args",
+            ),
             ("EVALSHA short 0", NO_SCRIPT),
         ] {
             assert_eq!(call(line).unwrap_err(), error.into(), "{line}");

@@ -22,7 +22,9 @@ pub struct Caller<'a> {
 impl Caller<'_> {
     /// Whether its user may make a call; the error is the reply for the script.
     pub fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
-        self.session.may(call, db).map_err(|denial| Reply::error((self.deny)(&denial)))
+        self.session
+            .may(call, db)
+            .map_err(|denial| Reply::error((self.deny)(&denial)))
     }
 }
 
@@ -39,20 +41,30 @@ pub fn verify(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
 }
 
 fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
-    let spec = lookup(args).map_err(|_| Reply::error("ERR Unknown Redis command called from script"))?;
+    let spec =
+        lookup(args).map_err(|_| Reply::error("ERR Unknown Redis command called from script"))?;
     if !spec.allows(args.len()) {
-        return Err(Reply::error("ERR Wrong number of args calling Redis command from script"));
+        return Err(Reply::error(
+            "ERR Wrong number of args calling Redis command from script",
+        ));
     }
     if spec.flags.has(Flags::NOSCRIPT) {
-        return Err(Reply::error("ERR This Redis command is not allowed from script"));
+        return Err(Reply::error(
+            "ERR This Redis command is not allowed from script",
+        ));
     }
     if waits(spec, args) {
         let name = String::from_utf8_lossy(args.first().map(|name| &name[..]).unwrap_or_default());
-        return Err(Reply::error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
+        return Err(Reply::error(format!(
+            "ERR {name} command is not allowed with BLOCK option from scripts"
+        )));
     }
-    let writes = spec.flags.has(Flags::WRITE) || matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT");
+    let writes =
+        spec.flags.has(Flags::WRITE) || matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT");
     if read_only && writes {
-        return Err(Reply::error("ERR Write commands are not allowed from read-only scripts."));
+        return Err(Reply::error(
+            "ERR Write commands are not allowed from read-only scripts.",
+        ));
     }
     Ok(spec)
 }
@@ -60,7 +72,9 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
 /// What the first line of a script forbids, whoever calls it with a command that may write or not.
 pub fn forbidden(permissions: Permissions, read_only: bool, face: Face) -> Option<Reply> {
     if permissions.no_cluster && face == Face::Cluster {
-        return Some(Reply::error("ERR Can not run script on cluster, 'no-cluster' flag is set."));
+        return Some(Reply::error(
+            "ERR Can not run script on cluster, 'no-cluster' flag is set.",
+        ));
     }
     let writes = permissions.declared && !permissions.no_writes && read_only;
     writes.then(|| Reply::error("ERR Can not execute a script with write flag using *_ro command."))
@@ -96,7 +110,10 @@ pub fn unwaited(spec: &Spec) -> Option<Reply> {
 
 /// `redis.acl_check_cmd`; none if there is no command that could be called so.
 pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<bool> {
-    let call = Call { spec: resolve(args).ok()?, args };
+    let call = Call {
+        spec: resolve(args).ok()?,
+        args,
+    };
     Some(session.is_none_or(|session| session.may(&call, db).is_ok()))
 }
 
@@ -107,5 +124,9 @@ pub fn news_of(call: &Call) -> Option<crate::commands::pubsub::News> {
         "SPUBLISH" => true,
         _ => return None,
     };
-    Some(crate::commands::pubsub::News { shard, channel: call.arg(1).clone(), message: call.arg(2).clone() })
+    Some(crate::commands::pubsub::News {
+        shard,
+        channel: call.arg(1).clone(),
+        message: call.arg(2).clone(),
+    })
 }

@@ -40,7 +40,12 @@ pub(super) fn sdiff(call: &Call, view: &mut View) -> Answer {
 fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let keys = call.args.get(1..).unwrap_or_default();
     let elements = combine(view, keys, operation, u64::MAX)?;
-    Ok(Reply::Set(elements.iter().map(|element| Reply::Bulk(member_of(element))).collect()))
+    Ok(Reply::Set(
+        elements
+            .iter()
+            .map(|element| Reply::Bulk(member_of(element)))
+            .collect(),
+    ))
 }
 
 pub(super) fn sinterstore(call: &Call, draft: &mut Draft) -> Answer {
@@ -56,13 +61,22 @@ pub(super) fn sdiffstore(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
-    let elements = combine(draft, call.args.get(2..).unwrap_or_default(), operation, u64::MAX)?;
+    let elements = combine(
+        draft,
+        call.args.get(2..).unwrap_or_default(),
+        operation,
+        u64::MAX,
+    )?;
     let names = elements.into_iter().map(|element| element.name);
     Ok(Reply::Int(replace(draft, call.arg(1), names)?))
 }
 
 /// Puts a set of these names in place of whatever a key holds; answers how many there are.
-pub fn replace(draft: &mut Draft, key: &[u8], names: impl Iterator<Item = Bytes>) -> Result<i64, Fault> {
+pub fn replace(
+    draft: &mut Draft,
+    key: &[u8],
+    names: impl Iterator<Item = Bytes>,
+) -> Result<i64, Fault> {
     draft.remove(key)?;
     let (mut count, mut begun) = (0, false);
     for name in names {
@@ -70,14 +84,23 @@ pub fn replace(draft: &mut Draft, key: &[u8], names: impl Iterator<Item = Bytes>
             draft.begin(key, Kind::Set)?;
             begun = true;
         }
-        draft.put_element(key, Kind::Set, &name, Bytes::new(), Ttl::Set(Deadline::Never))?;
+        draft.put_element(
+            key,
+            Kind::Set,
+            &name,
+            Bytes::new(),
+            Ttl::Set(Deadline::Never),
+        )?;
         count += 1;
     }
     Ok(count)
 }
 
 pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
-    let count = int(call.arg(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
+    let count = int(call.arg(1))
+        .ok()
+        .and_then(|count| usize::try_from(count).ok())
+        .filter(|count| *count > 0);
     let count = count.ok_or("ERR numkeys should be greater than 0")?;
     if count > call.args.len() - 2 {
         return Err("ERR Number of keys can't be greater than number of args".into());
@@ -88,12 +111,16 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
         if !rest.take("LIMIT") || rest.rest().is_empty() {
             return Err(SYNTAX.into());
         }
-        let given = rest.expect_int().map_err(|_| CommandError::from("ERR LIMIT can't be negative"))?;
+        let given = rest
+            .expect_int()
+            .map_err(|_| CommandError::from("ERR LIMIT can't be negative"))?;
         limit = u64::try_from(given).map_err(|_| "ERR LIMIT can't be negative")?;
     }
     let keys = call.args.get(2..2 + count).unwrap_or_default();
     let most = if limit == 0 { u64::MAX } else { limit };
-    Ok(Reply::Int(combine(view, keys, Operation::Inter, most)?.len() as i64))
+    Ok(Reply::Int(
+        combine(view, keys, Operation::Inter, most)?.len() as i64,
+    ))
 }
 
 /// What `operation` makes of the sets at `keys`, at most so many, in the order of rows.
@@ -121,9 +148,16 @@ pub fn combine(
 type Sets<'a> = [(&'a Bytes, Option<Held>)];
 
 /// Members of the first set that all others have, or that none has.
-fn among(look: &mut impl Look, sets: &Sets, wanted: bool, most: u64) -> Result<Vec<Element>, CommandError> {
+fn among(
+    look: &mut impl Look,
+    sets: &Sets,
+    wanted: bool,
+    most: u64,
+) -> Result<Vec<Element>, CommandError> {
     let mut found = Vec::new();
-    let Some(((first, Some(held)), others)) = sets.split_first() else { return Ok(found) };
+    let Some(((first, Some(held)), others)) = sets.split_first() else {
+        return Ok(found);
+    };
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
         let (elements, next) = members_from(look, first, *held, &at)?;

@@ -74,7 +74,8 @@ impl Options {
                 at = options.take_bound(call, at, is("MAXLEN"))?;
             } else if is("LIMIT") && more > 0 {
                 let limit = call.int(at + 1)?;
-                options.limit = Some(u64::try_from(limit).map_err(|_| "ERR The LIMIT argument must be >= 0.")?);
+                options.limit =
+                    Some(u64::try_from(limit).map_err(|_| "ERR The LIMIT argument must be >= 0.")?);
                 at += 1;
             } else if adds && is("NOMKSTREAM") {
                 options.no_stream = true;
@@ -90,9 +91,17 @@ impl Options {
     }
 
     /// `MAXLEN [= | ~] count` or `MINID [= | ~] id`; answers where its last word stands.
-    fn take_bound(&mut self, call: &Call, mut at: usize, by_length: bool) -> Result<usize, CommandError> {
+    fn take_bound(
+        &mut self,
+        call: &Call,
+        mut at: usize,
+        by_length: bool,
+    ) -> Result<usize, CommandError> {
         if self.stay.is_some() {
-            return Err("ERR syntax error, MAXLEN and MINID options at the same time are not compatible".into());
+            return Err(
+                "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
+                    .into(),
+            );
         }
         at += 1;
         let operator = call.arg(at).as_ref();
@@ -102,7 +111,8 @@ impl Options {
         }
         self.stay = Some(match by_length {
             true => {
-                let count = u64::try_from(int(call.arg(at))?).map_err(|_| "ERR The MAXLEN argument must be >= 0.")?;
+                let count = u64::try_from(int(call.arg(at))?)
+                    .map_err(|_| "ERR The MAXLEN argument must be >= 0.")?;
                 Stay::Last(count)
             }
             false => Stay::From(Id::parse(call.arg(at), 0)?),
@@ -114,16 +124,25 @@ impl Options {
     fn trim(&self, block: u64) -> Result<Option<Trim>, CommandError> {
         let limit = match (self.limit, self.stay) {
             (Some(1..), None) => {
-                return Err("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy".into());
+                return Err(
+                    "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
+                        .into(),
+                );
             }
             (Some(_), _) if !self.about => {
-                return Err("ERR syntax error, LIMIT cannot be used without the special ~ option".into());
+                return Err(
+                    "ERR syntax error, LIMIT cannot be used without the special ~ option".into(),
+                );
             }
             (None, _) if self.about => usual_limit(block),
             (None | Some(0), _) => u64::MAX,
             (Some(limit), _) => limit,
         };
-        Ok(self.stay.map(|stay| Trim { stay, limit, about: self.about }))
+        Ok(self.stay.map(|stay| Trim {
+            stay,
+            limit,
+            about: self.about,
+        }))
     }
 }
 
@@ -171,10 +190,14 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
         },
     };
     if stream.log.last == Id::MAX {
-        return Err("ERR The stream has exhausted the last possible ID, unable to add more items".into());
+        return Err(
+            "ERR The stream has exhausted the last possible ID, unable to add more items".into(),
+        );
     }
     let id = wanted.after(stream.log.last, now);
-    let id = id.ok_or("ERR The ID specified in XADD is equal or smaller than the target stream top item")?;
+    let id = id.ok_or(
+        "ERR The ID specified in XADD is equal or smaller than the target stream top item",
+    )?;
     if fields.iter().map(|field| field.len()).sum::<usize>() > MAX_ENTRY_BYTES {
         return Err("ERR Elements are too large to be stored".into());
     }
@@ -189,7 +212,9 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
 pub(super) fn xtrim(call: &Call, draft: &mut Draft) -> Answer {
     let trim = Options::parse(call, false)?.trim(draft.stream_block())?;
     let trim = trim.ok_or("ERR syntax error, XTRIM must be called with a trimming strategy")?;
-    let Some(mut stream) = Opened::change(draft, call.arg(1))? else { return Ok(Reply::Int(0)) };
+    let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
+        return Ok(Reply::Int(0));
+    };
     let removed = trim_to(draft, &mut stream, trim)?;
     if removed > 0 {
         stream.put_log(draft)?;
@@ -204,24 +229,44 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         Stay::From(first) if first <= stream.log.first => 0,
         Stay::From(_) => stream.len,
     };
-    let (before, len, block) = (stream.log.added.saturating_sub(stream.len), stream.len, draft.stream_block());
+    let (before, len, block) = (
+        stream.log.added.saturating_sub(stream.len),
+        stream.len,
+        draft.stream_block(),
+    );
     // The last block need not be full to go.
-    let allowed = |most: u64| if trim.about && most < len { whole_blocks(before, most, block) } else { most };
+    let allowed = |most: u64| {
+        if trim.about && most < len {
+            whole_blocks(before, most, block)
+        } else {
+            most
+        }
+    };
     let most = surplus.min(trim.limit);
-    let most = if matches!(trim.stay, Stay::Last(_)) { allowed(most) } else { most };
+    let most = if matches!(trim.stay, Stay::Last(_)) {
+        allowed(most)
+    } else {
+        most
+    };
     if most == 0 {
         return Ok(0);
     }
     let stays = |id: Id| matches!(trim.stay, Stay::From(first) if id >= first);
     let (mut going, mut first) = (Vec::new(), Id::MIN);
-    stream.walk(draft, (Id::MIN, Id::MAX), Way::Up, most.saturating_add(1), |id, _| {
-        if going.len() as u64 == most || stays(id) {
-            first = id;
-            return ControlFlow::Break(());
-        }
-        going.push(id);
-        ControlFlow::Continue(())
-    })?;
+    stream.walk(
+        draft,
+        (Id::MIN, Id::MAX),
+        Way::Up,
+        most.saturating_add(1),
+        |id, _| {
+            if going.len() as u64 == most || stays(id) {
+                first = id;
+                return ControlFlow::Break(());
+            }
+            going.push(id);
+            ControlFlow::Continue(())
+        },
+    )?;
     let whole = usize::try_from(allowed(going.len() as u64)).unwrap_or(going.len());
     first = going.get(whole).copied().unwrap_or(first);
     going.truncate(whole);
@@ -256,7 +301,11 @@ mod tests {
             (30, 17, 10, 10),
             (0, 250, 0, 0),
         ] {
-            assert_eq!(whole_blocks(before, most, block), whole, "{most} behind {before} in blocks of {block}");
+            assert_eq!(
+                whole_blocks(before, most, block),
+                whole,
+                "{most} behind {before} in blocks of {block}"
+            );
         }
     }
 

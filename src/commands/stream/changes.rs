@@ -24,18 +24,38 @@ pub(in crate::commands) fn stream_changes(
     former: &FormerRows,
     out: &mut Changes,
 ) -> Result<Patch, Fault> {
-    let Some(stream) = Opened::read(view, key)? else { return Ok(Patch::Impossible) };
+    let Some(stream) = Opened::read(view, key)? else {
+        return Ok(Patch::Impossible);
+    };
     let log_row = RowKey::element(&view.head_row(key), Tag::STREAM_SIDE, LOG);
     let cell = view.row(&log_row)?;
     let former_cell = former.get(&log_row).unwrap_or(&cell).clone();
-    let (before, had_parted) = log_of(&Element { name: Bytes::new(), cell: former_cell }, view.now())?;
-    let (after, has_parted) = log_of(&Element { name: Bytes::new(), cell }, view.now())?;
+    let (before, had_parted) = log_of(
+        &Element {
+            name: Bytes::new(),
+            cell: former_cell,
+        },
+        view.now(),
+    )?;
+    let (after, has_parted) = log_of(
+        &Element {
+            name: Bytes::new(),
+            cell,
+        },
+        view.now(),
+    )?;
     // Redis refuses counters that go back or contradict the entries. Repairs bring rows one by one, so they may.
-    let goes_on = before.last <= after.last && before.deleted <= after.deleted && after.deleted <= after.last;
+    let goes_on =
+        before.last <= after.last && before.deleted <= after.deleted && after.deleted <= after.last;
     if !goes_on || after.added < stream.len || had_parted.or(has_parted).is_some() {
         return Ok(Patch::Impossible);
     }
-    let mut patcher = Patcher { view, key, stream, out };
+    let mut patcher = Patcher {
+        view,
+        key,
+        stream,
+        out,
+    };
     for (row, cell) in former {
         let was_there = Visible::of(cell.versions(), 0).is_some();
         let name = RowKey::element_of(row);
@@ -55,7 +75,9 @@ impl Patcher<'_, '_> {
     fn entry(&mut self, id: Id, was_there: bool, former_last: Id) -> Result<Patch, Fault> {
         let text = id.to_string();
         match self.stream.entry(self.view, id)? {
-            Some(_) if was_there || id <= former_last || id > self.stream.log.last => return Ok(Patch::Impossible),
+            Some(_) if was_there || id <= former_last || id > self.stream.log.last => {
+                return Ok(Patch::Impossible);
+            }
             Some(entry) => {
                 let fields: Vec<Bytes> = field_texts(&entry.text(self.view.now())).collect();
                 let mut words = vec![&b"XADD"[..], self.key, text.as_bytes()];
@@ -63,10 +85,18 @@ impl Patcher<'_, '_> {
                 self.out.command(&words);
             }
             None if !was_there => {}
-            None if id <= self.stream.log.deleted => self.out.command(&[b"XDEL", self.key, text.as_bytes()]),
+            None if id <= self.stream.log.deleted => {
+                self.out.command(&[b"XDEL", self.key, text.as_bytes()])
+            }
             // It was trimmed, which unlike XDEL leaves the highest deleted id alone.
-            None => match id.next().filter(|_| self.stream.len == 0 || id < self.stream.log.first) {
-                Some(next) => self.out.command(&[b"XTRIM", self.key, b"MINID", next.to_string().as_bytes()]),
+            None => match id
+                .next()
+                .filter(|_| self.stream.len == 0 || id < self.stream.log.first)
+            {
+                Some(next) => {
+                    self.out
+                        .command(&[b"XTRIM", self.key, b"MINID", next.to_string().as_bytes()])
+                }
                 None => return Ok(Patch::Impossible),
             },
         }
@@ -77,9 +107,21 @@ impl Patcher<'_, '_> {
         match row {
             SideRow::Log => {
                 let log = &self.stream.log;
-                let [last, added, deleted] =
-                    [log.last.to_string(), log.added.to_string(), log.deleted.to_string()].map(String::into_bytes);
-                self.out.command(&[b"XSETID", self.key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]);
+                let [last, added, deleted] = [
+                    log.last.to_string(),
+                    log.added.to_string(),
+                    log.deleted.to_string(),
+                ]
+                .map(String::into_bytes);
+                self.out.command(&[
+                    b"XSETID",
+                    self.key,
+                    &last,
+                    b"ENTRIESADDED",
+                    &added,
+                    b"MAXDELETEDID",
+                    &deleted,
+                ]);
             }
             SideRow::Group(name) => self.group(&name, was_there)?,
             SideRow::Consumer { group, name } => self.consumer(&group, &name, was_there)?,
@@ -94,32 +136,67 @@ impl Patcher<'_, '_> {
             return Ok(());
         };
         let verb = if was_there { "SETID" } else { "CREATE" };
-        let [last, read] = [group.last.to_string(), group.read.unwrap_or(-1).to_string()].map(String::into_bytes);
-        self.out.command(&[b"XGROUP", verb.as_bytes(), self.key, name, &last, b"ENTRIESREAD", &read]);
+        let [last, read] =
+            [group.last.to_string(), group.read.unwrap_or(-1).to_string()].map(String::into_bytes);
+        self.out.command(&[
+            b"XGROUP",
+            verb.as_bytes(),
+            self.key,
+            name,
+            &last,
+            b"ENTRIESREAD",
+            &read,
+        ]);
         Ok(())
     }
 
     fn consumer(&mut self, group: &[u8], name: &[u8], was_there: bool) -> Result<(), Fault> {
-        let Some(group) = self.stream.group(self.view, group)? else { return Ok(()) };
+        let Some(group) = self.stream.group(self.view, group)? else {
+            return Ok(());
+        };
         if self.stream.consumer(self.view, &group, name)?.is_some() != was_there {
-            let verb = if was_there { "DELCONSUMER" } else { "CREATECONSUMER" };
-            self.out.command(&[b"XGROUP", verb.as_bytes(), self.key, &group.name, name]);
+            let verb = if was_there {
+                "DELCONSUMER"
+            } else {
+                "CREATECONSUMER"
+            };
+            self.out
+                .command(&[b"XGROUP", verb.as_bytes(), self.key, &group.name, name]);
         }
         Ok(())
     }
 
     fn pending(&mut self, group: &[u8], id: Id, was_there: bool) -> Result<Patch, Fault> {
-        let Some(group) = self.stream.group(self.view, group)? else { return Ok(Patch::Written) };
+        let Some(group) = self.stream.group(self.view, group)? else {
+            return Ok(Patch::Written);
+        };
         let text = id.to_string();
         match self.stream.pending(self.view, &group, id)? {
             // No command makes an entry pending that the stream no longer has.
             Some(_) if self.stream.entry(self.view, id)?.is_none() => return Ok(Patch::Impossible),
             Some(pending) => {
-                let [time, count] = [pending.delivered, pending.times].map(|number| number.to_string().into_bytes());
-                let claim: [&[u8]; 6] = [b"XCLAIM", self.key, &group.name, &pending.consumer, b"0", text.as_bytes()];
-                self.out.command(&[claim, [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"]].concat());
+                let [time, count] = [pending.delivered, pending.times]
+                    .map(|number| number.to_string().into_bytes());
+                let claim: [&[u8]; 6] = [
+                    b"XCLAIM",
+                    self.key,
+                    &group.name,
+                    &pending.consumer,
+                    b"0",
+                    text.as_bytes(),
+                ];
+                self.out.command(
+                    &[
+                        claim,
+                        [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"],
+                    ]
+                    .concat(),
+                );
             }
-            None if was_there => self.out.command(&[b"XACK", self.key, &group.name, text.as_bytes()]),
+            None if was_there => {
+                self.out
+                    .command(&[b"XACK", self.key, &group.name, text.as_bytes()])
+            }
             None => {}
         }
         Ok(Patch::Written)

@@ -10,7 +10,9 @@ use crate::base::kind::Tag;
 use crate::commands::CommandError;
 use crate::commands::dump::BAD_FORMAT;
 use crate::model::{Draft, Element, Fault};
-use crate::rdb::write::{ConsumerState, Delivery, GroupState, StreamState, StreamWriter, Value, Version};
+use crate::rdb::write::{
+    ConsumerState, Delivery, GroupState, StreamState, StreamWriter, Value, Version,
+};
 use crate::rdb::{Item, StreamId};
 
 /// Takes the rows of a stream in their stored order: entries, log, groups, consumers, pending entries.
@@ -24,7 +26,11 @@ pub struct StreamEncoder {
 impl StreamEncoder {
     /// An encoder for no newer version than `newest`.
     pub fn new(newest: Version) -> StreamEncoder {
-        StreamEncoder { writer: StreamWriter::new(newest), state: StreamState::default(), parted: None }
+        StreamEncoder {
+            writer: StreamWriter::new(newest),
+            state: StreamState::default(),
+            parted: None,
+        }
     }
 
     /// Takes the next row. Concurrent changes can leave rows of a group that is gone; those are passed over.
@@ -46,19 +52,52 @@ impl StreamEncoder {
             SideRow::Group(name) => {
                 let group = Group::join(&sides_of(row, now, Group::read)?, self.parted);
                 let read = group.read.and_then(|read| u64::try_from(read).ok());
-                groups.insert(name, GroupState { last: group.last.into(), read, ..GroupState::default() });
+                groups.insert(
+                    name,
+                    GroupState {
+                        last: group.last.into(),
+                        read,
+                        ..GroupState::default()
+                    },
+                );
             }
             SideRow::Consumer { group, name } => {
-                let Some(group) = groups.get_mut(&group) else { return Ok(()) };
-                let sides = sides_of(row, now, Consumer::read)?.into_iter().map(|(_, consumer)| consumer);
+                let Some(group) = groups.get_mut(&group) else {
+                    return Ok(());
+                };
+                let sides = sides_of(row, now, Consumer::read)?
+                    .into_iter()
+                    .map(|(_, consumer)| consumer);
                 let Consumer { seen, active } = sides.reduce(Consumer::join).unwrap_or_default();
-                group.consumers.insert(name, ConsumerState { seen_ms: seen, active_ms: active, pending: Vec::new() });
+                group.consumers.insert(
+                    name,
+                    ConsumerState {
+                        seen_ms: seen,
+                        active_ms: active,
+                        pending: Vec::new(),
+                    },
+                );
             }
             SideRow::Pending { group, id } => {
-                let Some(group) = groups.get_mut(&group) else { return Ok(()) };
-                let Pending { consumer, delivered, times } = pending_of(row, now)?;
-                let delivery = Delivery { id: id.into(), at_ms: delivered, count: times };
-                group.consumers.entry(consumer).or_default().pending.push(delivery);
+                let Some(group) = groups.get_mut(&group) else {
+                    return Ok(());
+                };
+                let Pending {
+                    consumer,
+                    delivered,
+                    times,
+                } = pending_of(row, now)?;
+                let delivery = Delivery {
+                    id: id.into(),
+                    at_ms: delivered,
+                    count: times,
+                };
+                group
+                    .consumers
+                    .entry(consumer)
+                    .or_default()
+                    .pending
+                    .push(delivery);
             }
         }
         Ok(())
@@ -72,7 +111,10 @@ impl StreamEncoder {
 
 /// [`Log::join`] of the versions of a row.
 pub(super) fn log_of(row: &Element, now: u64) -> Result<(Log, Option<Id>), Fault> {
-    let sides: Vec<Log> = sides_of(row, now, Log::read)?.into_iter().map(|(_, log)| log).collect();
+    let sides: Vec<Log> = sides_of(row, now, Log::read)?
+        .into_iter()
+        .map(|(_, log)| log)
+        .collect();
     Ok(Log::join(&sides))
 }
 
@@ -95,27 +137,52 @@ pub fn restore_stream(
     for item in items {
         match item? {
             Item::Entry { id, fields } => stream.add(draft, id.into(), &fields)?,
-            Item::StreamState { last_id, max_deleted, entries_added } => {
+            Item::StreamState {
+                last_id,
+                max_deleted,
+                entries_added,
+            } => {
                 stream.log.last = last_id.into();
                 stream.log.deleted = max_deleted.into();
                 stream.log.added = counter(entries_added)?.max(stream.len);
                 stream.put_log(draft)?;
             }
-            Item::Group { name, last_id, entries_read } => {
+            Item::Group {
+                name,
+                last_id,
+                entries_read,
+            } => {
                 if stream.group(draft, &name)?.is_some() {
                     return Err(BAD_FORMAT.into());
                 }
                 let last = last_id.into();
-                let read = if lacks_counters { stream.log.added_until(last, stream.len) } else { entries_read };
-                group = Group { name, last, read: read.and_then(|read| read.try_into().ok()), ..Group::default() };
+                let read = if lacks_counters {
+                    stream.log.added_until(last, stream.len)
+                } else {
+                    entries_read
+                };
+                group = Group {
+                    name,
+                    last,
+                    read: read.and_then(|read| read.try_into().ok()),
+                    ..Group::default()
+                };
                 stream.put_group(draft, &group)?;
             }
             Item::Consumer { name, seen, active } => {
                 stream.put_consumer(draft, &group, &name, Consumer { seen, active })?;
                 consumer = name;
             }
-            Item::Pending { id, delivered, deliveries } => {
-                let pending = Pending { consumer: consumer.clone(), delivered, times: counter(deliveries)? };
+            Item::Pending {
+                id,
+                delivered,
+                deliveries,
+            } => {
+                let pending = Pending {
+                    consumer: consumer.clone(),
+                    delivered,
+                    times: counter(deliveries)?,
+                };
                 stream.put_pending(draft, &group, id.into(), &pending)?;
             }
             Item::Omitted(_) => {}
@@ -127,5 +194,9 @@ pub fn restore_stream(
 
 /// Refuses a count that no reply could state.
 fn counter(count: u64) -> Result<u64, CommandError> {
-    if i64::try_from(count).is_ok() { Ok(count) } else { Err(BAD_FORMAT.into()) }
+    if i64::try_from(count).is_ok() {
+        Ok(count)
+    } else {
+        Err(BAD_FORMAT.into())
+    }
 }

@@ -37,12 +37,19 @@ impl SideRow {
     }
 
     fn read(reader: &mut Reader) -> Decoded<SideRow> {
-        let group = |reader: &mut Reader| reader.u16().and_then(|length| reader.take(length.into()));
+        let group =
+            |reader: &mut Reader| reader.u16().and_then(|length| reader.take(length.into()));
         Ok(match reader.u8()? {
             LOG_ROW => SideRow::Log,
             GROUP_ROW => SideRow::Group(reader.rest()),
-            CONSUMER_ROW => SideRow::Consumer { group: group(reader)?, name: reader.rest() },
-            PENDING_ROW => SideRow::Pending { group: group(reader)?, id: Id::of_name(&reader.rest()) },
+            CONSUMER_ROW => SideRow::Consumer {
+                group: group(reader)?,
+                name: reader.rest(),
+            },
+            PENDING_ROW => SideRow::Pending {
+                group: group(reader)?,
+                id: Id::of_name(&reader.rest()),
+            },
             _ => return Err(DecodeError::Invalid("name")),
         })
     }
@@ -110,16 +117,30 @@ pub struct Group {
 impl Group {
     /// What versions of several writers come to, if one side may have entries behind `parted` that another did not know of.
     pub fn join(sides: &[(ActorId, Group)], parted: Option<Id>) -> Group {
-        let earliest = sides.iter().map(|(_, side)| side.last).chain(parted).min().unwrap_or_default();
+        let earliest = sides
+            .iter()
+            .map(|(_, side)| side.last)
+            .chain(parted)
+            .min()
+            .unwrap_or_default();
         match sides {
             [(_, only)] if only.last == earliest => return only.clone(),
             _ => {}
         }
-        let mut joined = Group { last: earliest, ..Group::default() };
-        joined.pending_from = sides.iter().map(|(_, side)| side.pending_from).min().unwrap_or_default();
+        let mut joined = Group {
+            last: earliest,
+            ..Group::default()
+        };
+        joined.pending_from = sides
+            .iter()
+            .map(|(_, side)| side.pending_from)
+            .min()
+            .unwrap_or_default();
         for (actor, side) in sides {
             joined.pass(*actor, side.last);
-            side.passed.iter().for_each(|(actor, id)| joined.pass(*actor, *id));
+            side.passed
+                .iter()
+                .for_each(|(actor, id)| joined.pass(*actor, *id));
         }
         joined
     }
@@ -137,15 +158,23 @@ impl Group {
 
     /// Whether an entry that `writer` added was delivered.
     pub fn has_passed(&self, id: Id, writer: ActorId) -> bool {
-        id <= self.last || self.passed.iter().any(|(actor, until)| *actor == writer && id <= *until)
+        id <= self.last
+            || self
+                .passed
+                .iter()
+                .any(|(actor, until)| *actor == writer && id <= *until)
     }
 
     /// An entry was delivered, or passed over: the next behind `last`. `len` is that of the stream.
     pub fn advance(&mut self, id: Id, log: &Log, len: u64) {
         self.read = match self.read {
             // Before the first entry that is there it may have been told anything.
-            Some(read) if self.last >= log.first && !log.has_gap_behind(id, len) => Some(read.saturating_add(1)),
-            _ => log.added_until(id, len).and_then(|added| i64::try_from(added).ok()),
+            Some(read) if self.last >= log.first && !log.has_gap_behind(id, len) => {
+                Some(read.saturating_add(1))
+            }
+            _ => log
+                .added_until(id, len)
+                .and_then(|added| i64::try_from(added).ok()),
         };
         self.last = id;
         self.passed.retain(|(_, until)| *until > id);
@@ -159,7 +188,9 @@ impl Group {
             // Nothing that is there was delivered, and nothing is missing from it.
             _ if self.last < log.first && log.deleted < log.first => i64::try_from(len).ok(),
             Some(read) if !log.has_gap_behind(self.last, len) => Some(added.saturating_sub(read)),
-            _ => log.added_until(self.last, len).map(|until| added.saturating_sub(until as i64)),
+            _ => log
+                .added_until(self.last, len)
+                .map(|until| added.saturating_sub(until as i64)),
         }
     }
 
@@ -177,9 +208,14 @@ impl Group {
     /// The content of its row.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        [self.last, self.pending_from].into_iter().for_each(|id| id.put(&mut out));
+        [self.last, self.pending_from]
+            .into_iter()
+            .for_each(|id| id.put(&mut out));
         put_varint(&mut out, self.since);
-        put_optional(&mut out, self.read.and_then(|read| u64::try_from(read).ok()));
+        put_optional(
+            &mut out,
+            self.read.and_then(|read| u64::try_from(read).ok()),
+        );
         for (actor, id) in &self.passed {
             out.put_u64(actor.0);
             id.put(&mut out);
@@ -196,7 +232,14 @@ impl Group {
             passed.push((ActorId(reader.u64()?), Id::read(reader)?));
         }
         let read = read.and_then(|read| i64::try_from(read).ok());
-        Ok(Group { name: Bytes::new(), last, read, passed, pending_from, since })
+        Ok(Group {
+            name: Bytes::new(),
+            last,
+            read,
+            passed,
+            pending_from,
+            since,
+        })
     }
 }
 
@@ -212,7 +255,10 @@ pub struct Consumer {
 impl Consumer {
     /// What several versions come to.
     pub fn join(self, other: Consumer) -> Consumer {
-        Consumer { seen: self.seen.max(other.seen), active: self.active.max(other.active) }
+        Consumer {
+            seen: self.seen.max(other.seen),
+            active: self.active.max(other.active),
+        }
     }
 
     /// The content of its row.
@@ -225,7 +271,10 @@ impl Consumer {
 
     /// Reads what [`Consumer::to_bytes`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Consumer> {
-        Ok(Consumer { seen: reader.varint()?, active: read_optional(reader)? })
+        Ok(Consumer {
+            seen: reader.varint()?,
+            active: read_optional(reader)?,
+        })
     }
 }
 
@@ -253,7 +302,11 @@ impl Pending {
     /// Reads what [`Pending::to_bytes`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Pending> {
         let len = reader.u16()?;
-        Ok(Pending { consumer: reader.take(len.into())?, delivered: reader.varint()?, times: reader.varint()? })
+        Ok(Pending {
+            consumer: reader.take(len.into())?,
+            delivered: reader.varint()?,
+            times: reader.varint()?,
+        })
     }
 }
 
@@ -284,7 +337,10 @@ mod tests {
             since: last,
             pending_from: id(last / 2),
             name: Bytes::new(),
-            passed: passed.into_iter().map(|(actor, until)| (ActorId(actor), id(until))).collect(),
+            passed: passed
+                .into_iter()
+                .map(|(actor, until)| (ActorId(actor), id(until)))
+                .collect(),
         })
     }
 

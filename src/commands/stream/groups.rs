@@ -41,7 +41,8 @@ impl Options {
 
     /// How many entries a group was given by now: no more than there ever were.
     fn read_of(&self, log: &Log) -> Option<i64> {
-        self.read.and_then(|read| i64::try_from(read.min(log.added)).ok())
+        self.read
+            .and_then(|read| i64::try_from(read.min(log.added)).ok())
     }
 }
 
@@ -70,7 +71,13 @@ pub(super) fn create(call: &Call, draft: &mut Draft) -> Answer {
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
     let read = options.read_of(&stream.log);
-    let group = Group { name: name.clone(), last, read, pending_from: Id::MAX, ..Group::default() };
+    let group = Group {
+        name: name.clone(),
+        last,
+        read,
+        pending_from: Id::MAX,
+        ..Group::default()
+    };
     stream.put_group(draft, &group)?;
     Ok(Reply::ok())
 }
@@ -86,13 +93,23 @@ pub(super) fn set_id(call: &Call, draft: &mut Draft) -> Answer {
         id => Id::parse_any(id, 0)?,
     };
     let read = options.read_of(&stream.log);
-    stream.put_group(draft, &Group { last, read, passed: Default::default(), ..group })?;
+    stream.put_group(
+        draft,
+        &Group {
+            last,
+            read,
+            passed: Default::default(),
+            ..group
+        },
+    )?;
     Ok(Reply::ok())
 }
 
 pub(super) fn destroy(call: &Call, draft: &mut Draft) -> Answer {
     let stream = Opened::change(draft, call.arg(2))?.ok_or(NO_STREAM)?;
-    let Some(group) = stream.group(draft, call.arg(3))? else { return Ok(Reply::Int(0)) };
+    let Some(group) = stream.group(draft, call.arg(3))? else {
+        return Ok(Reply::Int(0));
+    };
     stream.remove_group(draft, &group)?;
     Ok(Reply::Int(1))
 }
@@ -112,14 +129,18 @@ pub(super) fn delete_consumer(call: &Call, draft: &mut Draft) -> Answer {
     if stream.consumer(draft, &group, name)?.is_none() {
         return Ok(Reply::Int(0));
     }
-    Ok(Reply::Int(signed(stream.remove_consumer(draft, &group, name)?)))
+    Ok(Reply::Int(signed(
+        stream.remove_consumer(draft, &group, name)?,
+    )))
 }
 
 /// A stream and its group, both of which must be there.
 fn existing<'k>(call: &Call<'k>, draft: &mut Draft) -> Result<(Opened<'k>, Group), CommandError> {
     let (key, name) = (call.arg(2), call.arg(3));
     let stream = Opened::change(draft, key)?.ok_or(NO_STREAM)?;
-    let group = stream.group(draft, name)?.ok_or_else(|| no_such_group(key, name))?;
+    let group = stream
+        .group(draft, name)?
+        .ok_or_else(|| no_such_group(key, name))?;
     Ok((stream, group))
 }
 
@@ -135,15 +156,29 @@ mod tests {
         replica.run("XADD s 1-0 f v");
         let mut told = |line: &str| {
             assert_eq!(replica.run(line), Reply::ok(), "{line}");
-            let Reply::Array(groups) = replica.run("XINFO GROUPS s") else { panic!("groups") };
-            let Some(Reply::Map(group)) = groups.last() else { panic!("a group") };
-            let value =
-                |name| group.iter().find(|(key, _)| *key == Reply::bulk_static(name)).map(|(_, value)| value.clone());
+            let Reply::Array(groups) = replica.run("XINFO GROUPS s") else {
+                panic!("groups")
+            };
+            let Some(Reply::Map(group)) = groups.last() else {
+                panic!("a group")
+            };
+            let value = |name| {
+                group
+                    .iter()
+                    .find(|(key, _)| *key == Reply::bulk_static(name))
+                    .map(|(_, value)| value.clone())
+            };
             ["entries-read", "lag"].map(value)
         };
         let [none, one] = [0, 1].map(|number| Some(Reply::Int(number)));
-        assert_eq!(told("XGROUP CREATE s g 0 ENTRIESREAD 7"), [one.clone(), one.clone()]);
-        assert_eq!(told("XGROUP CREATE s h $ ENTRIESREAD 7"), [one.clone(), none]);
+        assert_eq!(
+            told("XGROUP CREATE s g 0 ENTRIESREAD 7"),
+            [one.clone(), one.clone()]
+        );
+        assert_eq!(
+            told("XGROUP CREATE s h $ ENTRIESREAD 7"),
+            [one.clone(), none]
+        );
         assert_eq!(told("XGROUP SETID s h 0 ENTRIESREAD 7"), [one.clone(), one]);
     }
 }

@@ -62,7 +62,8 @@ impl Id {
 
     /// The id that ends a row's name.
     pub fn of_name(name: &[u8]) -> Id {
-        name.last_chunk().map_or(Id::MIN, |raw| Id(u128::from_be_bytes(*raw)))
+        name.last_chunk()
+            .map_or(Id::MIN, |raw| Id(u128::from_be_bytes(*raw)))
     }
 
     /// An id as clients write it: `ms-number`, or `ms` alone with `missing` for its number.
@@ -70,7 +71,10 @@ impl Id {
         let at = text.iter().position(|&byte| byte == b'-');
         let (ms, number) = at.map_or((text, None), |at| (&text[..at], text.get(at + 1..)));
         let number = number.map_or(Some(missing), half);
-        half(ms).zip(number).map(|(ms, number)| Id::new(ms, number)).ok_or(INVALID.into())
+        half(ms)
+            .zip(number)
+            .map(|(ms, number)| Id::new(ms, number))
+            .ok_or(INVALID.into())
     }
 
     /// The same, or `-` for the first and `+` for the last there is.
@@ -85,7 +89,9 @@ impl Id {
     /// Where a range begins: at an id, or behind it after a `(`.
     pub fn parse_from(text: &[u8]) -> Result<Id, CommandError> {
         match text.strip_prefix(b"(").filter(|id| !id.is_empty()) {
-            Some(id) => Id::parse(id, 0)?.next().ok_or("ERR invalid start ID for the interval".into()),
+            Some(id) => Id::parse(id, 0)?
+                .next()
+                .ok_or("ERR invalid start ID for the interval".into()),
             None => Id::parse_any(text, 0),
         }
     }
@@ -93,7 +99,9 @@ impl Id {
     /// Where a range ends: with an id, or before it after a `(`.
     pub fn parse_until(text: &[u8]) -> Result<Id, CommandError> {
         match text.strip_prefix(b"(").filter(|id| !id.is_empty()) {
-            Some(id) => Id::parse(id, u64::MAX)?.previous().ok_or("ERR invalid end ID for the interval".into()),
+            Some(id) => Id::parse(id, u64::MAX)?
+                .previous()
+                .ok_or("ERR invalid end ID for the interval".into()),
             None => Id::parse_any(text, u64::MAX),
         }
     }
@@ -150,14 +158,44 @@ mod tests {
     #[test]
     fn ranges_are_read_as_redis_reads_them() {
         let id = Id::new;
-        assert_eq!((Id::parse_from(b"5"), Id::parse_until(b"5")), (Ok(id(5, 0)), Ok(id(5, u64::MAX))));
-        assert_eq!((Id::parse_from(b"(5-2"), Id::parse_until(b"(5-2")), (Ok(id(5, 3)), Ok(id(5, 1))));
-        assert_eq!((Id::parse_from(b"-"), Id::parse_until(b"+")), (Ok(Id::MIN), Ok(Id::MAX)));
-        assert_eq!(Id::parse_until(b"(0-0"), Err("ERR invalid end ID for the interval".into()));
+        assert_eq!(
+            (Id::parse_from(b"5"), Id::parse_until(b"5")),
+            (Ok(id(5, 0)), Ok(id(5, u64::MAX)))
+        );
+        assert_eq!(
+            (Id::parse_from(b"(5-2"), Id::parse_until(b"(5-2")),
+            (Ok(id(5, 3)), Ok(id(5, 1)))
+        );
+        assert_eq!(
+            (Id::parse_from(b"-"), Id::parse_until(b"+")),
+            (Ok(Id::MIN), Ok(Id::MAX))
+        );
+        assert_eq!(
+            Id::parse_until(b"(0-0"),
+            Err("ERR invalid end ID for the interval".into())
+        );
         let last = format!("({}", Id::MAX);
-        assert_eq!(Id::parse_from(last.as_bytes()), Err("ERR invalid start ID for the interval".into()));
-        for wrong in [&b"(-"[..], b"(+", b"(", b"", b"5-", b"-5", b"a-1", b"1-2-3", b"18446744073709551616"] {
-            assert_eq!(Id::parse_from(wrong), Err(INVALID.into()), "{}", String::from_utf8_lossy(wrong));
+        assert_eq!(
+            Id::parse_from(last.as_bytes()),
+            Err("ERR invalid start ID for the interval".into())
+        );
+        for wrong in [
+            &b"(-"[..],
+            b"(+",
+            b"(",
+            b"",
+            b"5-",
+            b"-5",
+            b"a-1",
+            b"1-2-3",
+            b"18446744073709551616",
+        ] {
+            assert_eq!(
+                Id::parse_from(wrong),
+                Err(INVALID.into()),
+                "{}",
+                String::from_utf8_lossy(wrong)
+            );
         }
         assert!(Id::parse(b"-", 0).is_err() && Id::parse(b"+", 0).is_err());
     }

@@ -21,7 +21,9 @@ fn existing<'k>(call: &Call<'k>, view: &mut View) -> Result<Opened<'k>, CommandE
 
 pub(super) fn consumers(call: &Call, view: &mut View) -> Answer {
     let (stream, name, now) = (existing(call, view)?, call.arg(3), signed(view.now()));
-    let group = stream.group(view, name)?.ok_or_else(|| no_such_group(call.arg(2), name))?;
+    let group = stream
+        .group(view, name)?
+        .ok_or_else(|| no_such_group(call.arg(2), name))?;
     let mut shown = Vec::new();
     for (name, consumer) in stream.consumers(view, &group)? {
         let pending = stream.count_owned(view, &group, &name)?;
@@ -29,7 +31,10 @@ pub(super) fn consumers(call: &Call, view: &mut View) -> Answer {
             ("name", Reply::Bulk(name)),
             ("pending", Reply::Int(signed(pending))),
             ("idle", Reply::Int((now - signed(consumer.seen)).max(0))),
-            ("inactive", Reply::Int(consumer.active.map_or(-1, |at| now - signed(at)))),
+            (
+                "inactive",
+                Reply::Int(consumer.active.map_or(-1, |at| now - signed(at))),
+            ),
         ]));
     }
     Ok(Reply::Array(shown))
@@ -55,14 +60,17 @@ pub(super) fn groups(call: &Call, view: &mut View) -> Answer {
 
 /// How many entries a group was given, and how many it has before it.
 fn progress(stream: &Opened, group: &Group) -> [Reply; 2] {
-    [group.read, group.lag(&stream.log, stream.len)].map(|count| count.map_or(Reply::Nil, Reply::Int))
+    [group.read, group.lag(&stream.log, stream.len)]
+        .map(|count| count.map_or(Reply::Nil, Reply::Int))
 }
 
 pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
     let stream = existing(call, view)?;
     let mut rest = call.cursor(3);
     if rest.rest().is_empty() {
-        return Ok(Reply::map(itself(&stream).into_iter().chain(ends(view, &stream)?)));
+        return Ok(Reply::map(
+            itself(&stream).into_iter().chain(ends(view, &stream)?),
+        ));
     }
     let (full, count) = (rest.take("FULL"), rest.take("COUNT"));
     let count = match rest.rest() {
@@ -78,7 +86,10 @@ pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
     for group in stream.groups(view)? {
         groups.push(full_group(view, &stream, &group, count)?);
     }
-    let more = [("entries", Reply::Array(shown)), ("groups", Reply::Array(groups))];
+    let more = [
+        ("entries", Reply::Array(shown)),
+        ("groups", Reply::Array(groups)),
+    ];
     Ok(Reply::map(itself(&stream).into_iter().chain(more)))
 }
 
@@ -103,15 +114,21 @@ fn ends(view: &mut View, stream: &Opened) -> Result<[(&'static str, Reply); 3], 
         Ok::<_, CommandError>(found.into_iter().next().unwrap_or(Reply::Nil))
     };
     let (first, last) = (end(Way::Up)?, end(Way::Down)?);
-    Ok([("groups", Reply::Int(signed(groups))), ("first-entry", first), ("last-entry", last)])
+    Ok([
+        ("groups", Reply::Int(signed(groups))),
+        ("first-entry", first),
+        ("last-entry", last),
+    ])
 }
 
 fn full_group(view: &mut View, stream: &Opened, group: &Group, count: u64) -> Answer {
     let pending = pending_of(view, stream, group, None, count)?;
     let mut consumers = Vec::new();
     for (consumer, known) in stream.consumers(view, group)? {
-        let (own, owned) =
-            (pending_of(view, stream, group, Some(&consumer), count)?, stream.count_owned(view, group, &consumer)?);
+        let (own, owned) = (
+            pending_of(view, stream, group, Some(&consumer), count)?,
+            stream.count_owned(view, group, &consumer)?,
+        );
         consumers.push(Reply::map([
             ("name", Reply::Bulk(consumer)),
             ("seen-time", Reply::Int(signed(known.seen))),
@@ -126,7 +143,10 @@ fn full_group(view: &mut View, stream: &Opened, group: &Group, count: u64) -> An
         ("last-delivered-id", group.last.reply()),
         ("entries-read", read),
         ("lag", lag),
-        ("pel-count", Reply::Int(signed(stream.count_pending(view, group)?))),
+        (
+            "pel-count",
+            Reply::Int(signed(stream.count_pending(view, group)?)),
+        ),
         ("pending", pending),
         ("consumers", Reply::Array(consumers)),
     ]))
@@ -140,14 +160,26 @@ fn pending_of(
     consumer: Option<&bytes::Bytes>,
     count: u64,
 ) -> Result<Reply, Fault> {
-    let (mut shown, mut pages) = (Vec::new(), PendingPages::new(group, consumer, Id::MIN, count));
+    let (mut shown, mut pages) = (
+        Vec::new(),
+        PendingPages::new(group, consumer, Id::MIN, count),
+    );
     while (shown.len() as u64) < count
         && let Some(page) = pages.next(view, stream)?
     {
-        for (id, pending) in page.into_iter().take(usize::try_from(count).unwrap_or(usize::MAX) - shown.len()) {
+        for (id, pending) in page
+            .into_iter()
+            .take(usize::try_from(count).unwrap_or(usize::MAX) - shown.len())
+        {
             let owner = Some(Reply::Bulk(pending.consumer)).filter(|_| consumer.is_none());
-            let [delivered, times] = [pending.delivered, pending.times].map(|number| Reply::Int(signed(number)));
-            shown.push(Reply::array([id.reply()].into_iter().chain(owner).chain([delivered, times])));
+            let [delivered, times] =
+                [pending.delivered, pending.times].map(|number| Reply::Int(signed(number)));
+            shown.push(Reply::array(
+                [id.reply()]
+                    .into_iter()
+                    .chain(owner)
+                    .chain([delivered, times]),
+            ));
         }
     }
     Ok(Reply::Array(shown))

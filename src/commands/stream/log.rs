@@ -49,11 +49,16 @@ impl Log {
             [only] => return (only.clone(), None),
             [first, others @ ..] => (first, others),
         };
-        let common =
-            first.writers.iter().copied().rfind(|writer| others.iter().all(|side| side.writers.contains(writer)));
+        let common = first
+            .writers
+            .iter()
+            .copied()
+            .rfind(|writer| others.iter().all(|side| side.writers.contains(writer)));
         let parted = common.map_or((Id::MIN, 0), |common| {
             let next = sides.iter().filter_map(|side| side.writer_after(common));
-            let first = next.min_by_key(|writer| (writer.since, writer.added)).unwrap_or(common);
+            let first = next
+                .min_by_key(|writer| (writer.since, writer.added))
+                .unwrap_or(common);
             (first.since, first.added)
         });
         let of = |id: fn(&Log) -> Id| sides.iter().map(id);
@@ -62,7 +67,9 @@ impl Log {
             // `0-0` on a side without entries: the next search begins at the front.
             first: of(|side| side.first).min().unwrap_or_default(),
             deleted: of(|side| side.deleted).max().unwrap_or_default(),
-            added: sides.iter().fold(parted.1, |sum, side| sum.saturating_add(side.added.saturating_sub(parted.1))),
+            added: sides.iter().fold(parted.1, |sum, side| {
+                sum.saturating_add(side.added.saturating_sub(parted.1))
+            }),
             writers: common.into_iter().collect(),
         };
         (joined, Some(parted.0))
@@ -85,7 +92,11 @@ impl Log {
         if self.writers.len() == WRITERS {
             self.writers.remove(0);
         }
-        self.writers.push(Writer { actor, since: self.last, added: self.added });
+        self.writers.push(Writer {
+            actor,
+            since: self.last,
+            added: self.added,
+        });
     }
 
     /// Whether something behind `id` was deleted, so that counting up from there would count what is gone.
@@ -114,7 +125,9 @@ impl Log {
     /// The content of its row.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(48);
-        [self.last, self.first, self.deleted].into_iter().for_each(|id| id.put(&mut out));
+        [self.last, self.first, self.deleted]
+            .into_iter()
+            .for_each(|id| id.put(&mut out));
         put_varint(&mut out, self.added);
         put_varint(&mut out, self.writers.len() as u64);
         for writer in &self.writers {
@@ -129,9 +142,20 @@ impl Log {
     pub fn read(reader: &mut Reader) -> Decoded<Log> {
         let [last, first, deleted] = [Id::read(reader)?, Id::read(reader)?, Id::read(reader)?];
         let (added, count) = (reader.varint()?, reader.count()?);
-        let writer =
-            |_| Ok(Writer { actor: ActorId(reader.u64()?), since: Id::read(reader)?, added: reader.varint()? });
-        Ok(Log { last, first, deleted, added, writers: (0..count).map(writer).collect::<Decoded<_>>()? })
+        let writer = |_| {
+            Ok(Writer {
+                actor: ActorId(reader.u64()?),
+                since: Id::read(reader)?,
+                added: reader.varint()?,
+            })
+        };
+        Ok(Log {
+            last,
+            first,
+            deleted,
+            added,
+            writers: (0..count).map(writer).collect::<Decoded<_>>()?,
+        })
     }
 }
 
@@ -159,13 +183,20 @@ mod tests {
         let common = write(&Log::default(), 1, 1..=100);
         let (stayed, cut) = (write(&common, 1, 101..=110), write(&common, 2, 101..=105));
         let (joined, parted) = Log::join(&[stayed.clone(), cut.clone()]);
-        assert_eq!((joined.last, joined.added, parted), (id(110), 115, Some(id(100))));
+        assert_eq!(
+            (joined.last, joined.added, parted),
+            (id(110), 115, Some(id(100)))
+        );
         let later = write(&stayed, 3, 111..=112);
         assert_eq!(Log::join(&[later, cut.clone()]).1, Some(id(100)));
         let mut healed = joined;
         healed.begin(ActorId(1));
         let healed = write(&healed, 1, 111..=111);
-        assert_eq!(Log::join(&[healed, write(&cut, 2, 106..=106)]).1, Some(id(100)), "a side that was away longer");
+        assert_eq!(
+            Log::join(&[healed, write(&cut, 2, 106..=106)]).1,
+            Some(id(100)),
+            "a side that was away longer"
+        );
     }
 
     #[test]
@@ -177,18 +208,22 @@ mod tests {
 
     fn any_log() -> impl Strategy<Value = Log> {
         let writers = proptest::collection::vec((0u64..3, 0u64..20, 0u64..20), 0..4);
-        (proptest::array::uniform3(0u64..99), 0u64..99, writers).prop_map(|([last, first, deleted], added, writers)| {
-            Log {
+        (proptest::array::uniform3(0u64..99), 0u64..99, writers).prop_map(
+            |([last, first, deleted], added, writers)| Log {
                 last: id(last),
                 first: id(first),
                 deleted: id(deleted),
                 added,
                 writers: writers
                     .into_iter()
-                    .map(|(actor, since, added)| Writer { actor: ActorId(actor), since: id(since), added })
+                    .map(|(actor, since, added)| Writer {
+                        actor: ActorId(actor),
+                        since: id(since),
+                        added,
+                    })
                     .collect(),
-            }
-        })
+            },
+        )
     }
 
     proptest! {

@@ -130,73 +130,120 @@ pub const TABLE: &[Spec] = &[
 ];
 
 const GROUPS: &[Spec] = &[
-    write("CREATE", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]", groups::create)
-        .of("XGROUP")
-        .doc("Creates a consumer group.", "5.0.0", "O(1)")
-        .arity(-5)
-        .flags(Flags::DENYOOM)
-        .keys(SECOND)
-        .access(&[&["RW", "insert"]]),
-    write("CREATECONSUMER", "key group consumer", groups::create_consumer)
-        .of("XGROUP")
-        .doc("Creates a consumer in a group.", "6.2.0", "O(1)")
-        .arity(5)
-        .flags(Flags::DENYOOM)
-        .keys(SECOND)
-        .access(&[&["RW", "insert"]]),
+    write(
+        "CREATE",
+        "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
+        groups::create,
+    )
+    .of("XGROUP")
+    .doc("Creates a consumer group.", "5.0.0", "O(1)")
+    .arity(-5)
+    .flags(Flags::DENYOOM)
+    .keys(SECOND)
+    .access(&[&["RW", "insert"]]),
+    write(
+        "CREATECONSUMER",
+        "key group consumer",
+        groups::create_consumer,
+    )
+    .of("XGROUP")
+    .doc("Creates a consumer in a group.", "6.2.0", "O(1)")
+    .arity(5)
+    .flags(Flags::DENYOOM)
+    .keys(SECOND)
+    .access(&[&["RW", "insert"]]),
     write("DELCONSUMER", "key group consumer", groups::delete_consumer)
         .of("XGROUP")
-        .doc("Removes a consumer and what it has from a group.", "5.0.0", "O(N), N the number of entries that it has")
+        .doc(
+            "Removes a consumer and what it has from a group.",
+            "5.0.0",
+            "O(N), N the number of entries that it has",
+        )
         .arity(5)
         .keys(SECOND)
         .access(&[&["RW", "delete"]]),
     write("DESTROY", "key group", groups::destroy)
         .of("XGROUP")
-        .doc("Removes a consumer group.", "5.0.0", "O(N), N the number of entries pending")
+        .doc(
+            "Removes a consumer group.",
+            "5.0.0",
+            "O(N), N the number of entries pending",
+        )
         .arity(4)
         .keys(SECOND)
         .access(&[&["RW", "delete"]]),
     help("XGROUP", Group::Stream, "5.0.0"),
-    write("SETID", "key group <id | $> [ENTRIESREAD entries-read]", groups::set_id)
-        .of("XGROUP")
-        .doc("Sets the id that a group was last given.", "5.0.0", "O(1)")
-        .arity(-5)
-        .keys(SECOND)
-        .access(&[&["RW", "update"]]),
+    write(
+        "SETID",
+        "key group <id | $> [ENTRIESREAD entries-read]",
+        groups::set_id,
+    )
+    .of("XGROUP")
+    .doc("Sets the id that a group was last given.", "5.0.0", "O(1)")
+    .arity(-5)
+    .keys(SECOND)
+    .access(&[&["RW", "update"]]),
 ];
 
 const INFO: &[Spec] = &[
     read("CONSUMERS", "key group", info::consumers)
         .of("XINFO")
-        .doc("Returns the consumers of a group.", "5.0.0", "O(N), N the number of entries pending")
+        .doc(
+            "Returns the consumers of a group.",
+            "5.0.0",
+            "O(N), N the number of entries pending",
+        )
         .arity(4)
         .keys(SECOND)
         .tips(&["nondeterministic_output"]),
     read("GROUPS", "key", info::groups)
         .of("XINFO")
-        .doc("Returns the consumer groups of a stream.", "5.0.0", "O(N), N the number of entries pending")
+        .doc(
+            "Returns the consumer groups of a stream.",
+            "5.0.0",
+            "O(N), N the number of entries pending",
+        )
         .arity(3)
         .keys(SECOND),
     help("XINFO", Group::Stream, "5.0.0"),
     read("STREAM", "key [FULL [COUNT count]]", info::stream)
         .of("XINFO")
-        .doc("Returns what a stream knows of itself.", "5.0.0", "O(1); with FULL O(N), N the number of entries shown")
+        .doc(
+            "Returns what a stream knows of itself.",
+            "5.0.0",
+            "O(1); with FULL O(N), N the number of entries shown",
+        )
         .arity(-3)
         .keys(SECOND),
 ];
 
-const SECOND: Keys = Keys::Range { first: 2, last: 2, step: 1 };
+const SECOND: Keys = Keys::Range {
+    first: 2,
+    last: 2,
+    step: 1,
+};
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Stream, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::Stream, Run::Write(run)).keys(Keys::FIRST)
 }
 
 const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
-    Spec::new(name, "", Group::Stream, Run::Container).arity(-2).children(children).categories(&[])
+    Spec::new(name, "", Group::Stream, Run::Container)
+        .arity(-2)
+        .children(children)
+        .categories(&[])
 }
 
 /// The events that a call on a stream is known by. What a group is given and acknowledges is none to those who listen; that it
@@ -205,7 +252,9 @@ pub fn events(call: &Call, became: &Became, now: u64) -> SmallVec<[&'static str;
     let trimmed = || became.count(now, false, |tag, _| tag == Kind::Stream.tag()) > 0;
     match call.spec.name {
         "XREADGROUP" | "XCLAIM" | "XAUTOCLAIM" => {
-            let consumers = became.count(now, true, |tag, name| tag == Tag::STREAM_SIDE && group::is_consumer(name));
+            let consumers = became.count(now, true, |tag, name| {
+                tag == Tag::STREAM_SIDE && group::is_consumer(name)
+            });
             SmallVec::from_elem("xgroup-createconsumer", consumers)
         }
         "XADD" if trimmed() => SmallVec::from_slice(&["xadd", "xtrim"]),
@@ -238,12 +287,16 @@ fn no_such_group(key: &[u8], group: &[u8]) -> CommandError {
 }
 
 fn xlen(call: &Call, view: &mut View) -> Answer {
-    Ok(Reply::Int(Opened::read(view, call.arg(1))?.map_or(0, |stream| signed(stream.len))))
+    Ok(Reply::Int(
+        Opened::read(view, call.arg(1))?.map_or(0, |stream| signed(stream.len)),
+    ))
 }
 
 fn xdel(call: &Call, draft: &mut Draft) -> Answer {
     // A stream's kind is checked before the ids are read.
-    let Some(mut stream) = Opened::change(draft, call.arg(1))? else { return Ok(Reply::Int(0)) };
+    let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
+        return Ok(Reply::Int(0));
+    };
     let (before, first) = (stream.len, stream.log.first);
     for id in ids(call.args.get(2..).unwrap_or_default())? {
         if stream.entry(draft, id)?.is_some() {
@@ -264,7 +317,10 @@ fn xsetid(call: &Call, draft: &mut Draft) -> Answer {
     let (mut added, mut deleted) = (None, Id::MIN);
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"ENTRIESADDED") {
-            added = Some(u64::try_from(int(rest.expect()?)?).map_err(|_| "ERR entries_added must be positive")?);
+            added = Some(
+                u64::try_from(int(rest.expect()?)?)
+                    .map_err(|_| "ERR entries_added must be positive")?,
+            );
         } else if word.eq_ignore_ascii_case(b"MAXDELETEDID") {
             deleted = Id::parse(rest.expect()?, 0)?;
             if last < deleted {
@@ -276,24 +332,36 @@ fn xsetid(call: &Call, draft: &mut Draft) -> Answer {
     }
     let mut stream = Opened::change(draft, call.arg(1))?.ok_or(NO_SUCH_KEY)?;
     if last < stream.log.deleted {
-        return Err("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id".into());
+        return Err(
+            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id".into(),
+        );
     }
     if stream.last(draft)?.is_some_and(|top| last < top) {
-        return Err("ERR The ID specified in XSETID is smaller than the target stream top item".into());
+        return Err(
+            "ERR The ID specified in XSETID is smaller than the target stream top item".into(),
+        );
     }
     if added.is_some_and(|added| added < stream.len) {
-        return Err("ERR The entries_added specified in XSETID is smaller than the target stream length".into());
+        return Err(
+            "ERR The entries_added specified in XSETID is smaller than the target stream length"
+                .into(),
+        );
     }
     stream.log.last = last;
     stream.log.added = added.unwrap_or(stream.log.added);
-    stream.log.deleted = Some(deleted).filter(|id| *id != Id::MIN).unwrap_or(stream.log.deleted);
+    stream.log.deleted = Some(deleted)
+        .filter(|id| *id != Id::MIN)
+        .unwrap_or(stream.log.deleted);
     stream.put_log(draft)?;
     Ok(Reply::ok())
 }
 
 fn range(call: &Call, view: &mut View, way: Way) -> Answer {
     let (first, last) = if way == Way::Up { (2, 3) } else { (3, 2) };
-    let span = (Id::parse_from(call.arg(first))?, Id::parse_until(call.arg(last))?);
+    let span = (
+        Id::parse_from(call.arg(first))?,
+        Id::parse_until(call.arg(last))?,
+    );
     let (mut rest, mut count) = (call.cursor(4), None);
     while let Some(word) = rest.next_arg() {
         if !word.eq_ignore_ascii_case(b"COUNT") {
@@ -301,7 +369,9 @@ fn range(call: &Call, view: &mut View, way: Way) -> Answer {
         }
         count = Some(u64::try_from(int(rest.expect()?)?).unwrap_or(0));
     }
-    let Some(stream) = Opened::read(view, call.arg(1))? else { return Ok(Reply::Array(Vec::new())) };
+    let Some(stream) = Opened::read(view, call.arg(1))? else {
+        return Ok(Reply::Array(Vec::new()));
+    };
     match count.unwrap_or(u64::MAX) {
         0 => Ok(Reply::NilArray),
         count if count.min(stream.len) > READ_AT_ONCE => long(view, &stream, span, way, count),
@@ -315,7 +385,12 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
     let mut read = || Ok::<_, Fault>(stream.scroll(view, span, way)?.take(most));
     let (counted, read, now) = (read()?, read()?, view.now());
     // Two entries may have one id: how many there are only a look at all of them tells.
-    let count = move || counted.flatten().map(|entry| shown(Id::MIN, &entry, now).count() as u64).sum();
+    let count = move || {
+        counted
+            .flatten()
+            .map(|entry| shown(Id::MIN, &entry, now).count() as u64)
+            .sum()
+    };
     let entries = read.flat_map(move |entry| match entry {
         Ok(entry) => shown(Id::of_name(&entry.name), &entry, now).collect(),
         Err(fault) => vec![CommandError::from(fault).into_reply()],
@@ -324,7 +399,12 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
 }
 
 /// Entries from an id on, if there are any; very many are read while they are written.
-fn entries_from(view: &mut View, stream: &Opened, from: Id, count: u64) -> Result<Option<Reply>, CommandError> {
+fn entries_from(
+    view: &mut View,
+    stream: &Opened,
+    from: Id,
+    count: u64,
+) -> Result<Option<Reply>, CommandError> {
     let span = (from, Id::MAX);
     let first = entries(view, stream, span, Way::Up, count.min(READ_AT_ONCE + 1))?;
     match first.len() as u64 {
@@ -335,12 +415,22 @@ fn entries_from(view: &mut View, stream: &Opened, from: Id, count: u64) -> Resul
 }
 
 /// Entries of a range as clients are told them, with at most so many ids.
-fn entries(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) -> Result<Vec<Reply>, CommandError> {
+fn entries(
+    view: &mut View,
+    stream: &Opened,
+    span: (Id, Id),
+    way: Way,
+    count: u64,
+) -> Result<Vec<Reply>, CommandError> {
     let (mut found, mut left, now) = (Vec::new(), count, view.now());
     stream.walk(view, span, way, count, |id, entry| {
         found.extend(shown(id, entry, now));
         left -= 1;
-        if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if left == 0 {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     })?;
     Ok(found)
 }

@@ -5,7 +5,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::group::{Consumer, Group, LOG, Pending, consumer_rows, group_row, owned_rows, pending_row, pending_rows};
+use super::group::{
+    Consumer, Group, LOG, Pending, consumer_rows, group_row, owned_rows, pending_row, pending_rows,
+};
 use super::id::Id;
 use super::log::Log;
 use crate::base::codec::{Decoded, Reader, put_bytes};
@@ -47,8 +49,15 @@ impl<'k> Opened<'k> {
     /// # Errors
     /// [`Fault::WrongKind`] when the key holds something else.
     pub fn read(look: &mut impl Look, key: &'k [u8]) -> Result<Option<Self>, Fault> {
-        let Some(held) = look.open(key, Kind::Stream)? else { return Ok(None) };
-        let mut stream = Opened { key, held, log: Log::default(), len: held.count };
+        let Some(held) = look.open(key, Kind::Stream)? else {
+            return Ok(None);
+        };
+        let mut stream = Opened {
+            key,
+            held,
+            log: Log::default(),
+            len: held.count,
+        };
         stream.log = Log::join(&stream.logs(look)?).0;
         Ok(Some(stream))
     }
@@ -56,8 +65,15 @@ impl<'k> Opened<'k> {
     /// Opens a stream to be changed. Where two sides have written it and did not know of each other, its groups are told to
     /// look again from where those parted.
     pub fn change(draft: &mut Draft, key: &'k [u8]) -> Result<Option<Self>, Fault> {
-        let Some(held) = draft.open(key, Kind::Stream)? else { return Ok(None) };
-        let mut stream = Opened { key, held, log: Log::default(), len: held.count };
+        let Some(held) = draft.open(key, Kind::Stream)? else {
+            return Ok(None);
+        };
+        let mut stream = Opened {
+            key,
+            held,
+            log: Log::default(),
+            len: held.count,
+        };
         let (log, parted) = Log::join(&stream.logs(draft)?);
         stream.log = log;
         if let Some(parted) = parted {
@@ -72,8 +88,17 @@ impl<'k> Opened<'k> {
             return Ok(stream);
         }
         draft.begin(key, Kind::Stream)?;
-        let held = Held { kind: Kind::Stream, count: 0, hidden_until: None };
-        Ok(Opened { key, held, log: Log::default(), len: 0 })
+        let held = Held {
+            kind: Kind::Stream,
+            count: 0,
+            hidden_until: None,
+        };
+        Ok(Opened {
+            key,
+            held,
+            log: Log::default(),
+            len: 0,
+        })
     }
 
     fn logs(&self, look: &mut impl Look) -> Result<SmallVec<[Log; 1]>, Fault> {
@@ -83,7 +108,13 @@ impl<'k> Opened<'k> {
 
     fn look_again(&mut self, draft: &mut Draft, parted: Id) -> Result<(), Fault> {
         for (name, sides) in self.groups_by_side(draft)? {
-            self.put_group(draft, &Group { name, ..Group::join(&sides, Some(parted)) })?;
+            self.put_group(
+                draft,
+                &Group {
+                    name,
+                    ..Group::join(&sides, Some(parted))
+                },
+            )?;
         }
         // The first entry is not looked for: what a side added may not be here yet, and would lie before what is.
         self.log.begin(draft.actor());
@@ -106,7 +137,8 @@ impl<'k> Opened<'k> {
         if self.len == 0 {
             self.log.first = id;
         }
-        (self.len, self.log.last, self.log.added) = (self.len + 1, id, self.log.added.saturating_add(1));
+        (self.len, self.log.last, self.log.added) =
+            (self.len + 1, id, self.log.added.saturating_add(1));
         Ok(())
     }
 
@@ -153,11 +185,16 @@ impl<'k> Opened<'k> {
         expected: u64,
         mut each: impl FnMut(Id, &Element) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        let (mut from, mut to) =
-            (Bytes::copy_from_slice(&from.max(self.log.first).name()), until.next().map(Id::name).map(Vec::from));
+        let (mut from, mut to) = (
+            Bytes::copy_from_slice(&from.max(self.log.first).name()),
+            until.next().map(Id::name).map(Vec::from),
+        );
         let limit = usize::try_from(expected).map_or(PAGE, |expected| expected.clamp(1, PAGE));
         loop {
-            let span = Span { from: &from, to: to.as_deref() };
+            let span = Span {
+                from: &from,
+                to: to.as_deref(),
+            };
             if to.as_deref().is_some_and(|to| *from >= *to) {
                 return Ok(());
             }
@@ -165,7 +202,11 @@ impl<'k> Opened<'k> {
                 Way::Up => look.page(self.key, self.held, span, limit)?,
                 Way::Down => look.page_back(self.key, self.held, span, limit)?,
             };
-            if page.iter().try_for_each(|entry| each(Id::of_name(&entry.name), entry)).is_break() {
+            if page
+                .iter()
+                .try_for_each(|entry| each(Id::of_name(&entry.name), entry))
+                .is_break()
+            {
                 return Ok(());
             }
             match (next, way) {
@@ -177,39 +218,68 @@ impl<'k> Opened<'k> {
     }
 
     /// Entries of a range as they are now, whatever is written while they are read.
-    pub fn scroll(&self, view: &mut View, (from, until): (Id, Id), way: Way) -> Result<Entries, Fault> {
+    pub fn scroll(
+        &self,
+        view: &mut View,
+        (from, until): (Id, Id),
+        way: Way,
+    ) -> Result<Entries, Fault> {
         let (from, to) = (from.max(self.log.first).name(), until.next().map(Id::name));
-        let span = Span { from: &from, to: to.as_ref().map(|to| &to[..]) };
+        let span = Span {
+            from: &from,
+            to: to.as_ref().map(|to| &to[..]),
+        };
         Ok(match way {
             Way::Up => Box::new(view.scroll(self.key, self.held, Kind::Stream.tag(), span)?),
-            Way::Down => Box::new(view.scroll_back(self.key, self.held, Kind::Stream.tag(), span)?),
+            Way::Down => {
+                Box::new(view.scroll_back(self.key, self.held, Kind::Stream.tag(), span)?)
+            }
         })
     }
 
     /// A group, if it is there.
     pub fn group(&self, look: &mut impl Look, name: &[u8]) -> Result<Option<Group>, Fault> {
         let sides = self.sides(look, &group_row(name), Group::read)?;
-        let joined = || Group { name: Bytes::copy_from_slice(name), ..Group::join(&sides, None) };
+        let joined = || Group {
+            name: Bytes::copy_from_slice(name),
+            ..Group::join(&sides, None)
+        };
         Ok((!sides.is_empty()).then(joined))
     }
 
     /// Writes a group.
     pub fn put_group(&self, draft: &mut Draft, group: &Group) -> Result<(), Fault> {
-        draft.put_beside(self.key, Tag::STREAM_SIDE, &group_row(&group.name), group.to_bytes().into())
+        draft.put_beside(
+            self.key,
+            Tag::STREAM_SIDE,
+            &group_row(&group.name),
+            group.to_bytes().into(),
+        )
     }
 
     /// Every group by name.
     pub fn groups(&self, look: &mut impl Look) -> Result<Vec<Group>, Fault> {
         let groups = self.groups_by_side(look)?.into_iter();
-        Ok(groups.map(|(name, sides)| Group { name, ..Group::join(&sides, None) }).collect())
+        Ok(groups
+            .map(|(name, sides)| Group {
+                name,
+                ..Group::join(&sides, None)
+            })
+            .collect())
     }
 
     fn groups_by_side(&self, look: &mut impl Look) -> Result<Vec<(Bytes, Sides<Group>)>, Fault> {
         let (now, mut groups) = (look.now(), Vec::new());
-        self.beside(look, Tag::STREAM_SIDE, &group_row(b""), Id::MIN, |name, row| {
-            groups.push((name, sides_of(row, now, Group::read)?));
-            Ok(ControlFlow::Continue(()))
-        })?;
+        self.beside(
+            look,
+            Tag::STREAM_SIDE,
+            &group_row(b""),
+            Id::MIN,
+            |name, row| {
+                groups.push((name, sides_of(row, now, Group::read)?));
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(groups)
     }
 
@@ -227,53 +297,117 @@ impl<'k> Opened<'k> {
             names.push(name);
             Ok(ControlFlow::Continue(()))
         })?;
-        names.iter().try_for_each(|name| draft.remove_beside(self.key, Tag::STREAM_SIDE, &[begin, name].concat()))
+        names.iter().try_for_each(|name| {
+            draft.remove_beside(self.key, Tag::STREAM_SIDE, &[begin, name].concat())
+        })
     }
 
     /// A consumer of a group, if it is there.
-    pub fn consumer(&self, look: &mut impl Look, group: &Group, name: &[u8]) -> Result<Option<Consumer>, Fault> {
-        let sides = self.sides(look, &[&consumer_rows(&group.name)[..], name].concat(), Consumer::read)?;
-        Ok(sides.into_iter().map(|(_, consumer)| consumer).reduce(Consumer::join))
+    pub fn consumer(
+        &self,
+        look: &mut impl Look,
+        group: &Group,
+        name: &[u8],
+    ) -> Result<Option<Consumer>, Fault> {
+        let sides = self.sides(
+            look,
+            &[&consumer_rows(&group.name)[..], name].concat(),
+            Consumer::read,
+        )?;
+        Ok(sides
+            .into_iter()
+            .map(|(_, consumer)| consumer)
+            .reduce(Consumer::join))
     }
 
     /// Writes a consumer.
-    pub fn put_consumer(&self, draft: &mut Draft, group: &Group, name: &[u8], consumer: Consumer) -> Result<(), Fault> {
+    pub fn put_consumer(
+        &self,
+        draft: &mut Draft,
+        group: &Group,
+        name: &[u8],
+        consumer: Consumer,
+    ) -> Result<(), Fault> {
         let row = [&consumer_rows(&group.name)[..], name].concat();
         draft.put_beside(self.key, Tag::STREAM_SIDE, &row, consumer.to_bytes().into())
     }
 
     /// Removes a consumer with all that it has; answers how many entries that were.
-    pub fn remove_consumer(&self, draft: &mut Draft, group: &Group, name: &[u8]) -> Result<u64, Fault> {
+    pub fn remove_consumer(
+        &self,
+        draft: &mut Draft,
+        group: &Group,
+        name: &[u8],
+    ) -> Result<u64, Fault> {
         let mut owned = Vec::new();
         self.owned(draft, group, name, group.pending_from, |id| {
             owned.push(id);
             ControlFlow::Continue(())
         })?;
-        owned.iter().try_for_each(|id| self.remove_pending(draft, group, *id))?;
-        draft.remove_beside(self.key, Tag::STREAM_SIDE, &[&consumer_rows(&group.name)[..], name].concat())?;
+        owned
+            .iter()
+            .try_for_each(|id| self.remove_pending(draft, group, *id))?;
+        draft.remove_beside(
+            self.key,
+            Tag::STREAM_SIDE,
+            &[&consumer_rows(&group.name)[..], name].concat(),
+        )?;
         Ok(owned.len() as u64)
     }
 
     /// A group's consumers by name.
-    pub fn consumers(&self, look: &mut impl Look, group: &Group) -> Result<Vec<(Bytes, Consumer)>, Fault> {
+    pub fn consumers(
+        &self,
+        look: &mut impl Look,
+        group: &Group,
+    ) -> Result<Vec<(Bytes, Consumer)>, Fault> {
         let (now, mut consumers) = (look.now(), Vec::new());
-        self.beside(look, Tag::STREAM_SIDE, &consumer_rows(&group.name), Id::MIN, |name, row| {
-            let sides = sides_of(row, now, Consumer::read)?.into_iter().map(|(_, consumer)| consumer);
-            consumers.push((name, sides.reduce(Consumer::join).unwrap_or_default()));
-            Ok(ControlFlow::Continue(()))
-        })?;
+        self.beside(
+            look,
+            Tag::STREAM_SIDE,
+            &consumer_rows(&group.name),
+            Id::MIN,
+            |name, row| {
+                let sides = sides_of(row, now, Consumer::read)?
+                    .into_iter()
+                    .map(|(_, consumer)| consumer);
+                consumers.push((name, sides.reduce(Consumer::join).unwrap_or_default()));
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(consumers)
     }
 
     /// A pending entry, if it is one.
-    pub fn pending(&self, look: &mut impl Look, group: &Group, id: Id) -> Result<Option<Pending>, Fault> {
-        let row = look.beside(self.key, self.held, Tag::STREAM_SIDE, &pending_row(&group.name, id))?;
+    pub fn pending(
+        &self,
+        look: &mut impl Look,
+        group: &Group,
+        id: Id,
+    ) -> Result<Option<Pending>, Fault> {
+        let row = look.beside(
+            self.key,
+            self.held,
+            Tag::STREAM_SIDE,
+            &pending_row(&group.name, id),
+        )?;
         row.map(|row| pending_of(&row, look.now())).transpose()
     }
 
     /// Writes a pending entry.
-    pub fn put_pending(&self, draft: &mut Draft, group: &Group, id: Id, pending: &Pending) -> Result<(), Fault> {
-        draft.put_beside(self.key, Tag::STREAM_SIDE, &pending_row(&group.name, id), pending.to_bytes().into())
+    pub fn put_pending(
+        &self,
+        draft: &mut Draft,
+        group: &Group,
+        id: Id,
+        pending: &Pending,
+    ) -> Result<(), Fault> {
+        draft.put_beside(
+            self.key,
+            Tag::STREAM_SIDE,
+            &pending_row(&group.name, id),
+            pending.to_bytes().into(),
+        )
     }
 
     /// An entry is pending no longer.
@@ -284,18 +418,30 @@ impl<'k> Opened<'k> {
     /// The first pending entry of a group; the last id there is if there is none.
     pub fn first_pending(&self, look: &mut impl Look, group: &Group) -> Result<Id, Fault> {
         let page = PendingPages::new(group, None, Id::MIN, 1).next(look, self)?;
-        Ok(page.and_then(|page| page.first().map(|(id, _)| *id)).unwrap_or(Id::MAX))
+        Ok(page
+            .and_then(|page| page.first().map(|(id, _)| *id))
+            .unwrap_or(Id::MAX))
     }
 
     /// The first and the last pending entry of a group; none if there is none.
-    pub fn pending_ends(&self, look: &mut impl Look, group: &Group) -> Result<Option<(Id, Id)>, Fault> {
+    pub fn pending_ends(
+        &self,
+        look: &mut impl Look,
+        group: &Group,
+    ) -> Result<Option<(Id, Id)>, Fault> {
         let first = self.first_pending(look, group)?;
         if first == Id::MAX {
             return Ok(None);
         }
-        let (from, mut to) = (pending_row(&group.name, first), Some(Bytes::from(behind(&pending_rows(&group.name)))));
+        let (from, mut to) = (
+            pending_row(&group.name, first),
+            Some(Bytes::from(behind(&pending_rows(&group.name)))),
+        );
         while let Some(end) = to {
-            let span = Span { from: &from, to: Some(&end) };
+            let span = Span {
+                from: &from,
+                to: Some(&end),
+            };
             let (page, next) = look.page_back_of(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
             if let Some(last) = page.first() {
                 return Ok(Some((first, Id::of_name(&last.name))));
@@ -306,9 +452,19 @@ impl<'k> Opened<'k> {
     }
 
     /// A consumer has asked for something, and perhaps got it: it is there from now on.
-    pub fn note_consumer(&self, draft: &mut Draft, group: &Group, name: &[u8], got: bool) -> Result<(), Fault> {
+    pub fn note_consumer(
+        &self,
+        draft: &mut Draft,
+        group: &Group,
+        name: &[u8],
+        got: bool,
+    ) -> Result<(), Fault> {
         let (now, known) = (draft.now(), self.consumer(draft, group, name)?);
-        let active = if got { Some(now) } else { known.and_then(|known| known.active) };
+        let active = if got {
+            Some(now)
+        } else {
+            known.and_then(|known| known.active)
+        };
         self.put_consumer(draft, group, name, Consumer { seen: now, active })
     }
 
@@ -322,11 +478,18 @@ impl<'k> Opened<'k> {
         mut each: impl FnMut(Id) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
         let rows = owned_rows(&group.name, consumer);
-        self.beside(look, Tag::STREAM_PENDING, &rows, from, |name, _| Ok(each(Id::of_name(&name))))
+        self.beside(look, Tag::STREAM_PENDING, &rows, from, |name, _| {
+            Ok(each(Id::of_name(&name)))
+        })
     }
 
     /// How many entries a consumer has.
-    pub fn count_owned(&self, look: &mut impl Look, group: &Group, consumer: &[u8]) -> Result<u64, Fault> {
+    pub fn count_owned(
+        &self,
+        look: &mut impl Look,
+        group: &Group,
+        consumer: &[u8],
+    ) -> Result<u64, Fault> {
         let mut count = 0;
         self.owned(look, group, consumer, group.pending_from, |_| {
             count += 1;
@@ -338,10 +501,16 @@ impl<'k> Opened<'k> {
     /// How many entries are pending in a group.
     pub fn count_pending(&self, look: &mut impl Look, group: &Group) -> Result<u64, Fault> {
         let mut count = 0;
-        self.beside(look, Tag::STREAM_SIDE, &pending_rows(&group.name), group.pending_from, |_, _| {
-            count += 1;
-            Ok(ControlFlow::Continue(()))
-        })?;
+        self.beside(
+            look,
+            Tag::STREAM_SIDE,
+            &pending_rows(&group.name),
+            group.pending_from,
+            |_, _| {
+                count += 1;
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(count)
     }
 
@@ -355,10 +524,23 @@ impl<'k> Opened<'k> {
         from: Id,
         mut each: impl FnMut(Bytes, &Element) -> Result<ControlFlow<()>, Fault>,
     ) -> Result<(), Fault> {
-        let first = if from == Id::MIN { begin.to_vec() } else { [begin, &from.name()].concat() };
+        let first = if from == Id::MIN {
+            begin.to_vec()
+        } else {
+            [begin, &from.name()].concat()
+        };
         let (mut from, to) = (Some(Bytes::from(first)), behind(begin));
         while let Some(first) = from {
-            let (page, next) = look.page_of(self.key, self.held, tag, Span { from: &first, to: Some(&to) }, PAGE)?;
+            let (page, next) = look.page_of(
+                self.key,
+                self.held,
+                tag,
+                Span {
+                    from: &first,
+                    to: Some(&to),
+                },
+                PAGE,
+            )?;
             for row in &page {
                 if each(row.name.slice(begin.len()..), row)?.is_break() {
                     return Ok(());
@@ -392,26 +574,55 @@ impl<'a> PendingPages<'a> {
     /// From `from` on; `expected` is how many may be wanted.
     pub fn new(group: &'a Group, consumer: Option<&'a Bytes>, from: Id, expected: u64) -> Self {
         let size = usize::try_from(expected).map_or(PAGE, |expected| expected.clamp(1, PAGE));
-        PendingPages { group, consumer: consumer.map(|name| &name[..]), next: Some(from.max(group.pending_from)), size }
+        PendingPages {
+            group,
+            consumer: consumer.map(|name| &name[..]),
+            next: Some(from.max(group.pending_from)),
+            size,
+        }
     }
 
     /// The next page; none at the end.
-    pub fn next(&mut self, look: &mut impl Look, stream: &Opened) -> Result<Option<Vec<(Id, Pending)>>, Fault> {
-        let Some(from) = self.next else { return Ok(None) };
+    pub fn next(
+        &mut self,
+        look: &mut impl Look,
+        stream: &Opened,
+    ) -> Result<Option<Vec<(Id, Pending)>>, Fault> {
+        let Some(from) = self.next else {
+            return Ok(None);
+        };
         let (mut page, size, now) = (Vec::new(), self.size, look.now());
         match self.consumer {
-            None => stream.beside(look, Tag::STREAM_SIDE, &pending_rows(&self.group.name), from, |name, row| {
-                page.push((Id::of_name(&name), pending_of(row, now)?));
-                Ok(if page.len() == size { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-            })?,
+            None => stream.beside(
+                look,
+                Tag::STREAM_SIDE,
+                &pending_rows(&self.group.name),
+                from,
+                |name, row| {
+                    page.push((Id::of_name(&name), pending_of(row, now)?));
+                    Ok(if page.len() == size {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    })
+                },
+            )?,
             Some(consumer) => {
                 let mut owned = Vec::new();
                 stream.owned(look, self.group, consumer, from, |id| {
                     owned.push(id);
-                    if owned.len() == size { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                    if owned.len() == size {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
                 })?;
                 for id in owned {
-                    page.extend(stream.pending(look, self.group, id)?.map(|pending| (id, pending)));
+                    page.extend(
+                        stream
+                            .pending(look, self.group, id)?
+                            .map(|pending| (id, pending)),
+                    );
                 }
             }
         }
@@ -426,17 +637,21 @@ pub(super) fn sides_of<T>(
     now: u64,
     read: impl Fn(&mut Reader) -> Decoded<T>,
 ) -> Result<Sides<T>, Fault> {
-    let Some(visible) = Visible::of(row.cell.versions(), now) else { return Ok(Sides::new()) };
+    let Some(visible) = Visible::of(row.cell.versions(), now) else {
+        return Ok(Sides::new());
+    };
     let sides = visible.values().map(|(version, value)| {
         let said = read(&mut Reader::new(value.data.clone()));
-        said.map(|said| (version.dot.actor, said)).map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
+        said.map(|said| (version.dot.actor, said))
+            .map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
     });
     sides.collect()
 }
 
 /// Of several who were given an entry, one has it: the last.
 pub(super) fn pending_of(row: &Element, now: u64) -> Result<Pending, Fault> {
-    Pending::read(&mut Reader::new(row.text(now))).map_err(|error| Fault::Store(format!("a pending entry: {error}")))
+    Pending::read(&mut Reader::new(row.text(now)))
+        .map_err(|error| Fault::Store(format!("a pending entry: {error}")))
 }
 
 /// The first name behind all those that begin so.
@@ -458,11 +673,20 @@ pub fn shown(id: Id, entry: &Element, now: u64) -> impl Iterator<Item = Reply> {
 }
 
 /// Those of them that certain writers added.
-pub fn shown_by(id: Id, entry: &Element, now: u64, by: impl Fn(ActorId) -> bool) -> impl Iterator<Item = Reply> {
+pub fn shown_by(
+    id: Id,
+    entry: &Element,
+    now: u64,
+    by: impl Fn(ActorId) -> bool,
+) -> impl Iterator<Item = Reply> {
     let visible = Visible::of(entry.cell.versions(), now);
-    let values = visible.iter().flat_map(Visible::values).filter(|(version, _)| by(version.dot.actor));
-    let entries: SmallVec<[Reply; 1]> =
-        values.map(|(_, value)| Reply::array([id.reply(), Reply::Array(fields(&value.data))])).collect();
+    let values = visible
+        .iter()
+        .flat_map(Visible::values)
+        .filter(|(version, _)| by(version.dot.actor));
+    let entries: SmallVec<[Reply; 1]> = values
+        .map(|(_, value)| Reply::array([id.reply(), Reply::Array(fields(&value.data))]))
+        .collect();
     entries.into_iter()
 }
 
@@ -474,5 +698,9 @@ pub fn fields(data: &Bytes) -> Vec<Reply> {
 /// [`fields`] as bytes.
 pub(super) fn field_texts(data: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
     let mut reader = Reader::new(data.clone());
-    std::iter::from_fn(move || (reader.remaining() > 0).then(|| reader.bytes().ok()).flatten())
+    std::iter::from_fn(move || {
+        (reader.remaining() > 0)
+            .then(|| reader.bytes().ok())
+            .flatten()
+    })
 }

@@ -15,8 +15,12 @@ use crate::resp::Reply;
 
 pub(super) fn xack(call: &Call, draft: &mut Draft) -> Answer {
     let (key, group) = (call.arg(1), call.arg(2));
-    let Some(stream) = Opened::change(draft, key)? else { return Ok(Reply::Int(0)) };
-    let Some(group) = stream.group(draft, group)? else { return Ok(Reply::Int(0)) };
+    let Some(stream) = Opened::change(draft, key)? else {
+        return Ok(Reply::Int(0));
+    };
+    let Some(group) = stream.group(draft, group)? else {
+        return Ok(Reply::Int(0));
+    };
     let mut done = 0;
     for id in ids(call.args.get(3..).unwrap_or_default())? {
         if stream.pending(draft, &group, id)?.is_some() {
@@ -47,8 +51,17 @@ impl<'a> Asked<'a> {
             at = 5;
         }
         let count = u64::try_from(call.int(at + 2)?).unwrap_or(0);
-        let (from, until) = (Id::parse_from(call.arg(at))?, Id::parse_until(call.arg(at + 1))?);
-        Ok(Asked { idle, from, until, count, consumer: call.args.get(at + 3) })
+        let (from, until) = (
+            Id::parse_from(call.arg(at))?,
+            Id::parse_until(call.arg(at + 1))?,
+        );
+        Ok(Asked {
+            idle,
+            from,
+            until,
+            count,
+            consumer: call.args.get(at + 3),
+        })
     }
 }
 
@@ -60,7 +73,9 @@ pub(super) fn xpending(call: &Call, view: &mut View) -> Answer {
         _ => return Err(SYNTAX.into()),
     };
     let stream = Opened::read(view, key)?.ok_or_else(|| no_group(key, group, ""))?;
-    let group = stream.group(view, group)?.ok_or_else(|| no_group(key, group, ""))?;
+    let group = stream
+        .group(view, group)?
+        .ok_or_else(|| no_group(key, group, ""))?;
     match asked {
         None => summary(view, &stream, &group),
         Some(asked) => listed(view, &stream, &group, &asked),
@@ -70,17 +85,30 @@ pub(super) fn xpending(call: &Call, view: &mut View) -> Answer {
 /// How many are pending, from which id to which, and how many each consumer has.
 fn summary(view: &mut View, stream: &Opened, group: &Group) -> Answer {
     let Some((first, last)) = stream.pending_ends(view, group)? else {
-        return Ok(Reply::array([Reply::Int(0), Reply::Nil, Reply::Nil, Reply::NilArray]));
+        return Ok(Reply::array([
+            Reply::Int(0),
+            Reply::Nil,
+            Reply::Nil,
+            Reply::NilArray,
+        ]));
     };
     let (mut sum, mut consumers) = (0, Vec::new());
     for (name, _) in stream.consumers(view, group)? {
         let count = stream.count_owned(view, group, &name)?;
         if count > 0 {
             sum += count;
-            consumers.push(Reply::array([Reply::Bulk(name), Reply::bulk(count.to_string())]));
+            consumers.push(Reply::array([
+                Reply::Bulk(name),
+                Reply::bulk(count.to_string()),
+            ]));
         }
     }
-    Ok(Reply::array([Reply::Int(signed(sum)), first.reply(), last.reply(), Reply::Array(consumers)]))
+    Ok(Reply::array([
+        Reply::Int(signed(sum)),
+        first.reply(),
+        last.reply(),
+        Reply::Array(consumers),
+    ]))
 }
 
 fn listed(view: &mut View, stream: &Opened, group: &Group, asked: &Asked) -> Answer {
@@ -94,7 +122,12 @@ fn listed(view: &mut View, stream: &Opened, group: &Group, asked: &Asked) -> Ans
             let idle = elapsed(now, pending.delivered);
             if asked.idle == 0 || idle >= asked.idle {
                 let times = Reply::Int(signed(pending.times));
-                found.push(Reply::array([id.reply(), Reply::Bulk(pending.consumer), Reply::Int(idle.max(0)), times]));
+                found.push(Reply::array([
+                    id.reply(),
+                    Reply::Bulk(pending.consumer),
+                    Reply::Int(idle.max(0)),
+                    times,
+                ]));
             }
         }
     }
@@ -123,16 +156,27 @@ impl Claim {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
             let has_value = at + 1 < call.args.len();
             let number = |what: &str| {
-                int(call.arg(at + 1)).map_err(|_| format!("ERR Invalid {what} option argument for XCLAIM"))
+                int(call.arg(at + 1))
+                    .map_err(|_| format!("ERR Invalid {what} option argument for XCLAIM"))
             };
             match () {
                 () if is("FORCE") => claim.force = true,
                 () if is("JUSTID") => claim.just_id = true,
-                () if is("IDLE") && has_value => claim.delivered = Some(signed(now).wrapping_sub(number("IDLE")?)),
+                () if is("IDLE") && has_value => {
+                    claim.delivered = Some(signed(now).wrapping_sub(number("IDLE")?))
+                }
                 () if is("TIME") && has_value => claim.delivered = Some(number("TIME")?),
-                () if is("RETRYCOUNT") && has_value => claim.times = u64::try_from(number("RETRYCOUNT")?).ok(),
+                () if is("RETRYCOUNT") && has_value => {
+                    claim.times = u64::try_from(number("RETRYCOUNT")?).ok()
+                }
                 () if is("LASTID") && has_value => claim.last = Id::parse(call.arg(at + 1), 0)?,
-                () => return Err(format!("ERR Unrecognized XCLAIM option '{}'", quoted(word, usize::MAX)).into()),
+                () => {
+                    return Err(format!(
+                        "ERR Unrecognized XCLAIM option '{}'",
+                        quoted(word, usize::MAX)
+                    )
+                    .into());
+                }
             }
             at += if is("FORCE") || is("JUSTID") { 1 } else { 2 };
         }
@@ -146,11 +190,18 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
     let mut group = before.clone();
     let least_idle = least_idle(call)?;
     let rest = call.args.get(5..).unwrap_or_default();
-    let ids: Vec<Id> = rest.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
+    let ids: Vec<Id> = rest
+        .iter()
+        .map_while(|arg| Id::parse(arg, 0).ok())
+        .collect();
     let claim = Claim::parse(call, 5 + ids.len(), now)?;
     group.last = claim.last.max(group.last);
     // A time that makes no sense is taken for now: clients reckon from their own clocks.
-    let delivered = claim.delivered.and_then(|at| u64::try_from(at).ok()).filter(|at| *at <= now).unwrap_or(now);
+    let delivered = claim
+        .delivered
+        .and_then(|at| u64::try_from(at).ok())
+        .filter(|at| *at <= now)
+        .unwrap_or(now);
     let mut claimed = Vec::new();
     for id in ids {
         let pending = stream.pending(draft, &group, id)?;
@@ -161,13 +212,28 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
             continue;
         };
         let times = match pending {
-            Some(pending) if least_idle > 0 && elapsed(now, pending.delivered) < least_idle => continue,
+            Some(pending) if least_idle > 0 && elapsed(now, pending.delivered) < least_idle => {
+                continue;
+            }
             Some(pending) => pending.times,
             None if claim.force => 1,
             None => continue,
         };
-        let times = claim.times.unwrap_or(if claim.just_id { times } else { times.saturating_add(1) });
-        stream.put_pending(draft, &group, id, &Pending { consumer: consumer.clone(), delivered, times })?;
+        let times = claim.times.unwrap_or(if claim.just_id {
+            times
+        } else {
+            times.saturating_add(1)
+        });
+        stream.put_pending(
+            draft,
+            &group,
+            id,
+            &Pending {
+                consumer: consumer.clone(),
+                delivered,
+                times,
+            },
+        )?;
         group.hold(id);
         match claim.just_id {
             true => claimed.push(id.reply()),
@@ -209,10 +275,21 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
         }
     }
     let (stream, group) = existing(call, draft)?;
-    let mut taking = Taking { group: &group, consumer, least_idle, just_id, claimed: Vec::new(), gone: Vec::new() };
+    let mut taking = Taking {
+        group: &group,
+        consumer,
+        least_idle,
+        just_id,
+        claimed: Vec::new(),
+        gone: Vec::new(),
+    };
     let next = taking.take(draft, &stream, from, count)?;
     stream.note_consumer(draft, &group, consumer, !taking.claimed.is_empty())?;
-    Ok(Reply::array([next.reply(), Reply::Array(taking.claimed), Reply::Array(taking.gone)]))
+    Ok(Reply::array([
+        next.reply(),
+        Reply::Array(taking.claimed),
+        Reply::Array(taking.gone),
+    ]))
 }
 
 /// An XAUTOCLAIM under way.
@@ -227,7 +304,13 @@ struct Taking<'a> {
 
 impl Taking<'_> {
     /// Takes up to `count` entries from `from` on; answers where to go on, `0-0` at the end.
-    fn take(&mut self, draft: &mut Draft, stream: &Opened, from: Id, count: u64) -> Result<Id, Fault> {
+    fn take(
+        &mut self,
+        draft: &mut Draft,
+        stream: &Opened,
+        from: Id,
+        count: u64,
+    ) -> Result<Id, Fault> {
         let (mut looked_at, mut left) = (0, count);
         let mut pages = PendingPages::new(self.group, None, from, count);
         while let Some(page) = pages.next(draft, stream)? {
@@ -243,7 +326,13 @@ impl Taking<'_> {
     }
 
     /// Takes an entry that has been pending for long enough, or forgets one that is gone; says whether it did.
-    fn take_one(&mut self, draft: &mut Draft, stream: &Opened, id: Id, pending: Pending) -> Result<bool, Fault> {
+    fn take_one(
+        &mut self,
+        draft: &mut Draft,
+        stream: &Opened,
+        id: Id,
+        pending: Pending,
+    ) -> Result<bool, Fault> {
         let now = draft.now();
         let Some(entry) = stream.entry(draft, id)? else {
             stream.remove_pending(draft, self.group, id)?;
@@ -253,8 +342,16 @@ impl Taking<'_> {
         if self.least_idle > 0 && elapsed(now, pending.delivered) < self.least_idle {
             return Ok(false);
         }
-        let times = if self.just_id { pending.times } else { pending.times.saturating_add(1) };
-        let taken = Pending { consumer: self.consumer.clone(), delivered: now, times };
+        let times = if self.just_id {
+            pending.times
+        } else {
+            pending.times.saturating_add(1)
+        };
+        let taken = Pending {
+            consumer: self.consumer.clone(),
+            delivered: now,
+            times,
+        };
         stream.put_pending(draft, self.group, id, &taken)?;
         match self.just_id {
             true => self.claimed.push(id.reply()),
@@ -268,5 +365,7 @@ fn count_of(arg: &[u8]) -> Result<u64, CommandError> {
     /// As many as Redis has room to note.
     const MOST: i64 = i64::MAX / 16;
     let count = int(arg).ok().filter(|count| (1..=MOST).contains(count));
-    count.and_then(|count| u64::try_from(count).ok()).ok_or("ERR COUNT must be > 0".into())
+    count
+        .and_then(|count| u64::try_from(count).ok())
+        .ok_or("ERR COUNT must be > 0".into())
 }

@@ -36,7 +36,15 @@ impl<'a> Reading<'a> {
     /// What a call of either command asks for.
     pub fn parse(call: &Call<'a>) -> Result<Reading<'a>, CommandError> {
         let (args, of_group) = (call.args, call.spec.name == "XREADGROUP");
-        let mut asked = Reading { at: 0, streams: 0, block: None, args, group: None, count: u64::MAX, no_ack: false };
+        let mut asked = Reading {
+            at: 0,
+            streams: 0,
+            block: None,
+            args,
+            group: None,
+            count: u64::MAX,
+            no_ack: false,
+        };
         let mut at = 1;
         while let Some(word) = args.get(at) {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
@@ -45,7 +53,10 @@ impl<'a> Reading<'a> {
                 asked.block = Some(Patience::milliseconds(call.arg(at + 1))?);
                 at += 1;
             } else if is("COUNT") && more > 0 {
-                asked.count = u64::try_from(call.int(at + 1)?).ok().filter(|count| *count > 0).unwrap_or(u64::MAX);
+                asked.count = u64::try_from(call.int(at + 1)?)
+                    .ok()
+                    .filter(|count| *count > 0)
+                    .unwrap_or(u64::MAX);
                 at += 1;
             } else if is("STREAMS") && more > 0 {
                 if more % 2 == 1 {
@@ -71,7 +82,9 @@ impl<'a> Reading<'a> {
         }
         match asked {
             Reading { streams: 0, .. } => Err(SYNTAX.into()),
-            Reading { group: None, .. } if of_group => Err("ERR Missing GROUP option for XREADGROUP".into()),
+            Reading { group: None, .. } if of_group => {
+                Err("ERR Missing GROUP option for XREADGROUP".into())
+            }
             asked => Ok(asked),
         }
     }
@@ -88,7 +101,11 @@ impl<'a> Reading<'a> {
 
     /// Each key with what stands for its id.
     pub fn each(&self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
-        let (keys, ids) = self.args.get(self.at..).unwrap_or_default().split_at(self.streams);
+        let (keys, ids) = self
+            .args
+            .get(self.at..)
+            .unwrap_or_default()
+            .split_at(self.streams);
         keys.iter().zip(ids)
     }
 }
@@ -96,7 +113,10 @@ impl<'a> Reading<'a> {
 const IN_READING: &str = " in XREADGROUP with GROUP option";
 
 /// XREAD waits for entries.
-pub(super) const FOR_ENTRIES: &Waits = &Waits { kind: Some(Kind::Stream), ..FOR_ANYTHING };
+pub(super) const FOR_ENTRIES: &Waits = &Waits {
+    kind: Some(Kind::Stream),
+    ..FOR_ANYTHING
+};
 
 /// XREADGROUP is also told when its stream or group is gone.
 pub(super) const FOR_ANYTHING: Waits = Waits {
@@ -106,12 +126,20 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
     alone: |call, at| {
         let keys = keys(call.args);
         let first = keys.first().copied().unwrap_or(at);
-        with_arguments(call, first..call.args.len(), [call.arg(at).clone(), call.arg(at + keys.len()).clone()])
+        with_arguments(
+            call,
+            first..call.args.len(),
+            [call.arg(at).clone(), call.arg(at + keys.len()).clone()],
+        )
     },
 };
 
 fn unbalanced(call: &Call) -> CommandError {
-    let mark = if call.spec.name == "XREADGROUP" { '>' } else { '$' };
+    let mark = if call.spec.name == "XREADGROUP" {
+        '>'
+    } else {
+        '$'
+    };
     format!(
         "ERR Unbalanced '{}' list of streams: for each stream key an ID or '{mark}' must be specified.",
         call.spec.full_name()
@@ -120,7 +148,8 @@ fn unbalanced(call: &Call) -> CommandError {
 }
 
 fn only_groups(option: &str) -> CommandError {
-    format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.").into()
+    format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.")
+        .into()
 }
 
 /// Where the keys stand; none in what is no such call.
@@ -133,7 +162,11 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
             b"GROUP" => 3,
             b"STREAMS" => {
                 let count = args.len() - at - 1;
-                return if count.is_multiple_of(2) { (at + 1..at + 1 + count / 2).collect() } else { Vec::new() };
+                return if count.is_multiple_of(2) {
+                    (at + 1..at + 1 + count / 2).collect()
+                } else {
+                    Vec::new()
+                };
             }
             _ => return Vec::new(),
         };
@@ -143,13 +176,19 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
 
 pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
     let asked = Reading::parse(call)?;
-    let (mut opened, mut ids) = (Vec::with_capacity(asked.streams), Vec::with_capacity(asked.streams));
+    let (mut opened, mut ids) = (
+        Vec::with_capacity(asked.streams),
+        Vec::with_capacity(asked.streams),
+    );
     for (key, id) in asked.each() {
         let stream = Opened::read(view, key)?;
         let behind = match id.as_ref() {
             b"$" => stream.as_ref().map_or(Id::MIN, |stream| stream.log.last),
             b"+" => match &stream {
-                Some(stream) => stream.last(view)?.and_then(Id::previous).unwrap_or(stream.log.last),
+                Some(stream) => stream
+                    .last(view)?
+                    .and_then(Id::previous)
+                    .unwrap_or(stream.log.last),
                 None => Id::MIN,
             },
             b">" => {
@@ -160,8 +199,16 @@ pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
             id => Id::parse(id, 0)?,
         };
         // Whoever waits for the last entry means the last one then.
-        ids.push(if id.as_ref() == b"+" { id.clone() } else { behind.to_string().into() });
-        opened.extend(stream.zip(behind.next()).map(|(stream, from)| (key, stream, from)));
+        ids.push(if id.as_ref() == b"+" {
+            id.clone()
+        } else {
+            behind.to_string().into()
+        });
+        opened.extend(
+            stream
+                .zip(behind.next())
+                .map(|(stream, from)| (key, stream, from)),
+        );
     }
     let mut found = Vec::new();
     for (key, stream, from) in opened {
@@ -178,7 +225,11 @@ pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
 
 /// Streams with their entries, or that there is nothing.
 fn answer(found: Vec<(Reply, Reply)>) -> Reply {
-    if found.is_empty() { Reply::NilArray } else { Reply::Named(found) }
+    if found.is_empty() {
+        Reply::NilArray
+    } else {
+        Reply::Named(found)
+    }
 }
 
 /// What a consumer wants of a stream.
@@ -192,7 +243,9 @@ enum Wants {
 
 pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     let asked = Reading::parse(call)?;
-    let Some((group, consumer)) = asked.group else { return Err(SYNTAX.into()) };
+    let Some((group, consumer)) = asked.group else {
+        return Err(SYNTAX.into());
+    };
     let mut opened = Vec::with_capacity(asked.streams);
     for (key, id) in asked.each() {
         let refused = || no_group(key, group, IN_READING);
@@ -216,7 +269,12 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     for (key, stream, wants) in opened {
         // A stream may be named twice.
         let group = stream.group(draft, group)?.unwrap_or_default();
-        let reader = Reader { stream: &stream, group, consumer, asked: &asked };
+        let reader = Reader {
+            stream: &stream,
+            group,
+            consumer,
+            asked: &asked,
+        };
         let entries = match wants {
             Wants::New => reader.deliver(draft)?,
             Wants::Own(behind) => reader.deliver_again(draft, behind)?,
@@ -242,20 +300,38 @@ impl Reader<'_, '_> {
         let (stream, now) = (self.stream, draft.now());
         let (mut group, mut given, mut found) = (self.group.clone(), Vec::new(), Vec::new());
         if let Some(from) = group.last.next().filter(|_| group.last < stream.log.last) {
-            stream.walk(draft, (from, Id::MAX), Way::Up, self.asked.count, |id, entry| {
-                let had = found.len();
-                found.extend(shown_by(id, entry, now, |writer| !group.has_passed(id, writer)));
-                group.advance(id, &stream.log, stream.len);
-                if found.len() > had {
-                    given.push(id);
-                }
-                if given.len() as u64 == self.asked.count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            stream.walk(
+                draft,
+                (from, Id::MAX),
+                Way::Up,
+                self.asked.count,
+                |id, entry| {
+                    let had = found.len();
+                    found.extend(shown_by(id, entry, now, |writer| {
+                        !group.has_passed(id, writer)
+                    }));
+                    group.advance(id, &stream.log, stream.len);
+                    if found.len() > had {
+                        given.push(id);
+                    }
+                    if given.len() as u64 == self.asked.count {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                },
+            )?;
         }
         let got = !given.is_empty() && !self.asked.no_ack;
         if got {
-            let pending = Pending { consumer: self.consumer.clone(), delivered: now, times: 1 };
-            given.iter().try_for_each(|id| stream.put_pending(draft, &group, *id, &pending))?;
+            let pending = Pending {
+                consumer: self.consumer.clone(),
+                delivered: now,
+                times: 1,
+            };
+            given
+                .iter()
+                .try_for_each(|id| stream.put_pending(draft, &group, *id, &pending))?;
             group.hold(given.first().copied().unwrap_or(Id::MAX));
             if group.is_to_look(given.len()) {
                 (group.pending_from, group.since) = (stream.first_pending(draft, &group)?, 0);
@@ -281,13 +357,17 @@ impl Reader<'_, '_> {
 
     /// Delivers what the consumer has once more.
     fn deliver_again(&self, draft: &mut Draft, behind: Id) -> Result<Vec<Reply>, Fault> {
-        let (stream, mut found, mut left, now) = (self.stream, Vec::new(), self.asked.count, draft.now());
+        let (stream, mut found, mut left, now) =
+            (self.stream, Vec::new(), self.asked.count, draft.now());
         let from = behind.next().unwrap_or(Id::MAX);
         let mut pages = PendingPages::new(&self.group, Some(self.consumer), from, self.asked.count);
         while left > 0
             && let Some(page) = pages.next(draft, stream)?
         {
-            for (id, mut pending) in page.into_iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
+            for (id, mut pending) in page
+                .into_iter()
+                .take(usize::try_from(left).unwrap_or(usize::MAX))
+            {
                 left -= 1;
                 let Some(entry) = stream.entry(draft, id)? else {
                     found.push(Reply::array([id.reply(), Reply::NilArray]));

@@ -23,7 +23,10 @@ fn what_was_acknowledged_is_not_looked_through_again_and_what_is_claimed_before_
     replica.run("XCLAIM s g d 0 7-0 FORCE JUSTID");
     assert_eq!(pending_from(&mut replica), Id::new(7, 0));
     let summary = format!("{:?}", replica.run("XPENDING s g"));
-    assert!(summary.starts_with("Array([Int(1), Bulk(b\"7-0\"), Bulk(b\"7-0\")"), "{summary}");
+    assert!(
+        summary.starts_with("Array([Int(1), Bulk(b\"7-0\"), Bulk(b\"7-0\")"),
+        "{summary}"
+    );
 }
 
 #[test]
@@ -32,11 +35,19 @@ fn long_ranges_are_read_while_they_are_written_whichever_way_and_with_a_count() 
     let entries = READ_AT_ONCE + 10;
     (1..=entries).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
     let ids = |reply: Reply| -> Vec<u64> {
-        let Reply::Long(long) = reply else { panic!("not held in memory as a whole") };
-        let Reply::Array(entries) = long.whole() else { panic!("entries") };
+        let Reply::Long(long) = reply else {
+            panic!("not held in memory as a whole")
+        };
+        let Reply::Array(entries) = long.whole() else {
+            panic!("entries")
+        };
         let id = |entry: &Reply| match entry {
             Reply::Array(entry) => match &entry[0] {
-                Reply::Bulk(id) => String::from_utf8(id.to_vec()).unwrap().trim_end_matches("-0").parse().unwrap(),
+                Reply::Bulk(id) => String::from_utf8(id.to_vec())
+                    .unwrap()
+                    .trim_end_matches("-0")
+                    .parse()
+                    .unwrap(),
                 other => panic!("no id: {other:?}"),
             },
             other => panic!("no entry: {other:?}"),
@@ -44,9 +55,18 @@ fn long_ranges_are_read_while_they_are_written_whichever_way_and_with_a_count() 
         entries.iter().map(id).collect()
     };
     let some = READ_AT_ONCE + 1;
-    assert_eq!(ids(replica.run("XREVRANGE s + -")), (1..=entries).rev().collect::<Vec<_>>());
-    assert_eq!(ids(replica.run(&format!("XREVRANGE s + - COUNT {some}"))), (10..=entries).rev().collect::<Vec<_>>());
-    assert_eq!(ids(replica.run(&format!("XRANGE s 3 + COUNT {some}"))), (3..=some + 2).collect::<Vec<_>>());
+    assert_eq!(
+        ids(replica.run("XREVRANGE s + -")),
+        (1..=entries).rev().collect::<Vec<_>>()
+    );
+    assert_eq!(
+        ids(replica.run(&format!("XREVRANGE s + - COUNT {some}"))),
+        (10..=entries).rev().collect::<Vec<_>>()
+    );
+    assert_eq!(
+        ids(replica.run(&format!("XRANGE s 3 + COUNT {some}"))),
+        (3..=some + 2).collect::<Vec<_>>()
+    );
     assert!(matches!(replica.run("XRANGE s - + COUNT 3"), Reply::Array(three) if three.len() == 3));
 }
 
@@ -57,12 +77,16 @@ fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() 
     (1..=entries).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
     replica.run("XADD t 1-0 f v");
     let mut lengths = |line: &str| -> Vec<usize> {
-        let Reply::Named(streams) = replica.run(line) else { panic!("streams") };
+        let Reply::Named(streams) = replica.run(line) else {
+            panic!("streams")
+        };
         let length = |reply: &Reply| match reply {
             Reply::Array(entries) => entries.len(),
             // As many as it says there are.
             Reply::Long(long) => match (long.left(), long.whole()) {
-                (left, Reply::Array(entries)) if left == entries.len() as u64 => entries.len() + 1_000_000,
+                (left, Reply::Array(entries)) if left == entries.len() as u64 => {
+                    entries.len() + 1_000_000
+                }
                 other => panic!("{other:?}"),
             },
             other => panic!("{other:?}"),
@@ -72,7 +96,10 @@ fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() 
     let long = |count: u64| count as usize + 1_000_000;
     assert_eq!(lengths("XREAD STREAMS s t 0 0"), [long(entries), 1]);
     assert_eq!(lengths("XREAD STREAMS s t 5 1"), [long(entries - 5)]);
-    assert_eq!(lengths(&format!("XREAD COUNT {} STREAMS s 2", READ_AT_ONCE + 1)), [long(READ_AT_ONCE + 1)]);
+    assert_eq!(
+        lengths(&format!("XREAD COUNT {} STREAMS s 2", READ_AT_ONCE + 1)),
+        [long(READ_AT_ONCE + 1)]
+    );
     assert_eq!(lengths("XREAD COUNT 7 STREAMS t s 0 0"), [1, 7]);
     assert_eq!(lengths("XREAD STREAMS s 10"), [READ_AT_ONCE as usize]);
 }

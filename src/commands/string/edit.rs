@@ -25,8 +25,17 @@ fn slice(text: &Bytes, start: i64, end: i64) -> Bytes {
         return Bytes::new();
     }
     let len = text.len() as i64;
-    let from_front = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };
-    let (start, after) = (from_front(start), from_front(end).saturating_add(1).min(len));
+    let from_front = |at: i64| {
+        if at < 0 {
+            at.saturating_add(len).max(0)
+        } else {
+            at
+        }
+    };
+    let (start, after) = (
+        from_front(start),
+        from_front(end).saturating_add(1).min(len),
+    );
     match (usize::try_from(start), usize::try_from(after)) {
         (Ok(start), Ok(after)) if start < after => text.slice(start..after),
         _ => Bytes::new(),
@@ -64,7 +73,9 @@ pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn allowed_length(have: usize, more: usize) -> Result<usize, CommandError> {
-    have.checked_add(more).filter(|len| *len <= MAX_STRING_BYTES).ok_or(TOO_LONG.into())
+    have.checked_add(more)
+        .filter(|len| *len <= MAX_STRING_BYTES)
+        .ok_or(TOO_LONG.into())
 }
 
 fn length(len: usize) -> Reply {

@@ -10,7 +10,9 @@ use crate::resp::Reply;
 pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
     let text = |view: &mut View, key| match view.text(key) {
         Err(Fault::WrongKind) => Err("ERR The specified keys must contain string values".into()),
-        found => found.map(Option::unwrap_or_default).map_err(CommandError::from),
+        found => found
+            .map(Option::unwrap_or_default)
+            .map_err(CommandError::from),
     };
     let (one, other) = (text(view, call.arg(1))?, text(view, call.arg(2))?);
     let options = Options::parse(call)?;
@@ -20,12 +22,22 @@ pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
     }
     let matches = table.matches(&one, &other);
     if options.idx {
-        let shown = matches.iter().filter(|range| range.len >= options.min_match_len);
-        let shown = shown.map(|range| range.reply(options.with_match_len)).collect();
-        return Ok(Reply::map([("matches", Reply::Array(shown)), ("len", number(table.longest()))]));
+        let shown = matches
+            .iter()
+            .filter(|range| range.len >= options.min_match_len);
+        let shown = shown
+            .map(|range| range.reply(options.with_match_len))
+            .collect();
+        return Ok(Reply::map([
+            ("matches", Reply::Array(shown)),
+            ("len", number(table.longest())),
+        ]));
     }
     // The walk goes backwards.
-    let parts = matches.iter().rev().filter_map(|range| one.get(range.one..range.one + range.len));
+    let parts = matches
+        .iter()
+        .rev()
+        .filter_map(|range| one.get(range.one..range.one + range.len));
     Ok(Reply::bulk(parts.collect::<Vec<_>>().concat()))
 }
 
@@ -71,7 +83,9 @@ struct Match {
 
 impl Match {
     fn reply(&self, with_len: bool) -> Reply {
-        let range = |start: usize| Reply::array([number(start), number((start + self.len).saturating_sub(1))]);
+        let range = |start: usize| {
+            Reply::array([number(start), number((start + self.len).saturating_sub(1))])
+        };
         let mut parts = vec![range(self.one), range(self.other)];
         if with_len {
             parts.push(number(self.len));
@@ -88,14 +102,21 @@ struct Table {
 
 impl Table {
     fn of(one: &[u8], other: &[u8]) -> Result<Table, CommandError> {
-        let mut table = Table { cells: zeros(one.len(), other.len())?, width: other.len() + 1 };
+        let mut table = Table {
+            cells: zeros(one.len(), other.len())?,
+            width: other.len() + 1,
+        };
         for (i, byte) in one.iter().enumerate() {
             let (above, row) = table.cells.split_at_mut((i + 1) * table.width);
             let above = above.get(i * table.width..).unwrap_or_default();
             let mut left = 0;
             // Each cell together with the one above it and the one above to the left.
             for ((cell, above), other) in row.iter_mut().skip(1).zip(above.windows(2)).zip(other) {
-                left = if byte == other { above[0] + 1 } else { above[1].max(left) };
+                left = if byte == other {
+                    above[0] + 1
+                } else {
+                    above[1].max(left)
+                };
                 *cell = left;
             }
         }
@@ -118,9 +139,17 @@ impl Table {
             if one.get(a) == other.get(b) {
                 match found.last_mut() {
                     Some(last) if last.one == i && last.other == j => {
-                        *last = Match { one: a, other: b, len: last.len + 1 }
+                        *last = Match {
+                            one: a,
+                            other: b,
+                            len: last.len + 1,
+                        }
                     }
-                    _ => found.push(Match { one: a, other: b, len: 1 }),
+                    _ => found.push(Match {
+                        one: a,
+                        other: b,
+                        len: 1,
+                    }),
                 }
                 (i, j) = (a, b);
             } else if self.at(a, j) > self.at(i, b) {
@@ -135,8 +164,11 @@ impl Table {
 
 fn zeros(one: usize, other: usize) -> Result<Vec<u32>, CommandError> {
     const MOST: usize = MAX_STRING_BYTES / size_of::<u32>();
-    let cells = (one + 1).checked_mul(other + 1).filter(|cells| *cells <= MOST);
-    let cells = cells.ok_or("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")?;
+    let cells = (one + 1)
+        .checked_mul(other + 1)
+        .filter(|cells| *cells <= MOST);
+    let cells = cells
+        .ok_or("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")?;
     let mut zeros = Vec::new();
     zeros
         .try_reserve_exact(cells)

@@ -140,14 +140,26 @@ pub const TABLE: &[Spec] = &[
 /// one nearly is the whole request.
 pub(super) fn kept(arg: &Bytes) -> Bytes {
     const LONG: usize = 64 * 1024;
-    if arg.len() < LONG { Bytes::copy_from_slice(arg) } else { arg.clone() }
+    if arg.len() < LONG {
+        Bytes::copy_from_slice(arg)
+    } else {
+        arg.clone()
+    }
 }
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::String, Run::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::String, Run::Write(run)).keys(Keys::FIRST)
 }
 
@@ -191,7 +203,10 @@ fn incrby(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn decrby(call: &Call, draft: &mut Draft) -> Answer {
-    let by = call.int(2)?.checked_neg().ok_or("ERR decrement would overflow")?;
+    let by = call
+        .int(2)?
+        .checked_neg()
+        .ok_or("ERR decrement would overflow")?;
     add(call, draft, by)
 }
 
@@ -202,7 +217,8 @@ fn add(call: &Call, draft: &mut Draft, by: i64) -> Answer {
 fn incrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let current = draft.text(key)?.unwrap_or(Bytes::from_static(b"0"));
-    let sum = add_decimal(&current, call.arg(2)).map_err(|error| CommandError::from(error.to_string()))?;
+    let sum = add_decimal(&current, call.arg(2))
+        .map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
     draft.amend(key, sum.clone())?;
     Ok(Reply::Bulk(sum))

@@ -16,8 +16,11 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     let deadline = options.end.deadline(call, draft)?;
     // What was there is looked at only by those who ask.
     let old = if options.get { draft.text(key)? } else { None };
-    let there = old.is_some() || (!options.get && options.condition.is_some() && draft.exists(key)?);
-    let allowed = options.condition.is_none_or(|condition| (condition == Condition::Present) == there);
+    let there =
+        old.is_some() || (!options.get && options.condition.is_some() && draft.exists(key)?);
+    let allowed = options
+        .condition
+        .is_none_or(|condition| (condition == Condition::Present) == there);
     if allowed {
         match options.end {
             End::Keep => draft.set(key, kept(value), Ttl::Keep)?,
@@ -69,7 +72,9 @@ pub(super) fn getdel(call: &Call, draft: &mut Draft) -> Answer {
 pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let end = End::parse_alone(call.cursor(2))?;
-    let Some(text) = draft.text(key)? else { return Ok(Reply::Nil) };
+    let Some(text) = draft.text(key)? else {
+        return Ok(Reply::Nil);
+    };
     match (&end, end.deadline(call, draft)?) {
         (_, Some(deadline)) => expire_at(draft, key, deadline)?,
         (End::Persist, None) if draft.deadline(key)? != Some(Deadline::Never) => {
@@ -82,7 +87,12 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
 
 /// Writes `value` with its own end. One that lies in the past leaves nothing: a deadline hides no write that came after
 /// it.
-fn set_until(draft: &mut Draft, key: &[u8], value: &Bytes, deadline: Option<u64>) -> Result<(), Fault> {
+fn set_until(
+    draft: &mut Draft,
+    key: &[u8],
+    value: &Bytes,
+    deadline: Option<u64>,
+) -> Result<(), Fault> {
     match deadline {
         Some(at) if at <= draft.now() => draft.remove(key).map(drop),
         _ => draft.set(key, kept(value), Ttl::Set(deadline.into())),
@@ -91,7 +101,12 @@ fn set_until(draft: &mut Draft, key: &[u8], value: &Bytes, deadline: Option<u64>
 
 /// Ends a key at `deadline`, at once if that has passed.
 fn expire_at(draft: &mut Draft, key: &[u8], deadline: u64) -> Result<(), Fault> {
-    if deadline <= draft.now() { draft.remove(key) } else { draft.expire(key, Deadline::At(deadline)) }.map(drop)
+    if deadline <= draft.now() {
+        draft.remove(key)
+    } else {
+        draft.expire(key, Deadline::At(deadline))
+    }
+    .map(drop)
 }
 
 /// What must be so for SET to write.
@@ -121,8 +136,11 @@ impl<'a> End<'a> {
     fn parse_alone(mut rest: Cursor<'a>) -> Result<End<'a>, CommandError> {
         let mut end = End::Unsaid;
         while let Some(word) = rest.next_arg() {
-            end =
-                end.then(if word.eq_ignore_ascii_case(b"PERSIST") { End::Persist } else { End::at(word, &mut rest)? })?;
+            end = end.then(if word.eq_ignore_ascii_case(b"PERSIST") {
+                End::Persist
+            } else {
+                End::at(word, &mut rest)?
+            })?;
         }
         Ok(end)
     }
@@ -156,7 +174,11 @@ struct SetOptions<'a> {
 
 impl<'a> SetOptions<'a> {
     fn parse(mut rest: Cursor<'a>) -> Result<SetOptions<'a>, CommandError> {
-        let mut options = SetOptions { condition: None, get: false, end: End::Unsaid };
+        let mut options = SetOptions {
+            condition: None,
+            get: false,
+            end: End::Unsaid,
+        };
         while let Some(word) = rest.next_arg() {
             if word.eq_ignore_ascii_case(b"NX") {
                 options.require(Condition::Absent)?;
@@ -165,7 +187,11 @@ impl<'a> SetOptions<'a> {
             } else if word.eq_ignore_ascii_case(b"GET") {
                 options.get = true;
             } else {
-                let end = if word.eq_ignore_ascii_case(b"KEEPTTL") { End::Keep } else { End::at(word, &mut rest)? };
+                let end = if word.eq_ignore_ascii_case(b"KEEPTTL") {
+                    End::Keep
+                } else {
+                    End::at(word, &mut rest)?
+                };
                 options.end = options.end.then(end)?;
             }
         }

@@ -62,13 +62,24 @@ impl Conditions {
     }
 
     fn check(self, pairs: usize) -> Result<(), CommandError> {
-        let Conditions { nx, xx, gt, lt, increment, .. } = self;
+        let Conditions {
+            nx,
+            xx,
+            gt,
+            lt,
+            increment,
+            ..
+        } = self;
         match () {
-            () if nx && xx => Err("ERR XX and NX options at the same time are not compatible".into()),
+            () if nx && xx => {
+                Err("ERR XX and NX options at the same time are not compatible".into())
+            }
             () if (gt || lt) && nx || gt && lt => {
                 Err("ERR GT, LT, and/or NX options at the same time are not compatible".into())
             }
-            () if increment && pairs > 1 => Err("ERR INCR option supports a single increment-element pair".into()),
+            () if increment && pairs > 1 => {
+                Err("ERR INCR option supports a single increment-element pair".into())
+            }
             () => Ok(()),
         }
     }
@@ -90,7 +101,9 @@ pub fn zadd(call: &Call, draft: &mut Draft) -> Answer {
         return Err(SYNTAX.into());
     }
     asked.check(pairs.len() / 2)?;
-    let scored = pairs.chunks_exact(2).map(|pair| Ok((parse_f64(&pair[0]).ok_or(NOT_A_FLOAT)?, &pair[1])));
+    let scored = pairs
+        .chunks_exact(2)
+        .map(|pair| Ok((parse_f64(&pair[0]).ok_or(NOT_A_FLOAT)?, &pair[1])));
     let scored: Vec<(f64, &Bytes)> = scored.collect::<Result<_, CommandError>>()?;
     match scored.first() {
         Some((by, member)) if asked.increment => raise(draft, call.arg(1), member, *by, asked),
@@ -104,18 +117,27 @@ pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Condi
     let (mut added, mut changed) = (0, 0);
     for (score, member) in scored {
         // Also the score that it has is written anew: whoever removes it meanwhile elsewhere has not seen this.
-        let before = draft.score_element(key, &name_of(member), |now| asked.allow(now, *score).then_some(*score))?;
+        let before = draft.score_element(key, &name_of(member), |now| {
+            asked.allow(now, *score).then_some(*score)
+        })?;
         match before {
             None => added += i64::from(!asked.xx),
             Some(now) => changed += i64::from(now != *score && asked.allow(Some(now), *score)),
         }
     }
-    Ok(Reply::Int(if asked.changed { added + changed } else { added }))
+    Ok(Reply::Int(if asked.changed {
+        added + changed
+    } else {
+        added
+    }))
 }
 
 pub fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
     // Redis reads it as a ZADD with options, of which an argument is missing then.
-    if ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| call.arg(2).eq_ignore_ascii_case(option.as_bytes())) {
+    if ["NX", "XX", "GT", "LT", "CH", "INCR"]
+        .iter()
+        .any(|option| call.arg(2).eq_ignore_ascii_case(option.as_bytes()))
+    {
         return Err(SYNTAX.into());
     }
     let by = parse_f64(call.arg(2)).ok_or(NOT_A_FLOAT)?;
@@ -133,5 +155,7 @@ fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Condition
     if !asked.allow(now, sum) {
         return Ok(Reply::Nil);
     }
-    Ok(Reply::Double(draft.raise_element(key, &name, by)?.ok_or(NO_NUMBER)?))
+    Ok(Reply::Double(
+        draft.raise_element(key, &name, by)?.ok_or(NO_NUMBER)?,
+    ))
 }

@@ -65,13 +65,19 @@ impl Input<'_> {
 
     /// A member's score with the weight, if it is there.
     fn weighted(&self, look: &mut impl Look, name: &[u8]) -> Result<Option<f64>, Fault> {
-        let (Some(held), now) = (self.held, look.now()) else { return Ok(None) };
-        Ok(look.element(self.key, held, name)?.map(|element| self.weight * self.score_of(&element, now)))
+        let (Some(held), now) = (self.held, look.now()) else {
+            return Ok(None);
+        };
+        Ok(look
+            .element(self.key, held, name)?
+            .map(|element| self.weight * self.score_of(&element, now)))
     }
 
     /// Calls `each` with all members and their scores, not weighted.
     fn each(&self, look: &mut impl Look, mut each: impl FnMut(&Element, f64)) -> Result<(), Fault> {
-        let (Some(held), now) = (self.held, look.now()) else { return Ok(()) };
+        let (Some(held), now) = (self.held, look.now()) else {
+            return Ok(());
+        };
         look.each(self.key, held, |element| {
             each(&element, self.score_of(&element, now));
             Ok(())
@@ -109,25 +115,48 @@ impl<'a> Asked<'a> {
     ) -> Result<Asked<'a>, CommandError> {
         let count = call.int(at)?;
         let Some(count) = usize::try_from(count).ok().filter(|count| *count > 0) else {
-            return Err(format!("ERR at least 1 input key is needed for '{}' command", call.spec.full_name()).into());
+            return Err(format!(
+                "ERR at least 1 input key is needed for '{}' command",
+                call.spec.full_name()
+            )
+            .into());
         };
         let end = count.checked_add(at + 1).ok_or(SYNTAX)?;
         let keys = call.args.get(at + 1..end).ok_or(SYNTAX)?;
         let mut inputs = Vec::with_capacity(keys.len());
         for key in keys {
-            inputs.push(Input { key, held: open(look, key)?, weight: 1.0 });
+            inputs.push(Input {
+                key,
+                held: open(look, key)?,
+                weight: 1.0,
+            });
         }
-        let mut asked = Asked { inputs, aggregate: Aggregate::Sum, with_scores: false, limit: 0 };
-        let (mut rest, weighs) = (call.cursor(end), operation != Operation::Diff && answers != Answers::Count);
+        let mut asked = Asked {
+            inputs,
+            aggregate: Aggregate::Sum,
+            with_scores: false,
+            limit: 0,
+        };
+        let (mut rest, weighs) = (
+            call.cursor(end),
+            operation != Operation::Diff && answers != Answers::Count,
+        );
         while !rest.rest().is_empty() {
             match () {
-                () if weighs && rest.rest().len() > count && rest.take("WEIGHTS") => asked.weigh(&mut rest)?,
+                () if weighs && rest.rest().len() > count && rest.take("WEIGHTS") => {
+                    asked.weigh(&mut rest)?
+                }
                 () if weighs && rest.rest().len() > 1 && rest.take("AGGREGATE") => {
                     asked.aggregate = aggregate(&mut rest)?;
                 }
-                () if answers == Answers::Members && rest.take("WITHSCORES") => asked.with_scores = true,
+                () if answers == Answers::Members && rest.take("WITHSCORES") => {
+                    asked.with_scores = true
+                }
                 () if answers == Answers::Count && rest.rest().len() > 1 && rest.take("LIMIT") => {
-                    let limit = rest.expect_int().ok().and_then(|limit| u64::try_from(limit).ok());
+                    let limit = rest
+                        .expect_int()
+                        .ok()
+                        .and_then(|limit| u64::try_from(limit).ok());
                     asked.limit = limit.ok_or("ERR LIMIT can't be negative")?;
                 }
                 () => return Err(SYNTAX.into()),
@@ -143,7 +172,11 @@ impl<'a> Asked<'a> {
         Ok(())
     }
 
-    fn combine(mut self, look: &mut impl Look, operation: Operation) -> Result<Vec<Scored>, CommandError> {
+    fn combine(
+        mut self,
+        look: &mut impl Look,
+        operation: Operation,
+    ) -> Result<Vec<Scored>, CommandError> {
         if operation != Operation::Diff {
             // The order in which scores are added up shows in their last digits.
             self.inputs.sort_by_key(Input::count);
@@ -163,23 +196,47 @@ impl<'a> Asked<'a> {
             input.each(look, |element, score| {
                 let score = number(input.weight * score);
                 let known = scores.entry(element.name.clone());
-                known.and_modify(|known| *known = self.aggregate.of(*known, score)).or_insert(score);
+                known
+                    .and_modify(|known| *known = self.aggregate.of(*known, score))
+                    .or_insert(score);
             })?;
         }
-        Ok(scores.into_iter().map(|(name, score)| Scored { member: name::member_of(&name), score }).collect())
+        Ok(scores
+            .into_iter()
+            .map(|(name, score)| Scored {
+                member: name::member_of(&name),
+                score,
+            })
+            .collect())
     }
 
     fn inter(&self, look: &mut impl Look) -> Result<Vec<Scored>, Fault> {
-        let Some((first, others)) = self.inputs.split_first() else { return Ok(Vec::new()) };
+        let Some((first, others)) = self.inputs.split_first() else {
+            return Ok(Vec::new());
+        };
         let mut left: Vec<(Bytes, f64)> = Vec::new();
-        first.each(look, |element, score| left.push((element.name.clone(), number(first.weight * score))))?;
-        let (mut found, most) = (Vec::new(), if self.limit == 0 { u64::MAX } else { self.limit });
+        first.each(look, |element, score| {
+            left.push((element.name.clone(), number(first.weight * score)))
+        })?;
+        let (mut found, most) = (
+            Vec::new(),
+            if self.limit == 0 {
+                u64::MAX
+            } else {
+                self.limit
+            },
+        );
         'members: for (name, mut score) in left {
             for other in others {
-                let Some(more) = other.weighted(look, &name)? else { continue 'members };
+                let Some(more) = other.weighted(look, &name)? else {
+                    continue 'members;
+                };
                 score = self.aggregate.of(score, more);
             }
-            found.push(Scored { member: name::member_of(&name), score });
+            found.push(Scored {
+                member: name::member_of(&name),
+                score,
+            });
             if found.len() as u64 >= most {
                 break;
             }
@@ -188,9 +245,13 @@ impl<'a> Asked<'a> {
     }
 
     fn diff(&self, look: &mut impl Look) -> Result<Vec<Scored>, Fault> {
-        let Some((first, others)) = self.inputs.split_first() else { return Ok(Vec::new()) };
+        let Some((first, others)) = self.inputs.split_first() else {
+            return Ok(Vec::new());
+        };
         let mut left: Vec<(Bytes, f64)> = Vec::new();
-        first.each(look, |element, score| left.push((element.name.clone(), score)))?;
+        first.each(look, |element, score| {
+            left.push((element.name.clone(), score))
+        })?;
         let mut found = Vec::new();
         'members: for (name, score) in left {
             for other in others {
@@ -198,7 +259,10 @@ impl<'a> Asked<'a> {
                     continue 'members;
                 }
             }
-            found.push(Scored { member: name::member_of(&name), score });
+            found.push(Scored {
+                member: name::member_of(&name),
+                score,
+            });
         }
         Ok(found)
     }
@@ -248,7 +312,9 @@ fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
 
 pub fn zintercard(call: &Call, view: &mut View) -> Answer {
     let asked = Asked::parse(call, 1, Operation::Inter, Answers::Count, view)?;
-    Ok(Reply::Int(asked.combine(view, Operation::Inter)?.len() as i64))
+    Ok(Reply::Int(
+        asked.combine(view, Operation::Inter)?.len() as i64
+    ))
 }
 
 /// What ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE write.

@@ -39,21 +39,32 @@ pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzp
     .access(POPS)
     .waits(FOR_ANY);
 
-pub(super) const BZMPOP: Spec = write("BZMPOP", "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]", bzmpop)
-    .doc("Removes members from an end of the first sorted set that is there, and waits for one.", "7.0.0", FOR_EACH)
-    .arity(-5)
-    .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
-    .keys(Keys::Counted { at: 2, beside: false })
-    .access(POPS)
-    .waits(&Waits {
-        patience: |call| {
-            Popping::parse(call, 2)?;
-            Patience::seconds(call.arg(1)).map(Some)
-        },
-        keys: |call| call.spec.keys.positions(call.args),
-        kind: Some(Kind::Zset),
-        alone: |call, at| counted_alone(call, 2, at),
-    });
+pub(super) const BZMPOP: Spec = write(
+    "BZMPOP",
+    "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",
+    bzmpop,
+)
+.doc(
+    "Removes members from an end of the first sorted set that is there, and waits for one.",
+    "7.0.0",
+    FOR_EACH,
+)
+.arity(-5)
+.flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
+.keys(Keys::Counted {
+    at: 2,
+    beside: false,
+})
+.access(POPS)
+.waits(&Waits {
+    patience: |call| {
+        Popping::parse(call, 2)?;
+        Patience::seconds(call.arg(1)).map(Some)
+    },
+    keys: |call| call.spec.keys.positions(call.args),
+    kind: Some(Kind::Zset),
+    alone: |call, at| counted_alone(call, 2, at),
+});
 
 /// Not at all: ZMPOP takes from the first of its keys that is there, as those that wait do.
 pub(super) const NEVER: &Waits = &Waits {
@@ -64,7 +75,11 @@ pub(super) const NEVER: &Waits = &Waits {
 };
 
 const PER_KEY: &str = "O(N), N the number of keys";
-const ALL_BUT_TIMEOUT: Keys = Keys::Range { first: 1, last: -2, step: 1 };
+const ALL_BUT_TIMEOUT: Keys = Keys::Range {
+    first: 1,
+    last: -2,
+    step: 1,
+};
 
 /// For any of the keys, with the timeout behind them.
 const FOR_ANY: &Waits = &Waits {
@@ -77,7 +92,11 @@ const FOR_ANY: &Waits = &Waits {
 /// The call with one of its keys alone, of which the number stands at `number`.
 fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     let keys = call.spec.keys.positions(call.args).len();
-    with_arguments(call, number..number + 1 + keys, [Bytes::from_static(b"1"), call.arg(at).clone()])
+    with_arguments(
+        call,
+        number..number + 1 + keys,
+        [Bytes::from_static(b"1"), call.arg(at).clone()],
+    )
 }
 
 fn last_as_seconds(call: &Call) -> Result<Patience, CommandError> {
@@ -95,8 +114,14 @@ fn bzpopmax(call: &Call, draft: &mut Draft) -> Answer {
 fn pop_any(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     last_as_seconds(call)?;
     for key in call.keys() {
-        if let Some(Scored { member, score }) = pop(draft, key, max, 1)?.and_then(|mut popped| popped.pop()) {
-            return Ok(Reply::array([Reply::Bulk(key.clone()), Reply::Bulk(member), Reply::Double(score)]));
+        if let Some(Scored { member, score }) =
+            pop(draft, key, max, 1)?.and_then(|mut popped| popped.pop())
+        {
+            return Ok(Reply::array([
+                Reply::Bulk(key.clone()),
+                Reply::Bulk(member),
+                Reply::Double(score),
+            ]));
         }
     }
     Ok(Reply::NilArray)

@@ -25,14 +25,20 @@ pub struct Scored {
 impl Scored {
     /// What an element of a sorted set is.
     pub fn of(element: &Element, now: u64) -> Scored {
-        Scored { member: member_of(element), score: score_of(element, now) }
+        Scored {
+            member: member_of(element),
+            score: score_of(element, now),
+        }
     }
 
     /// What an index row stands for.
     fn indexed(element: &Element) -> Scored {
         let (place, name) = (element.name.first_chunk(), &element.name);
         let score = score_at(place.map_or(0, |place| u64::from_be_bytes(*place)));
-        Scored { member: name.slice(SCORE_BYTES.min(name.len())..), score }
+        Scored {
+            member: name.slice(SCORE_BYTES.min(name.len())..),
+            score,
+        }
     }
 
     /// Where it stands: how its index row is called.
@@ -42,7 +48,9 @@ impl Scored {
 
     /// The order of sorted sets: by score, then by member.
     pub fn order(&self, other: &Scored) -> Ordering {
-        place_of(self.score).cmp(&place_of(other.score)).then_with(|| self.member.cmp(&other.member))
+        place_of(self.score)
+            .cmp(&place_of(other.score))
+            .then_with(|| self.member.cmp(&other.member))
     }
 
     /// Member and score as replies.
@@ -62,10 +70,17 @@ pub fn score_of(element: &Element, now: u64) -> f64 {
 }
 
 /// The score of a member of what was opened.
-pub fn score(look: &mut impl Look, key: &[u8], held: Option<Held>, member: &[u8]) -> Result<Option<f64>, Fault> {
+pub fn score(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Option<Held>,
+    member: &[u8],
+) -> Result<Option<f64>, Fault> {
     let Some(held) = held else { return Ok(None) };
     let now = look.now();
-    Ok(look.element(key, held, &name_of(member))?.map(|element| score_of(&element, now)))
+    Ok(look
+        .element(key, held, &name_of(member))?
+        .map(|element| score_of(&element, now)))
 }
 
 /// Rows in order, read when they are asked for.
@@ -89,11 +104,22 @@ pub struct Window {
 impl Window {
     /// So many from one end.
     pub fn end(back: bool, take: u64) -> Window {
-        Window { from: Bytes::new(), to: None, back, skip: 0, take }
+        Window {
+            from: Bytes::new(),
+            to: None,
+            back,
+            skip: 0,
+            take,
+        }
     }
 
     /// The members, in the order that was asked for.
-    pub fn read(mut self, look: &mut impl Look, key: &[u8], held: Held) -> Result<Vec<Scored>, Fault> {
+    pub fn read(
+        mut self,
+        look: &mut impl Look,
+        key: &[u8],
+        held: Held,
+    ) -> Result<Vec<Scored>, Fault> {
         let mut found = Vec::new();
         let is_empty = self.take == 0 || self.to.as_ref().is_some_and(|to| *to <= self.from);
         if is_empty || !self.jump(look, key, held)? {
@@ -102,15 +128,25 @@ impl Window {
         loop {
             let wanted = self.skip.saturating_add(self.take - found.len() as u64);
             let limit = usize::try_from(wanted).unwrap_or(PAGE).clamp(1, PAGE);
-            let span = Span { from: &self.from, to: self.to.as_deref() };
+            let span = Span {
+                from: &self.from,
+                to: self.to.as_deref(),
+            };
             let (page, next) = match self.back {
                 false => look.page_of(key, held, Tag::ZSET_INDEX, span, limit)?,
                 true => look.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?,
             };
             let skipped = self.skip.min(page.len() as u64);
             self.skip -= skipped;
-            let left = usize::try_from(self.take).unwrap_or(usize::MAX).saturating_sub(found.len());
-            found.extend(page.iter().skip(skipped as usize).take(left).map(Scored::indexed));
+            let left = usize::try_from(self.take)
+                .unwrap_or(usize::MAX)
+                .saturating_sub(found.len());
+            found.extend(
+                page.iter()
+                    .skip(skipped as usize)
+                    .take(left)
+                    .map(Scored::indexed),
+            );
             match next.filter(|_| (found.len() as u64) < self.take) {
                 None => return Ok(found),
                 next if self.back => self.to = next,
@@ -121,7 +157,11 @@ impl Window {
 
     /// The members as a reply; many of them are read while it is written.
     pub fn show(self, view: &mut View, key: &[u8], held: Held, with_scores: bool) -> Answer {
-        let few = Window { take: self.take.min(READ_AT_ONCE + 1), ..self.clone() }.read(view, key, held)?;
+        let few = Window {
+            take: self.take.min(READ_AT_ONCE + 1),
+            ..self.clone()
+        }
+        .read(view, key, held)?;
         if few.len() as u64 <= READ_AT_ONCE {
             return Ok(shown(few, with_scores));
         }
@@ -135,7 +175,11 @@ impl Window {
         let is_whole = self.from.is_empty() && self.to.is_none();
         let known = held.count.saturating_sub(self.skip).min(self.take);
         self.jump(view, key, held)?;
-        let (shape, each) = if with_scores { (Shape::Pairs, 2) } else { (Shape::Array, 1) };
+        let (shape, each) = if with_scores {
+            (Shape::Pairs, 2)
+        } else {
+            (Shape::Array, 1)
+        };
         let items = self.scroll(view, key, held)?.flat_map(move |element| {
             let (member, score) = match element {
                 Ok(element) => Scored::indexed(&element).pair(),
@@ -148,18 +192,28 @@ impl Window {
         } else {
             // How many lie between two places is told by looking at them: to count all ranks for that could take longer.
             let counted = self.scroll(view, key, held)?;
-            Long::counted(shape, move || counted.flatten().count() as u64 * each as u64, items)
+            Long::counted(
+                shape,
+                move || counted.flatten().count() as u64 * each as u64,
+                items,
+            )
         }))
     }
 
     /// The members' index rows as they are now, whatever is written while they are read.
     fn scroll(&self, view: &mut View, key: &[u8], held: Held) -> Result<Elements, Fault> {
-        let span = Span { from: &self.from, to: self.to.as_deref() };
+        let span = Span {
+            from: &self.from,
+            to: self.to.as_deref(),
+        };
         let rows: Elements = match self.back {
             false => Box::new(view.scroll(key, held, Tag::ZSET_INDEX, span)?),
             true => Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?),
         };
-        let (skip, take) = (self.skip as usize, usize::try_from(self.take).unwrap_or(usize::MAX));
+        let (skip, take) = (
+            self.skip as usize,
+            usize::try_from(self.take).unwrap_or(usize::MAX),
+        );
         Ok(Box::new(rows.skip(skip).take(take)))
     }
 
@@ -169,12 +223,19 @@ impl Window {
             return Ok(true);
         }
         let rank = match (&self.to, self.back) {
-            (_, false) => Some(look.rank(key, held, Tag::ZSET_INDEX, &self.from)?.saturating_add(self.skip)),
+            (_, false) => Some(
+                look.rank(key, held, Tag::ZSET_INDEX, &self.from)?
+                    .saturating_add(self.skip),
+            ),
             (None, true) => held.count.checked_sub(self.skip.saturating_add(1)),
-            (Some(to), true) => look.rank(key, held, Tag::ZSET_INDEX, to)?.checked_sub(self.skip.saturating_add(1)),
+            (Some(to), true) => look
+                .rank(key, held, Tag::ZSET_INDEX, to)?
+                .checked_sub(self.skip.saturating_add(1)),
         };
         let Some(rank) = rank else { return Ok(false) };
-        let Some(place) = look.at_rank(key, held, Tag::ZSET_INDEX, rank)? else { return Ok(false) };
+        let Some(place) = look.at_rank(key, held, Tag::ZSET_INDEX, rank)? else {
+            return Ok(false);
+        };
         self.skip = 0;
         let within = place >= self.from && self.to.as_ref().is_none_or(|to| place < *to);
         match self.back {
@@ -203,6 +264,11 @@ pub fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Repl
 pub fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
     match with_scores {
         true => Reply::Pairs(members.into_iter().map(Scored::pair).collect()),
-        false => Reply::Array(members.into_iter().map(|scored| Reply::Bulk(scored.member)).collect()),
+        false => Reply::Array(
+            members
+                .into_iter()
+                .map(|scored| Reply::Bulk(scored.member))
+                .collect(),
+        ),
     }
 }

@@ -49,7 +49,9 @@ fn zrem(call: &Call, draft: &mut Draft) -> Answer {
 
 fn zcard(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Zset)?;
-    Ok(Reply::Int(held.map_or(0, |held| i64::try_from(held.count).unwrap_or(i64::MAX))))
+    Ok(Reply::Int(held.map_or(0, |held| {
+        i64::try_from(held.count).unwrap_or(i64::MAX)
+    })))
 }
 
 fn zscore(call: &Call, view: &mut View) -> Answer {
@@ -60,7 +62,9 @@ fn zscore(call: &Call, view: &mut View) -> Answer {
 fn zmscore(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Zset)?;
     let members = call.args.get(2..).unwrap_or_default().iter();
-    let scores = members.map(|member| Ok(score(view, call.arg(1), held, member)?.map_or(Reply::Nil, Reply::Double)));
+    let scores = members.map(|member| {
+        Ok(score(view, call.arg(1), held, member)?.map_or(Reply::Nil, Reply::Double))
+    });
     Ok(Reply::Array(scores.collect::<Result<_, Fault>>()?))
 }
 
@@ -82,21 +86,45 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
     };
     let held = view.open(key, Kind::Zset)?;
     let Some((held, score)) = held.zip(score(view, key, held, member)?) else {
-        return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
+        return Ok(if with_score {
+            Reply::NilArray
+        } else {
+            Reply::Nil
+        });
     };
-    let place = Scored { member: member.clone(), score }.place();
+    let place = Scored {
+        member: member.clone(),
+        score,
+    }
+    .place();
     let before = view.rank(key, held, Tag::ZSET_INDEX, &place)?;
-    let rank = if back { held.count.saturating_sub(before + 1) } else { before };
+    let rank = if back {
+        held.count.saturating_sub(before + 1)
+    } else {
+        before
+    };
     let rank = Reply::Int(i64::try_from(rank).unwrap_or(i64::MAX));
-    Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score)]) } else { rank })
+    Ok(if with_score {
+        Reply::Array(vec![rank, Reply::Double(score)])
+    } else {
+        rank
+    })
 }
 
 fn zscan(call: &Call, view: &mut View) -> Answer {
-    scan(call, view, Kind::Zset, |element: &Element, now, is_small| {
-        let Scored { member, score } = Scored::of(element, now);
-        // Redis prints the scores of large sorted sets in another way than everywhere else.
-        let text =
-            if is_small { Bytes::copy_from_slice(format_f64(score).as_bytes()) } else { format_17(score).into() };
-        vec![Reply::Bulk(member), Reply::Bulk(text)]
-    })
+    scan(
+        call,
+        view,
+        Kind::Zset,
+        |element: &Element, now, is_small| {
+            let Scored { member, score } = Scored::of(element, now);
+            // Redis prints the scores of large sorted sets in another way than everywhere else.
+            let text = if is_small {
+                Bytes::copy_from_slice(format_f64(score).as_bytes())
+            } else {
+                format_17(score).into()
+            };
+            vec![Reply::Bulk(member), Reply::Bulk(text)]
+        },
+    )
 }

@@ -26,15 +26,26 @@ fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     let popped = pop(draft, call.arg(1), max, count.unwrap_or(1))?.unwrap_or_default();
     Ok(match count {
         Some(_) => shown(popped, true),
-        None => {
-            Reply::Array(popped.into_iter().map(Scored::pair).flat_map(|(member, score)| [member, score]).collect())
-        }
+        None => Reply::Array(
+            popped
+                .into_iter()
+                .map(Scored::pair)
+                .flat_map(|(member, score)| [member, score])
+                .collect(),
+        ),
     })
 }
 
 /// Takes at most so many members from an end; none if the key is absent.
-pub fn pop(draft: &mut Draft, key: &[u8], max: bool, count: u64) -> Result<Option<Vec<Scored>>, Fault> {
-    let Some(held) = draft.open(key, Kind::Zset)? else { return Ok(None) };
+pub fn pop(
+    draft: &mut Draft,
+    key: &[u8],
+    max: bool,
+    count: u64,
+) -> Result<Option<Vec<Scored>>, Fault> {
+    let Some(held) = draft.open(key, Kind::Zset)? else {
+        return Ok(None);
+    };
     let popped = Window::end(max, count).read(draft, key, held)?;
     for Scored { member, .. } in &popped {
         draft.remove_element(key, Kind::Zset, &name_of(member))?;
@@ -56,9 +67,17 @@ pub struct Popping<'a> {
 impl<'a> Popping<'a> {
     /// `numkeys key [key ...] <MIN | MAX> [COUNT count]`, from argument `at` on.
     pub fn parse(call: &Call<'a>, at: usize) -> Result<Popping<'a>, CommandError> {
-        let above_zero = |arg: &Bytes| int(arg).ok().and_then(|n| u64::try_from(n).ok()).filter(|n| *n > 0);
+        let above_zero = |arg: &Bytes| {
+            int(arg)
+                .ok()
+                .and_then(|n| u64::try_from(n).ok())
+                .filter(|n| *n > 0)
+        };
         let keys = above_zero(call.arg(at)).ok_or("ERR numkeys should be greater than 0")?;
-        let end = usize::try_from(keys).ok().and_then(|keys| keys.checked_add(at + 1)).ok_or(SYNTAX)?;
+        let end = usize::try_from(keys)
+            .ok()
+            .and_then(|keys| keys.checked_add(at + 1))
+            .ok_or(SYNTAX)?;
         let keys = call.args.get(at + 1..end).ok_or(SYNTAX)?;
         let mut rest = call.cursor(end);
         let max = match () {
@@ -71,16 +90,25 @@ impl<'a> Popping<'a> {
             count = Some(above_zero(rest.expect()?).ok_or("ERR count should be greater than 0")?);
         }
         rest.finish()?;
-        Ok(Popping { keys, max, count: count.unwrap_or(1) })
+        Ok(Popping {
+            keys,
+            max,
+            count: count.unwrap_or(1),
+        })
     }
 
     /// Takes them; none if no key is there.
     pub fn run(&self, draft: &mut Draft) -> Result<Option<Reply>, CommandError> {
         for key in self.keys {
             if let Some(popped) = pop(draft, key, self.max, self.count)? {
-                let pairs =
-                    popped.into_iter().map(Scored::pair).map(|(member, score)| Reply::Array(vec![member, score]));
-                return Ok(Some(Reply::array([Reply::Bulk(key.clone()), Reply::array(pairs)])));
+                let pairs = popped
+                    .into_iter()
+                    .map(Scored::pair)
+                    .map(|(member, score)| Reply::Array(vec![member, score]));
+                return Ok(Some(Reply::array([
+                    Reply::Bulk(key.clone()),
+                    Reply::array(pairs),
+                ])));
             }
         }
         Ok(None)
@@ -89,12 +117,23 @@ impl<'a> Popping<'a> {
 
 /// What Redis calls what ZMPOP and BZMPOP do to a key.
 pub fn popped(call: &Call) -> &'static str {
-    let end = call.spec.keys.positions(call.args).last().map_or(0, |last| last + 1);
-    if call.arg(end).eq_ignore_ascii_case(b"MAX") { "zpopmax" } else { "zpopmin" }
+    let end = call
+        .spec
+        .keys
+        .positions(call.args)
+        .last()
+        .map_or(0, |last| last + 1);
+    if call.arg(end).eq_ignore_ascii_case(b"MAX") {
+        "zpopmax"
+    } else {
+        "zpopmin"
+    }
 }
 
 pub fn zmpop(call: &Call, draft: &mut Draft) -> Answer {
-    Ok(Popping::parse(call, 1)?.run(draft)?.unwrap_or(Reply::NilArray))
+    Ok(Popping::parse(call, 1)?
+        .run(draft)?
+        .unwrap_or(Reply::NilArray))
 }
 
 pub fn zrandmember(call: &Call, view: &mut View) -> Answer {
@@ -105,17 +144,28 @@ pub fn zrandmember(call: &Call, view: &mut View) -> Answer {
         Some(_) => return Err(SYNTAX.into()),
         None => false,
     };
-    if with_scores && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2) {
+    if with_scores
+        && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2)
+    {
         return Err("ERR value is out of range".into());
     }
     let Some(held) = view.open(key, Kind::Zset)? else {
-        return Ok(if count.is_some() { Reply::Array(Vec::new()) } else { Reply::Nil });
+        return Ok(if count.is_some() {
+            Reply::Array(Vec::new())
+        } else {
+            Reply::Nil
+        });
     };
     let now = view.now();
     let found = draw(view, key, held, count.unwrap_or(Draw::Different(1)))?;
-    let mut members: Vec<Scored> = found.iter().map(|element| Scored::of(element, now)).collect();
+    let mut members: Vec<Scored> = found
+        .iter()
+        .map(|element| Scored::of(element, now))
+        .collect();
     Ok(match count {
-        None => members.pop().map_or(Reply::Nil, |scored| Reply::Bulk(scored.member)),
+        None => members
+            .pop()
+            .map_or(Reply::Nil, |scored| Reply::Bulk(scored.member)),
         Some(_) => shown(members, with_scores),
     })
 }

@@ -97,8 +97,13 @@ impl Range {
         match by {
             By::Rank => Ok(Range::Rank(int(low)?, int(high)?)),
             By::Score => {
-                let (low, high) = score_edge(low).zip(score_edge(high)).ok_or("ERR min or max is not a float")?;
-                Ok(Range::Score(place_of(low.0) + u64::from(low.1), place_of(high.0) + u64::from(!high.1)))
+                let (low, high) = score_edge(low)
+                    .zip(score_edge(high))
+                    .ok_or("ERR min or max is not a float")?;
+                Ok(Range::Score(
+                    place_of(low.0) + u64::from(low.1),
+                    place_of(high.0) + u64::from(!high.1),
+                ))
             }
             By::Member => {
                 let edges = Edge::parse(low).zip(Edge::parse(high));
@@ -122,7 +127,10 @@ impl Range {
         }
         let members = self.listed(look, key, held, back)?.into_iter();
         let (skip, take) = left_of(limit);
-        Ok(members.skip(skip as usize).take(usize::try_from(take).unwrap_or(usize::MAX)).collect())
+        Ok(members
+            .skip(skip as usize)
+            .take(usize::try_from(take).unwrap_or(usize::MAX))
+            .collect())
     }
 
     /// The members as a window; none if they do not stand in the order in which they are asked for.
@@ -138,10 +146,19 @@ impl Range {
         Ok(match self {
             Range::Rank(first, last) => {
                 let (skip, take) = ranks(*first, *last, held.count).unwrap_or_default();
-                Some(Window { skip, ..Window::end(back, take) })
+                Some(Window {
+                    skip,
+                    ..Window::end(back, take)
+                })
             }
             _ if skip >= held.count => Some(Window::end(back, 0)),
-            _ => self.places(look, key, held)?.map(|(from, to)| Window { from, to: Some(to), back, skip, take }),
+            _ => self.places(look, key, held)?.map(|(from, to)| Window {
+                from,
+                to: Some(to),
+                back,
+                skip,
+                take,
+            }),
         })
     }
 
@@ -150,7 +167,10 @@ impl Range {
         match self.places(look, key, held)? {
             Some((from, to)) if from >= to => Ok(0),
             Some((from, to)) => {
-                let span = Span { from: &from, to: Some(&to) };
+                let span = Span {
+                    from: &from,
+                    to: Some(&to),
+                };
                 look.count_in(key, held, Tag::ZSET_INDEX, span)
             }
             None => Ok(self.listed(look, key, held, false)?.len() as u64),
@@ -159,13 +179,23 @@ impl Range {
 
     /// From which place to before which one the range goes; none if members are asked for that have different scores, so
     /// that they do not stand in their own order.
-    fn places(&self, look: &mut impl Look, key: &[u8], held: Held) -> Result<Option<(Bytes, Bytes)>, Fault> {
+    fn places(
+        &self,
+        look: &mut impl Look,
+        key: &[u8],
+        held: Held,
+    ) -> Result<Option<(Bytes, Bytes)>, Fault> {
         let (low, high) = match self {
             Range::Member(low, high) => (low, high),
             Range::Score(from, to) => return Ok(Some((place_at(*from, b""), place_at(*to, b"")))),
             Range::Rank(..) => return Ok(None),
         };
-        let mut end = |back| Ok(Window::end(back, 1).read(look, key, held)?.pop().map(|scored| place_of(scored.score)));
+        let mut end = |back| {
+            Ok(Window::end(back, 1)
+                .read(look, key, held)?
+                .pop()
+                .map(|scored| place_of(scored.score)))
+        };
         let (first, last) = (end(false)?, end(true)?);
         let at = first.filter(|_| first == last);
         Ok(at.map(|at| (low.place(at, false), high.place(at, true))))
@@ -174,30 +204,55 @@ impl Range {
     /// Members between others that do not stand in their own order. What Redis makes of it has no meaning; this is what it
     /// answers of a small sorted set: it looks for the first that the range could begin with, and goes on to the first that
     /// it does not have.
-    fn listed(&self, look: &mut impl Look, key: &[u8], held: Held, back: bool) -> Result<Vec<Scored>, Fault> {
-        let Range::Member(low, high) = self else { return Ok(Vec::new()) };
+    fn listed(
+        &self,
+        look: &mut impl Look,
+        key: &[u8],
+        held: Held,
+        back: bool,
+    ) -> Result<Vec<Scored>, Fault> {
+        let Range::Member(low, high) = self else {
+            return Ok(Vec::new());
+        };
         let all = Window::end(back, u64::MAX).read(look, key, held)?;
-        let (first, last) = if back { (all.last(), all.first()) } else { (all.first(), all.last()) };
+        let (first, last) = if back {
+            (all.last(), all.first())
+        } else {
+            (all.first(), all.last())
+        };
         let within = first.is_some_and(|first| high.ends_behind(&first.member))
             && last.is_some_and(|last| low.begins_before(&last.member));
         let above = |scored: &Scored| low.begins_before(&scored.member);
         let below = |scored: &Scored| high.ends_behind(&scored.member);
-        let from_first =
-            all.into_iter().filter(|_| within).skip_while(|one| !(if back { below(one) } else { above(one) }));
-        Ok(from_first.take_while(|one| if back { above(one) } else { below(one) }).collect())
+        let from_first = all
+            .into_iter()
+            .filter(|_| within)
+            .skip_while(|one| !(if back { below(one) } else { above(one) }));
+        Ok(from_first
+            .take_while(|one| if back { above(one) } else { below(one) })
+            .collect())
     }
 }
 
 /// How many are passed over and how many are taken, of an offset and a count: a negative offset passes over all there is, a
 /// negative count takes all.
 fn left_of((offset, count): (i64, i64)) -> (u64, u64) {
-    (u64::try_from(offset).unwrap_or(u64::MAX), u64::try_from(count).unwrap_or(u64::MAX))
+    (
+        u64::try_from(offset).unwrap_or(u64::MAX),
+        u64::try_from(count).unwrap_or(u64::MAX),
+    )
 }
 
 /// From which rank how many, of so many members; none if it is none.
 fn ranks(first: i64, last: i64, count: u64) -> Option<(u64, u64)> {
     let count = i64::try_from(count).unwrap_or(i64::MAX);
-    let from_start = |rank: i64| if rank < 0 { rank.saturating_add(count) } else { rank };
+    let from_start = |rank: i64| {
+        if rank < 0 {
+            rank.saturating_add(count)
+        } else {
+            rank
+        }
+    };
     let (first, last) = (from_start(first).max(0), from_start(last).min(count - 1));
     (first <= last).then(|| (first as u64, (last - first + 1) as u64))
 }
@@ -221,13 +276,20 @@ pub struct Asked {
 impl Asked {
     /// What stands behind the key at `at`. Older commands have a `by` and a direction of their own, and take no words for
     /// them; what is stored has its scores anyway.
-    fn parse(call: &Call, at: usize, own: Option<(By, bool)>, stores: bool) -> Result<Asked, CommandError> {
+    fn parse(
+        call: &Call,
+        at: usize,
+        own: Option<(By, bool)>,
+        stores: bool,
+    ) -> Result<Asked, CommandError> {
         let (mut by, mut back) = own.map_or((None, false), |(by, back)| (Some(by), back));
         let (mut limit, mut with_scores, mut rest) = ((0, -1), false, call.cursor(at + 3));
         while !rest.rest().is_empty() {
             match () {
                 () if !stores && rest.take("WITHSCORES") => with_scores = true,
-                () if rest.rest().len() > 2 && rest.take("LIMIT") => limit = (rest.expect_int()?, rest.expect_int()?),
+                () if rest.rest().len() > 2 && rest.take("LIMIT") => {
+                    limit = (rest.expect_int()?, rest.expect_int()?)
+                }
                 () if own.is_none() && !back && rest.take("REV") => back = true,
                 () if by.is_none() && rest.take("BYLEX") => by = Some(By::Member),
                 () if by.is_none() && rest.take("BYSCORE") => by = Some(By::Score),
@@ -239,17 +301,26 @@ impl Asked {
             return Err("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX".into());
         }
         if with_scores && by == By::Member {
-            return Err("ERR syntax error, WITHSCORES not supported in combination with BYLEX".into());
+            return Err(
+                "ERR syntax error, WITHSCORES not supported in combination with BYLEX".into(),
+            );
         }
         let (mut low, mut high) = (call.arg(at + 1), call.arg(at + 2));
         if back && by != By::Rank {
             std::mem::swap(&mut low, &mut high);
         }
-        Ok(Asked { range: Range::parse(by, low, high)?, back, limit, with_scores })
+        Ok(Asked {
+            range: Range::parse(by, low, high)?,
+            back,
+            limit,
+            with_scores,
+        })
     }
 
     fn read(&self, look: &mut impl Look, key: &[u8]) -> Result<Vec<Scored>, CommandError> {
-        let Some(held) = look.open(key, Kind::Zset)? else { return Ok(Vec::new()) };
+        let Some(held) = look.open(key, Kind::Zset)? else {
+            return Ok(Vec::new());
+        };
         Ok(self.range.read(look, key, held, self.back, self.limit)?)
     }
 }
@@ -280,8 +351,15 @@ pub fn zrevrangebylex(call: &Call, view: &mut View) -> Answer {
 
 fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Answer {
     let (asked, key) = (Asked::parse(call, 1, own, false)?, call.arg(1));
-    let Asked { range, back, limit, with_scores } = &asked;
-    if let Some(held) = view.open(key, Kind::Zset)?.filter(|held| held.count > READ_AT_ONCE)
+    let Asked {
+        range,
+        back,
+        limit,
+        with_scores,
+    } = &asked;
+    if let Some(held) = view
+        .open(key, Kind::Zset)?
+        .filter(|held| held.count > READ_AT_ONCE)
         && let Some(window) = range.window(view, key, held, *back, *limit)?
     {
         return window.show(view, key, held, *with_scores);
@@ -310,7 +388,9 @@ pub fn zlexcount(call: &Call, view: &mut View) -> Answer {
 fn count(call: &Call, view: &mut View, by: By) -> Answer {
     let range = Range::parse(by, call.arg(2), call.arg(3))?;
     let held = view.open(call.arg(1), Kind::Zset)?;
-    let count = held.map(|held| range.count(view, call.arg(1), held)).transpose()?;
+    let count = held
+        .map(|held| range.count(view, call.arg(1), held))
+        .transpose()?;
     Ok(Reply::Int(count.unwrap_or(0) as i64))
 }
 
@@ -328,7 +408,9 @@ pub fn zremrangebylex(call: &Call, draft: &mut Draft) -> Answer {
 
 fn remove(call: &Call, draft: &mut Draft, by: By) -> Answer {
     let (key, range) = (call.arg(1), Range::parse(by, call.arg(2), call.arg(3))?);
-    let Some(held) = draft.open(key, Kind::Zset)? else { return Ok(Reply::Int(0)) };
+    let Some(held) = draft.open(key, Kind::Zset)? else {
+        return Ok(Reply::Int(0));
+    };
     let going = range.read(draft, key, held, false, (0, -1))?;
     for Scored { member, .. } in &going {
         draft.remove_element(key, Kind::Zset, &name_of(member))?;
@@ -351,15 +433,27 @@ mod tests {
             (0, -6, 5, None),
             (i64::MIN, i64::MAX, 1, Some((0, 1))),
         ] {
-            assert_eq!(ranks(first, last, count), expected, "{first} {last} of {count}");
+            assert_eq!(
+                ranks(first, last, count),
+                expected,
+                "{first} {last} of {count}"
+            );
         }
     }
 
     #[test]
     fn the_edges_of_scores_are_places() {
-        let range = |low: &'static str, high: &'static str| Range::parse(By::Score, &low.into(), &high.into());
-        assert_eq!(range("1", "1"), Ok(Range::Score(place_of(1.0), place_of(1.0) + 1)));
-        assert_eq!(range("(1", "(+inf"), Ok(Range::Score(place_of(1.0) + 1, place_of(f64::INFINITY))));
+        let range = |low: &'static str, high: &'static str| {
+            Range::parse(By::Score, &low.into(), &high.into())
+        };
+        assert_eq!(
+            range("1", "1"),
+            Ok(Range::Score(place_of(1.0), place_of(1.0) + 1))
+        );
+        assert_eq!(
+            range("(1", "(+inf"),
+            Ok(Range::Score(place_of(1.0) + 1, place_of(f64::INFINITY)))
+        );
         assert!(range("1", "nan").is_err() && range("1x", "2").is_err());
     }
 }

@@ -1,6 +1,8 @@
 //! The family's table.
 
-use super::{add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore};
+use super::{
+    add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
+};
 use crate::commands::call::Call;
 use crate::commands::errors::Answer;
 use crate::commands::spec::{Flags, Group, Keys, Run, Spec};
@@ -169,21 +171,36 @@ pub(super) const FOR_EACH: &str = "O(N), N the number of members named or return
 const RANGE: &str = "O(N), N the number of members in the range";
 const RANK: &str = "O(N/18000) once the N members are counted, which the first call does";
 const ALL: &str = "O(N+M*log(M)), N the members of all, M those of the result";
-const SMALLEST: &str = "O(N*K+M*log(M)), N the members of the smallest or first, K the number of keys, M the result";
+const SMALLEST: &str =
+    "O(N*K+M*log(M)), N the members of the smallest or first, K the number of keys, M the result";
 
 const DELETES: &[&[&str]] = &[&["RW", "delete"]];
 pub(super) const POPS: &[&[&str]] = &[&["RW", "access", "delete"]];
 const STORES: &[&[&str]] = &[&["OW", "update"], &["RO", "access"]];
 
-const fn read(name: &'static str, syntax: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::SortedSet, Run::Read(run)).keys(Keys::FIRST)
 }
 
-pub(super) const fn write(name: &'static str, syntax: &'static str, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+pub(super) const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
     Spec::new(name, syntax, Group::SortedSet, Run::Write(run)).keys(Keys::FIRST)
 }
 
 const fn store(name: &'static str, syntax: &'static str) -> Spec {
-    let spec = write(name, syntax, algebra::store).arity(-4).flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS));
-    spec.keys(Keys::Counted { at: 2, beside: true }).access(STORES)
+    let spec = write(name, syntax, algebra::store)
+        .arity(-4)
+        .flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS));
+    spec.keys(Keys::Counted {
+        at: 2,
+        beside: true,
+    })
+    .access(STORES)
 }

@@ -17,7 +17,12 @@ fn score_of(member: i64) -> i64 {
 fn expected(members: &[i64], with_scores: bool) -> Reply {
     let name = |member: &i64| Reply::bulk(format!("m{member:03}"));
     match with_scores {
-        true => Reply::Pairs(members.iter().map(|m| (name(m), Reply::Double(score_of(*m) as f64))).collect()),
+        true => Reply::Pairs(
+            members
+                .iter()
+                .map(|m| (name(m), Reply::Double(score_of(*m) as f64)))
+                .collect(),
+        ),
         false => Reply::Array(members.iter().map(name).collect()),
     }
 }
@@ -25,14 +30,29 @@ fn expected(members: &[i64], with_scores: bool) -> Reply {
 #[test]
 fn ranges_of_any_length_are_written_alike() {
     let mut replica = Replica::new(1);
-    (0..MEMBERS).for_each(|member| drop(replica.run(&format!("ZADD z {} m{member:03}", score_of(member)))));
+    (0..MEMBERS)
+        .for_each(|member| drop(replica.run(&format!("ZADD z {} m{member:03}", score_of(member)))));
     let mut long = 0;
-    for (first, last) in [(0, MEMBERS), (1, 3), (4, MEMBERS - 2), (MEMBERS / 2, MEMBERS), (7, 7), (9, 2)] {
+    for (first, last) in [
+        (0, MEMBERS),
+        (1, 3),
+        (4, MEMBERS - 2),
+        (MEMBERS / 2, MEMBERS),
+        (7, 7),
+        (9, 2),
+    ] {
         let ranked: Vec<i64> = (first..=last).filter(|member| *member < MEMBERS).collect();
         let from_end: Vec<i64> = ranked.iter().map(|rank| MEMBERS - 1 - rank).collect();
-        let scored: Vec<i64> = (0..MEMBERS).filter(|member| (first..=last).contains(&score_of(*member))).collect();
+        let scored: Vec<i64> = (0..MEMBERS)
+            .filter(|member| (first..=last).contains(&score_of(*member)))
+            .collect();
         let scored_back: Vec<i64> = scored.iter().rev().copied().collect();
-        let limited: Vec<i64> = scored.iter().skip(2).take(READ_AT_ONCE as usize + 3).copied().collect();
+        let limited: Vec<i64> = scored
+            .iter()
+            .skip(2)
+            .take(READ_AT_ONCE as usize + 3)
+            .copied()
+            .collect();
         let limit = format!("{first} {last} BYSCORE LIMIT 2 {}", READ_AT_ONCE + 3);
         for (range, members) in [
             (format!("{first} {last}"), &ranked),
@@ -42,7 +62,10 @@ fn ranges_of_any_length_are_written_alike() {
             (limit, &limited),
         ] {
             for with_scores in [false, true] {
-                let line = format!("ZRANGE z {range}{}", if with_scores { " WITHSCORES" } else { "" });
+                let line = format!(
+                    "ZRANGE z {range}{}",
+                    if with_scores { " WITHSCORES" } else { "" }
+                );
                 for protocol in [Protocol::Resp2, Protocol::Resp3] {
                     let (mut wanted, mut found) = (BytesMut::new(), BytesMut::new());
                     encode(&expected(members, with_scores), protocol, &mut wanted);

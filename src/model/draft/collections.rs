@@ -54,7 +54,11 @@ impl Draft<'_> {
         let held = match kind {
             Kind::Text => self.holds(key).and_then(|holds| match holds.kind() {
                 None => Ok(None),
-                Some(Kind::Text) => Ok(Some(Held { kind, count: 1, hidden_until: None })),
+                Some(Kind::Text) => Ok(Some(Held {
+                    kind,
+                    count: 1,
+                    hidden_until: None,
+                })),
                 Some(_) => Err(Fault::WrongKind),
             })?,
             _ => self.open(key, kind)?,
@@ -67,7 +71,14 @@ impl Draft<'_> {
     }
 
     /// Writes an element in place of what it was; says whether it is new.
-    pub fn put_element(&mut self, key: &[u8], kind: Kind, name: &[u8], data: Bytes, ttl: Ttl) -> Result<bool, Fault> {
+    pub fn put_element(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        name: &[u8],
+        data: Bytes,
+        ttl: Ttl,
+    ) -> Result<bool, Fault> {
         self.change(key, kind.tag(), name, |edit| {
             let new = edit.visible().is_none();
             edit.set(data, ttl);
@@ -76,7 +87,13 @@ impl Draft<'_> {
     }
 
     /// Writes what a command made of an element's value, as HINCRBYFLOAT does: see [`Draft::amend`].
-    pub fn amend_element(&mut self, key: &[u8], kind: Kind, name: &[u8], data: Bytes) -> Result<(), Fault> {
+    pub fn amend_element(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        name: &[u8],
+        data: Bytes,
+    ) -> Result<(), Fault> {
         self.change(key, kind.tag(), name, |edit| edit.amend(data))
     }
 
@@ -92,7 +109,12 @@ impl Draft<'_> {
     }
 
     /// Removes an element of what was opened, as it was found on a page: it is not looked for again.
-    pub fn remove_found(&mut self, key: &[u8], held: Held, element: &Element) -> Result<bool, Fault> {
+    pub fn remove_found(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        element: &Element,
+    ) -> Result<bool, Fault> {
         let head_at = self.locate(key)?;
         let row = RowKey::element(&self.rows[head_at].key, held.kind.tag(), &element.name);
         // A page is without what has ended with the key.
@@ -102,7 +124,12 @@ impl Draft<'_> {
         self.remove_located(key, held.kind, (head_at, row))
     }
 
-    fn remove_located(&mut self, key: &[u8], kind: Kind, (head_at, row): (usize, Bytes)) -> Result<bool, Fault> {
+    fn remove_located(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        (head_at, row): (usize, Bytes),
+    ) -> Result<bool, Fault> {
         let removed = self.change_row(head_at, kind.tag(), row, |edit| {
             let there = edit.visible().is_some();
             if there {
@@ -117,8 +144,16 @@ impl Draft<'_> {
     }
 
     /// Writes another row of a collection than an element's, in place of what it was.
-    pub fn put_beside(&mut self, key: &[u8], tag: Tag, name: &[u8], data: Bytes) -> Result<(), Fault> {
-        self.change(key, tag, name, |edit| edit.set(data, Ttl::Set(Deadline::Never)))
+    pub fn put_beside(
+        &mut self,
+        key: &[u8],
+        tag: Tag,
+        name: &[u8],
+        data: Bytes,
+    ) -> Result<(), Fault> {
+        self.change(key, tag, name, |edit| {
+            edit.set(data, Ttl::Set(Deadline::Never))
+        })
     }
 
     /// Removes such a row. Something else must be left of the collection.
@@ -128,12 +163,24 @@ impl Draft<'_> {
 
     /// Adds `by` to the integer that an element is (0 if it is absent) and answers the sum. Concurrent increments
     /// elsewhere all count.
-    pub fn increment_element(&mut self, key: &[u8], kind: Kind, name: &[u8], by: i64) -> Result<i64, IncrError> {
+    pub fn increment_element(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        name: &[u8],
+        by: i64,
+    ) -> Result<i64, IncrError> {
         self.change(key, kind.tag(), name, |edit| edit.increment(by))?
     }
 
     /// Gives an element a deadline of its own, or takes it away; says whether the element is there.
-    pub fn expire_element(&mut self, key: &[u8], kind: Kind, name: &[u8], deadline: Deadline) -> Result<bool, Fault> {
+    pub fn expire_element(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        name: &[u8],
+        deadline: Deadline,
+    ) -> Result<bool, Fault> {
         self.change(key, kind.tag(), name, |edit| {
             let there = edit.visible().is_some();
             if there {
@@ -171,8 +218,15 @@ impl Draft<'_> {
     /// Gives collections that are to be taken from elsewhere the deadline that they had there.
     pub fn end_at(&mut self, key: &[u8], beside_text: bool, ends: Deadline) -> Result<(), Fault> {
         let Some(ms) = ends.ms() else { return Ok(()) };
-        let generations = if beside_text { vec![expiry::WHOLE] } else { Vec::new() };
-        self.edit(key)?.write(Payload::Expiry(Expiry { deadline: Some(ms), generations }));
+        let generations = if beside_text {
+            vec![expiry::WHOLE]
+        } else {
+            Vec::new()
+        };
+        self.edit(key)?.write(Payload::Expiry(Expiry {
+            deadline: Some(ms),
+            generations,
+        }));
         Ok(())
     }
 
@@ -198,7 +252,11 @@ impl Draft<'_> {
         let carried = match ttl {
             Ttl::Keep => {
                 let holds = self.holds(key)?;
-                if holds.parts.is_empty() || holds.text { ttl } else { Ttl::Set(holds.ends) }
+                if holds.parts.is_empty() || holds.text {
+                    ttl
+                } else {
+                    Ttl::Set(holds.ends)
+                }
             }
             ttl => ttl,
         };
@@ -231,7 +289,11 @@ impl Draft<'_> {
     }
 
     /// Removes what has expired of such a key: all of it, or elements that had deadlines of their own.
-    pub(super) fn reap_collections(&mut self, key: &[u8], may: &dyn Fn(&Bytes) -> bool) -> Result<bool, Fault> {
+    pub(super) fn reap_collections(
+        &mut self,
+        key: &[u8],
+        may: &dyn Fn(&Bytes) -> bool,
+    ) -> Result<bool, Fault> {
         let (now, holds) = (self.now(), self.holds(key)?);
         if holds.kind().is_none() {
             let rows = !self.parts_of(key)?.iter().all(Part::is_spent);
@@ -241,7 +303,9 @@ impl Draft<'_> {
         let mut reaped = 0;
         for held in holds.parts {
             let due = |part: &Part| part.ending > 0 && part.next_end < now;
-            if self.part(key, held.kind)?.is_some_and(|part| due(&part)) || held.hidden_until.is_some() {
+            if self.part(key, held.kind)?.is_some_and(|part| due(&part))
+                || held.hidden_until.is_some()
+            {
                 reaped += self.reap_elements(key, held, may)?;
             }
         }
@@ -249,7 +313,12 @@ impl Draft<'_> {
     }
 
     /// Removes elements that have ended, some of them.
-    fn reap_elements(&mut self, key: &[u8], held: Held, may: &dyn Fn(&Bytes) -> bool) -> Result<usize, Fault> {
+    fn reap_elements(
+        &mut self,
+        key: &[u8],
+        held: Held,
+        may: &dyn Fn(&Bytes) -> bool,
+    ) -> Result<usize, Fault> {
         if held.hidden_until.is_none() {
             let mut ended = self.ended(key, held.kind, PAGE as u64)?;
             ended.retain(|name| may(name));
@@ -260,15 +329,28 @@ impl Draft<'_> {
             return Ok(ended.len());
         }
         let (head, now) = (self.head_row(key), self.now());
-        let (mut from, end) = (RowKey::element(&head, held.kind.tag(), b""), RowKey::after_tag(&head, held.kind.tag()));
+        let (mut from, end) = (
+            RowKey::element(&head, held.kind.tag(), b""),
+            RowKey::after_tag(&head, held.kind.tag()),
+        );
         let mut reaped = 0;
         while reaped < PAGE {
             let (rows, next) = self.rows(&from, &end, PAGE)?;
             for (row, cell) in rows {
-                let hidden = |version: &Version| held.hidden_until.is_some_and(|until| version.stamp.ms() <= until);
-                let left = cell.versions().iter().filter(|version| !hidden(version)).cloned().collect::<Cell>();
+                let hidden = |version: &Version| {
+                    held.hidden_until
+                        .is_some_and(|until| version.stamp.ms() <= until)
+                };
+                let left = cell
+                    .versions()
+                    .iter()
+                    .filter(|version| !hidden(version))
+                    .cloned()
+                    .collect::<Cell>();
                 let name = RowKey::element_of(&row);
-                if Visible::of(cell.versions(), 0).is_some() && Visible::of(left.versions(), now).is_none() {
+                if Visible::of(cell.versions(), 0).is_some()
+                    && Visible::of(left.versions(), now).is_none()
+                {
                     self.change(key, held.kind.tag(), &name, |edit| edit.clear_out())?;
                     reaped += 1;
                 } else if left.versions().len() < cell.versions().len() {
@@ -322,9 +404,19 @@ impl Draft<'_> {
             None => edit.key_ends = ends,
         }
         let changed = change(&mut edit);
-        let Row { key: row, cell: after, .. } = &self.rows[at];
+        let Row {
+            key: row,
+            cell: after,
+            ..
+        } = &self.rows[at];
         if let Some((kind, (_, name))) = tag.kind().zip(RowKey::split(row)) {
-            move_row(part_of(&mut self.touched[touched].parts, kind), tag, name, &before, after);
+            move_row(
+                part_of(&mut self.touched[touched].parts, kind),
+                tag,
+                name,
+                &before,
+                after,
+            );
         }
         Ok(changed)
     }
@@ -332,28 +424,50 @@ impl Draft<'_> {
     /// The place of a key among those touched, whose head row is at `head_at`.
     fn touch(&mut self, head_at: usize) -> usize {
         let head = &self.rows[head_at];
-        if let Some(at) = self.touched.iter().position(|touched| touched.head == head.key) {
+        if let Some(at) = self
+            .touched
+            .iter()
+            .position(|touched| touched.head == head.key)
+        {
             return at;
         }
-        let parts = head.before.local().map(|local| local.parts.clone()).unwrap_or_default();
-        self.touched.push(Collections { head: head.key.clone(), cleared: false, parts });
+        let parts = head
+            .before
+            .local()
+            .map(|local| local.parts.clone())
+            .unwrap_or_default();
+        self.touched.push(Collections {
+            head: head.key.clone(),
+            cleared: false,
+            parts,
+        });
         self.touched.len() - 1
     }
 
     /// Whether the draft has cleared the key of this row, which is no head row.
     pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
-        let of = |head: &Bytes| head.split_last().is_some_and(|(_, key)| row.starts_with(key) && row != &head[..]);
-        self.touched.iter().any(|touched| touched.cleared && of(&touched.head))
+        let of = |head: &Bytes| {
+            head.split_last()
+                .is_some_and(|(_, key)| row.starts_with(key) && row != &head[..])
+        };
+        self.touched
+            .iter()
+            .any(|touched| touched.cleared && of(&touched.head))
     }
 
     /// Ends what of a key's collections a client has seen.
     pub(super) fn clear_named(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
-        let (Some(clear), parts) = (&context.clear, self.parts_of(key)?) else { return Ok(()) };
+        let (Some(clear), parts) = (&context.clear, self.parts_of(key)?) else {
+            return Ok(());
+        };
         if parts.is_empty() {
             return Ok(());
         }
         let clock = self.heads.clock();
-        let untouched = !self.touched.iter().any(|touched| touched.head == self.head_row(key));
+        let untouched = !self
+            .touched
+            .iter()
+            .any(|touched| touched.head == self.head_row(key));
         if untouched && parts.iter().all(|part| part.lies_within(clear, &clock)) {
             return self.clear_parts(key);
         }
@@ -362,13 +476,25 @@ impl Draft<'_> {
     }
 
     /// Removes of one kind under `key` what `context` names, whatever else is there; says whether any of it is left.
-    pub fn remove_kind(&mut self, key: &[u8], kind: Kind, context: &Context) -> Result<bool, Fault> {
+    pub fn remove_kind(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        context: &Context,
+    ) -> Result<bool, Fault> {
         self.check_born(context)?;
         if kind == Kind::Text {
             // What ends the key may be about its collections as well.
             let mut named = context.clone();
             let ends = |version: &&Version| matches!(version.payload, Payload::Expiry(_));
-            let ends: Vec<Dot> = self.row(key)?.cell.versions().iter().filter(ends).map(|end| end.dot).collect();
+            let ends: Vec<Dot> = self
+                .row(key)?
+                .cell
+                .versions()
+                .iter()
+                .filter(ends)
+                .map(|end| end.dot)
+                .collect();
             named.dots.retain(|dot| !ends.contains(dot));
             self.edit(key)?.remove_with_context(&named);
             return Ok(self.holds(key)?.text);
@@ -385,7 +511,9 @@ impl Draft<'_> {
         self.change_each(key, |tag, cell| {
             let wanted = kind.is_none() || tag.kind() == kind;
             let named = wanted && cell.dots().any(|dot| clear.contains(dot));
-            named.then_some(|edit: &mut Edit| edit.clear_where(|version| clear.contains(version.dot)))
+            named.then_some(|edit: &mut Edit| {
+                edit.clear_where(|version| clear.contains(version.dot))
+            })
         })
     }
 
@@ -399,13 +527,22 @@ impl Draft<'_> {
         self.looked = true;
         let (head_at, known) = (self.locate(key)?, self.rows.len());
         let head = self.rows[head_at].key.clone();
-        let own = self.rows.iter().filter(|row| RowKey::is_of(&row.key, &head));
-        let mut page: Vec<(Bytes, Arc<Cell>)> = own.map(|row| (row.key.clone(), row.cell.clone())).collect();
-        let (mut from, end) = (Some(head.clone()).filter(|_| !self.has_cleared(&head)), RowKey::after_key(&head));
+        let own = self
+            .rows
+            .iter()
+            .filter(|row| RowKey::is_of(&row.key, &head));
+        let mut page: Vec<(Bytes, Arc<Cell>)> =
+            own.map(|row| (row.key.clone(), row.cell.clone())).collect();
+        let (mut from, end) = (
+            Some(head.clone()).filter(|_| !self.has_cleared(&head)),
+            RowKey::after_key(&head),
+        );
         loop {
             for (row, cell) in page {
                 let tag = RowKey::split(&row).map(|(tag, _)| tag);
-                let tag = tag.filter(|tag| matches!(tag.role(), Role::Element | Role::Side) && !cell.is_empty());
+                let tag = tag.filter(|tag| {
+                    matches!(tag.role(), Role::Element | Role::Side) && !cell.is_empty()
+                });
                 if let Some((tag, change)) = tag.and_then(|tag| Some((tag, choose(tag, &cell)?))) {
                     self.change_row(head_at, tag, row, change)?;
                 }
@@ -417,14 +554,20 @@ impl Draft<'_> {
     }
 
     fn has_cleared(&self, head: &Bytes) -> bool {
-        self.touched.iter().any(|touched| touched.cleared && touched.head == *head)
+        self.touched
+            .iter()
+            .any(|touched| touched.cleared && touched.head == *head)
     }
 
     /// Forgets clocks that ended a key's collections, when every owner is known to have seen what they name.
     pub fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
         let at = self.locate_row(head.clone())?;
         let row = &mut self.rows[at];
-        let held: SmallVec<[Dot; 2]> = dots.iter().copied().filter(|dot| row.cell.holds(*dot)).collect();
+        let held: SmallVec<[Dot; 2]> = dots
+            .iter()
+            .copied()
+            .filter(|dot| row.cell.holds(*dot))
+            .collect();
         if !held.is_empty() {
             Arc::make_mut(&mut row.cell).retain(|version| !held.contains(&version.dot));
             row.superseded.extend(held);
@@ -442,7 +585,10 @@ impl Draft<'_> {
         let head = &self.rows[at];
         let changed = self.touched_parts(&head.key).cloned();
         debug_assert!(changed.is_some() || head.cell.local() == head.before.local());
-        Ok(Known { head: head.cell.clone(), changed })
+        Ok(Known {
+            head: head.cell.clone(),
+            changed,
+        })
     }
 
     /// Ends the collections under a key, be they to be seen or not: row by row if they are few, else by naming all that
@@ -457,7 +603,12 @@ impl Draft<'_> {
         let touched = self.touch(head_at);
         let by_row = rows <= ENDED_BY_ROW;
         let DraftContext { actor, forgot, .. } = self.context;
-        if by_row || (rows <= WALKED && parts.iter().any(|part| part.has_foreign_runs(Some(actor), forgot))) {
+        if by_row
+            || (rows <= WALKED
+                && parts
+                    .iter()
+                    .any(|part| part.has_foreign_runs(Some(actor), forgot)))
+        {
             self.end_rows(key, by_row)?;
         }
         if !by_row {
@@ -471,7 +622,8 @@ impl Draft<'_> {
         let DraftContext { actor, forgot, .. } = self.context;
         let runs_elsewhere = |run: Dot| run.actor != actor || run.counter <= forgot;
         let foreign = |version: &Version| {
-            run_of(version).is_some_and(|(run, _)| runs_elsewhere(run)) || seen_in(version).is_some()
+            run_of(version).is_some_and(|(run, _)| runs_elsewhere(run))
+                || seen_in(version).is_some()
         };
         self.change_each(key, |_, cell| {
             let wanted = all || cell.versions().iter().any(foreign);
@@ -512,13 +664,20 @@ impl Draft<'_> {
 
     /// What this draft has made of the collections under the key of a head row, if it has changed them.
     pub(super) fn touched_parts(&self, head: &Bytes) -> Option<&Parts> {
-        self.touched.iter().find(|touched| touched.head == *head).map(|touched| &touched.parts)
+        self.touched
+            .iter()
+            .find(|touched| touched.head == *head)
+            .map(|touched| &touched.parts)
     }
 
     /// Takes a key's deadline away when nothing is left that it could end.
     fn end_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
         let touched = self.touched_parts(&self.head_row(key));
-        let there = touched.is_some_and(|parts| parts.iter().any(|part| part.kind == kind && part.is_there()));
+        let there = touched.is_some_and(|parts| {
+            parts
+                .iter()
+                .any(|part| part.kind == kind && part.is_there())
+        });
         if !there && self.kind(key)?.is_none() {
             self.sweep_head(key)?;
         }
@@ -527,7 +686,8 @@ impl Draft<'_> {
 
     /// Removes what is left in the head row of a key that is absent, or is to be; says whether there was anything.
     fn sweep_head(&mut self, key: &[u8]) -> Result<bool, Fault> {
-        let spent = |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
+        let spent =
+            |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
         let mut head = self.edit(key)?;
         let all_spent = head.row.cell.versions().iter().all(spent);
         if !all_spent {
@@ -544,7 +704,14 @@ impl Edit<'_> {
     }
 
     fn clear_where(&mut self, ended: impl Fn(&Version) -> bool) {
-        let going: SmallVec<[Version; 2]> = self.row.cell.versions().iter().filter(|v| ended(v)).cloned().collect();
+        let going: SmallVec<[Version; 2]> = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .filter(|v| ended(v))
+            .cloned()
+            .collect();
         let seen = seen_by_replacing(going.iter());
         self.row.supersede(ended);
         self.leave_void(self.still_needed(seen));
@@ -569,7 +736,13 @@ pub(super) fn facts_of(row: &Row, touched: &[Collections]) -> Arc<Cell> {
         Some(touched) => touched.parts.clone(),
         None => return with_local(&row.cell, row.before.local().cloned()),
     };
-    with_local(&row.cell, Some(Local { parts, ..Local::default() }))
+    with_local(
+        &row.cell,
+        Some(Local {
+            parts,
+            ..Local::default()
+        }),
+    )
 }
 
 fn with_local(cell: &Arc<Cell>, local: Option<Local>) -> Arc<Cell> {
@@ -582,7 +755,10 @@ fn with_local(cell: &Arc<Cell>, local: Option<Local>) -> Arc<Cell> {
 }
 
 fn part_of(parts: &mut Parts, kind: Kind) -> &mut Part {
-    let at = parts.iter().position(|part| part.kind >= kind).unwrap_or(parts.len());
+    let at = parts
+        .iter()
+        .position(|part| part.kind >= kind)
+        .unwrap_or(parts.len());
     if parts.get(at).is_none_or(|part| part.kind != kind) {
         parts.insert(at, Part::new(kind));
     }

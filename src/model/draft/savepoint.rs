@@ -45,21 +45,31 @@ impl Became {
     /// Whether a reader of its collections finds what was there before.
     pub fn looks_as_before(&self, now: u64) -> bool {
         let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
-        !has_ended(&self.before, now) && self.rows.iter().all(|(_, before, after)| text(before) == text(after))
+        !has_ended(&self.before, now)
+            && self
+                .rows
+                .iter()
+                .all(|(_, before, after)| text(before) == text(after))
     }
 
     /// Whether fields were taken out that had ended by themselves, and nothing was written in their place.
     pub fn lacks_ended_fields(&self, now: u64) -> bool {
         let shows = |cell: &Cell, at| Visible::of(cell.versions(), at).is_some();
-        self.rows.iter().any(|(_, before, after)| !shows(before, now) && shows(before, 0) && !shows(after, 0))
+        self.rows
+            .iter()
+            .any(|(_, before, after)| !shows(before, now) && shows(before, 0) && !shows(after, 0))
     }
 
     /// How many rows that are meant a reader finds now and did not before (`true`), or the other way round.
     pub fn count(&self, now: u64, came: bool, is_meant: impl Fn(Tag, &[u8]) -> bool) -> usize {
         let shows = |cell: &Cell| Visible::of(cell.versions(), now).is_some();
-        let meant =
-            self.rows.iter().filter(|(row, ..)| RowKey::split(row).is_some_and(|(tag, name)| is_meant(tag, name)));
-        meant.filter(|(_, before, after)| (shows(before), shows(after)) == (!came, came)).count()
+        let meant = self
+            .rows
+            .iter()
+            .filter(|(row, ..)| RowKey::split(row).is_some_and(|(tag, name)| is_meant(tag, name)));
+        meant
+            .filter(|(_, before, after)| (shows(before), shows(after)) == (!came, came))
+            .count()
     }
 }
 
@@ -67,14 +77,24 @@ impl<'a> Draft<'a> {
     /// From here on changes can be undone; what was saved before is forgotten.
     pub fn save(&mut self) {
         self.saves += 1;
-        let mut rows = self.saved.take().map(|saved| saved.rows).unwrap_or_default();
+        let mut rows = self
+            .saved
+            .take()
+            .map(|saved| saved.rows)
+            .unwrap_or_default();
         rows.clear();
-        self.saved = Some(Savepoint { counter: self.context.counter, rows, touched: self.touched.clone() });
+        self.saved = Some(Savepoint {
+            counter: self.context.counter,
+            rows,
+            touched: self.touched.clone(),
+        });
     }
 
     /// Undoes what was changed since the draft was saved: dots that were given since will be given again.
     pub fn go_back(&mut self) {
-        let Some(saved) = self.saved.take() else { return };
+        let Some(saved) = self.saved.take() else {
+            return;
+        };
         for (at, row) in saved.rows {
             self.rows[at] = row;
         }
@@ -84,15 +104,21 @@ impl<'a> Draft<'a> {
 
     /// Keys of which something was changed since the draft was saved.
     pub fn changed_since(&self) -> Vec<Became> {
-        let Some(saved) = &self.saved else { return Vec::new() };
+        let Some(saved) = &self.saved else {
+            return Vec::new();
+        };
         let (mut changed, mut places) = (Vec::<Became>::new(), BTreeMap::new());
         for (at, before) in &saved.rows {
-            let Some(head) = RowKey::head_of(&before.key) else { continue };
+            let Some(head) = RowKey::head_of(&before.key) else {
+                continue;
+            };
             let place = match places.get(&head) {
                 Some(place) => *place,
                 None => {
                     // A key of which an element was changed has its head row here as well.
-                    let Some(became) = self.became(saved, head.clone()) else { continue };
+                    let Some(became) = self.became(saved, head.clone()) else {
+                        continue;
+                    };
                     changed.push(became);
                     places.insert(head.clone(), changed.len() - 1);
                     changed.len() - 1
@@ -100,7 +126,9 @@ impl<'a> Draft<'a> {
             };
             if before.key != head {
                 let after = self.rows[*at].cell.clone();
-                changed[place].rows.push((before.key.clone(), before.cell.clone(), after));
+                changed[place]
+                    .rows
+                    .push((before.key.clone(), before.cell.clone(), after));
             }
         }
         changed
@@ -108,16 +136,32 @@ impl<'a> Draft<'a> {
 
     fn became(&self, saved: &Savepoint, head: Bytes) -> Option<Became> {
         let now = &self.rows[self.place_of(&head)?];
-        let kept = now.kept.filter(|(save, _)| *save == self.saves).and_then(|(_, place)| saved.rows.get(place));
+        let kept = now
+            .kept
+            .filter(|(save, _)| *save == self.saves)
+            .and_then(|(_, place)| saved.rows.get(place));
         let before = kept.map_or(now, |(_, row)| row);
-        let (before, after) = (facts_of(before, &saved.touched), facts_of(now, &self.touched));
-        Some(Became { head, before, after, rows: Vec::new() })
+        let (before, after) = (
+            facts_of(before, &saved.touched),
+            facts_of(now, &self.touched),
+        );
+        Some(Became {
+            head,
+            before,
+            after,
+            rows: Vec::new(),
+        })
     }
 
     /// How many keys it has written that had ended before, and that nobody had taken out yet.
     pub fn outlived(&self) -> usize {
-        let changed = self.rows.iter().filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
-        changed.filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key)).count()
+        let changed = self
+            .rows
+            .iter()
+            .filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
+        changed
+            .filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key))
+            .count()
     }
 
     /// Reads what the draft has, as a command that changes nothing does.

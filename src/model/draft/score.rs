@@ -23,7 +23,12 @@ impl Draft<'_> {
 
     /// Adds `by` to a member's score (of one that is absent it is the score) and answers the sum; none where there is none,
     /// of opposite infinities. Concurrent increments elsewhere all count.
-    pub fn raise_element(&mut self, key: &[u8], name: &[u8], by: f64) -> Result<Option<f64>, Fault> {
+    pub fn raise_element(
+        &mut self,
+        key: &[u8],
+        name: &[u8],
+        by: f64,
+    ) -> Result<Option<f64>, Fault> {
         self.change(key, Kind::Zset.tag(), name, |edit| edit.raise(by))
     }
 }
@@ -41,9 +46,19 @@ impl Edit<'_> {
         let until = expiry::of_key(self.row.cell.versions());
         let (first, own) = self.take_run().unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
-        let reached = Reached { score: kept(sum).to_bits(), beside: beside(self.row.cell.versions(), None) };
+        let reached = Reached {
+            score: kept(sum).to_bits(),
+            beside: beside(self.row.cell.versions(), None),
+        };
         let added = if own.is_nan() { by } else { own };
-        self.write_until(until, Payload::Run(Run { first, sum: added.to_bits().into(), reached: Some(reached) }));
+        self.write_until(
+            until,
+            Payload::Run(Run {
+                first,
+                sum: added.to_bits().into(),
+                reached: Some(reached),
+            }),
+        );
         Some(sum)
     }
 }

@@ -58,7 +58,11 @@ struct FileOf {
 /// Where the frames of a file come from.
 enum Source {
     /// One of the files in a node's own directory, and where its next frame begins.
-    Node { node: NodeId, number: u32, place: Place },
+    Node {
+        node: NodeId,
+        number: u32,
+        place: Place,
+    },
     /// A file in the shared location.
     Shared(Site, BackupReader),
     /// The file has been read to its end.
@@ -68,14 +72,22 @@ enum Source {
 impl Node {
     /// Writes anew the missing keys of a backup that lies in the nodes' own directories.
     pub(super) async fn write_keys_of(self: &Arc<Self>, name: &str) -> Result<(), String> {
-        self.write_keys(name, self.files_everywhere(name).await?).await
+        self.write_keys(name, self.files_everywhere(name).await?)
+            .await
     }
 
     /// Writes anew the missing keys of a backup in the shared location.
-    pub(super) async fn write_keys_from(self: &Arc<Self>, site: &Site, files: &[String]) -> Result<(), String> {
+    pub(super) async fn write_keys_from(
+        self: &Arc<Self>,
+        site: &Site,
+        files: &[String],
+    ) -> Result<(), String> {
         let mut opened = Vec::new();
         for file in files {
-            opened.push(FileOf::new(Source::Shared(site.clone(), self.open_file(site, file).await?)));
+            opened.push(FileOf::new(Source::Shared(
+                site.clone(),
+                self.open_file(site, file).await?,
+            )));
         }
         self.write_keys(&site.name, opened).await
     }
@@ -83,7 +95,13 @@ impl Node {
     /// Reading and writing run side by side, and a failure ends only the reading: a collection that was left half written
     /// would count as present in the next attempt.
     async fn write_keys(self: &Arc<Self>, name: &str, files: Vec<FileOf>) -> Result<(), String> {
-        let files = Files { files, partitions: None, region: None, hiding: Hiding::default(), ahead: None };
+        let files = Files {
+            files,
+            partitions: None,
+            region: None,
+            hiding: Hiding::default(),
+            ahead: None,
+        };
         let failure = &OnceLock::new();
         let keys = stream::unfold(files, |mut files| async move {
             match files.next_key(self, name).await {
@@ -104,16 +122,28 @@ impl Node {
     }
 
     async fn write_key(self: &Arc<Self>, rows: LeafRows) -> Result<(), String> {
-        let Some(db) = rows.first().and_then(|(row, _)| row.first()).map(|db| Db(*db)) else { return Ok(()) };
+        let Some(db) = rows
+            .first()
+            .and_then(|(row, _)| row.first())
+            .map(|db| Db(*db))
+        else {
+            return Ok(());
+        };
         if db == Db::OWN {
             // Functions are not deleted by what deletes keys.
             return Ok(());
         }
         if u16::from(db.0) >= self.options.databases {
-            return Err(format!("it has a database {} and this node has none: raise databases", db.0));
+            return Err(format!(
+                "it has a database {} and this node has none: raise databases",
+                db.0
+            ));
         }
         let count = rows.len();
-        self.coordinator.admission.take_rows(Work::Repair, count, 0).await;
+        self.coordinator
+            .admission
+            .take_rows(Work::Repair, count, 0)
+            .await;
         if self.coordinator.write_anew(db, rows).await? {
             self.backup.lock().rows += count as u64;
         }
@@ -134,7 +164,11 @@ impl Node {
                 if self.frame_at(*node, name, number, place).await?.is_none() {
                     break;
                 }
-                files.push(FileOf::new(Source::Node { node: *node, number, place }));
+                files.push(FileOf::new(Source::Node {
+                    node: *node,
+                    number,
+                    place,
+                }));
             }
         }
         if files.is_empty() {
@@ -161,10 +195,22 @@ impl Node {
                 }
                 Ok(frame)
             }
-            Source::Node { node, number, place } => {
-                let Some((frame, place)) = self.frame_at(node, name, number, place).await? else { return Ok(None) };
-                file.source = Source::Node { node, number, place };
-                Frame::decode(frame).map(Some).map_err(|error| error.to_string())
+            Source::Node {
+                node,
+                number,
+                place,
+            } => {
+                let Some((frame, place)) = self.frame_at(node, name, number, place).await? else {
+                    return Ok(None);
+                };
+                file.source = Source::Node {
+                    node,
+                    number,
+                    place,
+                };
+                Frame::decode(frame)
+                    .map(Some)
+                    .map_err(|error| error.to_string())
             }
         }
     }
@@ -178,21 +224,31 @@ impl Node {
     ) -> Result<Option<(Bytes, Place)>, String> {
         if node == self.me {
             let directory = self.options.backups.join(name);
-            return self.off(move || read_frame(&directory, number, place)).await;
+            return self
+                .off(move || read_frame(&directory, number, place))
+                .await;
         }
-        let request = Request::Backup { name: name.to_owned(), number, place };
+        let request = Request::Backup {
+            name: name.to_owned(),
+            number,
+            place,
+        };
         let mut why = String::new();
         for _ in 0..TRIES {
             why = match timeout(PATIENCE, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
-                Ok(Ok(Response::Refused(why))) => return Err(format!("{node} cannot read its file: {why}")),
+                Ok(Ok(Response::Refused(why))) => {
+                    return Err(format!("{node} cannot read its file: {why}"));
+                }
                 Ok(Ok(_)) => return Err(format!("{node} gave an answer that does not fit")),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "no answer".to_owned(),
             };
             sleep(PAUSE).await;
         }
-        Err(format!("{node} has a part of it and does not answer: {why}"))
+        Err(format!(
+            "{node} has a part of it and does not answer: {why}"
+        ))
     }
 }
 
@@ -201,7 +257,10 @@ impl Files {
     async fn next_key(&mut self, node: &Node, name: &str) -> Result<LeafRows, String> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
         while let Some((row, cell)) = self.next(node, name).await? {
-            if rows.first().is_some_and(|(first, _)| RowKey::head_of(first) != RowKey::head_of(&row)) {
+            if rows
+                .first()
+                .is_some_and(|(first, _)| RowKey::head_of(first) != RowKey::head_of(&row))
+            {
                 self.ahead = Some((row, cell));
                 break;
             }
@@ -214,18 +273,39 @@ impl Files {
     async fn next(&mut self, node: &Node, name: &str) -> Result<Option<(Bytes, Cell)>, String> {
         loop {
             for file in &mut self.files {
-                file.fill(node, name, (&mut self.partitions, self.region)).await?;
+                file.fill(node, name, (&mut self.partitions, self.region))
+                    .await?;
             }
-            let Some(row) = self.files.iter().filter_map(|file| file.rows.front()).map(|(row, _)| row).min().cloned()
+            let Some(row) = self
+                .files
+                .iter()
+                .filter_map(|file| file.rows.front())
+                .map(|(row, _)| row)
+                .min()
+                .cloned()
             else {
-                self.region = self.files.iter().filter_map(|file| file.ahead.as_ref()).map(|(region, _)| *region).min();
-                let Some(region) = self.region else { return Ok(None) };
+                self.region = self
+                    .files
+                    .iter()
+                    .filter_map(|file| file.ahead.as_ref())
+                    .map(|(region, _)| *region)
+                    .min();
+                let Some(region) = self.region else {
+                    return Ok(None);
+                };
                 self.files.iter_mut().for_each(|file| file.enter(region));
                 continue;
             };
             let cells: Vec<Cell> = self.files.iter_mut().map(|file| file.take(&row)).collect();
-            let known = self.files.iter().map(|file| file.known.as_ref().map(Snapshot::known));
-            let copies: Vec<_> = cells.iter().zip(known).filter_map(|(cell, known)| Some((cell, known?))).collect();
+            let known = self
+                .files
+                .iter()
+                .map(|file| file.known.as_ref().map(Snapshot::known));
+            let copies: Vec<_> = cells
+                .iter()
+                .zip(known)
+                .filter_map(|(cell, known)| Some((cell, known?)))
+                .collect();
             let mut cell = Cell::of_copies(&copies);
             if self.hiding.lets_pass(&row, &mut cell) {
                 return Ok(Some((row, cell)));
@@ -236,7 +316,12 @@ impl Files {
 
 impl FileOf {
     fn new(source: Source) -> FileOf {
-        FileOf { source, rows: VecDeque::new(), known: None, ahead: None }
+        FileOf {
+            source,
+            rows: VecDeque::new(),
+            known: None,
+            ahead: None,
+        }
     }
 
     /// Reads on until there is a row of the region, or it has ended.
@@ -249,9 +334,17 @@ impl FileOf {
         while self.rows.is_empty() && self.ahead.is_none() {
             match node.read_on(name, self).await? {
                 None => return Ok(()),
-                Some(Frame::Origin { partitions: theirs, .. }) => {
-                    if partitions.replace(theirs).is_some_and(|others| others != theirs) {
-                        return Err("its files are of different clusters: restore one after the other".into());
+                Some(Frame::Origin {
+                    partitions: theirs, ..
+                }) => {
+                    if partitions
+                        .replace(theirs)
+                        .is_some_and(|others| others != theirs)
+                    {
+                        return Err(
+                            "its files are of different clusters: restore one after the other"
+                                .into(),
+                        );
                     }
                 }
                 Some(Frame::Region(next, _)) if Some(next) <= region => {
@@ -266,13 +359,20 @@ impl FileOf {
 
     /// Goes on to a region, if the file has it.
     fn enter(&mut self, region: Region) {
-        self.known = self.ahead.take_if(|(next, _)| *next == region).map(|(_, known)| known);
+        self.known = self
+            .ahead
+            .take_if(|(next, _)| *next == region)
+            .map(|(_, known)| known);
     }
 
     /// What it has of a row.
     fn take(&mut self, row: &Bytes) -> Cell {
         let is_there = self.rows.front().is_some_and(|(next, _)| next == row);
-        let taken = if is_there { self.rows.pop_front() } else { None };
+        let taken = if is_there {
+            self.rows.pop_front()
+        } else {
+            None
+        };
         taken.map(|(_, cell)| cell).unwrap_or_default()
     }
 }

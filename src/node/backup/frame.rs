@@ -19,7 +19,10 @@ const PAGE_BYTES: usize = 256 << 10;
 /// What a frame says.
 pub(super) enum Frame {
     /// The first: where all of it is from.
-    Origin { cluster: ClusterId, partitions: Partitions },
+    Origin {
+        cluster: ClusterId,
+        partitions: Partitions,
+    },
     /// A region begins.
     Region(Region, Snapshot),
     /// Rows of the region that began last.
@@ -39,7 +42,11 @@ pub(super) fn page_of(
         && let Some(read) = rows.next()
     {
         let (row, cell) = read?;
-        let data: usize = cell.versions().iter().map(|version| 32 + version.payload.data_len()).sum();
+        let data: usize = cell
+            .versions()
+            .iter()
+            .map(|version| 32 + version.payload.data_len())
+            .sum();
         bytes += row.len() + data;
         page.push((row, cell));
     }
@@ -49,13 +56,20 @@ pub(super) fn page_of(
 impl Frame {
     /// The next frame of a file; `None` at its end.
     pub(super) fn read(reader: &mut BackupReader) -> io::Result<Option<Frame>> {
-        reader.read()?.map(Frame::decode).transpose().map_err(|error| damage(&error.to_string()))
+        reader
+            .read()?
+            .map(Frame::decode)
+            .transpose()
+            .map_err(|error| damage(&error.to_string()))
     }
 
     pub(super) fn encoded(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {
-            Frame::Origin { cluster, partitions } => {
+            Frame::Origin {
+                cluster,
+                partitions,
+            } => {
                 out.put_u8(ORIGIN);
                 out.put_u64(cluster.0);
                 out.put_u16(partitions.count());
@@ -85,17 +99,34 @@ impl Frame {
         let frame = match reader.u8()? {
             ORIGIN => {
                 let cluster = ClusterId(reader.u64()?);
-                let partitions = Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("number of partitions"))?;
-                Frame::Origin { cluster, partitions }
+                let partitions = Partitions::new(reader.u16()?)
+                    .ok_or(DecodeError::Invalid("number of partitions"))?;
+                Frame::Origin {
+                    cluster,
+                    partitions,
+                }
             }
             REGION => {
                 let (region, incarnation) = (read_region(&mut reader)?, reader.u64()?);
                 let clock = Clock::read(&mut reader)?;
-                let clear = if reader.u8()? == 0 { None } else { Some(Clock::read(&mut reader)?) };
-                Frame::Region(region, Snapshot { incarnation, clock, clear, branches: Vec::new() })
+                let clear = if reader.u8()? == 0 {
+                    None
+                } else {
+                    Some(Clock::read(&mut reader)?)
+                };
+                Frame::Region(
+                    region,
+                    Snapshot {
+                        incarnation,
+                        clock,
+                        clear,
+                        branches: Vec::new(),
+                    },
+                )
             }
             ROWS => {
-                let rows = (0..reader.count()?).map(|_| Ok((reader.bytes()?, Cell::read(&mut reader)?)));
+                let rows =
+                    (0..reader.count()?).map(|_| Ok((reader.bytes()?, Cell::read(&mut reader)?)));
                 Frame::Rows(rows.collect::<Decoded<_>>()?)
             }
             _ => return Err(DecodeError::Unknown("frame of a backup")),

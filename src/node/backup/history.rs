@@ -29,7 +29,11 @@ const SIDE_BY_SIDE: usize = 8;
 
 impl Node {
     /// Takes in a file; answers which regions it was about.
-    pub(super) async fn read_backup(self: &Arc<Self>, site: &Site, file: &str) -> Result<BTreeSet<Region>, String> {
+    pub(super) async fn read_backup(
+        self: &Arc<Self>,
+        site: &Site,
+        file: &str,
+    ) -> Result<BTreeSet<Region>, String> {
         let mut reader = self.open_file(site, file).await?;
         let (mut theirs, mut open): (_, Option<Restored>) = (None, None);
         let mut regions = BTreeSet::new();
@@ -46,7 +50,10 @@ impl Node {
                     self.close_restored(open.take()).await?;
                     // Rows that other files brought are looked for in the store.
                     let committer = self.replica().committer();
-                    committer.wait(committer.last()).await.map_err(|error| error.to_string())?;
+                    committer
+                        .wait(committer.last())
+                        .await
+                        .map_err(|error| error.to_string())?;
                     let theirs = theirs.ok_or("a backup that does not say where it is from")?;
                     let restored = self.open_restored(theirs, region, known)?;
                     regions.extend(restored.regions.keys().copied());
@@ -75,32 +82,59 @@ impl Node {
     }
 
     /// Which regions here have what lay in one there: as many as there are more partitions.
-    fn open_restored(&self, theirs: Partitions, region: Region, known: Snapshot) -> Result<Restored, String> {
+    fn open_restored(
+        &self,
+        theirs: Partitions,
+        region: Region,
+        known: Snapshot,
+    ) -> Result<Restored, String> {
         let replica = self.replica();
         let finer = replica.partitions().count() / theirs.count();
         let first = region.partition.0.saturating_mul(finer);
-        let regions = (first..first + finer).map(|at| Region { db: region.db, partition: Partition(at) });
+        let regions = (first..first + finer).map(|at| Region {
+            db: region.db,
+            partition: Partition(at),
+        });
         let _pinned = regions.clone().map(|region| replica.pin(region)).collect();
         let regions: BTreeMap<Region, u64> = regions
             .filter(|region| replica.knows(*region))
             .map(|region| (region, replica.incarnation(region)))
             .collect();
         match regions.len() == usize::from(finer) {
-            true => Ok(Restored { known, regions, reached: BTreeMap::new(), _pinned }),
-            false => Err(format!("it has a database {} and this node has none: raise databases", region.db.0)),
+            true => Ok(Restored {
+                known,
+                regions,
+                reached: BTreeMap::new(),
+                _pinned,
+            }),
+            false => Err(format!(
+                "it has a database {} and this node has none: raise databases",
+                region.db.0
+            )),
         }
     }
 
     async fn restore_rows(&self, restored: &mut Restored, rows: LeafRows) -> Result<(), String> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
-        self.coordinator.admission.take_rows(Work::Repair, rows.len(), bytes).await;
+        self.coordinator
+            .admission
+            .take_rows(Work::Repair, rows.len(), bytes)
+            .await;
         let partitions = self.replica().partitions();
         let mut by_region: BTreeMap<Region, LeafRows> = BTreeMap::new();
         let count = rows.len() as u64;
         for (row, cell) in rows {
             let token = RowKey::token_of(&row).ok_or("a row of no key")?;
-            let db = restored.regions.keys().next().ok_or("rows of no region")?.db;
-            let region = Region { db, partition: partitions.of_token(token) };
+            let db = restored
+                .regions
+                .keys()
+                .next()
+                .ok_or("rows of no region")?
+                .db;
+            let region = Region {
+                db,
+                partition: partitions.of_token(token),
+            };
             if !restored.regions.contains_key(&region) || row.first() != Some(&db.0) {
                 return Err("a row that lies outside of its region".into());
             }
@@ -115,26 +149,42 @@ impl Node {
     }
 
     /// Takes in the next rows of a region; without any, what is left of it.
-    async fn restore_page(&self, restored: &mut Restored, region: Region, rows: LeafRows) -> Result<(), String> {
+    async fn restore_page(
+        &self,
+        restored: &mut Restored,
+        region: Region,
+        rows: LeafRows,
+    ) -> Result<(), String> {
         let (replica, known) = (self.replica().clone(), restored.known.clone());
         let from = restored.reached.remove(&region).unwrap_or_default();
-        let reached = self.off(move || replica.restore_rows(region, &from, rows, known.known())).await?;
+        let reached = self
+            .off(move || replica.restore_rows(region, &from, rows, known.known()))
+            .await?;
         restored.reached.insert(region, reached);
         Ok(())
     }
 
     /// Joins what was known of a region, now that all of its rows are here.
     async fn close_restored(&self, restored: Option<Restored>) -> Result<(), String> {
-        let Some(mut restored) = restored else { return Ok(()) };
+        let Some(mut restored) = restored else {
+            return Ok(());
+        };
         for region in restored.regions.keys().copied().collect::<Vec<_>>() {
-            self.restore_page(&mut restored, region, LeafRows::new()).await?;
+            self.restore_page(&mut restored, region, LeafRows::new())
+                .await?;
         }
         let Restored { known, regions, .. } = restored;
         for (region, incarnation) in regions {
-            let joined = self.replica().join(region, &known, incarnation, known.incarnation);
+            let joined = self
+                .replica()
+                .join(region, &known, incarnation, known.incarnation);
             let ticket = joined.map_err(|fault| fault.to_string())?;
             let ticket = ticket.ok_or("a region was dropped meanwhile: begin again")?;
-            self.replica().committer().wait(ticket).await.map_err(|error| error.to_string())?;
+            self.replica()
+                .committer()
+                .wait(ticket)
+                .await
+                .map_err(|error| error.to_string())?;
         }
         self.backup.lock().regions += 1;
         Ok(())
@@ -145,7 +195,10 @@ impl Node {
         let (mut fewest, mut progressed) = (usize::MAX, Instant::now());
         while progressed.elapsed() < HANDOFF_PATIENCE {
             let view = self.coordinator.view.load_full();
-            let held = self.replica().regions_outside(|region| view.holds(region)).len();
+            let held = self
+                .replica()
+                .regions_outside(|region| view.holds(region))
+                .len();
             if held == 0 {
                 return;
             }
@@ -160,12 +213,27 @@ impl Node {
     pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
         self.backup.lock().stage = Stage::Spreading;
         while !self.is_stopping() {
-            let pulls = regions.clone().into_iter().map(|region| async move { (region, self.offer(region).await) });
-            let pulled: Vec<_> = stream::iter(pulls).buffer_unordered(SIDE_BY_SIDE).collect().await;
-            let done = pulled.into_iter().filter(|(_, all)| *all).map(|(region, _)| region).collect();
+            let pulls = regions
+                .clone()
+                .into_iter()
+                .map(|region| async move { (region, self.offer(region).await) });
+            let pulled: Vec<_> = stream::iter(pulls)
+                .buffer_unordered(SIDE_BY_SIDE)
+                .collect()
+                .await;
+            let done = pulled
+                .into_iter()
+                .filter(|(_, all)| *all)
+                .map(|(region, _)| region)
+                .collect();
             regions = &regions - &done;
             let view = self.coordinator.view.load_full();
-            if regions.is_empty() && self.replica().regions_outside(|region| view.owns_region(region)).is_empty() {
+            if regions.is_empty()
+                && self
+                    .replica()
+                    .regions_outside(|region| view.owns_region(region))
+                    .is_empty()
+            {
                 return;
             }
             sleep(PAUSE).await;

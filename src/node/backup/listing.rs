@@ -35,11 +35,20 @@ impl Node {
         self.env.spawn(Box::pin(async move {
             let found = async {
                 let location = node.location(&config, 0).await?;
-                node.off(move || entries(&*location).map_err(|error| format!("{location}: {error}"))).await
+                node.off(move || {
+                    entries(&*location).map_err(|error| format!("{location}: {error}"))
+                })
+                .await
             };
             let listing = match found.await {
-                Ok(entries) => Listing { entries, ..Listing::default() },
-                Err(error) => Listing { error: Some(error), ..Listing::default() },
+                Ok(entries) => Listing {
+                    entries,
+                    ..Listing::default()
+                },
+                Err(error) => Listing {
+                    error: Some(error),
+                    ..Listing::default()
+                },
             };
             *node.listing.lock() = listing;
         }));
@@ -50,7 +59,10 @@ fn entries(location: &dyn Location) -> io::Result<Vec<Entry>> {
     let mut names = location.backups()?;
     names.retain(|name| names_backup(name.as_bytes()));
     names.sort();
-    let mut entries = names.iter().map(|name| Entry::read(location, name)).collect::<io::Result<Vec<_>>>()?;
+    let mut entries = names
+        .iter()
+        .map(|name| Entry::read(location, name))
+        .collect::<io::Result<Vec<_>>>()?;
     entries.retain(|entry| !entry.files.is_empty());
     Ok(entries)
 }

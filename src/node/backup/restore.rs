@@ -22,39 +22,66 @@ impl Node {
     ///
     /// # Errors
     /// The whole text for the client. A shared location may be slow, so its errors come in [`Node::backup_status`].
-    pub fn begin_restore(self: &Arc<Self>, restore: Restore, config: BackupConfig) -> Result<(), String> {
+    pub fn begin_restore(
+        self: &Arc<Self>,
+        restore: Restore,
+        config: BackupConfig,
+    ) -> Result<(), String> {
         let (name, shared) = (restore.name.clone(), config.location.is_some());
         if !shared && restore.partial {
-            return Err("ERR PARTIAL needs a backup-location: without one, move the damaged file away".into());
+            return Err(
+                "ERR PARTIAL needs a backup-location: without one, move the damaged file away"
+                    .into(),
+            );
         }
         if !shared && restore.how == Return::Anew {
-            return self.begin(&name, Stage::Reading, |node| async move { node.write_keys_of(&restore.name).await });
+            return self.begin(&name, Stage::Reading, |node| async move {
+                node.write_keys_of(&restore.name).await
+            });
         }
         if !shared {
             let files = files_of(&self.options.backups.join(&name))
                 .map_err(|error| format!("ERR there is no backup {name}: {error}"))?;
-            let mut readers = files.iter().filter_map(|file| BackupReader::open(file).ok());
+            let mut readers = files
+                .iter()
+                .filter_map(|file| BackupReader::open(file).ok());
             if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(&name, reader)) {
                 let refused = why.clone();
                 self.begin(&name, Stage::Reading, move |_| async move { Err(refused) })?;
                 return Err(format!("ERR {why}"));
             }
         }
-        self.begin(&name, Stage::Reading, |node| async move { node.restore(restore, &config).await })
+        self.begin(&name, Stage::Reading, |node| async move {
+            node.restore(restore, &config).await
+        })
     }
 
-    async fn restore(self: &Arc<Self>, restore: Restore, config: &BackupConfig) -> Result<(), String> {
-        let site = Site { location: self.location(config, 0).await?, name: restore.name };
+    async fn restore(
+        self: &Arc<Self>,
+        restore: Restore,
+        config: &BackupConfig,
+    ) -> Result<(), String> {
+        let site = Site {
+            location: self.location(config, 0).await?,
+            name: restore.name,
+        };
         let entry = self.at(&site, Entry::read).await?;
         let Some(first) = entry.files.first() else {
-            return Err(format!("there is no backup {} in {}", site.name, site.location));
+            return Err(format!(
+                "there is no backup {} in {}",
+                site.name, site.location
+            ));
         };
         let files = if config.location.is_some() {
             if restore.how == Return::AsItWas
                 && let Ok(reader) = self.open_file(&site, first).await
             {
                 let node = self.clone();
-                let refusal = self.at(&site, move |_, name| Ok(node.would_stay_deleted(name, reader))).await?;
+                let refusal = self
+                    .at(&site, move |_, name| {
+                        Ok(node.would_stay_deleted(name, reader))
+                    })
+                    .await?;
                 refusal.map_or(Ok(()), Err)?;
             }
             self.intact_files(&site, &entry, restore.partial).await?
@@ -78,27 +105,44 @@ impl Node {
     }
 
     /// Verifies a backup in a shared location. A `partial` restore takes every intact file, also without a manifest.
-    async fn intact_files(&self, site: &Site, entry: &Entry, partial: bool) -> Result<Vec<String>, BackupError> {
+    async fn intact_files(
+        &self,
+        site: &Site,
+        entry: &Entry,
+        partial: bool,
+    ) -> Result<Vec<String>, BackupError> {
         if !partial && !entry.is_complete() {
             return Err(BackupError::Incomplete);
         }
         let mut intact = Vec::new();
         for file in &entry.files {
-            let manifest = entry.manifests.iter().find(|manifest| manifest.file == *file);
+            let manifest = entry
+                .manifests
+                .iter()
+                .find(|manifest| manifest.file == *file);
             if manifest.is_none() && !partial {
                 continue;
             }
-            match self.verify_file(site, file, manifest.map(|manifest| manifest.summary)).await {
+            match self
+                .verify_file(site, file, manifest.map(|manifest| manifest.summary))
+                .await
+            {
                 Ok(()) => intact.push(file.clone()),
                 Err(error @ BackupError::Damaged { .. }) if partial => {
                     tracing::warn!("Left out of the restore: {error}");
                     self.backup.lock().skipped.push(file.clone());
                 }
-                Err(error @ BackupError::Damaged { .. }) => return Err(BackupError::NeedsPartial(Box::new(error))),
+                Err(error @ BackupError::Damaged { .. }) => {
+                    return Err(BackupError::NeedsPartial(Box::new(error)));
+                }
                 Err(error) => return Err(error),
             }
         }
-        if intact.is_empty() { Err(BackupError::AllDamaged) } else { Ok(intact) }
+        if intact.is_empty() {
+            Err(BackupError::AllDamaged)
+        } else {
+            Ok(intact)
+        }
     }
 
     /// Why restoring a file with its history would bring nothing back, judged by its beginning. Damage is left to the
@@ -110,7 +154,10 @@ impl Node {
                     break "it was made in this very cluster, where what was deleted since stays deleted";
                 }
                 Frame::Rows(rows) => {
-                    let gone = rows.iter().filter(|(row, cell)| self.has_removed(row, cell)).count();
+                    let gone = rows
+                        .iter()
+                        .filter(|(row, cell)| self.has_removed(row, cell))
+                        .count();
                     if gone * 2 <= rows.len() {
                         return None;
                     }
@@ -119,12 +166,23 @@ impl Node {
                 _ => {}
             }
         };
-        Some(format!("{why}: 'DYNAMO.RESTORE {name} ANEW' writes its keys anew"))
+        Some(format!(
+            "{why}: 'DYNAMO.RESTORE {name} ANEW' writes its keys anew"
+        ))
     }
 
     fn has_removed(&self, row: &Bytes, cell: &Cell) -> bool {
-        let Some((token, db)) = RowKey::token_of(row).zip(row.first()) else { return false };
-        let region = Region { db: Db(*db), partition: self.replica().partitions().of_token(token) };
-        self.replica().knows(region) && self.replica().has_removed(region, row, cell).unwrap_or(false)
+        let Some((token, db)) = RowKey::token_of(row).zip(row.first()) else {
+            return false;
+        };
+        let region = Region {
+            db: Db(*db),
+            partition: self.replica().partitions().of_token(token),
+        };
+        self.replica().knows(region)
+            && self
+                .replica()
+                .has_removed(region, row, cell)
+                .unwrap_or(false)
     }
 }

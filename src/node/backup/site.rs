@@ -20,7 +20,11 @@ pub(super) struct Site {
 
 impl Node {
     /// Opens the configured location. Writes to it leave `reserve` bytes free on the disk of the data.
-    pub(super) async fn location(&self, config: &BackupConfig, reserve: u64) -> Result<Arc<dyn Location>, String> {
+    pub(super) async fn location(
+        &self,
+        config: &BackupConfig,
+        reserve: u64,
+    ) -> Result<Arc<dyn Location>, String> {
         let (shared, own) = (config.location.clone(), self.options.backups.clone());
         self.off(move || -> io::Result<Arc<dyn Location>> {
             let root = match shared {
@@ -28,7 +32,9 @@ impl Node {
                 Some(SharedLocation::Directory(root)) => root,
                 None => own.clone(),
             };
-            Ok(Arc::new(Directory::new(root).sparing(own.parent().unwrap_or(&own), reserve)))
+            Ok(Arc::new(
+                Directory::new(root).sparing(own.parent().unwrap_or(&own), reserve),
+            ))
         })
         .await
     }
@@ -41,14 +47,26 @@ impl Node {
     ) -> Result<T, BackupError> {
         let Site { location, name } = site.clone();
         let work = move || {
-            work(&*location, &name).map_err(|source| BackupError::Io { path: format!("{location}/{name}"), source })
+            work(&*location, &name).map_err(|source| BackupError::Io {
+                path: format!("{location}/{name}"),
+                source,
+            })
         };
-        blocking(&*self.env, work).await.ok_or(BackupError::Stopping)?
+        blocking(&*self.env, work)
+            .await
+            .ok_or(BackupError::Stopping)?
     }
 
-    pub(super) async fn open_file(&self, site: &Site, file: &str) -> Result<BackupReader, BackupError> {
+    pub(super) async fn open_file(
+        &self,
+        site: &Site,
+        file: &str,
+    ) -> Result<BackupReader, BackupError> {
         let file = file.to_owned();
-        self.at(site, move |location, name| BackupReader::new(location.open(name, &file)?)).await
+        self.at(site, move |location, name| {
+            BackupReader::new(location.open(name, &file)?)
+        })
+        .await
     }
 
     /// The next frame of a file; `None` at its end.
@@ -57,7 +75,8 @@ impl Node {
         site: &Site,
         mut reader: BackupReader,
     ) -> Result<(Option<Frame>, BackupReader), BackupError> {
-        self.at(site, move |_, _| Ok((Frame::read(&mut reader)?, reader))).await
+        self.at(site, move |_, _| Ok((Frame::read(&mut reader)?, reader)))
+            .await
     }
 
     /// Reads a whole file, checks every checksum, decodes every row, and compares it with what was `written`.
@@ -70,10 +89,15 @@ impl Node {
         let source = match self.summarize(site, file).await {
             Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
             Ok(_) => damage("it differs from what was written"),
-            Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => source,
+            Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => {
+                source
+            }
             Err(error) => return Err(error),
         };
-        Err(BackupError::Damaged { path: format!("{}/{}/{file}", site.location, site.name), source })
+        Err(BackupError::Damaged {
+            path: format!("{}/{}/{file}", site.location, site.name),
+            source,
+        })
     }
 
     async fn summarize(&self, site: &Site, file: &str) -> Result<Summary, BackupError> {
@@ -85,7 +109,10 @@ impl Node {
             if frame.is_none() {
                 return Ok(reader.summary());
             }
-            self.coordinator.admission.take_rows(Work::Repair, 0, (reader.place().at - before) as usize).await;
+            self.coordinator
+                .admission
+                .take_rows(Work::Repair, 0, (reader.place().at - before) as usize)
+                .await;
         }
     }
 }

@@ -16,30 +16,57 @@ use crate::storage::backup::{BackupWriter, Directory, Summary};
 
 impl Node {
     /// An earlier file of this node under the same name stays until the new one is verified.
-    pub(super) async fn write_backup(&self, site: &Site, config: &BackupConfig) -> Result<(), BackupError> {
+    pub(super) async fn write_backup(
+        &self,
+        site: &Site,
+        config: &BackupConfig,
+    ) -> Result<(), BackupError> {
         let (me, began_ms, shared) = (self.me, self.env.now_ms(), config.location.is_some());
         let cluster = self.membership().cluster;
-        if shared && self.at(site, Entry::read).await?.manifests.iter().any(|other| other.cluster != cluster) {
+        if shared
+            && self
+                .at(site, Entry::read)
+                .await?
+                .manifests
+                .iter()
+                .any(|other| other.cluster != cluster)
+        {
             return Err(BackupError::NameTaken);
         }
         // A bucket cannot rename, so there each attempt has its own name and the manifest picks one.
-        let file = if shared { format!("{me}-{began_ms}{DATA}") } else { format!("{me}.unverified") };
+        let file = if shared {
+            format!("{me}-{began_ms}{DATA}")
+        } else {
+            format!("{me}.unverified")
+        };
         let mut manifest = self.manifest(file.clone(), began_ms);
         manifest.summary = self.write_file(site, file.clone()).await?;
         if let Err(error) = self.verify_file(site, &file, Some(manifest.summary)).await {
             // If this fails too, the file has no manifest and is ignored.
-            let _ = self.at(site, move |location, name| location.remove(name, &file)).await;
+            let _ = self
+                .at(site, move |location, name| location.remove(name, &file))
+                .await;
             return Err(error);
         }
         let own = Directory::new(self.options.backups.clone());
-        let keep = if catalog::is_scheduled(cluster, &site.name) { config.keep } else { 0 };
+        let keep = if catalog::is_scheduled(cluster, &site.name) {
+            config.keep
+        } else {
+            0
+        };
         self.at(site, move |location, name| {
             if !shared {
                 manifest.file = format!("{me}{DATA}");
                 own.rename(name, &file, &manifest.file)?;
             }
             manifest.write(location, name)?;
-            let is_good = |entry: &Entry| if shared { entry.is_complete() } else { entry.has(me) };
+            let is_good = |entry: &Entry| {
+                if shared {
+                    entry.is_complete()
+                } else {
+                    entry.has(me)
+                }
+            };
             let expired = catalog::expire(location, cluster, keep, is_good);
             if let Err(error) = manifest.remove_superseded(location, name).and(expired) {
                 tracing::warn!("Old backups in {location} could not be removed: {error}");
@@ -52,10 +79,17 @@ impl Node {
     /// The manifest of a file that is about to be written.
     fn manifest(&self, file: String, began_ms: u64) -> Manifest {
         let (members, view) = (self.membership(), self.coordinator.view.load_full());
-        let owners: BTreeSet<_> = view.ring.partitions().iter().flat_map(|at| view.sharers(at)).collect();
+        let owners: BTreeSet<_> = view
+            .ring
+            .partitions()
+            .iter()
+            .flat_map(|at| view.sharers(at))
+            .collect();
         let replicas = view.ring.layout().replicas();
         let databases = (0..self.options.databases).map(|db| Db(db as u8));
-        let least = databases.map(|db| self.coordinator.quorums.write_of(db).min(replicas.of(db))).min();
+        let least = databases
+            .map(|db| self.coordinator.quorums.write_of(db).min(replicas.of(db)))
+            .min();
         Manifest {
             cluster: members.cluster,
             node: self.me,
@@ -70,21 +104,31 @@ impl Node {
     /// Every step that can fail owns the writer, because dropping it blocks while the upload is discarded.
     async fn write_file(&self, site: &Site, file: String) -> Result<Summary, BackupError> {
         let replica = self.replica();
-        let origin = Frame::Origin { cluster: self.membership().cluster, partitions: replica.partitions() };
+        let origin = Frame::Origin {
+            cluster: self.membership().cluster,
+            partitions: replica.partitions(),
+        };
         let begin = self.at(site, move |location, name| {
             let mut writer = BackupWriter::new(location.create(name, &file)?)?;
             writer.put(&origin.encoded()).map(|()| writer)
         });
         let mut writer = begin.await?;
         // While owners change, a region stays here until it is written: its new owner may have begun its backup earlier.
-        let regions: Vec<_> = replica.regions().map(|region| (region, replica.pin(region))).collect();
+        let regions: Vec<_> = replica
+            .regions()
+            .map(|region| (region, replica.pin(region)))
+            .collect();
         for (region, _pinned) in regions {
             let replica = Arc::clone(replica);
             let begin = self.at(site, move |_, _| {
-                let Some(Copied { known, rows }) = replica.copy_region(region).map_err(io::Error::other)? else {
+                let Some(Copied { known, rows }) =
+                    replica.copy_region(region).map_err(io::Error::other)?
+                else {
                     return Ok((writer, None));
                 };
-                writer.put(&Frame::Region(region, known).encoded()).map(|()| (writer, Some(rows)))
+                writer
+                    .put(&Frame::Region(region, known).encoded())
+                    .map(|()| (writer, Some(rows)))
             });
             let rows;
             (writer, rows) = begin.await?;
@@ -93,8 +137,14 @@ impl Node {
                 let step = self.at(site, move |_, _| {
                     let page = page_of(&mut rows).map_err(io::Error::other)?;
                     let count = page.len();
-                    let frame = if count > 0 { Frame::Rows(page).encoded() } else { Vec::new() };
-                    writer.put(&frame).map(|()| (writer, rows, count, frame.len()))
+                    let frame = if count > 0 {
+                        Frame::Rows(page).encoded()
+                    } else {
+                        Vec::new()
+                    };
+                    writer
+                        .put(&frame)
+                        .map(|()| (writer, rows, count, frame.len()))
                 });
                 let (count, bytes);
                 (writer, rows, count, bytes) = step.await?;
@@ -102,7 +152,10 @@ impl Node {
                     break;
                 }
                 self.backup.lock().rows += count as u64;
-                self.coordinator.admission.take_rows(Work::Repair, count, bytes).await;
+                self.coordinator
+                    .admission
+                    .take_rows(Work::Repair, count, bytes)
+                    .await;
             }
             self.backup.lock().regions += 1;
         }

@@ -23,7 +23,10 @@ pub(super) struct Listpack {
 
 impl Listpack {
     pub fn new(version: Version) -> Listpack {
-        Listpack { pads: !matches!(version, Version::Redis88 | Version::Valkey91), ..Listpack::default() }
+        Listpack {
+            pads: !matches!(version, Version::Redis88 | Version::Valkey91),
+            ..Listpack::default()
+        }
     }
 
     pub fn bytes(&self) -> usize {

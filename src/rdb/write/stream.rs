@@ -90,19 +90,27 @@ struct Node {
 impl StreamWriter {
     /// A writer that leaves out what `newest` has no encoding for.
     pub fn new(newest: Version) -> StreamWriter {
-        StreamWriter { newest, ..StreamWriter::default() }
+        StreamWriter {
+            newest,
+            ..StreamWriter::default()
+        }
     }
 
     /// Adds an entry with a higher id than all before it. Names and values alternate in `fields`.
     pub fn entry(&mut self, id: u128, fields: &[Bytes]) {
         let size: usize = fields.iter().map(Bytes::len).sum();
-        let is_full = |node: &Node| node.count >= NODE_ENTRIES || node.entries.bytes() + size >= NODE_BYTES;
+        let is_full =
+            |node: &Node| node.count >= NODE_ENTRIES || node.entries.bytes() + size >= NODE_BYTES;
         if self.open.as_ref().is_some_and(is_full) {
             self.close_node();
         }
         let names = || fields.iter().step_by(2).cloned().collect();
-        let node =
-            self.open.get_or_insert_with(|| Node { id, names: names(), count: 0, entries: Listpack::new(self.newest) });
+        let node = self.open.get_or_insert_with(|| Node {
+            id,
+            names: names(),
+            count: 0,
+            entries: Listpack::new(self.newest),
+        });
         node.add(id, fields);
         self.first.get_or_insert(id);
         self.last = id;
@@ -113,7 +121,9 @@ impl StreamWriter {
         let Some(node) = self.open.take() else { return };
         let mut header = Listpack::new(self.newest);
         let deleted = 0;
-        [node.count, deleted, node.names.len() as i64].into_iter().for_each(|number| header.integer(number));
+        [node.count, deleted, node.names.len() as i64]
+            .into_iter()
+            .for_each(|number| header.integer(number));
         node.names.iter().for_each(|name| header.string(name));
         header.integer(0);
         put_string(&mut self.body, &node.id.to_be_bytes());
@@ -125,12 +135,17 @@ impl StreamWriter {
     /// The value.
     pub fn finish(mut self, state: &StreamState) -> Value {
         self.close_node();
-        let mut consumers = state.groups.values().flat_map(|group| group.consumers.values());
+        let mut consumers = state
+            .groups
+            .values()
+            .flat_map(|group| group.consumers.values());
         // A server that finds no time of activity takes the time at which the consumer was seen.
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
         let (encoding, version) = match self.newest {
             Version::Redis5 => (STREAM_WITHOUT_COUNTERS, Version::Redis5),
-            _ if has_activity && self.newest >= Version::Redis72 => (STREAM_WITH_ACTIVITY, Version::Redis72),
+            _ if has_activity && self.newest >= Version::Redis72 => {
+                (STREAM_WITH_ACTIVITY, Version::Redis72)
+            }
             _ => (STREAM_WITH_COUNTERS, Version::Redis7),
         };
         let added = state.added.max(self.length);
@@ -152,7 +167,10 @@ impl StreamWriter {
             put_deliveries(out, group, version);
         }
         let value = Value::new(encoding, version, self.nodes, self.body.into());
-        Value { has_legacy_listpack: self.has_legacy_listpack, ..value }
+        Value {
+            has_legacy_listpack: self.has_legacy_listpack,
+            ..value
+        }
     }
 }
 
@@ -166,7 +184,11 @@ impl Node {
         }
         // An entry ends with the number of its items.
         if same {
-            fields.iter().skip(1).step_by(2).for_each(|value| self.entries.string(value));
+            fields
+                .iter()
+                .skip(1)
+                .step_by(2)
+                .for_each(|value| self.entries.string(value));
             self.entries.integer(3 + pairs);
         } else {
             self.entries.integer(pairs);
@@ -179,7 +201,11 @@ impl Node {
 
 /// The group's pending entries, then its consumers with the ids of theirs.
 fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: Version) {
-    let mut pending: Vec<&Delivery> = group.consumers.values().flat_map(|consumer| &consumer.pending).collect();
+    let mut pending: Vec<&Delivery> = group
+        .consumers
+        .values()
+        .flat_map(|consumer| &consumer.pending)
+        .collect();
     pending.sort_by_key(|delivery| delivery.id);
     put_length(out, pending.len() as u64);
     for delivery in pending {
@@ -195,7 +221,10 @@ fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: Version) {
             out.put_i64_le(consumer.active_ms.map_or(-1, u64::cast_signed));
         }
         put_length(out, consumer.pending.len() as u64);
-        consumer.pending.iter().for_each(|delivery| out.put_u128(delivery.id));
+        consumer
+            .pending
+            .iter()
+            .for_each(|delivery| out.put_u128(delivery.id));
     }
 }
 
@@ -204,5 +233,7 @@ fn halves(id: u128) -> [u64; 2] {
 }
 
 fn put_id(out: &mut Vec<u8>, id: u128) {
-    halves(id).into_iter().for_each(|half| put_length(out, half));
+    halves(id)
+        .into_iter()
+        .for_each(|half| put_length(out, half));
 }

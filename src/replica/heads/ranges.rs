@@ -16,12 +16,20 @@ use crate::storage::{Space, StoreError, Ticket};
 
 impl RegionHeads<'_> {
     /// Rows of a range from one of its ends on, without what clears hide.
-    pub(super) fn page(&self, side: Side, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+    pub(super) fn page(
+        &self,
+        side: Side,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
         let head = RowKey::head_of(from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
         let head = self.cache.load(self.store, &head)?;
         let rows = match self.near_edge(side, from, to, limit)? {
             Near::Rows(rows, next) => {
-                let cells = rows.into_iter().map(|row| self.cache.load(self.store, &row).map(|cell| (row, cell)));
+                let cells = rows
+                    .into_iter()
+                    .map(|row| self.cache.load(self.store, &row).map(|cell| (row, cell)));
                 (cells.collect::<Result<_, _>>()?, next)
             }
             Near::Range(from, to) => self.stored(side, &from, &to, limit)?,
@@ -33,8 +41,14 @@ impl RegionHeads<'_> {
     fn near_edge(&self, side: Side, from: &Bytes, to: &Bytes, limit: usize) -> Result<Near, Fault> {
         let mut edges = self.state.edges.borrow_mut();
         // After a failure more is remembered than may be told.
-        let known = if self.cache.committer.has_failed() { None } else { edges.of(side, from, to) };
-        let Some(edge) = known else { return Ok(Near::Range(from.clone(), to.clone())) };
+        let known = if self.cache.committer.has_failed() {
+            None
+        } else {
+            edges.of(side, from, to)
+        };
+        let Some(edge) = known else {
+            return Ok(Near::Range(from.clone(), to.clone()));
+        };
         let (end, few) = (if side == Side::First { to } else { from }, limit <= FEW);
         let (rows, next) = loop {
             match edge.take(end, if few { limit } else { 1 }) {
@@ -43,7 +57,8 @@ impl RegionHeads<'_> {
                     let (rows, rest) = self.names(side, &from, &to, count)?;
                     // They are about to be taken one after the other.
                     for some in rows.chunks(AT_ONCE) {
-                        self.cache.look_at(some.iter().map(|row| self.cache.hash(row)));
+                        self.cache
+                            .look_at(some.iter().map(|row| self.cache.hash(row)));
                     }
                     edge.extend(rows, rest);
                 }
@@ -58,28 +73,57 @@ impl RegionHeads<'_> {
 
     /// Rows of a range, hidden ones among them: of those that are stored the first `limit` from one of its ends on, and
     /// where to go on if there may be more.
-    pub(super) fn stored(&self, side: Side, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+    pub(super) fn stored(
+        &self,
+        side: Side,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
         let (stored, next) = self.raw(side, from, to, limit)?;
         let (start, end) = bounds(side, from, to, &next);
-        let mut pending = self.state.pending.borrow_mut().range(start, end, self.latest());
+        let mut pending = self
+            .state
+            .pending
+            .borrow_mut()
+            .range(start, end, self.latest());
         if side == Side::Last {
             pending.reverse();
         }
-        let rows = lay_over(stored.into_iter().map(Ok), pending.into_iter(), |cell| cell, side == Side::Last);
+        let rows = lay_over(
+            stored.into_iter().map(Ok),
+            pending.into_iter(),
+            |cell| cell,
+            side == Side::Last,
+        );
         let rows = rows.collect::<Result<_, _>>()?;
         Ok((rows, next))
     }
 
     /// The same without what they say: keys of their own, which keep nothing else in memory.
-    fn names(&self, side: Side, from: &Bytes, to: &Bytes, limit: usize) -> Result<(Vec<Bytes>, Option<Bytes>), Fault> {
+    fn names(
+        &self,
+        side: Side,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>), Fault> {
         let (stored, next) = self.raw(side, from, to, limit)?;
         let (start, end) = bounds(side, from, to, &next);
-        let names = stored.iter().map(|(row, _)| row).filter(|row| !RowKey::is_head(row));
+        let names = stored
+            .iter()
+            .map(|(row, _)| row)
+            .filter(|row| !RowKey::is_head(row));
         let mut names: Vec<Bytes> = names.map(|row| Bytes::copy_from_slice(row)).collect();
         if side == Side::Last {
             names.reverse();
         }
-        for (row, cell) in self.state.pending.borrow_mut().range(start, end, self.latest()) {
+        for (row, cell) in self
+            .state
+            .pending
+            .borrow_mut()
+            .range(start, end, self.latest())
+        {
             match (names.binary_search(&row), cell) {
                 (Ok(at), None) => drop(names.remove(at)),
                 (Err(at), Some(_)) => names.insert(at, Bytes::copy_from_slice(&row)),
@@ -99,8 +143,17 @@ impl RegionHeads<'_> {
             Side::Last => self.store.range_back(Space::Data, from, to, limit),
         };
         let stored = stored.map_err(|error| Fault::Store(error.to_string()))?;
-        let last = stored.last().filter(|_| stored.len() >= limit).map(|(row, _)| row);
-        let next = last.map(|row| if side == Side::First { after(row) } else { Bytes::copy_from_slice(row) });
+        let last = stored
+            .last()
+            .filter(|_| stored.len() >= limit)
+            .map(|(row, _)| row);
+        let next = last.map(|row| {
+            if side == Side::First {
+                after(row)
+            } else {
+                Bytes::copy_from_slice(row)
+            }
+        });
         Ok((stored, next))
     }
 
@@ -124,18 +177,27 @@ impl RegionHeads<'_> {
             false => self.store.scroll(Space::Data, from, to),
             true => self.store.scroll_back(Space::Data, from, to),
         };
-        let mut pending = self.state.pending.borrow_mut().range(from, to, self.latest());
+        let mut pending = self
+            .state
+            .pending
+            .borrow_mut()
+            .range(from, to, self.latest());
         if back {
             pending.reverse();
         }
         let (clear, hides) = (self.state.clear.clone(), head.hides().map(Cow::into_owned));
-        let sieve = move |cell| without_hidden(without_hidden(cell, clear.as_ref()), hides.as_ref());
+        let sieve =
+            move |cell| without_hidden(without_hidden(cell, clear.as_ref()), hides.as_ref());
         Ok(Box::new(lay_over(stored, pending.into_iter(), sieve, back)))
     }
 
     /// The last submission of which something may be told: after a failure, nothing that the store never got.
     fn latest(&self) -> Ticket {
-        if self.cache.committer.has_failed() { self.cache.committer.committed() } else { Ticket(u64::MAX) }
+        if self.cache.committer.has_failed() {
+            self.cache.committer.committed()
+        } else {
+            Ticket(u64::MAX)
+        }
     }
 }
 
@@ -182,7 +244,12 @@ fn lay_over(
 type RawPage = (Vec<(Bytes, Bytes)>, Option<Bytes>);
 
 /// The range of which a page that ends before `next` is all there is.
-fn bounds<'a>(side: Side, from: &'a Bytes, to: &'a Bytes, next: &'a Option<Bytes>) -> (&'a Bytes, &'a Bytes) {
+fn bounds<'a>(
+    side: Side,
+    from: &'a Bytes,
+    to: &'a Bytes,
+    next: &'a Option<Bytes>,
+) -> (&'a Bytes, &'a Bytes) {
     match (side, next) {
         (Side::First, Some(next)) => (from, next),
         (Side::Last, Some(next)) => (next, to),

@@ -60,7 +60,13 @@ struct Output {
 impl Coordinator {
     /// Does a step of the feed with this number.
     pub async fn feed(self: &Arc<Self>, number: u64, step: FeedStep) -> Result<Reply, ExportError> {
-        let feed = self.feeds.open.lock().get(&number).cloned().ok_or(ExportError::Lost);
+        let feed = self
+            .feeds
+            .open
+            .lock()
+            .get(&number)
+            .cloned()
+            .ok_or(ExportError::Lost);
         match step {
             FeedStep::Open(plan) => self.open_feed(number, plan).await?,
             FeedStep::Hold => self.hold_writes(&feed?),
@@ -83,18 +89,31 @@ impl Coordinator {
     }
 
     async fn open_feed(self: &Arc<Self>, number: u64, plan: FeedPlan) -> Result<(), ExportError> {
-        let of_db =
-            |db| plan.partitions.iter().map(move |partition| Region { db: Db(db as u8), partition: *partition });
+        let of_db = |db| {
+            plan.partitions.iter().map(move |partition| Region {
+                db: Db(db as u8),
+                partition: *partition,
+            })
+        };
         let regions: Vec<Region> = (0..self.databases).flat_map(of_db).collect();
         self.check_speaks_for(&regions)?;
-        self.catch_up(&regions, false).await.map_err(ExportError::Refused)?;
+        self.catch_up(&regions, false)
+            .await
+            .map_err(ExportError::Refused)?;
         let mut open = self.feeds.open.lock();
         if open.len() >= MAX_FEEDS {
             return Err(ExportError::TooMany);
         }
-        let feed = Feed { plan, regions, wanted: false.into(), hold: Mutex::default(), output: Mutex::default() };
+        let feed = Feed {
+            plan,
+            regions,
+            wanted: false.into(),
+            hold: Mutex::default(),
+            output: Mutex::default(),
+        };
         open.insert(number, Arc::new(feed));
-        self.env.spawn(Box::pin(drop_when_abandoned(Arc::downgrade(self), number)));
+        self.env
+            .spawn(Box::pin(drop_when_abandoned(Arc::downgrade(self), number)));
         Ok(())
     }
 
@@ -104,11 +123,17 @@ impl Coordinator {
         let view = self.view.load();
         let speaks_for = |region: Region| {
             let owners = view.ring.owners_of(region);
-            let needed = to_meet_all(owners.len(), self.quorums.write_of(region.db).into()).min(owners.len() / 2 + 1);
-            view.owns_region(region) && owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
+            let needed = to_meet_all(owners.len(), self.quorums.write_of(region.db).into())
+                .min(owners.len() / 2 + 1);
+            view.owns_region(region)
+                && owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
         };
-        let lacking = regions.iter().find(|region| !self.replica.knows(**region) || !speaks_for(**region));
-        lacking.map_or(Ok(()), |region| Err(ExportError::Owners(region.partition.0)))
+        let lacking = regions
+            .iter()
+            .find(|region| !self.replica.knows(**region) || !speaks_for(**region));
+        lacking.map_or(Ok(()), |region| {
+            Err(ExportError::Owners(region.partition.0))
+        })
     }
 
     /// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
@@ -129,16 +154,23 @@ impl Coordinator {
         work: fn(&Feed, &Coordinator) -> Result<Reply, ExportError>,
     ) -> Result<Reply, ExportError> {
         let this = self.clone();
-        blocking(&*self.env, move || work(&feed, &this)).await.ok_or(ExportError::Lost)?
+        blocking(&*self.env, move || work(&feed, &this))
+            .await
+            .ok_or(ExportError::Lost)?
     }
 }
 
 async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
     loop {
         sleep(KEEP_EVERY * MISSED_KEEPS).await;
-        let Some(coordinator) = coordinator.upgrade() else { return };
+        let Some(coordinator) = coordinator.upgrade() else {
+            return;
+        };
         let mut open = coordinator.feeds.open.lock();
-        if !open.get(&number).is_some_and(|feed| feed.wanted.swap(false, Ordering::Relaxed)) {
+        if !open
+            .get(&number)
+            .is_some_and(|feed| feed.wanted.swap(false, Ordering::Relaxed))
+        {
             open.remove(&number);
             return;
         }
@@ -148,7 +180,10 @@ async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
 impl Feed {
     fn cut(&self, coordinator: &Coordinator) -> Result<Reply, ExportError> {
         let replica = &coordinator.replica;
-        let tap = self.plan.changes.then(|| replica.tap(&self.plan.partitions, TAP_BYTES));
+        let tap = self
+            .plan
+            .changes
+            .then(|| replica.tap(&self.plan.partitions, TAP_BYTES));
         let (mut first, mut second) = (Vec::new(), Vec::new());
         for region in self.regions.iter().filter(|_| self.plan.snapshot) {
             if let Some([one, other]) = replica.copy_region_twice(*region, tap.as_deref())? {
@@ -160,14 +195,26 @@ impl Feed {
         coordinator.check_speaks_for(&self.regions)?;
         let now = coordinator.env.now_ms();
         let records = |copies| Some(Records::new(copies, now, self.plan.version));
-        *self.output.lock() = Output { to_measure: records(first), to_send: records(second), tap, ..Output::default() };
+        *self.output.lock() = Output {
+            to_measure: records(first),
+            to_send: records(second),
+            tap,
+            ..Output::default()
+        };
         Ok(Reply::ok())
     }
 
     fn measure(&self) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
-        let (_, ended) = output.to_measure.as_mut().ok_or(ExportError::Lost)?.read()?;
-        Ok(output.to_measure.take_if(|_| ended).map_or(Reply::Nil, |records| records.summary.to_reply()))
+        let (_, ended) = output
+            .to_measure
+            .as_mut()
+            .ok_or(ExportError::Lost)?
+            .read()?;
+        Ok(output
+            .to_measure
+            .take_if(|_| ended)
+            .map_or(Reply::Nil, |records| records.summary.to_reply()))
     }
 
     /// Some bytes, and whether they end the snapshot or the round.
@@ -198,7 +245,10 @@ impl Output {
             && let Some(&region) = self.round.last()
         {
             let now = coordinator.env.now_ms();
-            match coordinator.replica.view(region, now, |view| changes_of(view, tap, region, version)) {
+            match coordinator
+                .replica
+                .view(region, now, |view| changes_of(view, tap, region, version))
+            {
                 // A script holds the region; the next read tries again.
                 Err(ExportError::Fault(Fault::Busy(_))) => break,
                 changes => changes?.finish(region.db, &mut self.unsent),
@@ -210,11 +260,19 @@ impl Output {
         } else {
             std::mem::take(&mut self.unsent)
         };
-        Ok((bytes.freeze(), self.round.is_empty() && self.unsent.is_empty()))
+        Ok((
+            bytes.freeze(),
+            self.round.is_empty() && self.unsent.is_empty(),
+        ))
     }
 }
 
-fn changes_of(view: &mut View, tap: &Tap, region: Region, version: Option<Version>) -> Result<Changes, ExportError> {
+fn changes_of(
+    view: &mut View,
+    tap: &Tap,
+    region: Region,
+    version: Option<Version>,
+) -> Result<Changes, ExportError> {
     // A view that did not get the region's lock fails here, before anything is taken from the tap.
     view.cell(b"")?;
     let mut changes = Changes::new(version);

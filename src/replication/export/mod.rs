@@ -87,7 +87,11 @@ pub struct Round<'a> {
 
 impl Export {
     /// Takes the snapshot that a follower has asked for.
-    pub async fn begin(coordinator: &Arc<Coordinator>, scope: Scope, wants: &Follower) -> Result<Export, ExportError> {
+    pub async fn begin(
+        coordinator: &Arc<Coordinator>,
+        scope: Scope,
+        wants: &Follower,
+    ) -> Result<Export, ExportError> {
         for _ in 1..TRIES {
             match Export::try_begin(coordinator, scope, wants).await {
                 Ok(export) => return Ok(export),
@@ -98,7 +102,11 @@ impl Export {
         Export::try_begin(coordinator, scope, wants).await
     }
 
-    async fn try_begin(coordinator: &Arc<Coordinator>, scope: Scope, wants: &Follower) -> Result<Export, ExportError> {
+    async fn try_begin(
+        coordinator: &Arc<Coordinator>,
+        scope: Scope,
+        wants: &Follower,
+    ) -> Result<Export, ExportError> {
         let shares = coordinator.shares(scope)?;
         let export = Export {
             coordinator: coordinator.clone(),
@@ -115,7 +123,10 @@ impl Export {
             export.ask(*node, FeedStep::Open(plan))
         });
         // All answers are awaited, so that no feed is opened after it was closed.
-        join_all(opened).await.into_iter().try_for_each(|opened| opened.map(drop))?;
+        join_all(opened)
+            .await
+            .into_iter()
+            .try_for_each(|opened| opened.map(drop))?;
         for step in [FeedStep::Hold, FeedStep::Cut, FeedStep::Release] {
             export.ask_all(step).await?;
         }
@@ -136,13 +147,19 @@ impl Export {
             }
         });
         let mut sum = Summary::default();
-        try_join_all(parts).await?.iter().for_each(|part| sum.add(part));
+        try_join_all(parts)
+            .await?
+            .iter()
+            .for_each(|part| sum.add(part));
         Ok(sum)
     }
 
     /// Begins the next round; the one before must have been read to its end.
     pub fn round(&self) -> Round<'_> {
-        Round { export: self, sources: &self.sources }
+        Round {
+            export: self,
+            sources: &self.sources,
+        }
     }
 
     /// Keeps the feeds open, until one of them can no longer be relied on.
@@ -156,7 +173,13 @@ impl Export {
     }
 
     async fn ask_all(&self, step: FeedStep) -> Result<(), ExportError> {
-        try_join_all(self.sources.iter().map(|node| self.ask(*node, step.clone()))).await.map(drop)
+        try_join_all(
+            self.sources
+                .iter()
+                .map(|node| self.ask(*node, step.clone())),
+        )
+        .await
+        .map(drop)
     }
 
     async fn ask(&self, node: NodeId, step: FeedStep) -> Result<Reply, ExportError> {
@@ -168,7 +191,8 @@ impl Drop for Export {
     fn drop(&mut self) {
         for node in self.sources.drain(..) {
             let (coordinator, number) = (self.coordinator.clone(), self.number);
-            let close = async move { drop(coordinator.ask_feed(node, number, FeedStep::Close).await) };
+            let close =
+                async move { drop(coordinator.ask_feed(node, number, FeedStep::Close).await) };
             self.coordinator.env.spawn(Box::pin(close));
         }
     }
@@ -177,9 +201,13 @@ impl Drop for Export {
 impl Round<'_> {
     /// The next bytes, which may be none; nothing at the end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
-        let Some((node, others)) = self.sources.split_first() else { return Ok(None) };
+        let Some((node, others)) = self.sources.split_first() else {
+            return Ok(None);
+        };
         let reply = self.export.ask(*node, FeedStep::Read).await?;
-        let [Reply::Bulk(bytes), Reply::Bool(ended)] = items(&reply) else { return Err(ExportError::Lost) };
+        let [Reply::Bulk(bytes), Reply::Bool(ended)] = items(&reply) else {
+            return Err(ExportError::Lost);
+        };
         if *ended {
             self.sources = others;
         }
@@ -192,8 +220,15 @@ impl Coordinator {
     fn shares(&self, scope: Scope) -> Result<BTreeMap<NodeId, Vec<Partition>>, ExportError> {
         let view = self.view.load();
         let mut shares: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
-        for partition in view.ring.partitions().iter().filter(|partition| is_asked(scope, &view, *partition)) {
-            let node = view.coordinator(partition).ok_or(ExportError::Owners(partition.0))?;
+        for partition in view
+            .ring
+            .partitions()
+            .iter()
+            .filter(|partition| is_asked(scope, &view, *partition))
+        {
+            let node = view
+                .coordinator(partition)
+                .ok_or(ExportError::Owners(partition.0))?;
             if !view.can(node, EXPORTS) {
                 return Err(ExportError::Older(self.member_name(node)));
             }
@@ -202,18 +237,35 @@ impl Coordinator {
         Ok(shares)
     }
 
-    async fn ask_feed(self: &Arc<Self>, node: NodeId, number: u64, step: FeedStep) -> Result<Reply, ExportError> {
+    async fn ask_feed(
+        self: &Arc<Self>,
+        node: NodeId,
+        number: u64,
+        step: FeedStep,
+    ) -> Result<Reply, ExportError> {
         if node == self.view.load().me {
             return self.feed(number, step).await;
         }
-        match timeout(STEP_TIMEOUT, self.env.call(node, &Request::Feed { number, step })).await {
+        match timeout(
+            STEP_TIMEOUT,
+            self.env.call(node, &Request::Feed { number, step }),
+        )
+        .await
+        {
             Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
-            Ok(Ok(Response::Refused(why))) => Err(ExportError::Refused(format!("{}: {why}", self.member_name(node)))),
+            Ok(Ok(Response::Refused(why))) => Err(ExportError::Refused(format!(
+                "{}: {why}",
+                self.member_name(node)
+            ))),
             _ => Err(ExportError::Silent(self.member_name(node))),
         }
     }
 
     fn member_name(&self, node: NodeId) -> String {
-        self.view.load().nodes.get(&node).map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
+        self.view
+            .load()
+            .nodes
+            .get(&node)
+            .map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
     }
 }

@@ -27,7 +27,14 @@ pub(super) struct Records {
 impl Records {
     pub fn new(copies: Vec<CopiedRows>, now: u64, version: Option<Version>) -> Records {
         let rows: CopiedRows = Box::new(copies.into_iter().flatten());
-        Records { rows: rows.peekable(), now, version, db: None, rest: Bytes::new(), summary: Summary::default() }
+        Records {
+            rows: rows.peekable(),
+            now,
+            version,
+            db: None,
+            rest: Bytes::new(),
+            summary: Summary::default(),
+        }
     }
 
     /// The next bytes, and whether they are the last.
@@ -46,16 +53,23 @@ impl Records {
 
     /// Reads the rows of the next key; false if there is none.
     fn begin_key(&mut self, out: &mut Vec<u8>) -> Result<bool, Fault> {
-        let Some((first, cell)) = self.rows.next().transpose()? else { return Ok(false) };
+        let Some((first, cell)) = self.rows.next().transpose()? else {
+            return Ok(false);
+        };
         let RowKey { db, token, key } = decode_row(&first)?;
         let head = RowKey::head_at(db, token, &key);
         let mut encoder = KeyEncoder::new(self.now, self.version);
         encoder.add(&first, Arc::new(cell))?;
-        while let Some(read) = self.rows.next_if(|read| !matches!(read, Ok((row, _)) if !RowKey::is_of(row, &head))) {
+        while let Some(read) = self
+            .rows
+            .next_if(|read| !matches!(read, Ok((row, _)) if !RowKey::is_of(row, &head)))
+        {
             let (row, cell) = read?;
             encoder.add(&row, Arc::new(cell))?;
         }
-        let Some(encoded) = encoder.finish() else { return Ok(true) };
+        let Some(encoded) = encoder.finish() else {
+            return Ok(true);
+        };
         self.summary.add(&Summary {
             version: encoded.value.version,
             keys: 1,

@@ -37,11 +37,23 @@ impl Summary {
     /// A line for each way in which a server may get less than the cluster has.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let counts = [
-            ("Hash fields written without their expiry, which this version cannot hold", self.dropped_expiries),
-            ("Libraries of functions left out, which this version cannot hold", self.dropped_libraries),
-            ("Streams that need --rdb-version 14 for Redis 8.8, and 80.1 for Valkey 9.1", self.legacy_streams),
+            (
+                "Hash fields written without their expiry, which this version cannot hold",
+                self.dropped_expiries,
+            ),
+            (
+                "Libraries of functions left out, which this version cannot hold",
+                self.dropped_libraries,
+            ),
+            (
+                "Streams that need --rdb-version 14 for Redis 8.8, and 80.1 for Valkey 9.1",
+                self.legacy_streams,
+            ),
         ];
-        counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}"))
+        counts
+            .into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(what, count)| format!("{what}: {count}"))
     }
 
     /// As it is sent to other nodes and to `redynamo export`.

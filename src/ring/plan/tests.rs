@@ -12,12 +12,18 @@ use crate::base::rng::Rng;
 const ZONES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 fn member(id: u64, weight: u32, zone: &str) -> LayoutMember {
-    LayoutMember { id: NodeId(id), weight, zone: zone.into() }
+    LayoutMember {
+        id: NodeId(id),
+        weight,
+        zone: zone.into(),
+    }
 }
 
 /// Nodes 1 to `count` of one weight, dealt over so many zones.
 fn even(count: u64, zones: usize) -> Vec<LayoutMember> {
-    (1..=count).map(|id| member(id, 1, ZONES[id as usize % zones])).collect()
+    (1..=count)
+        .map(|id| member(id, 1, ZONES[id as usize % zones]))
+        .collect()
 }
 
 fn cut(count: u16) -> Partitions {
@@ -115,7 +121,12 @@ proptest! {
 fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
     let ideal = next.ideal();
     let nodes: Vec<&super::super::ideal::Node> = ideal.nodes().collect();
-    let zone = |at: usize| ideal.zones.iter().position(|zone| zone.nodes.iter().any(|node| node.id == nodes[at].id));
+    let zone = |at: usize| {
+        ideal
+            .zones
+            .iter()
+            .position(|zone| zone.nodes.iter().any(|node| node.id == nodes[at].id))
+    };
     let lawful = |set: u32| {
         let owners: Vec<usize> = (0..nodes.len()).filter(|at| set & (1 << at) != 0).collect();
         let fair = ideal.zones.iter().enumerate().all(|(name, zone_of)| {
@@ -132,7 +143,10 @@ fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
             for set in &sets {
                 let mut loads = loads.clone();
                 set.iter().for_each(|at| loads[*at] += 1);
-                let new = set.iter().filter(|at| !previous.owners(partition).contains(&nodes[**at].id)).count() as u64;
+                let new = set
+                    .iter()
+                    .filter(|at| !previous.owners(partition).contains(&nodes[**at].id))
+                    .count() as u64;
                 let best = further.entry(loads).or_insert(u64::MAX);
                 *best = (*best).min(moves + new);
             }
@@ -141,12 +155,21 @@ fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
     }
     let zone_loads = |loads: &[u64]| {
         let mut sums = vec![0; ideal.zones.len()];
-        loads.iter().enumerate().for_each(|(at, load)| sums[zone(at).unwrap()] += load);
+        loads
+            .iter()
+            .enumerate()
+            .for_each(|(at, load)| sums[zone(at).unwrap()] += load);
         sums
     };
     let ideal_loads = cheapest.into_iter().filter(|(loads, _)| {
-        loads.iter().zip(&nodes).all(|(load, node)| node.share.allows(*load))
-            && zone_loads(loads).iter().zip(&ideal.zones).all(|(load, zone)| zone.share.allows(*load))
+        loads
+            .iter()
+            .zip(&nodes)
+            .all(|(load, node)| node.share.allows(*load))
+            && zone_loads(loads)
+                .iter()
+                .zip(&ideal.zones)
+                .all(|(load, zone)| zone.share.allows(*load))
     });
     ideal_loads.map(|(_, moves)| moves).min()
 }
@@ -160,9 +183,15 @@ fn another_n_for_one_database_moves_nothing_of_the_others() {
         let alike = plan(&even(count, zones), cut(64), 3, None);
         let other = plan(&even(count, zones), cut(64), with_own(3, own), Some(&alike));
         let moves = alike.moves(&other);
-        assert!(moves.iter().all(|moved| moved.db == Some(Db(5))), "{count} nodes, {zones} zones, N = {own}");
+        assert!(
+            moves.iter().all(|moved| moved.db == Some(Db(5))),
+            "{count} nodes, {zones} zones, N = {own}"
+        );
         let more = u64::from(own).min(count).saturating_sub(3);
-        assert_eq!((moves.len() as u64, other.least_moves(&alike)), (64 * more, 64 * more));
+        assert_eq!(
+            (moves.len() as u64, other.least_moves(&alike)),
+            (64 * more, 64 * more)
+        );
     }
 }
 
@@ -173,7 +202,10 @@ fn a_cluster_grows_from_one_to_eight_and_shrinks_to_three_with_the_least_moves()
         let next = plan(&even(count, 1), cut(256), 3, Some(&last));
         assert_eq!(next.check(), Ok(()));
         let moves = last.moves(&next);
-        assert_eq!((count, moves.len() as u64), (count, next.least_moves(&last)));
+        assert_eq!(
+            (count, moves.len() as u64),
+            (count, next.least_moves(&last))
+        );
         assert_eq!((count, moves.len()), (count, due));
         last = next;
     }
@@ -186,8 +218,11 @@ fn many_small_changes_together_move_within_two_in_a_hundred_of_a_bound_no_planne
     let mut rng = Rng::new(1);
     let (mut moved, mut least) = (0, 0);
     for _ in 0..400 {
-        let some = |rng: &mut Rng, id| member(id, 1 + rng.below(6) as u32, ZONES[rng.below(6) as usize]);
-        let mut members: Vec<_> = (0..2 + rng.below(13)).map(|id| some(&mut rng, id)).collect();
+        let some =
+            |rng: &mut Rng, id| member(id, 1 + rng.below(6) as u32, ZONES[rng.below(6) as usize]);
+        let mut members: Vec<_> = (0..2 + rng.below(13))
+            .map(|id| some(&mut rng, id))
+            .collect();
         let replicas = 1 + rng.below(4) as u8;
         let one = plan(&members, cut(64), replicas, None);
         match rng.below(3) {
@@ -207,9 +242,16 @@ fn while_nodes_are_fewer_than_replicas_all_are_owners_and_lists_grow_as_they_com
     let mut last = plan(&even(1, 1), cut(16), 5, None);
     for count in 2..=5 {
         let next = plan(&even(count, 3), cut(16), 5, Some(&last));
-        assert!(next.partitions().iter().all(|partition| next.owners(partition).len() == count as usize));
+        assert!(
+            next.partitions()
+                .iter()
+                .all(|partition| next.owners(partition).len() == count as usize)
+        );
         let grows = |step: &Move| step.from.is_none() && step.to == NodeId(count);
-        assert!(last.moves(&next).iter().all(grows), "only the new node gets anything, and nobody loses anything");
+        assert!(
+            last.moves(&next).iter().all(grows),
+            "only the new node gets anything, and nobody loses anything"
+        );
         last = next;
     }
 }
@@ -221,26 +263,48 @@ fn a_replaced_node_gives_its_places_to_the_new_one_and_nothing_else_moves() {
     members[2].id = NodeId(70);
     let two = plan(&members, cut(256), 3, Some(&one));
     let moves = one.moves(&two);
-    assert!(moves.iter().all(|step| (step.from, step.to) == (Some(NodeId(3)), NodeId(70))));
+    assert!(
+        moves
+            .iter()
+            .all(|step| (step.from, step.to) == (Some(NodeId(3)), NodeId(70)))
+    );
     assert_eq!(moves.len() as u64, one.share(NodeId(3)).owned);
 }
 
 #[test]
 fn load_follows_weight() {
-    let members = [member(1, 1, "a"), member(2, 2, "b"), member(3, 4, "c"), member(4, 4, "d"), member(5, 5, "e")];
+    let members = [
+        member(1, 1, "a"),
+        member(2, 2, "b"),
+        member(3, 4, "c"),
+        member(4, 4, "d"),
+        member(5, 5, "e"),
+    ];
     let layout = plan(&members, cut(256), 3, None);
     let owned: Vec<u64> = members.iter().map(|m| layout.share(m.id).owned).collect();
     assert_eq!(owned, [48, 96, 192, 192, 240]);
-    let coordinated: Vec<u64> = members.iter().map(|m| layout.share(m.id).coordinated).collect();
+    let coordinated: Vec<u64> = members
+        .iter()
+        .map(|m| layout.share(m.id).coordinated)
+        .collect();
     assert_eq!(coordinated, [16, 32, 64, 64, 80]);
 }
 
 #[test]
 fn where_weight_and_zones_disagree_zones_win() {
-    let members = [member(1, 1, "small"), member(2, 9, "big"), member(3, 9, "big"), member(4, 18, "big")];
+    let members = [
+        member(1, 1, "small"),
+        member(2, 9, "big"),
+        member(3, 9, "big"),
+        member(4, 18, "big"),
+    ];
     let layout = plan(&members, cut(64), 2, None);
     let owned: Vec<u64> = members.iter().map(|m| layout.share(m.id).owned).collect();
-    assert_eq!(owned, [64, 16, 16, 32], "one owner of each partition lies in the small zone");
+    assert_eq!(
+        owned,
+        [64, 16, 16, 32],
+        "one owner of each partition lies in the small zone"
+    );
     assert_eq!(layout.check(), Ok(()));
 }
 
@@ -249,7 +313,11 @@ fn the_loss_of_a_zone_takes_as_few_owners_as_it_can() {
     let layout = plan(&even(9, 3), cut(64), 5, None);
     for partition in layout.partitions().iter() {
         for zone in &ZONES[..3] {
-            let lost = layout.owners(partition).iter().filter(|id| layout.member(**id).unwrap().zone == *zone).count();
+            let lost = layout
+                .owners(partition)
+                .iter()
+                .filter(|id| layout.member(**id).unwrap().zone == *zone)
+                .count();
             assert!(lost <= 2, "a majority of 5 outlives any zone");
         }
     }
@@ -257,24 +325,47 @@ fn the_loss_of_a_zone_takes_as_few_owners_as_it_can() {
 
 #[test]
 fn members_without_weight_own_nothing_and_a_ring_of_them_is_empty() {
-    let layout = plan(&[member(1, 0, "a"), member(2, 3, "a"), member(3, 0, "b")], cut(16), 3, None);
-    assert!(layout.partitions().iter().all(|partition| layout.owners(partition) == [NodeId(2)]));
+    let layout = plan(
+        &[member(1, 0, "a"), member(2, 3, "a"), member(3, 0, "b")],
+        cut(16),
+        3,
+        None,
+    );
+    assert!(
+        layout
+            .partitions()
+            .iter()
+            .all(|partition| layout.owners(partition) == [NodeId(2)])
+    );
     let nobody = plan(&[member(1, 0, "a")], cut(16), 3, Some(&layout));
     assert_eq!(nobody.check(), Ok(()));
-    assert!(nobody.partitions().iter().all(|partition| nobody.owners(partition).is_empty()));
+    assert!(
+        nobody
+            .partitions()
+            .iter()
+            .all(|partition| nobody.owners(partition).is_empty())
+    );
 }
 
 #[test]
 fn an_owner_that_fails_is_followed_by_each_co_owner_in_half_of_what_they_share() {
     let layout = plan(&even(12, 1), cut(256), 3, None);
     for failed in layout.members() {
-        let lists = layout.partitions().iter().map(|p| layout.owners(p)).filter(|list| list[0] == failed.id);
+        let lists = layout
+            .partitions()
+            .iter()
+            .map(|p| layout.owners(p))
+            .filter(|list| list[0] == failed.id);
         let (mut heirs, mut shared): (BTreeMap<_, u64>, BTreeMap<_, u64>) = Default::default();
         for list in lists {
             *heirs.entry(list[1]).or_default() += 1;
-            list[1..].iter().for_each(|id| *shared.entry(*id).or_default() += 1);
+            list[1..]
+                .iter()
+                .for_each(|id| *shared.entry(*id).or_default() += 1);
         }
-        assert!(shared.iter().all(|(id, count)| Share::new((*count).into(), 2).allows(*heirs.get(id).unwrap_or(&0))));
+        assert!(shared.iter().all(|(id, count)| {
+            Share::new((*count).into(), 2).allows(*heirs.get(id).unwrap_or(&0))
+        }));
         assert!(heirs.len() >= 8, "{} of 11 follow", heirs.len());
     }
 }
@@ -282,14 +373,25 @@ fn an_owner_that_fails_is_followed_by_each_co_owner_in_half_of_what_they_share()
 #[test]
 fn whom_a_node_shares_with_is_spread_in_a_new_cluster_and_in_one_that_grew_node_by_node() {
     let new = plan(&even(20, 1), cut(256), 3, None);
-    let grown = (1..=20).fold(None, |last, count| Some(plan(&even(count, 1), cut(256), 3, last.as_ref())));
+    let grown = (1..=20).fold(None, |last, count| {
+        Some(plan(&even(count, 1), cut(256), 3, last.as_ref()))
+    });
     for layout in [new, grown.unwrap()] {
         for member in layout.members() {
-            let mine = layout.partitions().iter().map(|p| layout.owners(p)).filter(|list| list.contains(&member.id));
+            let mine = layout
+                .partitions()
+                .iter()
+                .map(|p| layout.owners(p))
+                .filter(|list| list.contains(&member.id));
             let mut shared: BTreeMap<NodeId, u64> = BTreeMap::new();
-            mine.flatten().filter(|id| **id != member.id).for_each(|id| *shared.entry(*id).or_default() += 1);
+            mine.flatten()
+                .filter(|id| **id != member.id)
+                .for_each(|id| *shared.entry(*id).or_default() += 1);
             assert!(shared.len() >= 16, "{} of 19 partners", shared.len());
-            assert!(shared.values().all(|count| *count <= 15), "{shared:?} of 38");
+            assert!(
+                shared.values().all(|count| *count <= 15),
+                "{shared:?} of 38"
+            );
         }
     }
 }
@@ -305,7 +407,12 @@ fn a_partition_can_be_parted_evenly_among_any_number_of_owners() {
 fn thirty_nodes_are_loaded_as_evenly_as_the_paper_reports() {
     for (count, least) in [(64, 0.91), (256, 0.98), (1024, 0.99)] {
         let layout = plan(&even(30, 1), cut(count), 3, None);
-        let busiest = layout.members().iter().map(|m| layout.share(m.id).owned).max().unwrap();
+        let busiest = layout
+            .members()
+            .iter()
+            .map(|m| layout.share(m.id).owned)
+            .max()
+            .unwrap();
         let efficiency = f64::from(count) * 3.0 / 30.0 / busiest as f64;
         assert!(efficiency >= least, "{count} partitions: {efficiency}");
     }

@@ -65,7 +65,9 @@ impl Connection {
             let idle = self.server.settings.config().timeout;
             let idle = idle.filter(|_| !self.session.hears() && !self.is_blocked());
             match idle {
-                Some(idle) => timeout(idle, self.go_on(stream)).await.map_err(|_| End::Gone)??,
+                Some(idle) => timeout(idle, self.go_on(stream))
+                    .await
+                    .map_err(|_| End::Gone)??,
                 None => self.go_on(stream).await?,
             }
         }
@@ -77,12 +79,18 @@ impl Connection {
         let limit = self.server.settings.config().client_query_buffer_limit;
         if (self.input.len() + self.decoder.held()) as u64 > limit {
             let Session { id, addr, .. } = &self.session;
-            tracing::info!("Client id={id} addr={addr} closed: its requests are more than client-query-buffer-limit.");
+            tracing::info!(
+                "Client id={id} addr={addr} closed: its requests are more than client-query-buffer-limit."
+            );
             return Err(End::Gone);
         }
-        if !self.trusted && self.input.len() + self.exchange.unsent.len() > MAX_BUFFERED_UNAUTHENTICATED {
+        if !self.trusted
+            && self.input.len() + self.exchange.unsent.len() > MAX_BUFFERED_UNAUTHENTICATED
+        {
             let Session { id, addr, .. } = &self.session;
-            tracing::info!("Client id={id} addr={addr} closed: it has not logged in, and does not read its replies.");
+            tracing::info!(
+                "Client id={id} addr={addr} closed: it has not logged in, and does not read its replies."
+            );
             return Err(End::Gone);
         }
         if self.input.capacity() - self.input.len() < READ_BYTES {
@@ -103,7 +111,10 @@ impl Connection {
         match read.map_err(|_| End::Gone)? {
             0 => self.exchange.at_end = true,
             _ if !self.exchange.has_spoken && self.input.starts_with(&[HANDSHAKE, 3]) => {
-                tracing::warn!("A client from {} is refused: {UNEXPECTED_TLS}", self.session.addr);
+                tracing::warn!(
+                    "A client from {} is refused: {UNEXPECTED_TLS}",
+                    self.session.addr
+                );
                 metrics::TLS_HANDSHAKES_FAILED.increment();
                 return Err(End::Gone);
             }
@@ -130,7 +141,11 @@ impl Connection {
     }
 
     /// Waits for what the replies depend on, then sends them.
-    pub(super) async fn finish_batch(&mut self, node: &Node, stream: &mut Stream) -> Result<(), End> {
+    pub(super) async fn finish_batch(
+        &mut self,
+        node: &Node,
+        stream: &mut Stream,
+    ) -> Result<(), End> {
         self.drain().await;
         let mut ended = Ok(());
         if let Some((ticket, at)) = self.commit.take()
@@ -139,7 +154,11 @@ impl Connection {
             // None of these may be called done. Which they were the client cannot tell from here on: it has to ask.
             self.output.truncate(at);
             self.long.retain(|(place, ..)| *place < at);
-            encode(&Finished::unknown(error).reply, self.session.protocol, &mut self.output);
+            encode(
+                &Finished::unknown(error).reply,
+                self.session.protocol,
+                &mut self.output,
+            );
             ended = Err(End::AfterReply);
         }
         self.check_limit()?;
@@ -152,15 +171,25 @@ impl Connection {
     /// Sends the replies, as far as the client takes them. While it leaves too many unread, its requests are read and wait.
     pub(super) async fn write(&mut self, stream: &mut Stream) -> Result<(), End> {
         self.server.stats.here().writes.add(1);
-        self.server.stats.here().output_bytes.add(self.output.len() as u64);
+        self.server
+            .stats
+            .here()
+            .output_bytes
+            .add(self.output.len() as u64);
         let (size, mut written) = (self.output.len(), 0);
         for (place, protocol, long) in std::mem::take(&mut self.long) {
-            self.exchange.unsent.unsplit(self.output.split_to(place - written));
+            self.exchange
+                .unsent
+                .unsplit(self.output.split_to(place - written));
             self.write_long(stream, protocol, &long).await?;
             written = place;
         }
         let unsent = &mut self.exchange.unsent;
-        let sent = if unsent.is_empty() { send_now(stream, &self.output)? } else { 0 };
+        let sent = if unsent.is_empty() {
+            send_now(stream, &self.output)?
+        } else {
+            0
+        };
         if sent < self.output.len() {
             self.output.advance(sent);
             unsent.unsplit(self.output.split());
@@ -183,13 +212,24 @@ impl Connection {
     }
 
     /// Reads and sends a part at a time.
-    async fn write_long(&mut self, stream: &mut Stream, protocol: Protocol, long: &Long) -> Result<(), End> {
+    async fn write_long(
+        &mut self,
+        stream: &mut Stream,
+        protocol: Protocol,
+        long: &Long,
+    ) -> Result<(), End> {
         let env = self.server.node().coordinator.env.clone();
         let (mut part, mut more) = (BytesMut::new(), true);
         let shape = long.shape();
-        shape.put_head(count(&*env, long).await.ok_or(End::Gone)?, protocol, &mut part);
+        shape.put_head(
+            count(&*env, long).await.ok_or(End::Gone)?,
+            protocol,
+            &mut part,
+        );
         while more {
-            let put = move |item: &Reply, left, out: &mut BytesMut| shape.put_item(item, left, protocol, out);
+            let put = move |item: &Reply, left, out: &mut BytesMut| {
+                shape.put_item(item, left, protocol, out)
+            };
             let read = read_on(&*env, long, part, FLUSH_BYTES, put).await;
             (part, more) = read.map_err(|broken| {
                 tracing::info!("Client id={} closed: {broken}", self.session.id);
@@ -197,7 +237,9 @@ impl Connection {
             })?;
             self.server.stats.here().output_bytes.add(part.len() as u64);
             self.exchange.unsent.unsplit(part.split());
-            timeout(PART_TAKEN_WITHIN, self.send_all(stream)).await.map_err(|_| End::Gone)??;
+            timeout(PART_TAKEN_WITHIN, self.send_all(stream))
+                .await
+                .map_err(|_| End::Gone)??;
         }
         Ok(())
     }
@@ -205,13 +247,18 @@ impl Connection {
     /// What its class may leave unread.
     fn limit(&self) -> OutputLimit {
         let config = self.server.settings.config();
-        if self.session.hears() { config.pubsub_output_limit } else { config.output_limit }
+        if self.session.hears() {
+            config.pubsub_output_limit
+        } else {
+            config.output_limit
+        }
     }
 
     /// Ends the connection if its client leaves more unread than `client-output-buffer-limit` lets it.
     fn check_limit(&mut self) -> Result<(), End> {
         let limit = self.limit();
-        let waiting = (self.output.len() + self.exchange.unsent.len()).saturating_sub(UNLIMITED_BYTES) as u64;
+        let waiting =
+            (self.output.len() + self.exchange.unsent.len()).saturating_sub(UNLIMITED_BYTES) as u64;
         if !self.exchange.unread.is_too_much(waiting, &limit) {
             return Ok(());
         }
@@ -231,7 +278,11 @@ impl Connection {
     }
 
     /// Ends the connection once the client has what it was answered. What it still sends is not run.
-    pub(super) async fn say_farewell(&mut self, node: &Node, stream: &mut Stream) -> Result<(), End> {
+    pub(super) async fn say_farewell(
+        &mut self,
+        node: &Node,
+        stream: &mut Stream,
+    ) -> Result<(), End> {
         self.finish_batch(node, stream).await?;
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;

@@ -31,7 +31,9 @@ impl Connection {
     }
 
     async fn say_where_slots_went(&mut self, stream: &mut Stream) -> Result<(), End> {
-        let Some(notice) = self.server.tell_of_slots(&mut self.session) else { return Ok(()) };
+        let Some(notice) = self.server.tell_of_slots(&mut self.session) else {
+            return Ok(());
+        };
         encode(&notice, self.session.protocol, &mut self.output);
         self.write(stream).await
     }
@@ -39,7 +41,9 @@ impl Connection {
     /// `MOVING`, the number of the notice, seconds that are left, and where to go.
     async fn say_where_to_go(&mut self, stream: &mut Stream) -> Result<(), End> {
         self.told = true;
-        let Some(address) = self.server.successor(&self.session) else { return Ok(()) };
+        let Some(address) = self.server.successor(&self.session) else {
+            return Ok(());
+        };
         let address = match self.session.notices {
             Notices::Address => Reply::Bulk(address.into()),
             Notices::Bare | Notices::Off => Reply::Nil,

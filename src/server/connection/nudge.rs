@@ -47,9 +47,14 @@ pub(super) struct Nudged {
 impl Nudged {
     /// Whether it is time to tell of these slots.
     fn is_due(&mut self, hash: u64, now: Instant) -> bool {
-        let since = self.met.filter(|(met, _)| *met == hash).map_or(now, |(_, since)| since);
+        let since = self
+            .met
+            .filter(|(met, _)| *met == hash)
+            .map_or(now, |(_, since)| since);
         self.met = Some((hash, since));
-        let Some((told, times, last)) = self.told else { return true };
+        let Some((told, times, last)) = self.told else {
+            return true;
+        };
         let waited = now.saturating_duration_since(last);
         match told == hash {
             true => waited >= AGAIN * 2_u32.saturating_pow(times - 1),
@@ -59,7 +64,10 @@ impl Nudged {
 
     /// Notes that it is told of them now, and says whether that is enough.
     fn note(&mut self, hash: u64, now: Instant) -> bool {
-        let before = self.told.filter(|(told, ..)| *told == hash).map_or(0, |(_, times, _)| times);
+        let before = self
+            .told
+            .filter(|(told, ..)| *told == hash)
+            .map_or(0, |(_, times, _)| times);
         self.told = Some((hash, before + 1, now));
         before + 1 >= ENOUGH
     }
@@ -79,8 +87,12 @@ impl Connection {
         if knows || !self.stands_alone() || self.server.is_starting() {
             return None;
         }
-        let plain = |spec: &&Spec| matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo;
-        let spec = spec.filter(plain).filter(|spec| spec.allows(args.len()) && self.session.authenticated)?;
+        let plain = |spec: &&Spec| {
+            matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo
+        };
+        let spec = spec
+            .filter(plain)
+            .filter(|spec| spec.allows(args.len()) && self.session.authenticated)?;
         let slot = Slot::of(args.get(*spec.keys.positions(args).first()?)?);
         if let Some(notice) = self.server.tell_of_slots(&mut self.session) {
             encode(&notice, self.session.protocol, &mut self.output);
@@ -89,15 +101,22 @@ impl Connection {
         if !self.nudged.is_due(view.slots.hash, now) {
             return None;
         }
-        let is_enough = self.nudged.note(view.slots.hash, now) || self.session.notices != Notices::Off;
+        let is_enough =
+            self.nudged.note(view.slots.hash, now) || self.session.notices != Notices::Off;
         let all_live = view.nodes.values().all(|standing| standing.live);
         self.session.slots_seen = (is_enough || all_live).then_some(view.slots.hash);
         self.session.slots_noticed_ms = None;
         let partition = view.ring.partitions().of_slot(slot);
-        let mut others =
-            view.slots.node_of(slot.number()).into_iter().chain(view.ring.preference(partition).iter().copied());
+        let mut others = view
+            .slots
+            .node_of(slot.number())
+            .into_iter()
+            .chain(view.ring.preference(partition).iter().copied());
         let fits = |id: &crate::base::id::NodeId| {
-            let standing = view.nodes.get(id).filter(|standing| standing.live && standing.member.cluster_port > 0);
+            let standing = view
+                .nodes
+                .get(id)
+                .filter(|standing| standing.live && standing.member.cluster_port > 0);
             *id != view.me && standing.is_some_and(|standing| !standing.member.host.is_empty())
         };
         let target = others.find(fits)?;
@@ -108,12 +127,15 @@ impl Connection {
 
     /// Whether it was sent a notice a while ago, and has not asked for the slots.
     fn ignores_notices(&self) -> bool {
-        self.session.slots_noticed_ms.is_some_and(|at| self.server.now_ms() >= at.saturating_add(HEEDED_MS))
+        self.session
+            .slots_noticed_ms
+            .is_some_and(|at| self.server.now_ms() >= at.saturating_add(HEEDED_MS))
     }
 
     /// Whether nothing came with this request and nothing waits before it.
     fn stands_alone(&self) -> bool {
-        let none_waits = self.waiting.is_empty() && self.commit.is_none() && self.exchange.unsent() == 0;
+        let none_waits =
+            self.waiting.is_empty() && self.commit.is_none() && self.exchange.unsent() == 0;
         let empty = self.input.is_empty() && self.output.is_empty() && none_waits;
         empty && self.session.watched.is_none() && !self.session.subscribed.any()
     }
@@ -140,7 +162,12 @@ mod tests {
 
     #[test]
     fn it_is_told_of_the_same_slots_ten_times_within_a_minute() {
-        assert_eq!(told(|_| 7), [0, 100, 300, 700, 1_500, 3_100, 6_300, 12_700, 25_500, 51_100]);
+        assert_eq!(
+            told(|_| 7),
+            [
+                0, 100, 300, 700, 1_500, 3_100, 6_300, 12_700, 25_500, 51_100
+            ]
+        );
     }
 
     #[test]

@@ -12,10 +12,15 @@ impl Connection {
     pub(super) fn show(&self, spec: Option<&'static Spec>, args: &Arguments) {
         // Redis shows what has run: by then whoever monitored and said RESET does not any more.
         let leaves = |spec: &Spec| self.session.monitors && spec.name == "RESET";
-        let runs = |spec: &&Spec| spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec);
+        let runs = |spec: &&Spec| {
+            spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec)
+        };
         if self.server.pubsub.is_monitored()
             && let Some(spec) = spec.filter(runs)
-            && self.session.may(&Call { spec, args }, self.session.db).is_ok()
+            && self
+                .session
+                .may(&Call { spec, args }, self.session.db)
+                .is_ok()
         {
             self.server.show(&self.session, self.session.db, spec, args);
         }
@@ -23,7 +28,9 @@ impl Connection {
 
     /// Waits for requests, and writes what is heard meanwhile. Such a connection is never idle.
     pub(super) async fn read_or_hear(&mut self, stream: &mut Stream) -> Result<(), End> {
-        let Some(inbox) = self.server.pubsub.inbox(self.session.id) else { return self.read(stream).await };
+        let Some(inbox) = self.server.pubsub.inbox(self.session.id) else {
+            return self.read(stream).await;
+        };
         loop {
             self.write_heard(stream, &inbox).await?;
             tokio::select! {
@@ -35,13 +42,19 @@ impl Connection {
     }
 
     /// Writes all that its inbox has.
-    pub(super) async fn write_heard(&mut self, stream: &mut Stream, inbox: &Inbox) -> Result<(), End> {
+    pub(super) async fn write_heard(
+        &mut self,
+        stream: &mut Stream,
+        inbox: &Inbox,
+    ) -> Result<(), End> {
         loop {
             let heard = inbox.take(FLUSH_BYTES);
             if heard.is_empty() {
                 return Ok(());
             }
-            heard.iter().for_each(|message| encode(message, self.session.protocol, &mut self.output));
+            heard
+                .iter()
+                .for_each(|message| encode(message, self.session.protocol, &mut self.output));
             self.write(stream).await?;
             // Until then they count for the limit of those who listen.
             self.send_all(stream).await?;

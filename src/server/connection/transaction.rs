@@ -51,8 +51,17 @@ pub(super) struct Queued {
 
 impl Queued {
     fn is_data(&self) -> bool {
-        let strays = || self.spec.strays.is_some_and(|strays| strays(&Call { spec: self.spec, args: &self.args }));
-        !self.denied && (self.held.is_some() || (matches!(self.spec.run, Run::Read(_) | Run::Write(_)) && !strays()))
+        let strays = || {
+            self.spec.strays.is_some_and(|strays| {
+                strays(&Call {
+                    spec: self.spec,
+                    args: &self.args,
+                })
+            })
+        };
+        !self.denied
+            && (self.held.is_some()
+                || (matches!(self.spec.run, Run::Read(_) | Run::Write(_)) && !strays()))
     }
 
     fn data(&self) -> &Arguments {
@@ -66,7 +75,10 @@ impl Queued {
 
     fn keys(&self) -> impl Iterator<Item = (Db, &bytes::Bytes)> {
         let positions = self.spec.keys.positions(&self.args);
-        positions.into_iter().filter_map(|at| self.args.get(at)).map(|key| (self.db, key))
+        positions
+            .into_iter()
+            .filter_map(|at| self.args.get(at))
+            .map(|key| (self.db, key))
     }
 }
 
@@ -90,8 +102,14 @@ impl Connection {
                 return self.refuse(error, began);
             }
         };
-        let db = self.queue.last().map_or(self.session.db, |last| self.db_after(last));
-        if let Err(error) = self.server.admits(&mut self.session, &Call { spec, args: &args }, db) {
+        let db = self
+            .queue
+            .last()
+            .map_or(self.session.db, |last| self.db_after(last));
+        if let Err(error) = self
+            .server
+            .admits(&mut self.session, &Call { spec, args: &args }, db)
+        {
             self.server.stats.rejected(spec);
             return self.reject(spec, error, began);
         }
@@ -104,12 +122,19 @@ impl Connection {
             }
             ("", "DISCARD" | "MULTI" | "WATCH" | "QUIT" | "RESET") => {
                 self.show(Some(spec), &args);
-                let (started, _) = self.server.start(node, &mut self.session, Ok(spec), args, self.wrote);
+                let (started, _) =
+                    self.server
+                        .start(node, &mut self.session, Ok(spec), args, self.wrote);
                 let finished = finished(started).await.0;
                 if self.session.multi.is_none() {
                     self.queue.clear();
                 }
-                self.settle(finished, None, Running::unwatched(Some(spec), *began), began);
+                self.settle(
+                    finished,
+                    None,
+                    Running::unwatched(Some(spec), *began),
+                    began,
+                );
             }
             _ if spec.flags.has(Flags::NO_MULTI) => self.refuse(NOT_IN_MULTI.into(), began),
             _ => self.enqueue(spec, args, db, began),
@@ -130,7 +155,12 @@ impl Connection {
         if let Some(multi) = &mut self.session.multi {
             multi.failed = true;
         }
-        self.settle(error.into_reply().into(), None, Running::unwatched(None, *began), began);
+        self.settle(
+            error.into_reply().into(),
+            None,
+            Running::unwatched(None, *began),
+            began,
+        );
     }
 
     fn enqueue(&mut self, spec: &'static Spec, args: Arguments, db: Db, began: &mut Instant) {
@@ -142,15 +172,32 @@ impl Connection {
             // The same bound as for a request that is not whole, and the same end.
             self.session.closing |= multi.bytes > most;
         }
-        self.queue.push(Queued { spec, args, db, held: None, denied: false });
+        self.queue.push(Queued {
+            spec,
+            args,
+            db,
+            held: None,
+            denied: false,
+        });
         let queued = Finished::reply(Reply::status("QUEUED"));
         self.settle(queued, None, Running::unwatched(None, *began), began);
     }
 
-    async fn exec(&mut self, node: &Arc<Node>, spec: &'static Spec, args: &Arguments, began: &mut Instant) {
+    async fn exec(
+        &mut self,
+        node: &Arc<Node>,
+        spec: &'static Spec,
+        args: &Arguments,
+        began: &mut Instant,
+    ) {
         self.drain().await;
         let multi = self.session.multi.take().unwrap_or_default();
-        let watched = self.session.watched.take().map(|watched| watched.lock().clone()).unwrap_or_default();
+        let watched = self
+            .session
+            .watched
+            .take()
+            .map(|watched| watched.lock().clone())
+            .unwrap_or_default();
         let queue = std::mem::take(&mut self.queue);
         let running = Running::unwatched(Some(spec), *began);
         let Multi { failed: false, .. } = multi else {
@@ -158,12 +205,18 @@ impl Connection {
             return self.settle(Reply::error(ABORTED).into(), None, running, began);
         };
         if self.server.is_paused() {
-            let runs: Vec<_> = queue.iter().map(|queued| (queued.spec, &queued.args)).collect();
+            let runs: Vec<_> = queue
+                .iter()
+                .map(|queued| (queued.spec, &queued.args))
+                .collect();
             Box::pin(self.server.wait_out_pause(node, &self.client, &runs)).await;
         }
         node.replica().keep_up().await;
         let mut queue = self.placed(queue);
-        queue.iter().for_each(|queued| self.server.show(&self.session, queued.db, queued.spec, &queued.args));
+        queue.iter().for_each(|queued| {
+            self.server
+                .show(&self.session, queued.db, queued.spec, &queued.args)
+        });
         self.show(Some(spec), args);
         let has_scripts = self.hold_scripts(node, &mut queue).await;
         let Some(region) = self.region_of_all(node, &queue) else {
@@ -171,11 +224,17 @@ impl Connection {
             return self.settle(finished, ticket, running, began);
         };
         let again = has_scripts.then(|| (queue.clone(), watched.clone()));
-        let done = self.exec_at_once(node, region, queue, watched, running, began).await;
-        let Some((finished, ticket, running)) = done else { return };
+        let done = self
+            .exec_at_once(node, region, queue, watched, running, began)
+            .await;
+        let Some((finished, ticket, running)) = done else {
+            return;
+        };
         let (finished, ticket) = match again {
             // A script uses more than its keys' region: nothing was done.
-            Some((queue, watched)) if wants_more(&finished) => self.exec_in_order(node, queue, watched).await,
+            Some((queue, watched)) if wants_more(&finished) => {
+                self.exec_in_order(node, queue, watched).await
+            }
             _ => (finished, ticket),
         };
         self.settle(finished, ticket, running, began);
@@ -184,9 +243,18 @@ impl Connection {
     /// Has scripts run as one with what reads and writes, where they name their keys. Says whether there are such.
     async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) -> bool {
         let mut any = false;
-        for queued in queue.iter_mut().filter(|queued| !queued.denied && matches!(queued.spec.run, Run::Script(_))) {
-            let session = Session { db: queued.db, ..self.session.clone() };
-            queued.held = self.server.held_script(node, &session, queued.spec, &queued.args).await;
+        for queued in queue
+            .iter_mut()
+            .filter(|queued| !queued.denied && matches!(queued.spec.run, Run::Script(_)))
+        {
+            let session = Session {
+                db: queued.db,
+                ..self.session.clone()
+            };
+            queued.held = self
+                .server
+                .held_script(node, &session, queued.spec, &queued.args)
+                .await;
             any |= queued.held.is_some();
         }
         any
@@ -198,7 +266,16 @@ impl Connection {
         let mut db = self.session.db;
         for queued in &mut queue {
             queued.db = db;
-            queued.denied = self.session.may(&Call { spec: queued.spec, args: &queued.args }, db).is_err();
+            queued.denied = self
+                .session
+                .may(
+                    &Call {
+                        spec: queued.spec,
+                        args: &queued.args,
+                    },
+                    db,
+                )
+                .is_err();
             db = self.db_after(queued);
         }
         queue
@@ -209,22 +286,35 @@ impl Connection {
         if queued.spec.name != "SELECT" || queued.denied || self.session.face == Face::Cluster {
             return queued.db;
         }
-        let chosen = queued.args.get(1).and_then(|arg| u8::try_from(parse_i64(arg)?).ok());
-        chosen.filter(|chosen| u32::from(*chosen) < self.server.databases()).map_or(queued.db, Db)
+        let chosen = queued
+            .args
+            .get(1)
+            .and_then(|arg| u8::try_from(parse_i64(arg)?).ok());
+        chosen
+            .filter(|chosen| u32::from(*chosen) < self.server.databases())
+            .map_or(queued.db, Db)
     }
 
     /// The region of all keys, if one draft can have them.
     fn region_of_all(&self, node: &Node, queue: &[Queued]) -> Option<Region> {
         let fits = |queued: &Queued| {
             let own = |(_, key): (Db, &bytes::Bytes)| key.len() <= MAX_KEY_BYTES;
-            queued.is_local() || (queued.is_data() && queued.keys().next().is_some() && queued.keys().all(own))
+            queued.is_local()
+                || (queued.is_data() && queued.keys().next().is_some() && queued.keys().all(own))
         };
         // What follows a login or a change of users is checked when its turn has come.
-        let changes_rights = |queued: &Queued| queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.container == "ACL";
+        let changes_rights = |queued: &Queued| {
+            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.container == "ACL"
+        };
         if !queue.iter().all(fits) || queue.iter().any(changes_rights) {
             return None;
         }
-        node.coordinator.one_region(queue.iter().filter(|queued| queued.is_data()).flat_map(Queued::keys))
+        node.coordinator.one_region(
+            queue
+                .iter()
+                .filter(|queued| queued.is_data())
+                .flat_map(Queued::keys),
+        )
     }
 
     /// One command for all that reads and writes; none if that is under way and nothing is left to do here.
@@ -244,18 +334,30 @@ impl Connection {
             return Some((finished, None, running));
         }
         let data = queue.iter().filter(|queued| queued.is_data());
-        let task = transaction::task(region.db, self.session.quorum, &inside, data.map(Queued::data));
+        let task = transaction::task(
+            region.db,
+            self.session.quorum,
+            &inside,
+            data.map(Queued::data),
+        );
         let keys = touched(task.spec, &task.args);
         let started = coordinator.start(task);
-        if queue.iter().all(|queued| queued.is_data() && queued.held.is_none()) {
-            queue.iter().for_each(|queued| self.server.stats.ran(queued.spec, Duration::ZERO, false));
+        if queue
+            .iter()
+            .all(|queued| queued.is_data() && queued.held.is_none())
+        {
+            queue
+                .iter()
+                .for_each(|queued| self.server.stats.ran(queued.spec, Duration::ZERO, false));
             if let Some(rest) = self.take_started(started, keys, running, began) {
                 rest.await;
             }
             return None;
         }
         let (finished, ticket) = finished(started).await;
-        let Reply::Array(replies) = finished.reply else { return Some((finished, ticket, running)) };
+        let Reply::Array(replies) = finished.reply else {
+            return Some((finished, ticket, running));
+        };
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
@@ -264,7 +366,14 @@ impl Connection {
                 false => self.run_queued(node, queued).await.0.reply,
             });
         }
-        Some((Finished { reply: Reply::Array(all), wrote: finished.wrote }, ticket, running))
+        Some((
+            Finished {
+                reply: Reply::Array(all),
+                wrote: finished.wrote,
+            },
+            ticket,
+            running,
+        ))
     }
 
     /// Everything in order, each for itself; what waits for others waits side by side, unless it touches a key that one
@@ -282,7 +391,9 @@ impl Connection {
         let (mut waiting, mut taken) = (Vec::new(), HashSet::new());
         for queued in queue {
             let keys = touched(queued.spec, &queued.args);
-            let may_overlap = keys.as_ref().is_some_and(|keys| keys.iter().all(|key| !taken.contains(key)));
+            let may_overlap = keys
+                .as_ref()
+                .is_some_and(|keys| keys.iter().all(|key| !taken.contains(key)));
             if !may_overlap || waiting.len() >= SIDE_BY_SIDE {
                 settle(&mut done, &mut waiting).await;
                 taken.clear();
@@ -290,7 +401,9 @@ impl Connection {
             }
             node.replica().keep_up().await;
             let Queued { spec, args, .. } = queued;
-            let (started, _) = self.server.start(node, &mut self.session, Ok(spec), args, self.wrote);
+            let (started, _) =
+                self.server
+                    .start(node, &mut self.session, Ok(spec), args, self.wrote);
             let finished = match started {
                 Started::Later(later) => {
                     waiting.push((done.len(), later));
@@ -310,23 +423,42 @@ impl Connection {
         }
         settle(&mut done, &mut waiting).await;
         self.wrote = last_write(&done).or(self.wrote);
-        done.iter().for_each(|(spec, finished)| self.server.stats.ran(spec, Duration::ZERO, finished.reply.is_error()));
+        done.iter().for_each(|(spec, finished)| {
+            self.server
+                .stats
+                .ran(spec, Duration::ZERO, finished.reply.is_error())
+        });
         let replies = done.into_iter().map(|(_, finished)| finished.reply);
-        (Finished { reply: Reply::array(replies), wrote: self.wrote }, last)
+        (
+            Finished {
+                reply: Reply::array(replies),
+                wrote: self.wrote,
+            },
+            last,
+        )
     }
 
     async fn run_queued(&mut self, node: &Arc<Node>, queued: Queued) -> (Finished, Option<Ticket>) {
         let (spec, began) = (queued.spec, Instant::now());
-        let (started, _) = self.server.start(node, &mut self.session, Ok(spec), queued.args, self.wrote);
+        let (started, _) =
+            self.server
+                .start(node, &mut self.session, Ok(spec), queued.args, self.wrote);
         let (finished, ticket) = finished(started).await;
-        self.server.stats.ran(spec, began.elapsed(), finished.reply.is_error());
+        self.server
+            .stats
+            .ran(spec, began.elapsed(), finished.reply.is_error());
         (finished, ticket)
     }
 }
 
 /// Takes the answers of those that wait into their places.
-async fn settle(done: &mut [(&'static Spec, Finished)], waiting: &mut Vec<(usize, BoxFuture<'static, Finished>)>) {
-    let waited = waiting.drain(..).map(|(at, later)| async move { (at, later.await.gathered().await) });
+async fn settle(
+    done: &mut [(&'static Spec, Finished)],
+    waiting: &mut Vec<(usize, BoxFuture<'static, Finished>)>,
+) {
+    let waited = waiting
+        .drain(..)
+        .map(|(at, later)| async move { (at, later.await.gathered().await) });
     for (at, finished) in join_all(waited).await {
         if let Some((_, place)) = done.get_mut(at) {
             *place = finished;

@@ -35,14 +35,23 @@ pub(super) struct Waiting {
 impl Waiting {
     /// The same once it has found nothing.
     pub(super) fn after(self, found: Reply, held: Option<Held>) -> Waiting {
-        Waiting { task: waiting::from_then_on(self.task, found), held, ..self }
+        Waiting {
+            task: waiting::from_then_on(self.task, found),
+            held,
+            ..self
+        }
     }
 }
 
 impl Connection {
     /// How a command is to wait if it finds nothing; none if it does not.
-    pub(super) fn may_wait(&self, spec: Option<&'static Spec>, args: &Arguments) -> Option<Waiting> {
-        let spec = spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Run::Prefix(_)))?;
+    pub(super) fn may_wait(
+        &self,
+        spec: Option<&'static Spec>,
+        args: &Arguments,
+    ) -> Option<Waiting> {
+        let spec =
+            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Run::Prefix(_)))?;
         let (inner, args, quorum) = match spec.run {
             Run::Prefix(run) => {
                 let (quorum, at) = run(&Call { spec, args }).ok()?;
@@ -52,14 +61,28 @@ impl Connection {
             _ => (spec, args.clone(), self.session.quorum),
         };
         let waits = inner.waits.filter(|_| inner.allows(args.len()))?;
-        let patience = (waits.patience)(&Call { spec: inner, args: &args }).ok()??;
-        Some(Waiting { spec, task: Task::new(inner, args, self.session.db, quorum), patience, held: None })
+        let patience = (waits.patience)(&Call {
+            spec: inner,
+            args: &args,
+        })
+        .ok()??;
+        Some(Waiting {
+            spec,
+            task: Task::new(inner, args, self.session.db, quorum),
+            patience,
+            held: None,
+        })
     }
 
     /// Waits until the command has something, its time is over, or somebody ends its waiting; then its reply stands in the
     /// buffer.
     pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut Stream) -> Result<(), End> {
-        let Waiting { spec, task, patience, held } = waiting;
+        let Waiting {
+            spec,
+            task,
+            patience,
+            held,
+        } = waiting;
         let (unblock, unblocked) = oneshot::channel();
         self.client.state.lock().unblock = Some(unblock);
         let server = self.server.clone();
@@ -72,7 +95,11 @@ impl Connection {
                 () = patience_is_over(patience) => (Reply::NilArray, Some(spec)),
             }
         };
-        let mut waited = pin!(waiting::wait(|| server.node().coordinator.clone(), task, ended));
+        let mut waited = pin!(waiting::wait(
+            || server.node().coordinator.clone(),
+            task,
+            ended
+        ));
         let inbox = self.server.pubsub.inbox(self.session.id);
         let waited = loop {
             tokio::select! {
@@ -93,7 +120,15 @@ impl Connection {
         };
         // What it waited is nothing that the node took.
         let began = Instant::now();
-        self.put(finished, Running { spec: ran, began, held, trace: None });
+        self.put(
+            finished,
+            Running {
+                spec: ran,
+                began,
+                held,
+                trace: None,
+            },
+        );
         Ok(())
     }
 }
@@ -112,7 +147,13 @@ async fn forbidden(server: &Server, mut session: Session, task: Task) -> String 
     let mut changes = server.users_changed.subscribe();
     loop {
         server.refresh(&mut session);
-        if let Err(denial) = session.may(&Call { spec: task.spec, args: &task.args }, task.db) {
+        if let Err(denial) = session.may(
+            &Call {
+                spec: task.spec,
+                args: &task.args,
+            },
+            task.db,
+        ) {
             server.stats.rejected(task.spec);
             return server.deny(&session, &task.spec.full_name(), &denial, Context::TopLevel);
         }

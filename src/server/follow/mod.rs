@@ -67,28 +67,48 @@ struct Sender<'a> {
 
 impl Server {
     /// Serves a connection that has asked for a snapshot, to its end.
-    pub(super) async fn serve_follower(&self, client: &Client, session: &Session, stream: &mut Stream) {
+    pub(super) async fn serve_follower(
+        &self,
+        client: &Client,
+        session: &Session,
+        stream: &mut Stream,
+    ) {
         tracing::info!("Follower {} asks for a snapshot", session.addr);
         client.state.lock().progress = Some(Box::new(Progress::new()));
         let wants = session.follower;
         // Tools for a Redis Cluster ask each of its nodes.
-        let scope = if session.face == Face::Cluster && !wants.exports { Scope::OwnSlots } else { Scope::Everywhere };
+        let scope = if session.face == Face::Cluster && !wants.exports {
+            Scope::OwnSlots
+        } else {
+            Scope::Everywhere
+        };
         let (reader, writer) = tokio::io::split(stream);
         let heard = AtomicBool::new(false);
         let coordinator = self.node().coordinator.clone();
-        let mut sender =
-            Sender { coordinator, client, wants, writer, heard: &heard, has_begun: false, libraries: Vec::new() };
+        let mut sender = Sender {
+            coordinator,
+            client,
+            wants,
+            writer,
+            heard: &heard,
+            has_begun: false,
+            libraries: Vec::new(),
+        };
         let ended = tokio::select! {
             ended = sender.run(scope) => ended,
             ended = listen(reader, client, &heard) => ended,
             () = self.lose_right(session.clone()) => Err(FollowError::Denied),
         };
         match ended {
-            Ok(()) | Err(FollowError::Closed) => tracing::info!("Follower {} has left", session.addr),
+            Ok(()) | Err(FollowError::Closed) => {
+                tracing::info!("Follower {} has left", session.addr)
+            }
             Err(error) => {
                 tracing::warn!("Follower {} is disconnected: {error}", session.addr);
                 if !sender.has_begun {
-                    let _ = sender.send_reply(&Reply::error(format!("ERR no snapshot: {error}"))).await;
+                    let _ = sender
+                        .send_reply(&Reply::error(format!("ERR no snapshot: {error}")))
+                        .await;
                 }
             }
         }
@@ -98,10 +118,18 @@ impl Server {
     /// Resolves when the session's user may no longer send the command by which it began to follow.
     async fn lose_right(&self, mut session: Session) {
         let mut changes = self.users_changed.subscribe();
-        let Some(spec) = session.follower.command.and_then(|name| find(name.as_bytes())) else { return };
+        let Some(spec) = session
+            .follower
+            .command
+            .and_then(|name| find(name.as_bytes()))
+        else {
+            return;
+        };
         loop {
             self.refresh(&mut session);
-            if session.may(&Call { spec, args: &[] }, session.db).is_err() || changes.changed().await.is_err() {
+            if session.may(&Call { spec, args: &[] }, session.db).is_err()
+                || changes.changed().await.is_err()
+            {
                 return;
             }
         }
@@ -109,14 +137,25 @@ impl Server {
 }
 
 /// Reads acknowledgements. Anything else that a follower sends is ignored.
-async fn listen(mut reader: ReadHalf<&mut Stream>, client: &Client, heard: &AtomicBool) -> Result<(), FollowError> {
-    let mut decoder = Decoder::new(Limits { authenticated: false, ..Limits::default() });
+async fn listen(
+    mut reader: ReadHalf<&mut Stream>,
+    client: &Client,
+    heard: &AtomicBool,
+) -> Result<(), FollowError> {
+    let mut decoder = Decoder::new(Limits {
+        authenticated: false,
+        ..Limits::default()
+    });
     let mut input = BytesMut::new();
     while reader.read_buf(&mut input).await? > 0 {
         heard.store(true, Ordering::Relaxed);
-        while let Some(args) = decoder.decode(&mut input).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))? {
+        while let Some(args) = decoder
+            .decode(&mut input)
+            .map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?
+        {
             if let [_replconf, option, offset, ..] = &args[..]
-                && let Some(offset) = parse_u64(offset).filter(|_| option.eq_ignore_ascii_case(b"ACK"))
+                && let Some(offset) =
+                    parse_u64(offset).filter(|_| option.eq_ignore_ascii_case(b"ACK"))
             {
                 note(client, |progress| progress.note_acknowledged(offset));
             }
@@ -136,10 +175,16 @@ fn note(client: &Client, change: impl FnOnce(&mut Progress)) {
 impl Sender<'_> {
     async fn run(&mut self, scope: Scope) -> Result<(), FollowError> {
         let (coordinator, wants) = (self.coordinator.clone(), self.wants);
-        let export = self.while_waiting(Export::begin(&coordinator, scope, &wants)).await?;
+        let export = self
+            .while_waiting(Export::begin(&coordinator, scope, &wants))
+            .await?;
         let sending = async {
             self.send_snapshot(&export).await?;
-            if wants.snapshot_only { Ok(()) } else { self.send_changes(&export).await }
+            if wants.snapshot_only {
+                Ok(())
+            } else {
+                self.send_changes(&export).await
+            }
         };
         tokio::select! {
             sent = sending => sent,
@@ -148,7 +193,10 @@ impl Sender<'_> {
     }
 
     /// Sends line feeds until `work` is done, which keeps a follower from giving up.
-    async fn while_waiting<T>(&mut self, work: impl Future<Output = Result<T, ExportError>>) -> Result<T, FollowError> {
+    async fn while_waiting<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, ExportError>>,
+    ) -> Result<T, FollowError> {
         let mut work = pin!(work);
         loop {
             match timeout(TICK, &mut work).await {
@@ -159,21 +207,29 @@ impl Sender<'_> {
     }
 
     async fn send_snapshot(&mut self, export: &Export) -> Result<(), FollowError> {
-        self.libraries = self.coordinator.library_codes().await.map_err(ExportError::Refused)?;
+        self.libraries = self
+            .coordinator
+            .library_codes()
+            .await
+            .map_err(ExportError::Refused)?;
         let mut summary = self.while_waiting(export.measure()).await?;
         let preamble = self.preamble(&mut summary);
         summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
-        summary.warnings().for_each(|warning| tracing::warn!("In a snapshot: {warning}"));
+        summary
+            .warnings()
+            .for_each(|warning| tracing::warn!("In a snapshot: {warning}"));
         self.has_begun = true;
         note(self.client, |progress| progress.state = "send_bulk");
         if self.wants.command == Some("PSYNC") {
             // Each follower gets other bytes, so no two may think that they share a history.
-            self.send(format!("+FULLRESYNC {} 0\r\n", run_id()).as_bytes()).await?;
+            self.send(format!("+FULLRESYNC {} 0\r\n", run_id()).as_bytes())
+                .await?;
         }
         if self.wants.exports {
             self.send_reply(&summary.to_reply()).await?;
         } else {
-            self.send(format!("${}\r\n", summary.bytes).as_bytes()).await?;
+            self.send(format!("${}\r\n", summary.bytes).as_bytes())
+                .await?;
         }
         self.send(&preamble).await?;
         let mut checksum = crc64::crc64(&preamble);
@@ -182,25 +238,47 @@ impl Sender<'_> {
             checksum = crc64::extend(checksum, &bytes);
             self.send(&bytes).await?;
         }
-        let Summary { keys, with_siblings, bytes, .. } = summary;
-        tracing::info!("Sent a snapshot of {keys} keys, {with_siblings} of them with siblings, in {bytes} bytes");
-        self.send(&[&[END][..], &crc64::extend(checksum, &[END]).to_le_bytes()].concat()).await
+        let Summary {
+            keys,
+            with_siblings,
+            bytes,
+            ..
+        } = summary;
+        tracing::info!(
+            "Sent a snapshot of {keys} keys, {with_siblings} of them with siblings, in {bytes} bytes"
+        );
+        self.send(&[&[END][..], &crc64::extend(checksum, &[END]).to_le_bytes()].concat())
+            .await
     }
 
     /// What stands before the keys. Settles the version.
     fn preamble(&self, summary: &mut Summary) -> Vec<u8> {
-        let libraries = if self.wants.without_functions { &[] } else { &self.libraries[..] };
-        let least = if libraries.is_empty() { summary.version } else { summary.version.max(Version::Redis7) };
+        let libraries = if self.wants.without_functions {
+            &[]
+        } else {
+            &self.libraries[..]
+        };
+        let least = if libraries.is_empty() {
+            summary.version
+        } else {
+            summary.version.max(Version::Redis7)
+        };
         summary.version = self.wants.version.unwrap_or(least);
         let mut out = Vec::new();
         put_header(&mut out, summary.version);
         put_aux(&mut out, "redis-ver", REDIS_VERSION);
         put_aux(&mut out, "redynamo-ver", OWN_VERSION);
-        put_aux(&mut out, "ctime", &(self.coordinator.env.now_ms() / 1000).to_string());
+        put_aux(
+            &mut out,
+            "ctime",
+            &(self.coordinator.env.now_ms() / 1000).to_string(),
+        );
         if summary.version < Version::Redis7 {
             summary.dropped_libraries = libraries.len() as u64;
         } else {
-            libraries.iter().for_each(|code| put_library(&mut out, code));
+            libraries
+                .iter()
+                .for_each(|code| put_library(&mut out, code));
         }
         out
     }
@@ -223,7 +301,9 @@ impl Sender<'_> {
                 last_tick = began;
                 sent += self.send_tick().await?;
             }
-            note(self.client, |progress| progress.note_round(began, sent as u64));
+            note(self.client, |progress| {
+                progress.note_round(began, sent as u64)
+            });
             sleep(ROUND_EVERY).await;
         }
     }
@@ -235,7 +315,15 @@ impl Sender<'_> {
         if let Ok(libraries) = self.coordinator.library_codes().await
             && libraries != self.libraries
         {
-            encode_command(&[b"FUNCTION", b"RESTORE", &functions_payload(&libraries), b"FLUSH"], &mut commands);
+            encode_command(
+                &[
+                    b"FUNCTION",
+                    b"RESTORE",
+                    &functions_payload(&libraries),
+                    b"FLUSH",
+                ],
+                &mut commands,
+            );
             self.libraries = libraries;
         }
         encode_command(&[b"PING"], &mut commands);

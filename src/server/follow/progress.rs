@@ -50,7 +50,11 @@ impl Progress {
     }
 
     fn advance(&mut self) {
-        while let Some(&(_, began)) = self.rounds.front().filter(|(offset, _)| Some(*offset) <= self.acknowledged) {
+        while let Some(&(_, began)) = self
+            .rounds
+            .front()
+            .filter(|(offset, _)| Some(*offset) <= self.acknowledged)
+        {
             self.complete_until = began;
             self.rounds.pop_front();
         }

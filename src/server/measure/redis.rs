@@ -22,12 +22,24 @@ pub fn show(server: &Server, page: &mut Page) {
 }
 
 fn identity(server: &Server, facts: &Facts, page: &mut Page) {
-    let mode = if server.settings.config().cluster_port.is_some() { "cluster" } else { "standalone" };
+    let mode = if server.settings.config().cluster_port.is_some() {
+        "cluster"
+    } else {
+        "standalone"
+    };
     let (os, port) = (facts.server.os.as_str(), facts.server.tcp_port.to_string());
     page.whole(&r::UP, &[], 1);
-    page.whole(&r::INSTANCE_INFO, &["master", REDIS_VERSION, mode, os, "noeviction", &port], 1);
+    page.whole(
+        &r::INSTANCE_INFO,
+        &["master", REDIS_VERSION, mode, os, "noeviction", &port],
+        1,
+    );
     page.whole(&r::UPTIME, &[], facts.server.uptime_s);
-    page.whole(&r::START_TIME, &[], (facts.server.now_us / 1_000_000).saturating_sub(facts.server.uptime_s));
+    page.whole(
+        &r::START_TIME,
+        &[],
+        (facts.server.now_us / 1_000_000).saturating_sub(facts.server.uptime_s),
+    );
     page.whole(&r::CONNECTED_SLAVES, &[], 0);
 }
 
@@ -41,16 +53,30 @@ fn clients(Facts { clients, stats, .. }: &Facts, page: &mut Page) {
     page.count(&r::NET_OUTPUT, &[], stats.net_output_bytes);
 }
 
-fn commands(Facts { commands, stats, .. }: &Facts, page: &mut Page) {
+fn commands(
+    Facts {
+        commands, stats, ..
+    }: &Facts,
+    page: &mut Page,
+) {
     page.count(&r::COMMANDS_PROCESSED, &[], stats.commands);
     page.count(&r::KEYSPACE_HITS, &[], stats.keyspace_hits);
     page.count(&r::KEYSPACE_MISSES, &[], stats.keyspace_misses);
-    for CommandFacts { name, calls, failed, rejected, .. } in commands {
+    for CommandFacts {
+        name,
+        calls,
+        failed,
+        rejected,
+        ..
+    } in commands
+    {
         page.count(&r::COMMANDS, &[name], *calls);
         page.count(&r::COMMANDS_FAILED, &[name], *failed);
         page.count(&r::COMMANDS_REJECTED, &[name], *rejected);
     }
-    let took = commands.iter().map(|command| ([command.name.as_str()], command.usec as f64 / 1e6));
+    let took = commands
+        .iter()
+        .map(|command| ([command.name.as_str()], command.usec as f64 / 1e6));
     page.fractions_by(&r::COMMANDS_DURATION, took);
 }
 
@@ -60,7 +86,11 @@ fn memory(Facts { memory, .. }: &Facts, page: &mut Page) {
     page.whole(&r::MEMORY_PEAK, &[], memory.peak);
     page.whole(&r::MEMORY_MAX, &[], memory.limit);
     page.whole(&r::MEMORY_SYSTEM, &[], memory.total_system);
-    page.gauge(&r::FRAGMENTATION, &[], memory.rss as f64 / memory.used.max(1) as f64);
+    page.gauge(
+        &r::FRAGMENTATION,
+        &[],
+        memory.rss as f64 / memory.used.max(1) as f64,
+    );
 }
 
 /// The first database is always there, as in the exporter. Dashboards add up what all nodes say, so each counts its own.
@@ -85,13 +115,24 @@ fn persistence(Facts { persistence, .. }: &Facts, page: &mut Page) {
 fn cluster(server: &Server, page: &mut Page) {
     let view = server.node().coordinator.view.load_full();
     let partitions = view.ring.partitions();
-    let covered = partitions.iter().filter(|partition| view.coordinator(*partition).is_some()).count() as u64;
+    let covered = partitions
+        .iter()
+        .filter(|partition| view.coordinator(*partition).is_some())
+        .count() as u64;
     let (all, slots) = (u64::from(partitions.count()), u64::from(SLOTS));
-    page.whole(&r::CLUSTER_ENABLED, &[], server.settings.config().cluster_port.is_some().into());
+    page.whole(
+        &r::CLUSTER_ENABLED,
+        &[],
+        server.settings.config().cluster_port.is_some().into(),
+    );
     page.whole(&r::CLUSTER_STATE, &[], (covered == all).into());
     page.whole(&r::CLUSTER_SLOTS_OK, &[], slots * covered / all.max(1));
     page.whole(&r::CLUSTER_SLOTS_PFAIL, &[], 0);
-    page.whole(&r::CLUSTER_SLOTS_FAIL, &[], slots * (all - covered) / all.max(1));
+    page.whole(
+        &r::CLUSTER_SLOTS_FAIL,
+        &[],
+        slots * (all - covered) / all.max(1),
+    );
     page.whole(&r::CLUSTER_KNOWN_NODES, &[], view.nodes.len() as u64);
 }
 
@@ -108,7 +149,10 @@ mod tests {
         }
         let page = server.metrics();
         for metric in FAMILIES {
-            let shown = |line: &str| line.strip_prefix(metric.name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+            let shown = |line: &str| {
+                line.strip_prefix(metric.name)
+                    .is_some_and(|rest| rest.starts_with(['{', ' ']))
+            };
             assert!(page.lines().any(shown), "{} has no value", metric.name);
         }
         for line in [
@@ -120,8 +164,14 @@ mod tests {
         ] {
             assert!(page.lines().any(|shown| shown == line), "{line} in\n{page}");
         }
-        assert!(!page.lines().any(|line| line == "redis_memory_max_bytes 0"), "dashboards divide by it");
-        server.settings.set(&[("metrics-redis-compat", "no")]).unwrap();
+        assert!(
+            !page.lines().any(|line| line == "redis_memory_max_bytes 0"),
+            "dashboards divide by it"
+        );
+        server
+            .settings
+            .set(&[("metrics-redis-compat", "no")])
+            .unwrap();
         assert!(!server.metrics().contains("redis_up"));
     }
 }

@@ -46,20 +46,38 @@ impl Links {
     }
 
     /// A kept connection serves only calls with the same login, so that no client acts with another's rights.
-    pub(super) async fn open(&self, migration: &Migration, tls: Option<&Tls>) -> Result<Link, MigrateError> {
-        let fits = |link: &Link| link.target == migration.target && link.stream.get_ref().is_tls() == tls.is_some();
-        let kept = self.0.lock().links.extract_if(.., |(link, _)| fits(link)).next();
+    pub(super) async fn open(
+        &self,
+        migration: &Migration,
+        tls: Option<&Tls>,
+    ) -> Result<Link, MigrateError> {
+        let fits = |link: &Link| {
+            link.target == migration.target && link.stream.get_ref().is_tls() == tls.is_some()
+        };
+        let kept = self
+            .0
+            .lock()
+            .links
+            .extract_if(.., |(link, _)| fits(link))
+            .next();
         if let Some((link, _)) = kept {
             let began = Instant::now();
             match link.greet(migration).await {
                 // The target has closed it meanwhile.
-                Err(MigrateError::Read | MigrateError::Write) if began.elapsed() < migration.timeout => {}
+                Err(MigrateError::Read | MigrateError::Write)
+                    if began.elapsed() < migration.timeout => {}
                 greeted => return greeted,
             }
         }
         let stream = timeout(migration.timeout, connect(&migration.target, tls)).await;
         let stream = BufReader::new(stream.ok().flatten().ok_or(MigrateError::Connect)?);
-        Link { target: migration.target.clone(), stream, timeout: migration.timeout }.greet(migration).await
+        Link {
+            target: migration.target.clone(),
+            stream,
+            timeout: migration.timeout,
+        }
+        .greet(migration)
+        .await
     }
 
     pub(super) fn keep(&self, link: Link) {
@@ -87,7 +105,9 @@ async fn close_old(idle: Arc<Mutex<Idle>>) {
 
 async fn connect(target: &Target, tls: Option<&Tls>) -> Option<Stream> {
     let port: u16 = str::from_utf8(&target.port).ok()?.parse().ok()?;
-    let socket = TcpStream::connect((str::from_utf8(&target.host).ok()?, port)).await.ok()?;
+    let socket = TcpStream::connect((str::from_utf8(&target.host).ok()?, port))
+        .await
+        .ok()?;
     socket.set_nodelay(true).ok()?;
     match tls {
         Some(tls) => tls.connect(socket).await.ok(),
@@ -102,10 +122,16 @@ impl Link {
         let mut commands = BytesMut::new();
         let login = &migration.target.login;
         if !login.is_empty() {
-            let words: Vec<&[u8]> = [&b"AUTH"[..]].into_iter().chain(login.iter().map(|word| &word[..])).collect();
+            let words: Vec<&[u8]> = [&b"AUTH"[..]]
+                .into_iter()
+                .chain(login.iter().map(|word| &word[..]))
+                .collect();
             encode_command(&words, &mut commands);
         }
-        encode_command(&[b"SELECT", migration.db.to_string().as_bytes()], &mut commands);
+        encode_command(
+            &[b"SELECT", migration.db.to_string().as_bytes()],
+            &mut commands,
+        );
         self.send(&commands).await?;
         if !login.is_empty() {
             self.reply().await?;
@@ -116,19 +142,27 @@ impl Link {
 
     pub async fn send(&mut self, commands: &[u8]) -> Result<(), MigrateError> {
         for part in commands.chunks(WRITE_BYTES) {
-            within(self.timeout, self.stream.write_all(part)).await.ok_or(MigrateError::Write)?;
+            within(self.timeout, self.stream.write_all(part))
+                .await
+                .ok_or(MigrateError::Write)?;
         }
-        within(self.timeout, self.stream.flush()).await.ok_or(MigrateError::Write)
+        within(self.timeout, self.stream.flush())
+            .await
+            .ok_or(MigrateError::Write)
     }
 
     /// Only `OK` counts as success: a key is deleted on the strength of it.
     pub async fn reply(&mut self) -> Result<(), MigrateError> {
         let mut line = Vec::new();
         let mut bounded = (&mut self.stream).take(MAX_REPLY_BYTES);
-        within(self.timeout, bounded.read_until(b'\n', &mut line)).await.ok_or(MigrateError::Read)?;
+        within(self.timeout, bounded.read_until(b'\n', &mut line))
+            .await
+            .ok_or(MigrateError::Read)?;
         match line.strip_suffix(b"\r\n") {
             Some(b"+OK") => Ok(()),
-            Some([b'-', error @ ..]) => Err(MigrateError::Target(String::from_utf8_lossy(error).into_owned())),
+            Some([b'-', error @ ..]) => Err(MigrateError::Target(
+                String::from_utf8_lossy(error).into_owned(),
+            )),
             _ => Err(MigrateError::Read),
         }
     }

@@ -35,7 +35,9 @@ enum MigrateError {
     Read,
     #[error("ERR Target instance replied with error: {0}")]
     Target(String),
-    #[error("ERR a key kept changing while it was migrated: it is still here, and the target has an older copy")]
+    #[error(
+        "ERR a key kept changing while it was migrated: it is still here, and the target has an older copy"
+    )]
     Changing,
     #[error("{0}")]
     Here(String),
@@ -80,8 +82,14 @@ impl Server {
             wrote: None,
         };
         Started::Later(coordinator.detached(async move {
-            let reply = transfer.run().await.unwrap_or_else(|error| Reply::error(error.to_string()));
-            Finished { reply, wrote: transfer.wrote }
+            let reply = transfer
+                .run()
+                .await
+                .unwrap_or_else(|error| Reply::error(error.to_string()));
+            Finished {
+                reply,
+                wrote: transfer.wrote,
+            }
         }))
     }
 }
@@ -89,7 +97,9 @@ impl Server {
 impl Transfer {
     async fn run(&mut self) -> Result<Reply, MigrateError> {
         for batch in std::mem::take(&mut self.migration.keys).chunks(BATCH) {
-            let mut changed = self.move_keys(batch.to_vec(), self.migration.replace).await?;
+            let mut changed = self
+                .move_keys(batch.to_vec(), self.migration.replace)
+                .await?;
             for _ in 1..TRIES {
                 changed = self.move_keys(changed, true).await?;
             }
@@ -97,14 +107,24 @@ impl Transfer {
                 self.refused.get_or_insert(MigrateError::Changing);
             }
         }
-        let Some(link) = self.link.take() else { return Ok(Reply::status("NOKEY")) };
+        let Some(link) = self.link.take() else {
+            return Ok(Reply::status("NOKEY"));
+        };
         self.server.migrate_links.keep(link);
         self.refused.take().map_or(Ok(Reply::ok()), Err)
     }
 
     /// Returns the keys that changed on the way.
-    async fn move_keys(&mut self, keys: Vec<Bytes>, replace: bool) -> Result<Vec<Bytes>, MigrateError> {
-        let dumps = try_join_all(keys.into_iter().map(|key| self.coordinator.dump(&self.task, key))).await?;
+    async fn move_keys(
+        &mut self,
+        keys: Vec<Bytes>,
+        replace: bool,
+    ) -> Result<Vec<Bytes>, MigrateError> {
+        let dumps = try_join_all(
+            keys.into_iter()
+                .map(|key| self.coordinator.dump(&self.task, key)),
+        )
+        .await?;
         let dumps: Vec<Dumped> = dumps.into_iter().flatten().collect();
         if dumps.is_empty() {
             return Ok(Vec::new());
@@ -113,7 +133,9 @@ impl Transfer {
         if self.migration.copy {
             return Ok(Vec::new());
         }
-        let deletions = restored.iter().map(|dumped| self.coordinator.delete_dumped(&self.task, dumped));
+        let deletions = restored
+            .iter()
+            .map(|dumped| self.coordinator.delete_dumped(&self.task, dumped));
         let mut changed = Vec::new();
         for (deleted, dumped) in try_join_all(deletions).await?.into_iter().zip(restored) {
             match deleted {
@@ -125,7 +147,11 @@ impl Transfer {
     }
 
     /// Returns the keys that the target has taken.
-    async fn restore(&mut self, dumps: Vec<Dumped>, replace: bool) -> Result<Vec<Dumped>, MigrateError> {
+    async fn restore(
+        &mut self,
+        dumps: Vec<Dumped>,
+        replace: bool,
+    ) -> Result<Vec<Dumped>, MigrateError> {
         let link = match &mut self.link {
             Some(link) => link,
             unopened => {
@@ -134,11 +160,20 @@ impl Transfer {
                 unopened.insert(self.server.migrate_links.open(&self.migration, tls).await?)
             }
         };
-        let name = if self.migration.asking { "RESTORE-ASKING" } else { "RESTORE" };
+        let name = if self.migration.asking {
+            "RESTORE-ASKING"
+        } else {
+            "RESTORE"
+        };
         let mut commands = BytesMut::new();
         for dumped in &dumps {
             let ttl = dumped.ttl_ms.to_string();
-            let mut words = vec![name.as_bytes(), &dumped.key, ttl.as_bytes(), &dumped.payload];
+            let mut words = vec![
+                name.as_bytes(),
+                &dumped.key,
+                ttl.as_bytes(),
+                &dumped.payload,
+            ];
             words.extend(replace.then_some(&b"REPLACE"[..]));
             encode_command(&words, &mut commands);
         }

@@ -60,7 +60,11 @@ pub struct Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:<5} {}", self.grade.word(), self.what)?;
-        if self.advice.is_empty() { Ok(()) } else { write!(f, "\n      {}", self.advice) }
+        if self.advice.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "\n      {}", self.advice)
+        }
     }
 }
 
@@ -79,14 +83,21 @@ const CHECKS: [(Check, &str); 12] = [
     (settings, "settings that have to be alike are"),
     (certificates, "no certificate expires within a month"),
     (versions, "all nodes run the same version"),
-    (repairs, "copies are compared in time, and nothing waits for long"),
+    (
+        repairs,
+        "copies are compared in time, and nothing waits for long",
+    ),
 ];
 
 /// What is wrong, and what is not.
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let look = |(check, well): &(Check, &str)| match check(survey) {
         found if found.is_empty() => {
-            vec![Finding { grade: Grade::Good, what: (*well).to_owned(), advice: String::new() }]
+            vec![Finding {
+                grade: Grade::Good,
+                what: (*well).to_owned(),
+                advice: String::new(),
+            }]
         }
         found => found,
     };
@@ -95,41 +106,77 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
 
 /// The report.
 pub fn text(findings: &[Finding]) -> String {
-    findings.iter().map(|finding| format!("{finding}\n")).collect()
+    findings
+        .iter()
+        .map(|finding| format!("{finding}\n"))
+        .collect()
 }
 
 fn bad(what: String, advice: &str) -> Finding {
-    Finding { grade: Grade::Bad, what, advice: advice.to_owned() }
+    Finding {
+        grade: Grade::Bad,
+        what,
+        advice: advice.to_owned(),
+    }
 }
 
 fn doubtful(what: String, advice: &str) -> Finding {
-    Finding { grade: Grade::Doubtful, what, advice: advice.to_owned() }
+    Finding {
+        grade: Grade::Doubtful,
+        what,
+        advice: advice.to_owned(),
+    }
 }
 
 fn certificates(survey: &Survey) -> Vec<Finding> {
     let advice = "write a new one to the same files: redynamo help RedynamoCertificateExpiring";
-    let finding =
-        |(node, own): (&Node, &Own)| match own.text("certificate_seconds_left").parse::<i64>().ok()?.div_euclid(86_400)
-        {
-            ..0 => Some(bad(format!("the certificate of {} has expired", node.name), advice)),
-            days @ 0..30 => Some(doubtful(format!("the certificate of {} expires in {days} days", node.name), advice)),
-            _ => None,
-        };
+    let finding = |(node, own): (&Node, &Own)| match own
+        .text("certificate_seconds_left")
+        .parse::<i64>()
+        .ok()?
+        .div_euclid(86_400)
+    {
+        ..0 => Some(bad(
+            format!("the certificate of {} has expired", node.name),
+            advice,
+        )),
+        days @ 0..30 => Some(doubtful(
+            format!("the certificate of {} expires in {days} days", node.name),
+            advice,
+        )),
+        _ => None,
+    };
     survey.answered().filter_map(finding).collect()
 }
 
 fn answers(survey: &Survey) -> Vec<Finding> {
-    let silent = survey.nodes.iter().filter_map(|node| Some((node, node.own.as_ref().err()?)));
+    let silent = survey
+        .nodes
+        .iter()
+        .filter_map(|node| Some((node, node.own.as_ref().err()?)));
     let advice = "start it again with the same directory: redynamo help RedynamoNodeDown; \
                   if it hangs: redynamo help RedynamoNodeSilent";
-    silent.map(|(node, why)| bad(format!("{} does not answer: {why}", node.name), advice)).collect()
+    silent
+        .map(|(node, why)| bad(format!("{} does not answer: {why}", node.name), advice))
+        .collect()
 }
 
 fn reachability(survey: &Survey) -> Vec<Finding> {
-    let answering: BTreeSet<&str> = survey.answered().map(|(node, _)| node.name.as_str()).collect();
+    let answering: BTreeSet<&str> = survey
+        .answered()
+        .map(|(node, _)| node.name.as_str())
+        .collect();
     let missed = survey.answered().flat_map(|(node, own)| {
-        let missed = own.peers.iter().filter(|peer| !peer.live && answering.contains(peer.name.as_str()));
-        missed.map(|peer| format!("{} does not reach {}, which answers here", node.name, peer.name))
+        let missed = own
+            .peers
+            .iter()
+            .filter(|peer| !peer.live && answering.contains(peer.name.as_str()));
+        missed.map(|peer| {
+            format!(
+                "{} does not reach {}, which answers here",
+                node.name, peer.name
+            )
+        })
     });
     let advice = "the network between them is cut, a firewall closes the port for nodes (client port + 10000), or one of them has \
                   founded a cluster of its own: its log has the reason";
@@ -138,13 +185,18 @@ fn reachability(survey: &Survey) -> Vec<Finding> {
 
 fn layouts(survey: &Survey) -> Vec<Finding> {
     let hashes = by_value(survey, |_, own| own.text("layout_hash").to_owned());
-    let advice =
-        "it passes when all have heard of the latest: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
-    different(&hashes).map(|who| doubtful(format!("layouts differ: {who}"), advice)).into_iter().collect()
+    let advice = "it passes when all have heard of the latest: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
+    different(&hashes)
+        .map(|who| doubtful(format!("layouts differ: {who}"), advice))
+        .into_iter()
+        .collect()
 }
 
 fn health(survey: &Survey) -> Vec<Finding> {
-    survey.answered().filter_map(|(node, own)| of_health(&node.name, own)).collect()
+    survey
+        .answered()
+        .filter_map(|(node, own)| of_health(&node.name, own))
+        .collect()
 }
 
 fn of_health(name: &str, own: &Own) -> Option<Finding> {
@@ -156,28 +208,43 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
         }
         () if own.is("amnesiac") => {
             let advice = "it gets it back from the other owners; keep those running until then";
-            Some(bad(format!("{name} may have lost what it acknowledged, and does not count in quorums"), advice))
+            Some(bad(
+                format!("{name} may have lost what it acknowledged, and does not count in quorums"),
+                advice,
+            ))
         }
-        () if !own.is("ready") => {
-            Some(doubtful(format!("{name} catches up with the others and coordinates nothing yet"), "wait"))
-        }
+        () if !own.is("ready") => Some(doubtful(
+            format!("{name} catches up with the others and coordinates nothing yet"),
+            "wait",
+        )),
         () => None,
     }
 }
 
 fn copies(survey: &Survey) -> Vec<Finding> {
-    let Some((_, own)) = survey.answered().next() else { return Vec::new() };
-    let of_databases = own.text("database_replicas").split(',').filter_map(|one| one.split_once('=')?.1.parse().ok());
+    let Some((_, own)) = survey.answered().next() else {
+        return Vec::new();
+    };
+    let of_databases = own
+        .text("database_replicas")
+        .split(',')
+        .filter_map(|one| one.split_once('=')?.1.parse().ok());
     let wanted = of_databases.fold(own.number("replicas") as usize, usize::max);
     let zones: BTreeSet<&str> = survey.nodes.iter().map(|node| node.zone.as_str()).collect();
     let mut found = Vec::new();
     // A node by itself is somebody trying things out, and knows it.
     if survey.nodes.len() > 1 && survey.nodes.len() < wanted {
-        let what = format!("{wanted} copies are wanted, and there are {} nodes", survey.nodes.len());
+        let what = format!(
+            "{wanted} copies are wanted, and there are {} nodes",
+            survey.nodes.len()
+        );
         found.push(doubtful(what, "start more nodes with --join"));
     }
     if zones.len() > 1 && zones.len() < wanted {
-        let what = format!("{wanted} copies lie in {} zones: some are lost together", zones.len());
+        let what = format!(
+            "{wanted} copies lie in {} zones: some are lost together",
+            zones.len()
+        );
         found.push(doubtful(what, "have as many zones as copies"));
     }
     found
@@ -185,11 +252,22 @@ fn copies(survey: &Survey) -> Vec<Finding> {
 
 fn clocks(survey: &Survey) -> Vec<Finding> {
     let off = survey.answered().flat_map(|(node, own)| {
-        let limit = own.settings.get("max-clock-skew-ms").and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
+        let limit = own
+            .settings
+            .get("max-clock-skew-ms")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(u64::MAX);
         let peers = own.peers.iter().filter(|peer| peer.live);
-        let off = peers.filter_map(move |peer| Some((peer, peer.ahead_ms.filter(|ms| ms.unsigned_abs() > limit)?)));
+        let off = peers.filter_map(move |peer| {
+            Some((peer, peer.ahead_ms.filter(|ms| ms.unsigned_abs() > limit)?))
+        });
         off.map(|(peer, ms)| {
-            format!("the clock of {} is off by {:+.1} s for {}", peer.name, ms as f64 / 1e3, node.name)
+            format!(
+                "the clock of {} is off by {:+.1} s for {}",
+                peer.name,
+                ms as f64 / 1e3,
+                node.name
+            )
         })
     });
     let advice = "start the time service on that machine; redynamo help RedynamoClockSkew";
@@ -200,7 +278,13 @@ fn disks(survey: &Survey) -> Vec<Finding> {
     let full = survey.answered().filter_map(|(node, own)| {
         let (free, size) = (own.number("disk_free_bytes"), own.number("disk_size_bytes"));
         let nearly = free < 2.0 * own.number("disk_free_limit_bytes") || free < size / 20.0;
-        nearly.then(|| format!("{} has {} left on its disk", node.name, super::status::bytes(free)))
+        nearly.then(|| {
+            format!(
+                "{} has {} left on its disk",
+                node.name,
+                super::status::bytes(free)
+            )
+        })
     });
     let advice = "make room; with less than 'disk-free-min' the node takes in deletions only";
     full.map(|what| bad(what, advice)).collect()
@@ -209,7 +293,10 @@ fn disks(survey: &Survey) -> Vec<Finding> {
 fn limits(survey: &Survey) -> Vec<Finding> {
     let few = survey.answered().filter_map(|(node, own)| {
         let (files, clients) = (own.number("open_files_limit"), own.number("maxclients"));
-        let what = format!("{} may open {files} files, and takes up to {clients} clients", node.name);
+        let what = format!(
+            "{} may open {files} files, and takes up to {clients} clients",
+            node.name
+        );
         (files < clients + OWN_FILES).then_some(what)
     });
     let advice = "raise the limit (ulimit -n, LimitNOFILE= in a unit), or lower 'maxclients'";
@@ -218,29 +305,51 @@ fn limits(survey: &Survey) -> Vec<Finding> {
 
 fn settings(survey: &Survey) -> Vec<Finding> {
     let differing = ALIKE.iter().filter_map(|name| {
-        let values = by_value(survey, |_, own| own.settings.get(*name).cloned().unwrap_or_default());
+        let values = by_value(survey, |_, own| {
+            own.settings.get(*name).cloned().unwrap_or_default()
+        });
         Some(format!("'{name}' differs: {}", different(&values)?))
     });
-    differing.map(|what| doubtful(what, "set it alike on all nodes")).collect()
+    differing
+        .map(|what| doubtful(what, "set it alike on all nodes"))
+        .collect()
 }
 
 fn versions(survey: &Survey) -> Vec<Finding> {
     let versions = by_value(survey, |_, own| own.text("redynamo_version").to_owned());
     let advice = "fine while you upgrade, one node at a time; not for long";
-    different(&versions).map(|who| doubtful(format!("versions differ: {who}"), advice)).into_iter().collect()
+    different(&versions)
+        .map(|who| doubtful(format!("versions differ: {who}"), advice))
+        .into_iter()
+        .collect()
 }
 
 fn repairs(survey: &Survey) -> Vec<Finding> {
     let all_answer = survey.answered().count() == survey.nodes.len();
-    let late =
-        survey.answered().filter(|(_, own)| all_answer && own.number("sync_overdue") > 0.0).map(|(node, own)| {
-            let what = format!("{} has not compared {} copies in time", node.name, own.text("sync_overdue"));
+    let late = survey
+        .answered()
+        .filter(|(_, own)| all_answer && own.number("sync_overdue") > 0.0)
+        .map(|(node, own)| {
+            let what = format!(
+                "{} has not compared {} copies in time",
+                node.name,
+                own.text("sync_overdue")
+            );
             doubtful(what, "see DYNAMO.SYNC; redynamo help RedynamoSyncStalled")
         });
-    let hints = survey.answered().filter(|(_, own)| all_answer && own.number("hints_oldest_seconds") > 60.0);
+    let hints = survey
+        .answered()
+        .filter(|(_, own)| all_answer && own.number("hints_oldest_seconds") > 60.0);
     let hints = hints.map(|(node, own)| {
-        let what = format!("{} keeps {} changes for owners that are there", node.name, own.text("hints"));
-        doubtful(what, "see DYNAMO.HINTS; redynamo help RedynamoHintsPilingUp")
+        let what = format!(
+            "{} keeps {} changes for owners that are there",
+            node.name,
+            own.text("hints")
+        );
+        doubtful(
+            what,
+            "see DYNAMO.HINTS; redynamo help RedynamoHintsPilingUp",
+        )
     });
     late.chain(hints).collect()
 }
@@ -248,7 +357,9 @@ fn repairs(survey: &Survey) -> Vec<Finding> {
 /// Names of nodes by what they say of something.
 fn by_value(survey: &Survey, of: impl Fn(&Node, &Own) -> String) -> BTreeMap<String, Vec<&str>> {
     let mut all: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    survey.answered().for_each(|(node, own)| all.entry(of(node, own)).or_default().push(&node.name));
+    survey
+        .answered()
+        .for_each(|(node, own)| all.entry(of(node, own)).or_default().push(&node.name));
     all
 }
 
@@ -269,7 +380,9 @@ pub(crate) mod tests {
         let names = ["node-1", "node-2", "node-3"];
         let pairs = |text: &str| {
             let pairs = text.split(' ').filter_map(|pair| pair.split_once(':'));
-            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect::<BTreeMap<_, _>>()
+            pairs
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect::<BTreeMap<_, _>>()
         };
         let own = |name: &str| Own {
             info: pairs(
@@ -282,7 +395,11 @@ pub(crate) mod tests {
             peers: names
                 .iter()
                 .filter(|other| **other != name)
-                .map(|other| Peer { name: (*other).to_owned(), live: true, ahead_ms: Some(3) })
+                .map(|other| Peer {
+                    name: (*other).to_owned(),
+                    live: true,
+                    ahead_ms: Some(3),
+                })
                 .collect(),
             hot_keys: vec![("user:1".to_owned(), 40.0)],
         };
@@ -296,11 +413,16 @@ pub(crate) mod tests {
             opinion: "live".to_owned(),
             own: Ok(own(name)),
         };
-        Survey { at: Instant::now(), nodes: names.iter().map(node).collect() }
+        Survey {
+            at: Instant::now(),
+            nodes: names.iter().map(node).collect(),
+        }
     }
 
     fn wrong(survey: &Survey) -> Vec<String> {
-        let wrong = findings(survey).into_iter().filter(|finding| finding.grade != Grade::Good);
+        let wrong = findings(survey)
+            .into_iter()
+            .filter(|finding| finding.grade != Grade::Good);
         wrong.map(|finding| finding.what).collect()
     }
 
@@ -321,20 +443,50 @@ pub(crate) mod tests {
             own(survey).info.insert(name.to_owned(), value.to_owned());
         }
         let faults: [(Fault, &str); 14] = [
-            (|all| all.nodes[1].own = Err("it refuses".into()), "node-2 does not answer: it refuses"),
-            (|all| own(all).peers[0].live = false, "node-2 does not reach node-1, which answers here"),
-            (|all| says(all, "layout_hash", "cd"), "layouts differ: \"ab\" at node-1, node-3; \"cd\" at node-2"),
-            (|all| says(all, "writes_refused", "no space left"), "node-2 takes no writes: no space left"),
+            (
+                |all| all.nodes[1].own = Err("it refuses".into()),
+                "node-2 does not answer: it refuses",
+            ),
+            (
+                |all| own(all).peers[0].live = false,
+                "node-2 does not reach node-1, which answers here",
+            ),
+            (
+                |all| says(all, "layout_hash", "cd"),
+                "layouts differ: \"ab\" at node-1, node-3; \"cd\" at node-2",
+            ),
+            (
+                |all| says(all, "writes_refused", "no space left"),
+                "node-2 takes no writes: no space left",
+            ),
             (
                 |all| says(all, "amnesiac", "1"),
                 "node-2 may have lost what it acknowledged, and does not count in quorums",
             ),
-            (|all| says(all, "ready", "0"), "node-2 catches up with the others and coordinates nothing yet"),
-            (|all| all.nodes.truncate(2), "3 copies are wanted, and there are 2 nodes"),
-            (|all| all.nodes[0].zone = "b".into(), "3 copies lie in 2 zones: some are lost together"),
-            (|all| own(all).peers[1].ahead_ms = Some(-5000), "the clock of node-3 is off by -5.0 s for node-2"),
-            (|all| says(all, "disk_free_bytes", "40"), "node-2 has 40 B left on its disk"),
-            (|all| says(all, "open_files_limit", "1024"), "node-2 may open 1024 files, and takes up to 10000 clients"),
+            (
+                |all| says(all, "ready", "0"),
+                "node-2 catches up with the others and coordinates nothing yet",
+            ),
+            (
+                |all| all.nodes.truncate(2),
+                "3 copies are wanted, and there are 2 nodes",
+            ),
+            (
+                |all| all.nodes[0].zone = "b".into(),
+                "3 copies lie in 2 zones: some are lost together",
+            ),
+            (
+                |all| own(all).peers[1].ahead_ms = Some(-5000),
+                "the clock of node-3 is off by -5.0 s for node-2",
+            ),
+            (
+                |all| says(all, "disk_free_bytes", "40"),
+                "node-2 has 40 B left on its disk",
+            ),
+            (
+                |all| says(all, "open_files_limit", "1024"),
+                "node-2 may open 1024 files, and takes up to 10000 clients",
+            ),
             (
                 |all| drop(own(all).settings.insert("write-quorum".into(), "1".into())),
                 "'write-quorum' differs: \"1\" at node-2; \"2\" at node-1, node-3",
@@ -343,7 +495,10 @@ pub(crate) mod tests {
                 |all| says(all, "redynamo_version", "0.2.0"),
                 "versions differ: \"0.1.0\" at node-1, node-3; \"0.2.0\" at node-2",
             ),
-            (|all| says(all, "sync_overdue", "7"), "node-2 has not compared 7 copies in time"),
+            (
+                |all| says(all, "sync_overdue", "7"),
+                "node-2 has not compared 7 copies in time",
+            ),
         ];
         for (fault, what) in faults {
             let mut survey = cluster();

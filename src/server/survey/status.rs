@@ -15,13 +15,23 @@ pub const COLUMNS: [Column; 11] = [
     ("STATE", |_, own| state(own).to_owned()),
     ("ZONE", |node, _| node.zone.clone()),
     ("WEIGHT", |node, _| node.weight.to_string()),
-    ("SHARE", |node, own| share(node.owned as f64 / own.number("partitions").max(1.0))),
-    ("COMMANDS/S", |_, own| own.text("instantaneous_ops_per_sec").to_owned()),
-    ("P99", |_, own| duration(own.number("foreground_p99_us") / 1e6)),
+    ("SHARE", |node, own| {
+        share(node.owned as f64 / own.number("partitions").max(1.0))
+    }),
+    ("COMMANDS/S", |_, own| {
+        own.text("instantaneous_ops_per_sec").to_owned()
+    }),
+    ("P99", |_, own| {
+        duration(own.number("foreground_p99_us") / 1e6)
+    }),
     ("DATA", |_, own| bytes(own.number("storage_disk_bytes"))),
-    ("DISK FREE", |_, own| share(own.number("disk_free_bytes") / own.number("disk_size_bytes").max(1.0))),
+    ("DISK FREE", |_, own| {
+        share(own.number("disk_free_bytes") / own.number("disk_size_bytes").max(1.0))
+    }),
     ("HINTS", |_, own| own.text("hints").to_owned()),
-    ("UNVERIFIED", |_, own| duration(own.number("oldest_unverified_seconds"))),
+    ("UNVERIFIED", |_, own| {
+        duration(own.number("oldest_unverified_seconds"))
+    }),
     ("VERSION", |_, own| own.text("redynamo_version").to_owned()),
 ];
 
@@ -40,8 +50,15 @@ pub fn line(node: &Node) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
-            let known = [node.opinion.clone(), node.zone.clone(), node.weight.to_string()];
-            known.into_iter().chain(std::iter::repeat_n("-".to_owned(), COLUMNS.len() - 3)).collect()
+            let known = [
+                node.opinion.clone(),
+                node.zone.clone(),
+                node.weight.to_string(),
+            ];
+            known
+                .into_iter()
+                .chain(std::iter::repeat_n("-".to_owned(), COLUMNS.len() - 3))
+                .collect()
         }
     }
 }
@@ -49,9 +66,22 @@ pub fn line(node: &Node) -> Vec<String> {
 /// The whole cluster in a line.
 pub fn summary(survey: &Survey) -> String {
     let answered = survey.answered().count();
-    let own = |name: &str| survey.answered().next().map_or("?", |(_, own)| own.text(name)).to_owned();
-    let of_databases = survey.answered().next().map_or("", |(_, own)| own.text("database_replicas"));
-    let apart = if of_databases.is_empty() { String::new() } else { format!(" (by database: {of_databases})") };
+    let own = |name: &str| {
+        survey
+            .answered()
+            .next()
+            .map_or("?", |(_, own)| own.text(name))
+            .to_owned()
+    };
+    let of_databases = survey
+        .answered()
+        .next()
+        .map_or("", |(_, own)| own.text("database_replicas"));
+    let apart = if of_databases.is_empty() {
+        String::new()
+    } else {
+        format!(" (by database: {of_databases})")
+    };
     let keys = survey.answered().next().map_or(0, |(_, own)| keys(own));
     format!(
         "{}: {answered} of {} nodes answer, layout {}, {} partitions, {} copies of each{apart}, {keys} keys, {} with siblings",
@@ -66,18 +96,39 @@ pub fn summary(survey: &Survey) -> String {
 
 /// Keys of all databases.
 fn keys(own: &Own) -> u64 {
-    let databases =
-        own.info.iter().filter(|(name, _)| name.strip_prefix("db").is_some_and(|db| db.parse::<u8>().is_ok()));
-    let counts = databases.filter_map(|(_, facts)| facts.strip_prefix("keys=")?.split(',').next()?.parse::<u64>().ok());
+    let databases = own.info.iter().filter(|(name, _)| {
+        name.strip_prefix("db")
+            .is_some_and(|db| db.parse::<u8>().is_ok())
+    });
+    let counts = databases.filter_map(|(_, facts)| {
+        facts
+            .strip_prefix("keys=")?
+            .split(',')
+            .next()?
+            .parse::<u64>()
+            .ok()
+    });
     counts.sum()
 }
 
 /// The screen.
 pub fn text(survey: &Survey) -> String {
-    let mut rows = vec![std::iter::once("NODE".to_owned()).chain(COLUMNS.map(|(title, _)| title.to_owned())).collect()];
-    rows.extend(survey.nodes.iter().map(|node| [vec![node.name.clone()], line(node)].concat()));
+    let mut rows = vec![
+        std::iter::once("NODE".to_owned())
+            .chain(COLUMNS.map(|(title, _)| title.to_owned()))
+            .collect(),
+    ];
+    rows.extend(
+        survey
+            .nodes
+            .iter()
+            .map(|node| [vec![node.name.clone()], line(node)].concat()),
+    );
     let mut out = format!("{}\n\n{}\n", summary(survey), table(&rows));
-    let wrong: Vec<_> = findings(survey).into_iter().filter(|finding| finding.grade != Grade::Good).collect();
+    let wrong: Vec<_> = findings(survey)
+        .into_iter()
+        .filter(|finding| finding.grade != Grade::Good)
+        .collect();
     if wrong.is_empty() {
         out.push_str("Everything is well.\n");
     }
@@ -109,12 +160,20 @@ pub fn to_json(survey: &Survey) -> Value {
 
 /// Rows in columns as wide as they need to be.
 pub fn table(rows: &[Vec<String>]) -> String {
-    let width =
-        |at: usize| rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.chars().count()).max().unwrap_or(0);
+    let width = |at: usize| {
+        rows.iter()
+            .filter_map(|row| row.get(at))
+            .map(|cell| cell.chars().count())
+            .max()
+            .unwrap_or(0)
+    };
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
     let mut out = String::new();
     for row in rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+        let cells = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| format!("{cell:<width$}"));
         out.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
         out.push('\n');
     }
@@ -139,7 +198,9 @@ pub fn duration(seconds: f64) -> String {
 /// The same of a size.
 pub fn bytes(count: f64) -> String {
     let units = ["B", "KB", "MB", "GB", "TB"];
-    let at = (0..units.len() - 1).find(|at| count < 1024f64.powi(*at as i32 + 1)).unwrap_or(units.len() - 1);
+    let at = (0..units.len() - 1)
+        .find(|at| count < 1024f64.powi(*at as i32 + 1))
+        .unwrap_or(units.len() - 1);
     format!("{:.0} {}", count / 1024f64.powi(at as i32), units[at])
 }
 
@@ -153,25 +214,50 @@ mod tests {
         let mut survey = cluster();
         let shown = text(&survey);
         assert!(
-            shown.starts_with("redynamo: 3 of 3 nodes answer, layout 1, 256 partitions, 3 copies of each, 5 keys"),
+            shown.starts_with(
+                "redynamo: 3 of 3 nodes answer, layout 1, 256 partitions, 3 copies of each, 5 keys"
+            ),
             "{shown}"
         );
-        assert!(shown.contains("\nnode-1  live   default  1       100 %  100         1.5 ms  2 MB"), "{shown}");
+        assert!(
+            shown.contains("\nnode-1  live   default  1       100 %  100         1.5 ms  2 MB"),
+            "{shown}"
+        );
         assert!(shown.ends_with("\nEverything is well.\n"), "{shown}");
-        survey.nodes[0].own.as_mut().unwrap().info.retain(|name, _| !name.starts_with("db"));
+        survey.nodes[0]
+            .own
+            .as_mut()
+            .unwrap()
+            .info
+            .retain(|name, _| !name.starts_with("db"));
         assert!(text(&survey).contains(" 0 keys"), "{}", text(&survey));
         survey.nodes[1].own = Err("it refuses".into());
         survey.nodes[1].opinion = "dead".into();
         let shown = text(&survey);
-        assert!(shown.contains("\nnode-2  dead   default  1       -"), "{shown}");
-        assert!(shown.contains("\nBAD   node-2 does not answer: it refuses\n"), "{shown}");
+        assert!(
+            shown.contains("\nnode-2  dead   default  1       -"),
+            "{shown}"
+        );
+        assert!(
+            shown.contains("\nBAD   node-2 does not answer: it refuses\n"),
+            "{shown}"
+        );
         let json = to_json(&survey);
-        assert_eq!((&json["nodes"][1]["answers"], &json["nodes"][1]["state"]), (&json!(false), &json!("dead")));
+        assert_eq!(
+            (&json["nodes"][1]["answers"], &json["nodes"][1]["state"]),
+            (&json!(false), &json!("dead"))
+        );
     }
 
     #[test]
     fn sizes_and_times_have_units_that_one_can_read() {
-        assert_eq!([0.0, 1023.0, 1024.0, 3e9].map(bytes), ["0 B", "1023 B", "1 KB", "3 GB"]);
-        assert_eq!([0.0, 0.0015, 5.0, 600.0].map(duration), ["-", "1.5 ms", "5 s", "10 min"]);
+        assert_eq!(
+            [0.0, 1023.0, 1024.0, 3e9].map(bytes),
+            ["0 B", "1023 B", "1 KB", "3 GB"]
+        );
+        assert_eq!(
+            [0.0, 0.0015, 5.0, 600.0].map(duration),
+            ["-", "1.5 ms", "5 s", "10 min"]
+        );
     }
 }

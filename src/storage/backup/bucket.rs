@@ -21,7 +21,10 @@ pub struct Bucket {
 impl Bucket {
     /// Prepares a client. No request is sent yet.
     pub fn new(config: BucketConfig) -> io::Result<Bucket> {
-        Ok(Bucket { client: Arc::new(Client::new(&config)?), config })
+        Ok(Bucket {
+            client: Arc::new(Client::new(&config)?),
+            config,
+        })
     }
 
     fn key(&self, backup: &str, file: &str) -> String {
@@ -31,26 +34,53 @@ impl Bucket {
 
 impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(format!("s3://{}/{}", self.config.name, self.config.prefix).trim_end_matches('/'))
+        f.write_str(
+            format!("s3://{}/{}", self.config.name, self.config.prefix).trim_end_matches('/'),
+        )
     }
 }
 
 impl Location for Bucket {
     fn backups(&self) -> io::Result<Vec<String>> {
         let prefix = &self.config.prefix;
-        let found = self.client.list(prefix)?.into_iter().flat_map(|page| page.common_prefixes);
-        Ok(found.filter_map(|found| Some(found.prefix.strip_prefix(prefix)?.trim_end_matches('/').into())).collect())
+        let found = self
+            .client
+            .list(prefix)?
+            .into_iter()
+            .flat_map(|page| page.common_prefixes);
+        Ok(found
+            .filter_map(|found| {
+                Some(
+                    found
+                        .prefix
+                        .strip_prefix(prefix)?
+                        .trim_end_matches('/')
+                        .into(),
+                )
+            })
+            .collect())
     }
 
     fn files(&self, backup: &str) -> io::Result<Vec<String>> {
         let prefix = self.key(backup, "");
-        let objects = self.client.list(&prefix)?.into_iter().flat_map(|page| page.contents);
-        Ok(objects.filter_map(|object| object.key.strip_prefix(&prefix).map(str::to_owned)).collect())
+        let objects = self
+            .client
+            .list(&prefix)?
+            .into_iter()
+            .flat_map(|page| page.contents);
+        Ok(objects
+            .filter_map(|object| object.key.strip_prefix(&prefix).map(str::to_owned))
+            .collect())
     }
 
     fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>> {
         let key = self.key(backup, file);
-        Ok(Box::new(Download { client: self.client.clone(), key, range: Cursor::default(), rest: Some(0) }))
+        Ok(Box::new(Download {
+            client: self.client.clone(),
+            key,
+            range: Cursor::default(),
+            rest: Some(0),
+        }))
     }
 
     fn create(&self, backup: &str, file: &str) -> io::Result<Box<dyn Upload>> {
@@ -102,13 +132,18 @@ struct NewObject {
 impl NewObject {
     fn send_part(&mut self) -> io::Result<()> {
         let Ok(number @ ..=MAX_PARTS) = u16::try_from(self.etags.len() + 1) else {
-            return Err(io::Error::other(format!("more than {MAX_PARTS} parts are needed: raise backup-s3-part-size")));
+            return Err(io::Error::other(format!(
+                "more than {MAX_PARTS} parts are needed: raise backup-s3-part-size"
+            )));
         };
         let upload = match &self.upload {
             Some(upload) => upload,
             None => self.upload.insert(self.client.begin_upload(&self.key)?),
         };
-        self.etags.push(self.client.put_part(&self.key, upload, number, &self.part)?);
+        self.etags.push(
+            self.client
+                .put_part(&self.key, upload, number, &self.part)?,
+        );
         self.part.clear();
         Ok(())
     }
@@ -131,9 +166,12 @@ impl Write for NewObject {
 
 impl Upload for NewObject {
     fn commit(mut self: Box<Self>) -> io::Result<()> {
-        let Some(upload) = self.upload.clone() else { return Ok(self.client.put(&self.key, &self.part)?) };
+        let Some(upload) = self.upload.clone() else {
+            return Ok(self.client.put(&self.key, &self.part)?);
+        };
         self.send_part()?;
-        self.client.complete_upload(&self.key, &upload, &self.etags)?;
+        self.client
+            .complete_upload(&self.key, &upload, &self.etags)?;
         self.upload = None;
         Ok(())
     }
@@ -144,7 +182,10 @@ impl Drop for NewObject {
         if let Some(upload) = &self.upload
             && let Err(error) = self.client.abort_upload(&self.key, upload)
         {
-            tracing::info!("The parts of the unfinished upload {} stay in the bucket: {error}", self.key);
+            tracing::info!(
+                "The parts of the unfinished upload {} stay in the bucket: {error}",
+                self.key
+            );
         }
     }
 }

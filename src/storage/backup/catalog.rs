@@ -47,8 +47,14 @@ impl Manifest {
     /// Removes what the node wrote under this backup's name before.
     pub fn remove_superseded(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         let node = self.node.to_string();
-        let superseded = |file: &&String| file.starts_with(&node) && !file.ends_with(MANIFEST) && **file != self.file;
-        location.files(backup)?.iter().filter(superseded).try_for_each(|file| location.remove(backup, file))
+        let superseded = |file: &&String| {
+            file.starts_with(&node) && !file.ends_with(MANIFEST) && **file != self.file
+        };
+        location
+            .files(backup)?
+            .iter()
+            .filter(superseded)
+            .try_for_each(|file| location.remove(backup, file))
     }
 
     fn encode(&self) -> String {
@@ -71,11 +77,18 @@ impl Manifest {
         Some(Manifest {
             cluster: ClusterId(hex(&fields["cluster"])?),
             node: NodeId(hex(&fields["node"])?),
-            owners: fields["owners"].as_array()?.iter().map(|id| hex(id).map(NodeId)).collect::<Option<_>>()?,
+            owners: fields["owners"]
+                .as_array()?
+                .iter()
+                .map(|id| hex(id).map(NodeId))
+                .collect::<Option<_>>()?,
             write_quorum: fields["write-quorum"].as_u64()?,
             began_ms: fields["began-ms"].as_u64()?,
             file: fields["file"].as_str()?.to_owned(),
-            summary: Summary { bytes: fields["bytes"].as_u64()?, checksum: hex(&fields["checksum"])? },
+            summary: Summary {
+                bytes: fields["bytes"].as_u64()?,
+                checksum: hex(&fields["checksum"])?,
+            },
         })
     }
 }
@@ -98,7 +111,10 @@ impl Entry {
         files.sort();
         for file in files.iter().filter(|file| file.ends_with(MANIFEST)) {
             let mut bytes = Vec::new();
-            match location.open(name, file).and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)) {
+            match location
+                .open(name, file)
+                .and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes))
+            {
                 Ok(_) => manifests.extend(Manifest::decode(&bytes)),
                 // Another node is removing this backup.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -107,12 +123,18 @@ impl Entry {
         }
         files.retain(|file| file.ends_with(DATA));
         manifests.retain(|manifest| files.contains(&manifest.file));
-        Ok(Entry { name: name.to_owned(), files, manifests })
+        Ok(Entry {
+            name: name.to_owned(),
+            files,
+            manifests,
+        })
     }
 
     /// The manifest that was begun last, which knows the latest members.
     pub fn newest(&self) -> Option<&Manifest> {
-        self.manifests.iter().max_by_key(|manifest| manifest.began_ms)
+        self.manifests
+            .iter()
+            .max_by_key(|manifest| manifest.began_ms)
     }
 
     /// Whether a node has a verified file here.
@@ -123,7 +145,11 @@ impl Entry {
     /// Whether fewer nodes are missing than a write quorum, so that every acknowledged write is in some file.
     pub fn is_complete(&self) -> bool {
         self.newest().is_some_and(|newest| {
-            let missing = newest.owners.iter().filter(|owner| !self.has(**owner)).count();
+            let missing = newest
+                .owners
+                .iter()
+                .filter(|owner| !self.has(**owner))
+                .count();
             (missing as u64) < newest.write_quorum
         })
     }
@@ -158,12 +184,17 @@ pub fn expire(
         if kept < keep {
             kept += usize::from(is_good(&Entry::read(location, name)?));
         } else {
-            location.files(name)?.iter().try_for_each(|file| location.remove(name, file))?;
+            location
+                .files(name)?
+                .iter()
+                .try_for_each(|file| location.remove(name, file))?;
         }
     }
     // The newest one may still be waiting for other nodes.
     if kept == 0 && names.len() > 1 {
-        tracing::warn!("No scheduled backup in {location} is complete: all nodes must share it and have the schedule");
+        tracing::warn!(
+            "No scheduled backup in {location} is complete: all nodes must share it and have the schedule"
+        );
     }
     Ok(())
 }
@@ -183,13 +214,20 @@ mod tests {
             write_quorum: 2,
             began_ms: 1,
             file: format!("{node}{DATA}"),
-            summary: Summary { bytes: 5, checksum: u64::MAX },
+            summary: Summary {
+                bytes: 5,
+                checksum: u64::MAX,
+            },
         }
     }
 
     fn store(location: &Directory, name: &str, nodes: u64) {
         for manifest in (0..nodes).map(manifest) {
-            location.create(name, &manifest.file).unwrap().commit().unwrap();
+            location
+                .create(name, &manifest.file)
+                .unwrap()
+                .commit()
+                .unwrap();
             manifest.write(location, name).unwrap();
         }
     }
@@ -212,7 +250,17 @@ mod tests {
         expire(&location, CLUSTER, 2, Entry::is_complete).unwrap();
         let mut left = location.backups().unwrap();
         left.sort();
-        assert_eq!(left, ["a-manual-one".to_owned(), foreign, of_day(2), of_day(3), of_day(4), of_day(5)]);
+        assert_eq!(
+            left,
+            [
+                "a-manual-one".to_owned(),
+                foreign,
+                of_day(2),
+                of_day(3),
+                of_day(4),
+                of_day(5)
+            ]
+        );
     }
 
     #[test]

@@ -27,9 +27,15 @@ impl Directory {
     pub fn sparing(self, data: &Path, bytes: u64) -> Directory {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;
-            path.ancestors().find_map(|path| fs::metadata(path).ok()).map(|found| found.dev())
+            path.ancestors()
+                .find_map(|path| fs::metadata(path).ok())
+                .map(|found| found.dev())
         };
-        let reserve = if device(&self.root) == device(data) { bytes } else { 0 };
+        let reserve = if device(&self.root) == device(data) {
+            bytes
+        } else {
+            0
+        };
         Directory { reserve, ..self }
     }
 
@@ -57,7 +63,9 @@ impl Location for Directory {
     }
 
     fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>> {
-        Ok(Box::new(BufReader::new(File::open(self.root.join(backup).join(file))?)))
+        Ok(Box::new(BufReader::new(File::open(
+            self.root.join(backup).join(file),
+        )?)))
     }
 
     fn create(&self, backup: &str, file: &str) -> io::Result<Box<dyn Upload>> {
@@ -93,7 +101,9 @@ fn names_in(directory: &Path, wanted: fn(&Path) -> bool) -> io::Result<Vec<Strin
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
     let entries = entries.iter().filter(|entry| wanted(&entry.path()));
-    Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    Ok(entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect())
 }
 
 struct NewFile {
@@ -125,7 +135,8 @@ impl Upload for NewFile {
         // The verification that follows should read the disk and not the page cache.
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
-        self.directory.rename(&self.backup, &self.temporary, &self.name)
+        self.directory
+            .rename(&self.backup, &self.temporary, &self.name)
     }
 }
 

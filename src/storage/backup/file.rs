@@ -33,7 +33,10 @@ pub struct Summary {
 
 impl Default for Summary {
     fn default() -> Summary {
-        Summary { bytes: MAGIC.len() as u64 + HEADER_BYTES, checksum: 0 }
+        Summary {
+            bytes: MAGIC.len() as u64 + HEADER_BYTES,
+            checksum: 0,
+        }
     }
 }
 
@@ -55,7 +58,11 @@ impl BackupWriter {
     /// Begins a backup in an empty file.
     pub fn new(mut file: Box<dyn Upload>) -> io::Result<BackupWriter> {
         file.write_all(MAGIC)?;
-        Ok(BackupWriter { file, frames: 0, summary: Summary::default() })
+        Ok(BackupWriter {
+            file,
+            frames: 0,
+            summary: Summary::default(),
+        })
     }
 
     /// Appends a frame; an empty one says nothing and is left out.
@@ -63,9 +70,16 @@ impl BackupWriter {
         if frame.is_empty() {
             return Ok(());
         }
-        let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "a frame is too long for a backup");
-        let len =
-            u32::try_from(frame.len()).ok().filter(|len| *len as usize <= MAX_FRAME_BYTES).ok_or_else(too_long)?;
+        let too_long = || {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "a frame is too long for a backup",
+            )
+        };
+        let len = u32::try_from(frame.len())
+            .ok()
+            .filter(|len| *len as usize <= MAX_FRAME_BYTES)
+            .ok_or_else(too_long)?;
         let checksum = xxh3_64(frame);
         self.header(len, checksum)?;
         self.file.write_all(frame)?;
@@ -82,7 +96,8 @@ impl BackupWriter {
     }
 
     fn header(&mut self, len: u32, checksum: u64) -> io::Result<()> {
-        self.file.write_all(&[&len.to_be_bytes()[..], &checksum.to_be_bytes()].concat())
+        self.file
+            .write_all(&[&len.to_be_bytes()[..], &checksum.to_be_bytes()].concat())
     }
 }
 
@@ -106,7 +121,11 @@ impl BackupReader {
     /// Reads a backup from its beginning.
     pub fn new(mut file: Box<dyn Read + Send>) -> io::Result<BackupReader> {
         let place = read_magic(&mut file)?;
-        Ok(BackupReader { file, place, summary: Summary::default() })
+        Ok(BackupReader {
+            file,
+            place,
+            summary: Summary::default(),
+        })
     }
 
     /// Opens a backup on the disk.
@@ -120,7 +139,11 @@ impl BackupReader {
         let first = read_magic(&mut file)?;
         let place = if place.at > 0 { place } else { first };
         file.seek(SeekFrom::Start(place.at))?;
-        Ok(BackupReader { file: Box::new(BufReader::new(file)), place, summary: Summary::default() })
+        Ok(BackupReader {
+            file: Box::new(BufReader::new(file)),
+            place,
+            summary: Summary::default(),
+        })
     }
 
     /// The summary of the frames that this reader has read.
@@ -138,21 +161,34 @@ impl BackupReader {
         let len = u32::from_be_bytes(read_array(&mut self.file)?) as usize;
         let sum = u64::from_be_bytes(read_array(&mut self.file)?);
         if len == 0 {
-            return if sum == self.place.frames { Ok(None) } else { Err(damage("frames are missing")) };
+            return if sum == self.place.frames {
+                Ok(None)
+            } else {
+                Err(damage("frames are missing"))
+            };
         }
         if len > MAX_FRAME_BYTES {
             return Err(damage("a frame is longer than any"));
         }
         let mut frame = Vec::new();
         // Grows with what is there: a damaged length takes no memory.
-        if self.file.by_ref().take(len as u64).read_to_end(&mut frame)? < len {
+        if self
+            .file
+            .by_ref()
+            .take(len as u64)
+            .read_to_end(&mut frame)?
+            < len
+        {
             return Err(damage("it is truncated"));
         }
         if xxh3_64(&frame) != sum {
             return Err(damage("a frame does not fit its checksum"));
         }
         self.summary.add(len, sum);
-        self.place = Place { at: self.place.at + HEADER_BYTES + len as u64, frames: self.place.frames + 1 };
+        self.place = Place {
+            at: self.place.at + HEADER_BYTES + len as u64,
+            frames: self.place.frames + 1,
+        };
         Ok(Some(frame.into()))
     }
 }
@@ -161,13 +197,18 @@ fn read_magic(file: &mut impl Read) -> io::Result<Place> {
     if read_array::<{ MAGIC.len() }>(file)? != MAGIC {
         return Err(damage("it is no backup, or one of a later program"));
     }
-    Ok(Place { at: MAGIC.len() as u64, frames: 0 })
+    Ok(Place {
+        at: MAGIC.len() as u64,
+        frames: 0,
+    })
 }
 
 fn read_array<const LEN: usize>(file: &mut impl Read) -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
     match file.read_exact(&mut bytes) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damage("it is truncated")),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Err(damage("it is truncated"))
+        }
         read => read.map(|()| bytes),
     }
 }
@@ -185,7 +226,12 @@ mod tests {
     use super::*;
 
     fn create(root: &Path) -> BackupWriter {
-        BackupWriter::new(Directory::new(root.to_owned()).create("nightly", "a.backup").unwrap()).unwrap()
+        BackupWriter::new(
+            Directory::new(root.to_owned())
+                .create("nightly", "a.backup")
+                .unwrap(),
+        )
+        .unwrap()
     }
 
     fn write(root: &Path, frames: &[&[u8]]) -> Summary {

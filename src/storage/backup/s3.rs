@@ -34,9 +34,13 @@ pub(super) enum S3Error {
          AWS_SECRET_ACCESS_KEY"
     )]
     NoCredentials,
-    #[error("no certificate authority could be read: check backup-s3-ca-cert-file, or install the system's")]
+    #[error(
+        "no certificate authority could be read: check backup-s3-ca-cert-file, or install the system's"
+    )]
     NoAuthorities,
-    #[error("backup-s3-endpoint, backup-s3-url-style and the bucket's name do not make a valid URL")]
+    #[error(
+        "backup-s3-endpoint, backup-s3-url-style and the bucket's name do not make a valid URL"
+    )]
     Url,
     #[error("the bucket cannot be reached: {0}")]
     Transport(String),
@@ -50,10 +54,14 @@ pub(super) enum S3Error {
 
 fn advice(status: u16, code: &str) -> &'static str {
     match (status, code) {
-        (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => ": check the access key and the secret key",
+        (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => {
+            ": check the access key and the secret key"
+        }
         (_, "ExpiredToken" | "InvalidToken") => ": renew the session token",
         (_, "NoSuchBucket") => ": create the bucket, or check backup-location",
-        (300..=399, _) | (_, "AuthorizationQueryParametersError") => ": check backup-s3-region and backup-s3-endpoint",
+        (300..=399, _) | (_, "AuthorizationQueryParametersError") => {
+            ": check backup-s3-region and backup-s3-endpoint"
+        }
         (401 | 403, _) => ": check the credentials, their permissions and this machine's clock",
         _ => "",
     }
@@ -65,8 +73,14 @@ impl S3Error {
     }
 
     fn is_transient(&self) -> bool {
-        matches!(self, S3Error::Transport(_) | S3Error::Refused { status: 200 | 408 | 429 | 500 | 502..=504, .. })
-            || self.has_code("RequestTimeout")
+        matches!(
+            self,
+            S3Error::Transport(_)
+                | S3Error::Refused {
+                    status: 200 | 408 | 429 | 500 | 502..=504,
+                    ..
+                }
+        ) || self.has_code("RequestTimeout")
     }
 }
 
@@ -75,10 +89,12 @@ impl From<ureq::Error> for S3Error {
         match error {
             ureq::Error::BadUri(_) | ureq::Error::Http(_) => S3Error::Url,
             ureq::Error::Rustls(error) => S3Error::Tls(error.to_string()),
-            ureq::Error::Io(error) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                Some(rustls::Error::InvalidCertificate(_)) => S3Error::Tls(error.to_string()),
-                _ => S3Error::Transport(error.to_string()),
-            },
+            ureq::Error::Io(error) => {
+                match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                    Some(rustls::Error::InvalidCertificate(_)) => S3Error::Tls(error.to_string()),
+                    _ => S3Error::Transport(error.to_string()),
+                }
+            }
             error => S3Error::Transport(error.to_string()),
         }
     }
@@ -86,7 +102,11 @@ impl From<ureq::Error> for S3Error {
 
 impl From<S3Error> for io::Error {
     fn from(error: S3Error) -> io::Error {
-        let kind = if error.has_code("NoSuchKey") { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+        let kind = if error.has_code("NoSuchKey") {
+            io::ErrorKind::NotFound
+        } else {
+            io::ErrorKind::Other
+        };
         io::Error::new(kind, error)
     }
 }
@@ -105,16 +125,30 @@ impl Client {
             return Err(S3Error::NoCredentials);
         };
         let credentials = match &config.session_token {
-            Some(token) => Credentials::new_with_token(key.as_str(), secret.as_str(), token.as_str()),
+            Some(token) => {
+                Credentials::new_with_token(key.as_str(), secret.as_str(), token.as_str())
+            }
             None => Credentials::new(key.as_str(), secret.as_str()),
         };
-        let style = if config.virtual_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
+        let style = if config.virtual_host {
+            UrlStyle::VirtualHost
+        } else {
+            UrlStyle::Path
+        };
         let endpoint = config.endpoint.parse().map_err(|_| S3Error::Url)?;
-        let bucket = rusty_s3::Bucket::new(endpoint, style, config.name.clone(), config.region.clone())
-            .map_err(|_| S3Error::Url)?;
+        let bucket =
+            rusty_s3::Bucket::new(endpoint, style, config.name.clone(), config.region.clone())
+                .map_err(|_| S3Error::Url)?;
         let encrypted = bucket.base_url().scheme() == "https";
-        let roots = if encrypted { authorities(config.authority_file.as_deref())? } else { Vec::new() };
-        #[allow(deprecated, reason = "ring is the provider of the whole program, see tls::suites")]
+        let roots = if encrypted {
+            authorities(config.authority_file.as_deref())?
+        } else {
+            Vec::new()
+        };
+        #[allow(
+            deprecated,
+            reason = "ring is the provider of the whole program, see tls::suites"
+        )]
         let tls = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .root_certs(RootCerts::new_with_certs(&roots))
@@ -130,7 +164,11 @@ impl Client {
             .timeout_global(Some(REQUEST_TIMEOUT))
             .build()
             .new_agent();
-        Ok(Client { agent, bucket, credentials })
+        Ok(Client {
+            agent,
+            bucket,
+            credentials,
+        })
     }
 
     /// All pages of the listing of what lies directly below `prefix`.
@@ -144,7 +182,10 @@ impl Client {
             let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(response.body()))
                 .map_err(|_| S3Error::Malformed("listing"))?;
             let token = page.next_continuation_token.clone();
-            if pages.iter().any(|earlier| earlier.next_continuation_token == token) {
+            if pages
+                .iter()
+                .any(|earlier| earlier.next_continuation_token == token)
+            {
                 return Err(S3Error::Malformed("continuation token"));
             }
             pages.push(page);
@@ -157,7 +198,11 @@ impl Client {
     /// Some bytes of an object from `offset` on, and the offset of the rest if there is any.
     pub(super) fn get(&self, key: &str, offset: u64) -> Result<(Vec<u8>, Option<u64>)> {
         let range = format!("bytes={offset}-{}", offset + RANGE_BYTES - 1);
-        let response = match self.send(&self.bucket.get_object(Some(&self.credentials), key), Some(&range), &[]) {
+        let response = match self.send(
+            &self.bucket.get_object(Some(&self.credentials), key),
+            Some(&range),
+            &[],
+        ) {
             // The object ends exactly at the offset.
             Err(S3Error::Refused { status: 416, .. }) => return Ok((Vec::new(), None)),
             response => response?,
@@ -171,11 +216,20 @@ impl Client {
     }
 
     pub(super) fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
-        self.send(&self.bucket.put_object(Some(&self.credentials), key), None, bytes).map(drop)
+        self.send(
+            &self.bucket.put_object(Some(&self.credentials), key),
+            None,
+            bytes,
+        )
+        .map(drop)
     }
 
     pub(super) fn delete(&self, key: &str) -> Result<()> {
-        match self.send(&self.bucket.delete_object(Some(&self.credentials), key), None, &[]) {
+        match self.send(
+            &self.bucket.delete_object(Some(&self.credentials), key),
+            None,
+            &[],
+        ) {
             Err(error) if error.has_code("NoSuchKey") => Ok(()),
             response => response.map(drop),
         }
@@ -183,22 +237,47 @@ impl Client {
 
     /// Begins a multipart upload and returns its id.
     pub(super) fn begin_upload(&self, key: &str) -> Result<String> {
-        let response = self.send(&self.bucket.create_multipart_upload(Some(&self.credentials), key), None, &[])?;
-        let upload = CreateMultipartUpload::parse_response(&String::from_utf8_lossy(response.body()));
-        upload.map(|upload| upload.upload_id().to_owned()).map_err(|_| S3Error::Malformed("upload id"))
+        let response = self.send(
+            &self
+                .bucket
+                .create_multipart_upload(Some(&self.credentials), key),
+            None,
+            &[],
+        )?;
+        let upload =
+            CreateMultipartUpload::parse_response(&String::from_utf8_lossy(response.body()));
+        upload
+            .map(|upload| upload.upload_id().to_owned())
+            .map_err(|_| S3Error::Malformed("upload id"))
     }
 
     /// Uploads a part and returns its ETag.
-    pub(super) fn put_part(&self, key: &str, upload: &str, number: u16, bytes: &[u8]) -> Result<String> {
-        let response =
-            self.send(&self.bucket.upload_part(Some(&self.credentials), key, number, upload), None, bytes)?;
-        let etag = response.headers().get("etag").and_then(|etag| etag.to_str().ok());
+    pub(super) fn put_part(
+        &self,
+        key: &str,
+        upload: &str,
+        number: u16,
+        bytes: &[u8],
+    ) -> Result<String> {
+        let response = self.send(
+            &self
+                .bucket
+                .upload_part(Some(&self.credentials), key, number, upload),
+            None,
+            bytes,
+        )?;
+        let etag = response
+            .headers()
+            .get("etag")
+            .and_then(|etag| etag.to_str().ok());
         etag.map(str::to_owned).ok_or(S3Error::Malformed("ETag"))
     }
 
     pub(super) fn complete_upload(&self, key: &str, upload: &str, etags: &[String]) -> Result<()> {
         let etags = etags.iter().map(String::as_str);
-        let action = self.bucket.complete_multipart_upload(Some(&self.credentials), key, upload, etags);
+        let action =
+            self.bucket
+                .complete_multipart_upload(Some(&self.credentials), key, upload, etags);
         match self.send(&action, None, action.clone().body().as_bytes()) {
             // An earlier attempt may have succeeded although its response was lost.
             Err(error) if error.has_code("NoSuchUpload") && self.get(key, 0).is_ok() => Ok(()),
@@ -208,43 +287,78 @@ impl Client {
 
     /// Makes one attempt only: it usually follows a request that has used up its retries.
     pub(super) fn abort_upload(&self, key: &str, upload: &str) -> Result<()> {
-        self.attempt(&self.bucket.abort_multipart_upload(Some(&self.credentials), key, upload), None, &[]).map(drop)
+        self.attempt(
+            &self
+                .bucket
+                .abort_multipart_upload(Some(&self.credentials), key, upload),
+            None,
+            &[],
+        )
+        .map(drop)
     }
 
-    fn send<'a>(&self, action: &impl S3Action<'a>, range: Option<&str>, body: &[u8]) -> Result<Response<Vec<u8>>> {
+    fn send<'a>(
+        &self,
+        action: &impl S3Action<'a>,
+        range: Option<&str>,
+        body: &[u8],
+    ) -> Result<Response<Vec<u8>>> {
         for pause in PAUSES_MS {
             match self.attempt(action, range, body) {
-                Err(error) if error.is_transient() => std::thread::sleep(Duration::from_millis(pause)),
+                Err(error) if error.is_transient() => {
+                    std::thread::sleep(Duration::from_millis(pause))
+                }
                 outcome => return outcome,
             }
         }
         self.attempt(action, range, body)
     }
 
-    fn attempt<'a, A: S3Action<'a>>(&self, action: &A, range: Option<&str>, body: &[u8]) -> Result<Response<Vec<u8>>> {
-        let mut request = Request::builder().method(A::METHOD.to_str()).uri(action.sign(REQUEST_TIMEOUT).as_str());
+    fn attempt<'a, A: S3Action<'a>>(
+        &self,
+        action: &A,
+        range: Option<&str>,
+        body: &[u8],
+    ) -> Result<Response<Vec<u8>>> {
+        let mut request = Request::builder()
+            .method(A::METHOD.to_str())
+            .uri(action.sign(REQUEST_TIMEOUT).as_str());
         if let Some(range) = range {
             request = request.header("range", range);
         }
         let response = if matches!(A::METHOD, Method::Put | Method::Post) {
-            self.agent.run(request.body(body).map_err(|_| S3Error::Url)?)?
+            self.agent
+                .run(request.body(body).map_err(|_| S3Error::Url)?)?
         } else {
-            self.agent.run(request.body(()).map_err(|_| S3Error::Url)?)?
+            self.agent
+                .run(request.body(()).map_err(|_| S3Error::Url)?)?
         };
         let (head, body) = response.into_parts();
-        let body = body.into_with_config().limit(MAX_RESPONSE_BYTES).read_to_vec()?;
+        let body = body
+            .into_with_config()
+            .limit(MAX_RESPONSE_BYTES)
+            .read_to_vec()?;
         // Completing an upload can fail after the status 200 has been sent.
         let failed_late = matches!(A::METHOD, Method::Post) && error_code(&body).is_some();
         if failed_late || !head.status.is_success() {
-            let code = error_code(&body).or(head.status.canonical_reason()).unwrap_or_default();
-            return Err(S3Error::Refused { status: head.status.as_u16(), code: code.to_owned() });
+            let code = error_code(&body)
+                .or(head.status.canonical_reason())
+                .unwrap_or_default();
+            return Err(S3Error::Refused {
+                status: head.status.as_u16(),
+                code: code.to_owned(),
+            });
         }
         Ok(Response::from_parts(head, body))
     }
 }
 
 fn error_code(body: &[u8]) -> Option<&str> {
-    let (code, _) = str::from_utf8(body).ok()?.split_once("<Code>")?.1.split_once("</Code>")?;
+    let (code, _) = str::from_utf8(body)
+        .ok()?
+        .split_once("<Code>")?
+        .1
+        .split_once("</Code>")?;
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_graphic())).then_some(code)
 }
 
@@ -256,5 +370,9 @@ fn authorities(file: Option<&Path>) -> Result<Vec<Certificate<'static>>> {
     if found.certs.is_empty() {
         return Err(S3Error::NoAuthorities);
     }
-    Ok(found.certs.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
+    Ok(found
+        .certs
+        .iter()
+        .map(|der| Certificate::from_der(der).to_owned())
+        .collect())
 }

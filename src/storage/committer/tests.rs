@@ -21,7 +21,10 @@ fn put(key: &str, value: &str) -> [Change; 1] {
 
 fn logged(store: &dyn Store) -> Vec<(u64, String)> {
     let mut found = Vec::new();
-    replay_notes(store, |batch, notes| found.push((batch, String::from_utf8(notes.to_vec()).unwrap()))).unwrap();
+    replay_notes(store, |batch, notes| {
+        found.push((batch, String::from_utf8(notes.to_vec()).unwrap()))
+    })
+    .unwrap();
     found
 }
 
@@ -47,7 +50,11 @@ struct Gated {
 
 impl Gated {
     fn new(before: impl Fn() + Send + Sync + 'static) -> Gated {
-        Gated { rows: MemoryStore::new(), before: Box::new(before), ready: AtomicBool::new(true) }
+        Gated {
+            rows: MemoryStore::new(),
+            before: Box::new(before),
+            ready: AtomicBool::new(true),
+        }
     }
 }
 
@@ -55,13 +62,31 @@ impl Store for Gated {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.rows.get(space, key)
     }
-    fn visit(&self, s: Space, from: &[u8], to: &[u8], v: &mut crate::storage::Visitor<'_>) -> Result<(), StoreError> {
+    fn visit(
+        &self,
+        s: Space,
+        from: &[u8],
+        to: &[u8],
+        v: &mut crate::storage::Visitor<'_>,
+    ) -> Result<(), StoreError> {
         self.rows.visit(s, from, to, v)
     }
-    fn range(&self, s: Space, from: &[u8], to: &[u8], n: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(
+        &self,
+        s: Space,
+        from: &[u8],
+        to: &[u8],
+        n: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.rows.range(s, from, to, n)
     }
-    fn range_back(&self, s: Space, from: &[u8], to: &[u8], n: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range_back(
+        &self,
+        s: Space,
+        from: &[u8],
+        to: &[u8],
+        n: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.rows.range_back(s, from, to, n)
     }
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
@@ -95,21 +120,39 @@ impl Store for Gated {
 fn many_submissions_are_one_write() {
     let (store, committer) = setup(SyncPolicy::No);
     for i in 0..10 {
-        assert_eq!(committer.submit(put(&i.to_string(), "v"), b""), Ok(Ticket(i + 1)));
+        assert_eq!(
+            committer.submit(put(&i.to_string(), "v"), b""),
+            Ok(Ticket(i + 1))
+        );
     }
     assert_eq!(committer.committed(), Ticket(0));
     assert_eq!(committer.commit_pending(), 10);
     assert_eq!(committer.committed(), Ticket(10));
     assert_eq!(committer.commit_pending(), 0);
     assert_eq!(store.counts(), (1, 0));
-    assert_eq!(committer.totals(), Totals { batches: 1, changes: 10, syncs: 0 });
+    assert_eq!(
+        committer.totals(),
+        Totals {
+            batches: 1,
+            changes: 10,
+            syncs: 0
+        }
+    );
 }
 
 #[test]
 fn of_several_changes_of_one_row_only_the_last_is_written() {
     let (store, committer) = setup(SyncPolicy::No);
     committer.submit(put("a", "1"), b"").unwrap();
-    committer.submit([Change::put(Space::Hints, "a", "h"), Change::remove(Space::Data, "a")], b"").unwrap();
+    committer
+        .submit(
+            [
+                Change::put(Space::Hints, "a", "h"),
+                Change::remove(Space::Data, "a"),
+            ],
+            b"",
+        )
+        .unwrap();
     committer.submit(put("b", "1"), b"").unwrap();
     committer.submit(put("a", "3"), b"").unwrap();
     committer.commit_pending();
@@ -137,7 +180,10 @@ fn notes_of_a_batch_are_one_row_in_order_of_submission() {
     committer.commit_pending();
     committer.submit(put("c", "1"), b"three").unwrap();
     committer.commit_pending();
-    assert_eq!(logged(&*store), [(0, "one,two".into()), (1, "three".into())]);
+    assert_eq!(
+        logged(&*store),
+        [(0, "one,two".into()), (1, "three".into())]
+    );
 }
 
 #[test]
@@ -149,7 +195,9 @@ fn batch_numbers_go_on_after_a_restart_even_when_all_notes_are_dropped() {
     }
     let committer = Committer::new(store.clone(), SyncPolicy::No).unwrap();
     assert_eq!(committer.current_batch(), 3);
-    committer.checkpoint([Change::put(Space::Clocks, "c", "whole")], 3).unwrap();
+    committer
+        .checkpoint([Change::put(Space::Clocks, "c", "whole")], 3)
+        .unwrap();
     committer.commit_pending();
     assert_eq!(logged(&*store), []);
     let committer = Committer::new(store.clone(), SyncPolicy::No).unwrap();
@@ -185,12 +233,20 @@ fn a_checkpoint_of_very_many_notes_holds_nobody_up_and_drops_all_of_them_in_the_
         committer.commit_pending();
     }
     let (mut calls, mut most) = (1, 0);
-    while committer.checkpoint([], 3 * DROPPED_AT_ONCE - 500).unwrap().1 {
+    while committer
+        .checkpoint([], 3 * DROPPED_AT_ONCE - 500)
+        .unwrap()
+        .1
+    {
         most = most.max(committer.commit_pending());
         calls += 1;
     }
     committer.commit_pending();
-    assert_eq!((calls, most), (3, DROPPED_AT_ONCE as usize + 1), "those, and where the log begins now");
+    assert_eq!(
+        (calls, most),
+        (3, DROPPED_AT_ONCE as usize + 1),
+        "those, and where the log begins now"
+    );
     assert_eq!(logged(&*store).len(), 500);
 }
 
@@ -215,7 +271,13 @@ fn waiters_are_woken_when_their_ticket_is_done_and_not_before() {
     assert!(poll(wait.as_mut(), &count).is_pending());
     assert!(poll(wait_later.as_mut(), &later).is_pending());
     committer.commit_pending();
-    assert_eq!((count.0.load(Ordering::Relaxed), later.0.load(Ordering::Relaxed)), (1, 0));
+    assert_eq!(
+        (
+            count.0.load(Ordering::Relaxed),
+            later.0.load(Ordering::Relaxed)
+        ),
+        (1, 0)
+    );
     assert_eq!(poll(wait.as_mut(), &count), Poll::Ready(Ok(())));
     assert!(poll(wait_later.as_mut(), &later).is_pending());
     committer.submit(put("a", "1"), b"").unwrap();
@@ -228,12 +290,19 @@ fn a_ticket_that_is_done_needs_no_waiting() {
     let (_, committer) = setup(SyncPolicy::No);
     let ticket = committer.submit(put("a", "1"), b"").unwrap();
     committer.commit_pending();
-    assert_eq!(poll(pin!(committer.wait(ticket)), &Arc::default()), Poll::Ready(Ok(())));
+    assert_eq!(
+        poll(pin!(committer.wait(ticket)), &Arc::default()),
+        Poll::Ready(Ok(()))
+    );
 }
 
 #[test]
 fn policies_differ_in_what_a_power_cut_leaves() {
-    for (policy, left) in [(SyncPolicy::Always, 1), (SyncPolicy::EverySec, 0), (SyncPolicy::No, 0)] {
+    for (policy, left) in [
+        (SyncPolicy::Always, 1),
+        (SyncPolicy::EverySec, 0),
+        (SyncPolicy::No, 0),
+    ] {
         let (store, committer) = setup(policy);
         let ticket = committer.submit(put("a", "1"), b"").unwrap();
         committer.commit_pending();
@@ -249,7 +318,10 @@ fn the_policy_can_change_while_running() {
     committer.set_policy(SyncPolicy::Always);
     committer.submit(put("a", "1"), b"").unwrap();
     committer.commit_pending();
-    assert_eq!((committer.policy(), store.unsynced()), (SyncPolicy::Always, 0));
+    assert_eq!(
+        (committer.policy(), store.unsynced()),
+        (SyncPolicy::Always, 0)
+    );
 }
 
 #[test]
@@ -280,12 +352,18 @@ fn after_a_failed_write_everything_fails_at_once_and_for_good() {
     committer.commit_pending();
     let failed = StoreError::Failed("no space left".into());
     assert_eq!(count.0.load(Ordering::Relaxed), 1);
-    assert_eq!(poll(wait.as_mut(), &count), Poll::Ready(Err(failed.clone())));
+    assert_eq!(
+        poll(wait.as_mut(), &count),
+        Poll::Ready(Err(failed.clone()))
+    );
     store.heal();
     assert_eq!(committer.submit(put("c", "1"), b""), Err(failed.clone()));
     assert_eq!(committer.sync(), Err(failed.clone()));
     assert_eq!(committer.failed(), Some(failed));
-    assert_eq!(poll(pin!(committer.wait(good)), &count), Poll::Ready(Ok(())));
+    assert_eq!(
+        poll(pin!(committer.wait(good)), &count),
+        Poll::Ready(Ok(()))
+    );
 }
 
 #[test]
@@ -294,10 +372,18 @@ fn a_change_that_no_store_can_hold_fails_alone() {
     committer.submit(put("a", "1"), b"a").unwrap();
     let long = Change::put(Space::Data, vec![0; 70_000], "v");
     let both = [put("half", "1"), [long]].concat();
-    assert_eq!(committer.submit(both, b"half"), Err(StoreError::KeyLength(70_000)));
+    assert_eq!(
+        committer.submit(both, b"half"),
+        Err(StoreError::KeyLength(70_000))
+    );
     assert_eq!(committer.submit(put("b", "1"), b"b"), Ok(Ticket(2)));
     committer.commit_pending();
-    let keys: Vec<Bytes> = store.range(Space::Data, b"", b"", 9).unwrap().into_iter().map(|(k, _)| k).collect();
+    let keys: Vec<Bytes> = store
+        .range(Space::Data, b"", b"", 9)
+        .unwrap()
+        .into_iter()
+        .map(|(k, _)| k)
+        .collect();
     assert_eq!(keys, ["a", "b"]);
     assert_eq!(logged(&*store), [(0, "ab".into())]);
 }
@@ -306,12 +392,25 @@ fn a_change_that_no_store_can_hold_fails_alone() {
 fn bytes_pending_say_when_to_refuse_and_go_down_to_nothing() {
     let (_, committer) = setup(SyncPolicy::No);
     committer.set_limit(100);
-    committer.submit([Change::put(Space::Data, "key", vec![0; 90])], b"").unwrap();
-    assert_eq!((committer.bytes_pending(), committer.over_limit()), (93, false));
-    committer.submit([Change::remove(Space::Data, "key")], b"12345").unwrap();
-    assert_eq!((committer.bytes_pending(), committer.over_limit()), (101, true));
+    committer
+        .submit([Change::put(Space::Data, "key", vec![0; 90])], b"")
+        .unwrap();
+    assert_eq!(
+        (committer.bytes_pending(), committer.over_limit()),
+        (93, false)
+    );
+    committer
+        .submit([Change::remove(Space::Data, "key")], b"12345")
+        .unwrap();
+    assert_eq!(
+        (committer.bytes_pending(), committer.over_limit()),
+        (101, true)
+    );
     committer.commit_pending();
-    assert_eq!((committer.bytes_pending(), committer.over_limit()), (0, false));
+    assert_eq!(
+        (committer.bytes_pending(), committer.over_limit()),
+        (0, false)
+    );
 }
 
 #[test]
@@ -328,11 +427,18 @@ fn a_task_can_wait_for_something_to_commit() {
 
 #[test]
 fn a_write_that_panics_fails_those_who_wait() {
-    let committer = Committer::new(Arc::new(Gated::new(|| panic!("as planned"))), SyncPolicy::No).unwrap();
+    let committer = Committer::new(
+        Arc::new(Gated::new(|| panic!("as planned"))),
+        SyncPolicy::No,
+    )
+    .unwrap();
     let ticket = committer.submit(put("a", "1"), b"").unwrap();
     assert!(running(&committer).join().is_err());
     let failed = StoreError::Failed("a write panicked".into());
-    assert_eq!(poll(pin!(committer.wait(ticket)), &Arc::default()), Poll::Ready(Err(failed)));
+    assert_eq!(
+        poll(pin!(committer.wait(ticket)), &Arc::default()),
+        Poll::Ready(Err(failed))
+    );
 }
 
 #[test]
@@ -344,10 +450,19 @@ fn who_waits_commits_what_all_have_submitted() {
     let count = Arc::new(Count::default());
     let mut wait = pin!(committer.wait(first));
     assert!(poll(wait.as_mut(), &count).is_pending(), "others go first");
-    assert_eq!((store.counts(), count.0.load(Ordering::Relaxed)), ((0, 0), 1));
+    assert_eq!(
+        (store.counts(), count.0.load(Ordering::Relaxed)),
+        ((0, 0), 1)
+    );
     assert_eq!(poll(wait, &count), Poll::Ready(Ok(())));
-    assert_eq!(poll(pin!(committer.wait(second)), &count), Poll::Ready(Ok(())));
-    assert_eq!((store.counts(), count.0.load(Ordering::Relaxed)), ((1, 0), 1));
+    assert_eq!(
+        poll(pin!(committer.wait(second)), &count),
+        Poll::Ready(Ok(()))
+    );
+    assert_eq!(
+        (store.counts(), count.0.load(Ordering::Relaxed)),
+        ((1, 0), 1)
+    );
     committer.stop();
     let late = committer.submit(put("c", "1"), b"").unwrap();
     let mut wait = pin!(committer.wait(late));
@@ -362,14 +477,25 @@ fn who_waits_does_not_commit_where_that_takes_long() {
     let ticket = committer.submit(put("a", "1"), b"").unwrap();
     let count = Arc::new(Count::default());
     let mut wait = pin!(committer.wait(ticket));
-    assert!(poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(), "a sync");
+    assert!(
+        poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(),
+        "a sync"
+    );
     committer.set_policy(SyncPolicy::No);
     store.ready.store(false, Ordering::Relaxed);
-    assert!(poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(), "no room");
+    assert!(
+        poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(),
+        "no room"
+    );
     store.ready.store(true, Ordering::Relaxed);
-    let ticket = committer.submit([Change::put(Space::Data, "b", vec![0; LED_BYTES])], b"").unwrap();
+    let ticket = committer
+        .submit([Change::put(Space::Data, "b", vec![0; LED_BYTES])], b"")
+        .unwrap();
     let mut wait = pin!(committer.wait(ticket));
-    assert!(poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(), "too much");
+    assert!(
+        poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(),
+        "too much"
+    );
     // The thread has been told.
     let thread = running(&committer);
     until(|| committer.committed() == ticket);
@@ -399,13 +525,18 @@ fn what_is_submitted_while_one_leads_is_led_as_well() {
         let second = committer.submit(put("b", "1"), b"").unwrap();
         let count = Arc::new(Count::default());
         let mut wait = pin!(committer.wait(second));
-        assert!(poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending());
+        assert!(
+            poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending()
+        );
         leave.send(()).unwrap();
         entered.recv().unwrap();
         leave.send(()).unwrap();
         assert_eq!(leader.join().unwrap(), Poll::Ready(Ok(())));
         // Once for going first, once for being served.
-        assert_eq!((committer.committed(), count.0.load(Ordering::Relaxed)), (second, 2));
+        assert_eq!(
+            (committer.committed(), count.0.load(Ordering::Relaxed)),
+            (second, 2)
+        );
     });
 }
 
@@ -446,10 +577,18 @@ fn stopping_drains_and_syncs() {
         last = committer.submit(put(&i.to_string(), "v"), b"n").unwrap();
     }
     committer.stop();
-    threads.into_iter().for_each(|thread| thread.join().unwrap());
+    threads
+        .into_iter()
+        .for_each(|thread| thread.join().unwrap());
     assert_eq!((committer.committed(), committer.synced()), (last, last));
     store.crash(0);
-    assert_eq!(store.range(Space::Data, b"", b"", usize::MAX).unwrap().len(), 1000);
+    assert_eq!(
+        store
+            .range(Space::Data, b"", b"", usize::MAX)
+            .unwrap()
+            .len(),
+        1000
+    );
 }
 
 /// Every task's own submissions are committed in its order, every wait ends, and what a wait said is in the store.
@@ -471,7 +610,10 @@ fn many_tasks(lead: bool) {
         committer.let_waiters_lead();
     }
     let thread = running(&committer);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let tasks = (0..TASKS).map(|task| {
             let (committer, store) = (committer.clone(), store.clone());
@@ -480,7 +622,10 @@ fn many_tasks(lead: bool) {
                     let (key, value) = (format!("t{task}"), round.to_string());
                     let ticket = committer.submit(put(&key, &value), b"x").unwrap();
                     committer.wait(ticket).await.unwrap();
-                    assert_eq!(store.get(Space::Data, key.as_bytes()), Ok(Some(value.into())));
+                    assert_eq!(
+                        store.get(Space::Data, key.as_bytes()),
+                        Ok(Some(value.into()))
+                    );
                 }
             })
         });

@@ -51,7 +51,10 @@ fn rotate(journal: &Journal) -> Marker {
 
 /// The numbers of all rows, each of which must be whole.
 fn rows(found: &Recovered) -> Vec<u8> {
-    let rows = found.sealed.iter().flat_map(|sealed| sealed.overlay.range(Space::Data, b"", b""));
+    let rows = found
+        .sealed
+        .iter()
+        .flat_map(|sealed| sealed.overlay.range(Space::Data, b"", b""));
     let number = |row: Row| {
         assert_eq!(row.value().unwrap(), vec![row.key()[0]; 3]);
         row.key()[0]
@@ -78,16 +81,31 @@ fn what_was_appended_is_read_back_over_segments_and_lives() {
     append(&journal, 3..5);
     journal.prepare().unwrap();
     journal.prepare().unwrap();
-    assert_eq!(rotate(&journal), Marker { segment: 2, sequence: 5 });
+    assert_eq!(
+        rotate(&journal),
+        Marker {
+            segment: 2,
+            sequence: 5
+        }
+    );
     drop(journal);
     let found = place.recover().unwrap();
-    assert_eq!((rows(&found), found.sealed.len(), found.notice.is_none()), ((0..5).collect(), 2, true));
+    assert_eq!(
+        (rows(&found), found.sealed.len(), found.notice.is_none()),
+        ((0..5).collect(), 2, true)
+    );
     let journal = place.begin(&found);
     found.clean_up().unwrap();
     append(&journal, 5..7);
     let again = place.recover().unwrap();
     assert_eq!((rows(&again), again.last), ((0..7).collect(), 7));
-    assert_eq!(again.sealed.last().unwrap().marker, Marker { segment: 4, sequence: 7 });
+    assert_eq!(
+        again.sealed.last().unwrap().marker,
+        Marker {
+            segment: 4,
+            sequence: 7
+        }
+    );
 }
 
 #[test]
@@ -123,9 +141,16 @@ fn a_journal_cut_anywhere_has_every_whole_frame_before_the_cut() {
             continue;
         }
         let whole = ends.iter().filter(|end| **end <= at).count() as u8 - 1;
-        assert_eq!(rows(&found.unwrap()), (0..whole).collect::<Vec<_>>(), "cut at {at}");
+        assert_eq!(
+            rows(&found.unwrap()),
+            (0..whole).collect::<Vec<_>>(),
+            "cut at {at}"
+        );
         // The torn tail is gone, so that the next segment follows on.
-        assert_eq!(fs::metadata(place.segment(1)).unwrap().len() as usize, ends[usize::from(whole)]);
+        assert_eq!(
+            fs::metadata(place.segment(1)).unwrap().len() as usize,
+            ends[usize::from(whole)]
+        );
     }
 }
 
@@ -143,7 +168,11 @@ fn a_flipped_bit_is_a_torn_tail_at_the_end_and_damage_anywhere_else() {
         fs::write(place.segment(1), &bad).unwrap();
         if at < last {
             assert!(is_damage(place.recover()), "byte {at}");
-            assert_eq!(fs::read(place.segment(1)).unwrap(), bad, "a refusal changes nothing");
+            assert_eq!(
+                fs::read(place.segment(1)).unwrap(),
+                bad,
+                "a refusal changes nothing"
+            );
         } else {
             assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2, 3], "byte {at}");
         }
@@ -163,20 +192,39 @@ fn a_power_cut_may_take_what_was_not_synced_and_nothing_else() {
     let good = [1, 2].map(|number| fs::read(place.segment(number)).unwrap());
     let ends = good[0].len();
     for at in HEADER_BYTES..ends {
-        [1, 2].iter().zip(&good).for_each(|(number, raw)| fs::write(place.segment(*number), raw).unwrap());
+        [1, 2]
+            .iter()
+            .zip(&good)
+            .for_each(|(number, raw)| fs::write(place.segment(*number), raw).unwrap());
         let mut bad = good[0].clone();
         bad[at] ^= 0x40;
         fs::write(place.segment(1), &bad).unwrap();
-        assert!(is_damage(place.recover()), "byte {at}, in the same run of the machine");
+        assert!(
+            is_damage(place.recover()),
+            "byte {at}, in the same run of the machine"
+        );
         let found = recover(&place.dir(), Marker::default(), BOOT + 1);
         if at < synced {
             assert!(is_damage(found), "byte {at} had been synced");
             continue;
         }
         let found = found.unwrap();
-        assert!(found.notice.as_ref().unwrap().contains("had not been synced"));
-        assert!([vec![0, 1], vec![0, 1, 2]].contains(&rows(&found)), "byte {at}");
-        assert_eq!(rows(&place.recover().unwrap()), rows(&found), "once cut it stays so");
+        assert!(
+            found
+                .notice
+                .as_ref()
+                .unwrap()
+                .contains("had not been synced")
+        );
+        assert!(
+            [vec![0, 1], vec![0, 1, 2]].contains(&rows(&found)),
+            "byte {at}"
+        );
+        assert_eq!(
+            rows(&place.recover().unwrap()),
+            rows(&found),
+            "once cut it stays so"
+        );
     }
 }
 
@@ -202,7 +250,10 @@ fn frames_in_the_order_of_their_numbers_or_none() {
     let place = make();
     let raw = fs::read(place.segment(2)).unwrap();
     fs::write(place.segment(2), &raw[..raw.len() - 1]).unwrap();
-    assert!(is_damage(place.recover()), "a torn tail that is not at the end");
+    assert!(
+        is_damage(place.recover()),
+        "a torn tail that is not at the end"
+    );
     fs::remove_dir_all(place.dir()).unwrap();
     fs::create_dir(place.dir()).unwrap();
     assert!(is_damage(place.recover()), "nothing is left");
@@ -221,7 +272,17 @@ fn what_the_tables_have_is_not_read_again_even_if_it_is_damaged() {
     assert_eq!(rows(&found), [2]);
     found.clean_up().unwrap();
     assert!(!place.segment(1).exists());
-    assert!(is_damage(recover(&place.dir(), Marker { segment: 1, sequence: 1 }, BOOT)), "frame 2 is in no place");
+    assert!(
+        is_damage(recover(
+            &place.dir(),
+            Marker {
+                segment: 1,
+                sequence: 1
+            },
+            BOOT
+        )),
+        "frame 2 is in no place"
+    );
 }
 
 #[test]
@@ -229,7 +290,9 @@ fn a_frame_of_which_a_part_was_written_is_not_there() {
     let place = Place::new();
     let journal = place.begin(&Recovered::none());
     append(&journal, 0..2);
-    journal.writer().break_with(File::options().write(true).open("/dev/full").unwrap());
+    journal
+        .writer()
+        .break_with(File::options().write(true).open("/dev/full").unwrap());
     assert!(append_one(&journal, 2).is_err());
     assert!(journal.sync().is_err());
     let whole = fs::read(place.segment(1)).unwrap();
@@ -269,14 +332,31 @@ fn what_is_read_back_counts_as_synced_only_when_it_was_written_anew() {
     let before = std::time::SystemTime::UNIX_EPOCH;
     let age = || {
         [1, 2].map(|number| {
-            File::options().write(true).open(place.segment(number)).unwrap().set_modified(before).unwrap()
+            File::options()
+                .write(true)
+                .open(place.segment(number))
+                .unwrap()
+                .set_modified(before)
+                .unwrap()
         })
     };
-    let written = || [1, 2].map(|number| fs::metadata(place.segment(number)).unwrap().modified().unwrap() > before);
+    let written = || {
+        [1, 2].map(|number| {
+            fs::metadata(place.segment(number))
+                .unwrap()
+                .modified()
+                .unwrap()
+                > before
+        })
+    };
     age();
     assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2, 3, 4]);
     assert_eq!(written(), [true, true]);
     age();
     let after_a_boot = recover(&place.dir(), Marker::default(), BOOT + 1).unwrap();
-    assert_eq!((rows(&after_a_boot), written()), (vec![0, 1, 2, 3, 4], [false, false]), "that came from the disk");
+    assert_eq!(
+        (rows(&after_a_boot), written()),
+        (vec![0, 1, 2, 3, 4], [false, false]),
+        "that came from the disk"
+    );
 }

@@ -33,7 +33,11 @@ impl<T: Begins> Begins for Branch<T> {
 
 impl<T> Default for Branch<T> {
     fn default() -> Self {
-        Branch { guide: Guide::default(), numbers: Vec::new(), parts: Vec::new() }
+        Branch {
+            guide: Guide::default(),
+            numbers: Vec::new(),
+            parts: Vec::new(),
+        }
     }
 }
 
@@ -105,15 +109,26 @@ impl<T: Begins + Clone> Branch<T> {
     pub fn split(&mut self) -> Self {
         let half = self.len() / 2;
         let (numbers, parts) = (self.numbers.split_off(half), self.parts.split_off(half));
-        let mut upper = Branch { guide: self.guide, numbers, parts };
-        [self, &mut upper].into_iter().filter(|half| half.is_lost()).for_each(Branch::look_further);
+        let mut upper = Branch {
+            guide: self.guide,
+            numbers,
+            parts,
+        };
+        [self, &mut upper]
+            .into_iter()
+            .filter(|half| half.is_lost())
+            .for_each(Branch::look_further);
         upper
     }
 
     /// Tells the parts apart by other bytes than before.
     fn look_further(&mut self) {
         self.guide = self.new_guide();
-        let number = |part: &Arc<T>| part.first().and_then(|first| self.guide.number(first)).unwrap_or_default();
+        let number = |part: &Arc<T>| {
+            part.first()
+                .and_then(|first| self.guide.number(first))
+                .unwrap_or_default()
+        };
         self.numbers = self.parts.iter().map(number).collect();
     }
 }

@@ -30,7 +30,10 @@ impl Guide {
     pub fn between(first: &[u8], last: &[u8]) -> Guide {
         let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
         match first.get(..common).zip(u16::try_from(common).ok()) {
-            Some((begin, common)) if usize::from(common) >= BYTES => Guide { common, seal: seal(begin) },
+            Some((begin, common)) if usize::from(common) >= BYTES => Guide {
+                common,
+                seal: seal(begin),
+            },
             _ => Guide::default(),
         }
     }
@@ -75,7 +78,11 @@ pub(super) trait Neighbours {
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let numbers = self.numbers();
         let Some(number) = self.guide().number(key) else {
-            return Err(if self.key(0).is_some_and(|first| key < first) { 0 } else { numbers.len() });
+            return Err(if self.key(0).is_some_and(|first| key < first) {
+                0
+            } else {
+                numbers.len()
+            });
         };
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
@@ -87,7 +94,10 @@ pub(super) trait Neighbours {
         let mut end = start + alike;
         while start < end {
             let middle = start.midpoint(end);
-            match self.key(middle).map_or(Ordering::Greater, |other| other.cmp(key)) {
+            match self
+                .key(middle)
+                .map_or(Ordering::Greater, |other| other.cmp(key))
+            {
                 Ordering::Equal => return Ok(middle),
                 Ordering::Less => start = middle + 1,
                 Ordering::Greater => end = middle,
@@ -98,7 +108,8 @@ pub(super) trait Neighbours {
 
     /// The last that does not begin behind `key`; the first if all do.
     fn seek(&self, key: &[u8]) -> usize {
-        self.search(key).unwrap_or_else(|before| before.saturating_sub(1))
+        self.search(key)
+            .unwrap_or_else(|before| before.saturating_sub(1))
     }
 
     /// Whether the numbers say nothing, although there are several.
@@ -109,8 +120,16 @@ pub(super) trait Neighbours {
 
     /// A guide to them as they are now.
     fn new_guide(&self) -> Guide {
-        let last = self.numbers().len().checked_sub(1).and_then(|last| self.key(last));
-        self.key(0).zip(last).map_or(Guide::default(), |(first, last)| Guide::between(first, last))
+        let last = self
+            .numbers()
+            .len()
+            .checked_sub(1)
+            .and_then(|last| self.key(last));
+        self.key(0)
+            .zip(last)
+            .map_or(Guide::default(), |(first, last)| {
+                Guide::between(first, last)
+            })
     }
 }
 
@@ -120,11 +139,20 @@ mod tests {
 
     #[test]
     fn keys_that_begin_alike_are_told_apart_by_what_follows() {
-        let [first, inner, last] =
-            ["a collection: anna", "a collection: bert", "a collection: carla"].map(str::as_bytes);
+        let [first, inner, last] = [
+            "a collection: anna",
+            "a collection: bert",
+            "a collection: carla",
+        ]
+        .map(str::as_bytes);
         let guide = Guide::between(first, last);
-        assert!(guide.number(first) < guide.number(inner) && guide.number(inner) < guide.number(last));
-        assert_eq!([&b"a collection"[..], b"another key", b""].map(|key| guide.number(key)), [None; 3]);
+        assert!(
+            guide.number(first) < guide.number(inner) && guide.number(inner) < guide.number(last)
+        );
+        assert_eq!(
+            [&b"a collection"[..], b"another key", b""].map(|key| guide.number(key)),
+            [None; 3]
+        );
         assert_eq!(Guide::between(b"short 1", b"short 2"), Guide::default());
     }
 }

@@ -44,7 +44,13 @@ impl Leaf {
 
     fn empty(guide: Guide) -> Leaf {
         let (places, numbers) = ([0; LEAF_ROWS], [0; LEAF_ROWS]);
-        Leaf { len: 0, guide, places, numbers, rows: [const { None }; LEAF_ROWS] }
+        Leaf {
+            len: 0,
+            guide,
+            places,
+            numbers,
+            rows: [const { None }; LEAF_ROWS],
+        }
     }
 
     /// How many rows it has.
@@ -66,15 +72,25 @@ impl Leaf {
     /// Reads of every line that a search needs. Branches on nothing that it reads: the next leaf's lines are asked for while
     /// these are on their way.
     pub fn touch(&self) -> u64 {
-        let lines = self.numbers.iter().step_by(LINE_BYTES / size_of::<Number>());
-        lines.fold(self.len as u64 ^ u64::from(self.places[0]), |seen, number| seen ^ number)
+        let lines = self
+            .numbers
+            .iter()
+            .step_by(LINE_BYTES / size_of::<Number>());
+        lines.fold(
+            self.len as u64 ^ u64::from(self.places[0]),
+            |seen, number| seen ^ number,
+        )
     }
 
     /// Reads of what a row with such a key would replace, if there is one.
     pub fn touch_row(&self, key: &[u8]) -> u64 {
-        let at = self.guide.number(key).map_or(0, |number| self.numbers().partition_point(|other| *other < number));
+        let at = self.guide.number(key).map_or(0, |number| {
+            self.numbers().partition_point(|other| *other < number)
+        });
         let key = self.key(at).unwrap_or_default();
-        key.first().zip(key.last()).map_or(0, |(first, last)| u64::from(first ^ last))
+        key.first()
+            .zip(key.last())
+            .map_or(0, |(first, last)| u64::from(first ^ last))
     }
 
     /// Puts another row in the place of the `at`th.
@@ -100,7 +116,10 @@ impl Leaf {
             Some(at) if at > 0 => upper.insert(at, row),
             _ => self.insert(at, row),
         }
-        [self, &mut upper].into_iter().filter(|leaf| leaf.is_lost()).for_each(Leaf::look_further);
+        [self, &mut upper]
+            .into_iter()
+            .filter(|leaf| leaf.is_lost())
+            .for_each(Leaf::look_further);
         Some(upper)
     }
 
@@ -121,7 +140,10 @@ impl Leaf {
     fn look_further(&mut self) {
         self.guide = self.new_guide();
         for at in 0..self.len {
-            self.numbers[at] = self.key(at).and_then(|key| self.guide.number(key)).unwrap_or_default();
+            self.numbers[at] = self
+                .key(at)
+                .and_then(|key| self.guide.number(key))
+                .unwrap_or_default();
         }
     }
 

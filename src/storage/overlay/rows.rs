@@ -21,15 +21,28 @@ impl Rows {
     /// Rows of `[from, to)` of these groups, of which the first is the one that `from` would be in.
     pub(super) fn new(groups: Vec<Arc<Group>>, from: &[u8], to: &[u8]) -> Rows {
         let leaf = groups.first().map_or(0, |group| group.seek(from));
-        let row = groups.first().and_then(|group| group.part(leaf)).map_or(0, |leaf| leaf.place(from));
-        let mut rows = Rows { groups, group: 0, leaf, row, to: Bytes::copy_from_slice(to) };
+        let row = groups
+            .first()
+            .and_then(|group| group.part(leaf))
+            .map_or(0, |leaf| leaf.place(from));
+        let mut rows = Rows {
+            groups,
+            group: 0,
+            leaf,
+            row,
+            to: Bytes::copy_from_slice(to),
+        };
         rows.settle();
         rows
     }
 
     /// The next row.
     pub fn peek(&self) -> Option<&Row> {
-        let row = self.groups.get(self.group)?.part(self.leaf)?.row(self.row)?;
+        let row = self
+            .groups
+            .get(self.group)?
+            .part(self.leaf)?
+            .row(self.row)?;
         (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
     }
 
@@ -40,8 +53,13 @@ impl Rows {
     }
 
     fn settle(&mut self) {
-        let Some(group) = self.groups.get(self.group) else { return };
-        if group.part(self.leaf).is_some_and(|leaf| self.row < leaf.len()) {
+        let Some(group) = self.groups.get(self.group) else {
+            return;
+        };
+        if group
+            .part(self.leaf)
+            .is_some_and(|leaf| self.row < leaf.len())
+        {
             return;
         }
         (self.leaf, self.row) = (self.leaf + 1, 0);
@@ -52,9 +70,20 @@ impl Rows {
 
     /// The same rows from the end.
     pub fn back(self) -> RowsBack {
-        let Rows { mut groups, group, leaf, row, to } = self;
+        let Rows {
+            mut groups,
+            group,
+            leaf,
+            row,
+            to,
+        } = self;
         groups.drain(..group.min(groups.len()));
-        let mut rows = RowsBack { groups, first: (leaf, row), leaf: 0, left: 0 };
+        let mut rows = RowsBack {
+            groups,
+            first: (leaf, row),
+            leaf: 0,
+            left: 0,
+        };
         rows.enter();
         if let Some(last) = rows.groups.last().filter(|_| !to.is_empty()) {
             let leaf = last.seek(&to);
@@ -80,7 +109,10 @@ pub(in crate::storage) struct RowsBack {
 impl RowsBack {
     /// The next row.
     pub fn peek(&self) -> Option<&Row> {
-        self.groups.last()?.part(self.leaf)?.row(self.left.checked_sub(1)?)
+        self.groups
+            .last()?
+            .part(self.leaf)?
+            .row(self.left.checked_sub(1)?)
     }
 
     /// Goes on before it.
@@ -109,11 +141,19 @@ impl RowsBack {
 
     /// Goes to the end of the last group.
     fn enter(&mut self) {
-        self.enter_leaf(self.groups.last().map_or(0, |group| group.len().saturating_sub(1)));
+        self.enter_leaf(
+            self.groups
+                .last()
+                .map_or(0, |group| group.len().saturating_sub(1)),
+        );
     }
 
     fn enter_leaf(&mut self, leaf: usize) {
-        let rows = self.groups.last().and_then(|group| group.part(leaf)).map_or(0, |leaf| leaf.len());
+        let rows = self
+            .groups
+            .last()
+            .and_then(|group| group.part(leaf))
+            .map_or(0, |leaf| leaf.len());
         (self.leaf, self.left) = (leaf, rows);
     }
 }

@@ -17,7 +17,8 @@ fn listed(rows: Rows) -> Vec<(Bytes, Option<Bytes>)> {
 /// Short keys of few bytes, so that prefixes and whole keys meet.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let short = prop::collection::vec(prop::sample::select(&[0u8, 1, 0xff][..]), 1..5);
-    let alike = prop::collection::vec(any::<u8>(), 0..3).prop_map(|end| [&[7; 8][..], &end].concat());
+    let alike =
+        prop::collection::vec(any::<u8>(), 0..3).prop_map(|end| [&[7; 8][..], &end].concat());
     prop_oneof![short, alike]
 }
 
@@ -71,17 +72,28 @@ fn many_rows_stay_in_order_whatever_order_they_come_in() {
     for key in ways {
         for order in [&ascending, &shuffled, &descending] {
             let mut overlay = Overlay::default();
-            order.iter().for_each(|n| overlay.put(Space::Hints, row(&key(n), Some(b"v"))));
-            let keys: Vec<_> = overlay.range(Space::Hints, b"", b"").map(|row| row.key().to_vec()).collect();
+            order
+                .iter()
+                .for_each(|n| overlay.put(Space::Hints, row(&key(n), Some(b"v"))));
+            let keys: Vec<_> = overlay
+                .range(Space::Hints, b"", b"")
+                .map(|row| row.key().to_vec())
+                .collect();
             assert_eq!(keys, ascending.iter().map(key).collect::<Vec<_>>());
-            let mut back = overlay.range(Space::Hints, &key(&100), &key(&39_000)).back();
+            let mut back = overlay
+                .range(Space::Hints, &key(&100), &key(&39_000))
+                .back();
             for n in (100..39_000).rev() {
                 assert_eq!(back.peek().map(Row::key), Some(&key(&n)[..]));
                 back.advance();
             }
             assert!(back.peek().is_none());
             assert_eq!(overlay.rows(Space::Hints), ascending.len());
-            assert!(order.iter().all(|n| overlay.get(Space::Hints, &key(n)).is_some()));
+            assert!(
+                order
+                    .iter()
+                    .all(|n| overlay.get(Space::Hints, &key(n)).is_some())
+            );
         }
     }
 }
@@ -93,7 +105,9 @@ fn a_range_is_the_state_of_the_moment_it_was_taken() {
     let rows = overlay.range(Space::Data, &[10], &[20]);
     (0..200u8).for_each(|n| overlay.put(Space::Data, row(&[n], None)));
     (0..200u8).for_each(|n| overlay.put(Space::Data, row(&[n, 1], Some(b"new"))));
-    let expected: Vec<_> = (10..20u8).map(|n| (Bytes::from(vec![n]), Some(Bytes::from("old")))).collect();
+    let expected: Vec<_> = (10..20u8)
+        .map(|n| (Bytes::from(vec![n]), Some(Bytes::from("old"))))
+        .collect();
     assert_eq!(listed(rows), expected);
     assert_eq!(overlay.rows(Space::Data), 400);
 }

@@ -13,7 +13,8 @@ use crate::base::rng::Rng;
 
 const DIR: &str = "REDYNAMO_MOVE_TEST_DIR";
 /// What changes files, or their names.
-const CALLS: &str = "write,pwrite64,openat,rename,renameat,renameat2,unlink,unlinkat,fsync,fdatasync,ftruncate";
+const CALLS: &str =
+    "write,pwrite64,openat,rename,renameat,renameat2,unlink,unlinkat,fsync,fdatasync,ftruncate";
 /// How often the process is killed, and after how many such calls of one thread at most: it makes about so many.
 const KILLS: usize = 40;
 const MOST_CALLS: u64 = 700;
@@ -26,7 +27,8 @@ type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 fn changes(batch: u64) -> Changes {
     let mut rng = Rng::new(batch);
     let change = |rng: &mut Rng| {
-        let value = (rng.below(3) > 0).then(|| vec![batch as u8; 4_000 + rng.below(4_000) as usize]);
+        let value =
+            (rng.below(3) > 0).then(|| vec![batch as u8; 4_000 + rng.below(4_000) as usize]);
         ((rng.below(200) as u16).to_be_bytes().to_vec(), value)
     };
     (0..60).map(|_| change(&mut rng)).collect()
@@ -34,23 +36,54 @@ fn changes(batch: u64) -> Changes {
 
 #[test]
 fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
-    if Command::new("strace").args(["--quiet=all", "--output=/dev/null", "true"]).status().is_err() {
-        assert!(std::env::var_os("REDYNAMO_NO_SKIPS").is_none(), "strace is not installed");
+    if Command::new("strace")
+        .args(["--quiet=all", "--output=/dev/null", "true"])
+        .status()
+        .is_err()
+    {
+        assert!(
+            std::env::var_os("REDYNAMO_NO_SKIPS").is_none(),
+            "strace is not installed"
+        );
         return println!("SKIPPED: strace is not installed");
     }
     let tmp = tempfile::tempdir().unwrap();
     let (mut rng, mut model, mut written, mut moving) = (Rng::new(3), BTreeMap::new(), 0, 0);
     for kill in 0..KILLS {
-        let inject = format!("inject={CALLS}:signal=SIGKILL:when={}", 1 + rng.below(MOST_CALLS));
+        let inject = format!(
+            "inject={CALLS}:signal=SIGKILL:when={}",
+            1 + rng.below(MOST_CALLS)
+        );
         let mut command = Command::new("strace");
-        command.args(["--quiet=all", "--follow-forks", "--output=/dev/null", "-e", &inject]);
-        command.arg(std::env::current_exe().unwrap()).args(["--exact", CHILD]).env(DIR, tmp.path());
-        command.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
+        command.args([
+            "--quiet=all",
+            "--follow-forks",
+            "--output=/dev/null",
+            "-e",
+            &inject,
+        ]);
+        command
+            .arg(std::env::current_exe().unwrap())
+            .args(["--exact", CHILD])
+            .env(DIR, tmp.path());
+        command
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()
+            .unwrap();
         let (_dir, tables) = open(tmp.path());
         // A batch that was not written to its end is written again, as it would be from the journal.
         let now = tables.marker().unwrap().segment + 1;
         moving += usize::from(tables.is_moving(Space::Data));
-        tables.ingest(&overlay(&changes(now)), Marker { segment: now, sequence: now }).unwrap();
+        tables
+            .ingest(
+                &overlay(&changes(now)),
+                Marker {
+                    segment: now,
+                    sequence: now,
+                },
+            )
+            .unwrap();
         for (key, value) in (written + 1..=now).flat_map(changes) {
             match value {
                 Some(value) => drop(model.insert(key, value)),
@@ -58,7 +91,10 @@ fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
             }
         }
         written = now;
-        assert!(all(&tables) == model, "kill {kill}, after {now} batches: {inject}");
+        assert!(
+            all(&tables) == model,
+            "kill {kill}, after {now} batches: {inject}"
+        );
     }
     assert!(
         written as usize > KILLS && moving > KILLS / 4,
@@ -70,11 +106,21 @@ const CHILD: &str = "storage::tables::moving::kills::the_child_moves_rows_until_
 
 #[test]
 fn the_child_moves_rows_until_it_is_killed() {
-    let Some(path) = std::env::var_os(DIR) else { return };
+    let Some(path) = std::env::var_os(DIR) else {
+        return;
+    };
     let (_dir, tables) = open(Path::new(&path));
     let written = tables.marker().unwrap().segment;
     for batch in written + 1..=written + BATCHES {
-        tables.ingest(&overlay(&changes(batch)), Marker { segment: batch, sequence: batch }).unwrap();
+        tables
+            .ingest(
+                &overlay(&changes(batch)),
+                Marker {
+                    segment: batch,
+                    sequence: batch,
+                },
+            )
+            .unwrap();
         tables.move_rows(Space::Data, LITTLE).unwrap();
         tables.merge(&|| LITTLE, &|| false).unwrap();
     }

@@ -24,7 +24,9 @@ use bytes::Bytes;
 
 use super::super::overlay::{Row, Rows};
 use super::super::room::Room;
-use super::{Marker, RESERVED_KEY, Space, Tables, encode_marker, guarded_step, ingest, keyspace_options};
+use super::{
+    Marker, RESERVED_KEY, Space, Tables, encode_marker, guarded_step, ingest, keyspace_options,
+};
 use crate::base::codec::{Reader, put_bytes};
 
 /// Most bytes that one step moves: writers wait for as long as that takes.
@@ -63,21 +65,39 @@ fn second_name(space: Space) -> Option<&'static str> {
 
 /// The size of the largest table.
 pub(super) fn largest_table(tree: &Keyspace) -> u64 {
-    tree.tree.current_version().iter_tables().map(|table| table.metadata.file_size).max().unwrap_or_default()
+    tree.tree
+        .current_version()
+        .iter_tables()
+        .map(|table| table.metadata.file_size)
+        .max()
+        .unwrap_or_default()
 }
 
 impl Cuts {
     /// The tree in which a row lies.
     pub fn tree_of(&self, space: Space, key: &[u8]) -> usize {
         let cut = &self.0[space as usize];
-        if key < &cut.until[..] { cut.other() } else { cut.from }
+        if key < &cut.until[..] {
+            cut.other()
+        } else {
+            cut.from
+        }
     }
 
     /// The parts of `[from, to)`, in order; an empty `to` means no upper end.
-    pub fn parts<'a>(&'a self, space: Space, from: &'a [u8], to: &'a [u8]) -> [Option<Part<'a>>; 2] {
+    pub fn parts<'a>(
+        &'a self,
+        space: Space,
+        from: &'a [u8],
+        to: &'a [u8],
+    ) -> [Option<Part<'a>>; 2] {
         let Cut { from: tree, until } = &self.0[space as usize];
         let moved = (from < &until[..]).then(|| {
-            let to = if to.is_empty() || to > &until[..] { &until[..] } else { to };
+            let to = if to.is_empty() || to > &until[..] {
+                &until[..]
+            } else {
+                to
+            };
             (self.0[space as usize].other(), from, to)
         });
         let others = (to.is_empty() || to > &until[..]).then(|| (*tree, from.max(&until[..]), to));
@@ -103,7 +123,10 @@ impl Cuts {
         let known = reader.u8().ok()? == 1;
         let mut cuts = Cuts::default();
         for cut in &mut cuts.0 {
-            *cut = Cut { from: usize::from(reader.u8().ok()?), until: reader.bytes().ok()? };
+            *cut = Cut {
+                from: usize::from(reader.u8().ok()?),
+                until: reader.bytes().ok()?,
+            };
         }
         reader.finish().ok()?;
         (known && cuts.0.iter().all(|cut| cut.from < 2)).then_some(cuts)
@@ -130,7 +153,11 @@ impl Tables {
                 // Only with two trees is one of them not the one that has all.
                 Some(name) => {
                     self.open_second(space, name)?;
-                    drop_tables(self.tree(space, cut.other()), Bound::Included(&cut.until), Bound::Unbounded)?;
+                    drop_tables(
+                        self.tree(space, cut.other()),
+                        Bound::Included(&cut.until),
+                        Bound::Unbounded,
+                    )?;
                 }
                 None if *cut != Cut::default() => return Err(damaged()),
                 None => {}
@@ -154,10 +181,17 @@ impl Tables {
         let every = (count / SAMPLES.0).clamp(1, SAMPLES.1);
         let replaced = |row: Row| {
             let cuts = self.cuts.read();
-            let size = self.tree(space, cuts.tree_of(space, row.key())).size_of(row.key());
-            size.ok().flatten().map_or(0, |size| u64::from(size) + row.key().len() as u64)
+            let size = self
+                .tree(space, cuts.tree_of(space, row.key()))
+                .size_of(row.key());
+            size.ok()
+                .flatten()
+                .map_or(0, |size| u64::from(size) + row.key().len() as u64)
         };
-        rows.step_by(every).map(replaced).sum::<u64>().saturating_mul(every as u64)
+        rows.step_by(every)
+            .map(replaced)
+            .sum::<u64>()
+            .saturating_mul(every as u64)
     }
 
     /// Whether so much is stale, `more` included, that moving rows is worth its while: the less room there is, the sooner. In a
@@ -167,11 +201,18 @@ impl Tables {
             return false;
         }
         let all: u64 = self.trees_of(space).map(Keyspace::disk_space).sum();
-        let stale = self.stale[space as usize].load(Ordering::Relaxed).saturating_add(more);
+        let stale = self.stale[space as usize]
+            .load(Ordering::Relaxed)
+            .saturating_add(more);
         // Merging gets rid of most of it by itself, and a move writes all that is left: much stale is no trouble where there is room.
         let enough = all.min(room.free) / 4 * 3;
         let enough = if busy { enough } else { enough / 6 };
-        stale > enough.max(if room.is_short() { WORTHLESS / 4 } else { WORTHLESS })
+        stale
+            > enough.max(if room.is_short() {
+                WORTHLESS / 4
+            } else {
+                WORTHLESS
+            })
     }
 
     /// Whether rows of a space are being moved.
@@ -188,13 +229,18 @@ impl Tables {
     }
 
     fn move_some(&self, space: Space, free: u64) -> Result<bool, Error> {
-        let Some(name) = second_name(space) else { return Ok(false) };
+        let Some(name) = second_name(space) else {
+            return Ok(false);
+        };
         self.open_second(space, name)?;
         let mut cuts = Cuts::clone(&self.cuts.read());
         let cut = cuts.0[space as usize].clone();
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
         let (most, mut bytes, mut rows) = (STEP_BYTES.min(free / 8), 0, Vec::new());
-        let mut left = self.db.snapshot().range::<&[u8], _>(from, (Bound::Included(&cut.until[..]), Bound::Unbounded));
+        let mut left = self
+            .db
+            .snapshot()
+            .range::<&[u8], _>(from, (Bound::Included(&cut.until[..]), Bound::Unbounded));
         let next = loop {
             let Some(row) = left.next() else { break None };
             let (key, value) = row.into_inner()?;
@@ -218,14 +264,18 @@ impl Tables {
         }
         if !rows.is_empty() {
             let mut ingestion = into.start_ingestion()?;
-            rows.into_iter().try_for_each(|(key, value)| ingestion.write(key, value))?;
+            rows.into_iter()
+                .try_for_each(|(key, value)| ingestion.write(key, value))?;
             ingestion.finish()?;
             std::fs::File::open(into.path().join("tables"))?.sync_all()?;
         }
         let moved = next.clone().map_or(Bound::Unbounded, Bound::Excluded);
         cuts.0[space as usize] = match next {
             Some(until) => Cut { until, ..cut },
-            None => Cut { from: cut.other(), until: Bytes::new() },
+            None => Cut {
+                from: cut.other(),
+                until: Bytes::new(),
+            },
         };
         self.write_cuts(&cuts)?;
         *self.cuts.write() = Arc::new(cuts);
@@ -245,19 +295,27 @@ impl Tables {
         self.write_cuts(&cuts)?;
         let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         for tree in self.all_trees() {
-            tree.tree.get_version_history_lock().maintenance(tree.path(), unseen)?;
+            tree.tree
+                .get_version_history_lock()
+                .maintenance(tree.path(), unseen)?;
         }
         Ok(())
     }
 
     fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
-        ingest(self.tree(Space::Node, 0), std::iter::empty(), Some(cuts.encoded()))
+        ingest(
+            self.tree(Space::Node, 0),
+            std::iter::empty(),
+            Some(cuts.encoded()),
+        )
     }
 }
 
 /// Drops the tables that lie between two keys with all of their rows.
 fn drop_tables(tree: &Keyspace, from: Bound<&Bytes>, to: Bound<&Bytes>) -> Result<(), Error> {
-    Ok(tree.tree.drop_range::<&[u8], _>((from.map(|key| &key[..]), to.map(|key| &key[..])))?)
+    Ok(tree
+        .tree
+        .drop_range::<&[u8], _>((from.map(|key| &key[..]), to.map(|key| &key[..])))?)
 }
 
 /// About how many bytes the removals in a tree's tables stand for.
@@ -265,7 +323,10 @@ fn removed_bytes(tree: &Keyspace) -> u64 {
     let version = tree.tree.current_version();
     let tables = || version.iter_tables().map(|table| &table.metadata);
     let removals: u64 = tables().map(|table| table.tombstone_count).sum();
-    let rows = tables().map(|table| table.item_count).sum::<u64>().saturating_sub(removals);
+    let rows = tables()
+        .map(|table| table.item_count)
+        .sum::<u64>()
+        .saturating_sub(removals);
     tree.disk_space() / rows.max(1) * removals.min(rows)
 }
 
@@ -287,11 +348,21 @@ mod tests {
     use crate::base::rng::Rng;
 
     /// Room for steps of 128 KB.
-    pub const LITTLE: Room = Room { free: LEAST_ROOM, size: 1 << 30 };
+    pub const LITTLE: Room = Room {
+        free: LEAST_ROOM,
+        size: 1 << 30,
+    };
 
     pub fn open(path: &Path) -> (DataDir, Tables) {
         let mut dir = DataDir::open(path).unwrap();
-        let tables = Tables::open(&dir, &DiskOptions { cache_bytes: 1 << 20, ..DiskOptions::default() }).unwrap();
+        let tables = Tables::open(
+            &dir,
+            &DiskOptions {
+                cache_bytes: 1 << 20,
+                ..DiskOptions::default()
+            },
+        )
+        .unwrap();
         dir.finish().unwrap();
         (dir, tables)
     }
@@ -300,18 +371,30 @@ mod tests {
         let mut overlay = Overlay::default();
         for (key, value) in rows {
             let bytes = [key.clone(), value.clone().unwrap_or_default()].concat();
-            overlay.put(Space::Data, Row::new(bytes.into(), key.len() as u16, value.is_none()));
+            overlay.put(
+                Space::Data,
+                Row::new(bytes.into(), key.len() as u16, value.is_none()),
+            );
         }
         overlay
     }
 
     pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let moment = tables.snapshot();
-        let rows: Vec<_> = tables.rows(&moment, Space::Data, b"", b"").map(Result::unwrap).collect();
-        let mut back: Vec<_> = tables.rows(&moment, Space::Data, b"", b"").rev().map(Result::unwrap).collect();
+        let rows: Vec<_> = tables
+            .rows(&moment, Space::Data, b"", b"")
+            .map(Result::unwrap)
+            .collect();
+        let mut back: Vec<_> = tables
+            .rows(&moment, Space::Data, b"", b"")
+            .rev()
+            .map(Result::unwrap)
+            .collect();
         back.reverse();
         assert_eq!(rows, back);
-        rows.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        rows.into_iter()
+            .map(|(key, value)| (key.to_vec(), value.to_vec()))
+            .collect()
     }
 
     #[test]
@@ -322,11 +405,20 @@ mod tests {
         for round in 1..=60u64 {
             let changes: BTreeMap<_, _> = (0..60)
                 .map(|_| {
-                    let value = (rng.below(3) > 0).then(|| vec![round as u8; 4_000 + rng.below(4_000) as usize]);
+                    let value = (rng.below(3) > 0)
+                        .then(|| vec![round as u8; 4_000 + rng.below(4_000) as usize]);
                     ((rng.below(200) as u16).to_be_bytes().to_vec(), value)
                 })
                 .collect();
-            tables.ingest(&overlay(&changes), Marker { segment: round, sequence: round }).unwrap();
+            tables
+                .ingest(
+                    &overlay(&changes),
+                    Marker {
+                        segment: round,
+                        sequence: round,
+                    },
+                )
+                .unwrap();
             for (key, value) in changes {
                 match value {
                     Some(value) => drop(model.insert(key, value)),
@@ -339,15 +431,31 @@ mod tests {
             passes += u32::from(!tables.is_moving(Space::Data));
             assert_eq!(before, model);
             assert_eq!(all(&tables), model, "round {round}");
-            assert_eq!(tables.rows(&held, Space::Data, b"", b"").count(), model.len(), "a reader's moment stays");
+            assert_eq!(
+                tables.rows(&held, Space::Data, b"", b"").count(),
+                model.len(),
+                "a reader's moment stays"
+            );
             let key = (rng.below(200) as u16).to_be_bytes().to_vec();
-            assert_eq!(tables.get(Space::Data, &key).unwrap().map(|value| value.to_vec()), model.get(&key).cloned());
+            assert_eq!(
+                tables
+                    .get(Space::Data, &key)
+                    .unwrap()
+                    .map(|value| value.to_vec()),
+                model.get(&key).cloned()
+            );
             drop(held);
             tables.merge(&|| LITTLE, &|| false).unwrap();
             if round % 7 == 0 {
                 drop((tables, dir));
                 (dir, tables) = open(tmp.path());
-                assert_eq!(tables.marker().unwrap(), Marker { segment: round, sequence: round });
+                assert_eq!(
+                    tables.marker().unwrap(),
+                    Marker {
+                        segment: round,
+                        sequence: round
+                    }
+                );
             }
         }
         assert!(passes > 2, "all rows were moved {passes} times");
@@ -357,7 +465,9 @@ mod tests {
     fn what_an_interrupted_step_has_left_is_never_seen() {
         let tmp = tempfile::tempdir().unwrap();
         let (dir, tables) = open(tmp.path());
-        let rows = (0..200u8).map(|n| (vec![n], Some(vec![n; 2_000]))).collect();
+        let rows = (0..200u8)
+            .map(|n| (vec![n], Some(vec![n; 2_000])))
+            .collect();
         tables.ingest(&overlay(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
         // As if the process had ended before the cut was written; then what it had copied was removed.
@@ -366,7 +476,9 @@ mod tests {
         drop((tables, dir));
         let (_dir, tables) = open(tmp.path());
         let removed = (150..200u8).map(|n| (vec![n], None)).collect();
-        tables.ingest(&overlay(&removed), Marker::default()).unwrap();
+        tables
+            .ingest(&overlay(&removed), Marker::default())
+            .unwrap();
         while tables.is_moving(Space::Data) {
             assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
         }
@@ -377,11 +489,16 @@ mod tests {
     fn after_a_move_that_failed_nothing_goes_into_tables_until_they_are_opened_again() {
         let tmp = tempfile::tempdir().unwrap();
         let (dir, tables) = open(tmp.path());
-        let rows = (0..200u8).map(|n| (vec![n], Some(vec![n; 2_000]))).collect();
+        let rows = (0..200u8)
+            .map(|n| (vec![n], Some(vec![n; 2_000])))
+            .collect();
         tables.ingest(&overlay(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
         // The rows can be moved, the cut cannot be written.
-        let (lists, aside) = (tables.tree(Space::Node, 0).path().join("tables"), tmp.path().join("aside"));
+        let (lists, aside) = (
+            tables.tree(Space::Node, 0).path().join("tables"),
+            tmp.path().join("aside"),
+        );
         std::fs::rename(&lists, &aside).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).is_err());
         std::fs::rename(&aside, &lists).unwrap();
@@ -397,20 +514,52 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let (_dir, tables) = open(tmp.path());
         let mut rng = Rng::new(9);
-        let random = |rng: &mut Rng| (0..500).flat_map(|_| rng.next_u64().to_be_bytes()).collect::<Vec<u8>>();
-        let rows: BTreeMap<_, _> = (0..2_000u32).map(|n| (n.to_be_bytes().to_vec(), Some(random(&mut rng)))).collect();
+        let random = |rng: &mut Rng| {
+            (0..500)
+                .flat_map(|_| rng.next_u64().to_be_bytes())
+                .collect::<Vec<u8>>()
+        };
+        let rows: BTreeMap<_, _> = (0..2_000u32)
+            .map(|n| (n.to_be_bytes().to_vec(), Some(random(&mut rng))))
+            .collect();
         tables.ingest(&overlay(&rows), Marker::default()).unwrap();
-        let removed = rows.into_keys().filter(|key| key[3] % 4 > 0).map(|key| (key, None)).collect();
-        tables.ingest(&overlay(&removed), Marker::default()).unwrap();
-        let idle = Room { free: 1 << 29, size: 1 << 30 };
+        let removed = rows
+            .into_keys()
+            .filter(|key| key[3] % 4 > 0)
+            .map(|key| (key, None))
+            .collect();
+        tables
+            .ingest(&overlay(&removed), Marker::default())
+            .unwrap();
+        let idle = Room {
+            free: 1 << 29,
+            size: 1 << 30,
+        };
         assert!(tables.is_stale(Space::Data, 0, idle, false));
         while tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data) {}
         assert!(!tables.is_stale(Space::Data, 0, idle, false));
         let files = std::fs::read_dir(tables.tree(Space::Data, 0).path().join("tables")).unwrap();
-        let files = files.chain(std::fs::read_dir(tables.tree(Space::Data, 1).path().join("tables")).unwrap());
-        let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
-        assert!((2_000_000..2_600_000).contains(&bytes), "{bytes} bytes of 500 rows of 4 KB");
-        assert!(!tables.move_rows(Space::Data, Room { free: LEAST_ROOM - 1, ..LITTLE }).unwrap(), "there is no room");
+        let files = files
+            .chain(std::fs::read_dir(tables.tree(Space::Data, 1).path().join("tables")).unwrap());
+        let bytes: u64 = files
+            .map(|file| file.unwrap().metadata().unwrap().len())
+            .sum();
+        assert!(
+            (2_000_000..2_600_000).contains(&bytes),
+            "{bytes} bytes of 500 rows of 4 KB"
+        );
+        assert!(
+            !tables
+                .move_rows(
+                    Space::Data,
+                    Room {
+                        free: LEAST_ROOM - 1,
+                        ..LITTLE
+                    }
+                )
+                .unwrap(),
+            "there is no room"
+        );
     }
 
     proptest! {

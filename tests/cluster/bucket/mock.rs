@@ -49,14 +49,31 @@ pub struct Mock {
 impl Mock {
     pub fn start(tls: Option<Arc<ServerConfig>>) -> Mock {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<State>>::default());
-        let endpoint = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
-        let mock = Mock { endpoint, address, state: state.clone() };
+        let (address, state) = (
+            listener.local_addr().unwrap(),
+            Arc::<Mutex<State>>::default(),
+        );
+        let endpoint = format!(
+            "{}://{address}",
+            if tls.is_some() { "https" } else { "http" }
+        );
+        let mock = Mock {
+            endpoint,
+            address,
+            state: state.clone(),
+        };
         std::thread::spawn(move || {
-            for socket in listener.incoming().flatten().take_while(|_| !state.lock().stopped) {
+            for socket in listener
+                .incoming()
+                .flatten()
+                .take_while(|_| !state.lock().stopped)
+            {
                 let (state, tls) = (state.clone(), tls.clone());
                 std::thread::spawn(move || match tls {
-                    Some(tls) => serve(StreamOwned::new(ServerConnection::new(tls).unwrap(), socket), &state),
+                    Some(tls) => serve(
+                        StreamOwned::new(ServerConnection::new(tls).unwrap(), socket),
+                        &state,
+                    ),
                     None => serve(socket, &state),
                 });
             }
@@ -74,7 +91,12 @@ impl Mock {
     }
 
     pub fn data_files(&self) -> Vec<String> {
-        self.state().objects.keys().filter(|key| key.ends_with(".backup")).cloned().collect()
+        self.state()
+            .objects
+            .keys()
+            .filter(|key| key.ends_with(".backup"))
+            .cloned()
+            .collect()
     }
 }
 
@@ -88,13 +110,20 @@ impl Drop for Mock {
 fn serve(stream: impl Read + Write, state: &Mutex<State>) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(mut request) = read_request(&mut stream)? {
-        let fault = state.lock().hook.as_mut().and_then(|hook| hook(&mut request));
+        let fault = state
+            .lock()
+            .hook
+            .as_mut()
+            .and_then(|hook| hook(&mut request));
         let etag = request.query.get("partNumber").cloned().unwrap_or_default();
         let (status, body) = match fault {
             Some(Fault::Refuse(status, code)) => error(status, code, &request),
             _ => state.lock().answer(request),
         };
-        let head = format!("HTTP/1.1 {status} -\r\netag: part-{etag}\r\ncontent-length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "HTTP/1.1 {status} -\r\netag: part-{etag}\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
         let response = [head.into_bytes(), body].concat();
         if matches!(fault, Some(Fault::HangUp)) {
             return stream.get_mut().write_all(&response[..response.len() / 2]);
@@ -105,11 +134,19 @@ fn serve(stream: impl Read + Write, state: &Mutex<State>) -> io::Result<()> {
 }
 
 fn read_request(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
-    let lines: Vec<String> = stream.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let Some(first) = lines.first() else { return Ok(None) };
+    let lines: Vec<String> = stream
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+        .collect();
+    let Some(first) = lines.first() else {
+        return Ok(None);
+    };
     let words: Vec<&str> = first.split(' ').collect();
     let (path, query) = words[1].split_once('?').unwrap();
-    let query = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let query = query
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let header = |name: &str| lines.iter().find_map(|line| line.strip_prefix(name));
     let range = header("range: bytes=").and_then(|range| range.split_once('-'));
     let mut body = vec![0; header("content-length: ").map_or(0, |length| length.parse().unwrap())];
@@ -117,7 +154,9 @@ fn read_request(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     Ok(Some(Request {
         method: words[0].to_owned(),
         key: path.strip_prefix("/store/").unwrap().to_owned(),
-        query: query.map(|(name, value)| (name.to_owned(), value.replace("%2F", "/"))).collect(),
+        query: query
+            .map(|(name, value)| (name.to_owned(), value.replace("%2F", "/")))
+            .collect(),
         range: range.map(|(first, last)| (first.parse().unwrap(), last.parse().unwrap())),
         body,
     }))
@@ -125,11 +164,22 @@ fn read_request(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
 
 /// Quotes the request, as Amazon does when a signature is wrong.
 fn error(status: u16, code: &str, request: &Request) -> (u16, Vec<u8>) {
-    (status, format!("<Error><Code>{code}</Code><Message>{:?}</Message></Error>", request.query).into())
+    (
+        status,
+        format!(
+            "<Error><Code>{code}</Code><Message>{:?}</Message></Error>",
+            request.query
+        )
+        .into(),
+    )
 }
 
 fn document(name: &str, contents: &str) -> (u16, Vec<u8>) {
-    (200, format!("<{name} xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{contents}</{name}>").into())
+    (
+        200,
+        format!("<{name} xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{contents}</{name}>")
+            .into(),
+    )
 }
 
 impl State {
@@ -145,8 +195,12 @@ impl State {
             "GET" if request.key.is_empty() => self.list(&request),
             "GET" => match (self.objects.get(&request.key), request.range.unwrap()) {
                 (None, _) => error(404, "NoSuchKey", &request),
-                (Some(object), (first, _)) if first >= object.len() => error(416, "InvalidRange", &request),
-                (Some(object), (first, last)) => (206, object[first..object.len().min(last + 1)].to_vec()),
+                (Some(object), (first, _)) if first >= object.len() => {
+                    error(416, "InvalidRange", &request)
+                }
+                (Some(object), (first, last)) => {
+                    (206, object[first..object.len().min(last + 1)].to_vec())
+                }
             },
             "POST" => {
                 self.uploads.insert(request.key, BTreeMap::new());
@@ -164,7 +218,9 @@ impl State {
     }
 
     fn continue_upload(&mut self, request: Request) -> (u16, Vec<u8>) {
-        let Some(mut parts) = self.uploads.remove(&request.key) else { return error(404, "NoSuchUpload", &request) };
+        let Some(mut parts) = self.uploads.remove(&request.key) else {
+            return error(404, "NoSuchUpload", &request);
+        };
         match request.method.as_str() {
             "PUT" => {
                 parts.insert(request.query["partNumber"].parse().unwrap(), request.body);
@@ -172,11 +228,22 @@ impl State {
                 (200, Vec::new())
             }
             "POST" => {
-                let listed = |number| String::from_utf8_lossy(&request.body).contains(&format!(">part-{number}<"));
-                if !parts.keys().all(listed) || parts.values().rev().skip(1).any(|part| part.len() < 5 << 20) {
+                let listed = |number| {
+                    String::from_utf8_lossy(&request.body).contains(&format!(">part-{number}<"))
+                };
+                if !parts.keys().all(listed)
+                    || parts
+                        .values()
+                        .rev()
+                        .skip(1)
+                        .any(|part| part.len() < 5 << 20)
+                {
                     return error(400, "InvalidPart", &request);
                 }
-                self.objects.insert(request.key, parts.into_values().collect::<Vec<_>>().concat());
+                self.objects.insert(
+                    request.key,
+                    parts.into_values().collect::<Vec<_>>().concat(),
+                );
                 document("CompleteMultipartUploadResult", "<ETag>whole</ETag>")
             }
             _ => (204, Vec::new()),
@@ -185,8 +252,14 @@ impl State {
 
     fn list(&self, request: &Request) -> (u16, Vec<u8>) {
         let prefix = &request.query["prefix"];
-        let after = request.query.get("continuation-token").map_or("", String::as_str);
-        let names = self.objects.keys().filter_map(|key| key.strip_prefix(prefix)?.split_inclusive('/').next());
+        let after = request
+            .query
+            .get("continuation-token")
+            .map_or("", String::as_str);
+        let names = self
+            .objects
+            .keys()
+            .filter_map(|key| key.strip_prefix(prefix)?.split_inclusive('/').next());
         let names: BTreeSet<&str> = names.filter(|name| *name > after).collect();
         let mut page = format!("<IsTruncated>{}</IsTruncated>", names.len() > PAGE);
         for name in names.iter().take(PAGE) {

@@ -7,7 +7,14 @@ use redynamo::base::rng::Rng;
 use crate::wire::{Value, Wire, request};
 
 /// Settings under which a busy machine does not look like a failure.
-pub const PATIENT: &[&str] = &["--peer-timeout-ms", "10000", "--failure-timeout-ms", "10000", "--partitions", "32"];
+pub const PATIENT: &[&str] = &[
+    "--peer-timeout-ms",
+    "10000",
+    "--failure-timeout-ms",
+    "10000",
+    "--partitions",
+    "32",
+];
 
 pub const LIBRARY: &str = "#!lua name=one\nredis.register_function('one', function() return 1 end)";
 
@@ -24,8 +31,7 @@ const CHANGES: &str = "SET text:# v#; SET text:# v# EX 900#; APPEND text:# x; IN
     XTRIM stream:# MAXLEN #; XGROUP CREATE stream g# @; XGROUP CREATE stream g# $; XGROUP DESTROY stream g#; \
     XREADGROUP GROUP g# c# COUNT # STREAMS stream >; XREADGROUP GROUP g c# COUNT 3 STREAMS stream >; XACK stream g @ @; \
     XAUTOCLAIM stream g c# 0 @ COUNT 2; XGROUP DELCONSUMER stream g c#; XGROUP SETID stream g# @; DEL stream:#";
-const FIELD_EXPIRY: &str =
-    "; HEXPIRE hash 900# FIELDS 2 f## n#; HPERSIST hash FIELDS 1 n#; HEXPIRE hash:# 900 FIELDS 1 f#";
+const FIELD_EXPIRY: &str = "; HEXPIRE hash 900# FIELDS 2 f## n#; HPERSIST hash FIELDS 1 n#; HEXPIRE hash:# 900 FIELDS 1 f#";
 
 /// Changes keys at random.
 pub struct Writer {
@@ -37,7 +43,11 @@ pub struct Writer {
 impl Writer {
     pub fn new(field_expiry: bool) -> Writer {
         let templates = format!("{CHANGES}{}", if field_expiry { FIELD_EXPIRY } else { "" });
-        Writer { rng: Rng::new(25), templates: templates.split("; ").map(str::to_owned).collect(), written: 0 }
+        Writer {
+            rng: Rng::new(25),
+            templates: templates.split("; ").map(str::to_owned).collect(),
+            written: 0,
+        }
     }
 
     /// Large values beside small ones, in two databases.
@@ -45,16 +55,29 @@ impl Writer {
         let mut lines = vec![format!("SET large {}", "text,".repeat(150_000))];
         let many = |each: fn(u64) -> String| (1..=600).map(each).collect::<String>();
         lines.push(format!("HSET large:hash{}", many(|n| format!(" f{n} {n}"))));
-        lines.push(format!("ZADD large:zset{}", many(|n| format!(" {n}e-7 m{n}"))));
+        lines.push(format!(
+            "ZADD large:zset{}",
+            many(|n| format!(" {n}e-7 m{n}"))
+        ));
         lines.push(format!("SADD large:set{}", many(|n| format!(" {n}"))));
         lines.push(format!("RPUSH list{}", many(|n| format!(" e{}", n % 10))));
-        lines.extend((1..=150).map(|n| format!("XADD large:stream {}-{} n -{n}", u64::pow(n, 7), 7000 / n)));
+        lines.extend(
+            (1..=150).map(|n| format!("XADD large:stream {}-{} n -{n}", u64::pow(n, 7), 7000 / n)),
+        );
         // The lengths at which encodings of listpacks change.
         for length in [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_379] {
             lines.push(format!("XADD lengths * f {} g after", "x".repeat(length)));
         }
         lines.extend((0..50).map(|n| format!("SET user:{n} {}", n * n * n - 300)));
-        lines.extend(["XGROUP CREATE stream g 0 MKSTREAM", "SELECT 3", "SET \0\u{ff} ", "SELECT 0"].map(str::to_owned));
+        lines.extend(
+            [
+                "XGROUP CREATE stream g 0 MKSTREAM",
+                "SELECT 3",
+                "SET \0\u{ff} ",
+                "SELECT 0",
+            ]
+            .map(str::to_owned),
+        );
         assert_eq!(send(wire, &lines).into_iter().find(Value::is_error), None);
         (0..6).for_each(|_| self.change(wire, 100));
     }
@@ -76,7 +99,12 @@ impl Writer {
 }
 
 pub fn send(wire: &mut Wire, lines: &[String]) -> Vec<Value> {
-    wire.pipeline(&lines.iter().map(|line| request(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<_>>())
+    wire.pipeline(
+        &lines
+            .iter()
+            .map(|line| request(&line.split(' ').collect::<Vec<_>>()))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Waits until the keys have expired that were given milliseconds to live.
@@ -94,10 +122,17 @@ pub fn assert_same(one: u16, other: u16) {
             let mut wire = Wire::to(port);
             wire.call(&["SELECT", db]);
             let keys = keys(&mut wire);
-            let describe = |key: String| (key.clone(), (value(&mut wire, &key), wire.call(&["PEXPIRETIME", &key])));
+            let describe = |key: String| {
+                (
+                    key.clone(),
+                    (value(&mut wire, &key), wire.call(&["PEXPIRETIME", &key])),
+                )
+            };
             keys.into_iter().map(describe).collect::<BTreeMap<_, _>>()
         });
-        one.keys().chain(other.keys()).for_each(|key| assert_eq!(one.get(key), other.get(key), "{key} in {db}"));
+        one.keys()
+            .chain(other.keys())
+            .for_each(|key| assert_eq!(one.get(key), other.get(key), "{key} in {db}"));
     }
 }
 
@@ -108,12 +143,33 @@ pub fn value(wire: &mut Wire, key: &str) -> Vec<String> {
         lines
     };
     match &wire.call(&["TYPE", key]).text()[..] {
-        "list" => wire.call(&["LRANGE", key, "0", "-1"]).items().iter().map(shown).collect(),
-        "set" => sorted(wire.call(&["SMEMBERS", key]).items().iter().map(shown).collect()),
+        "list" => wire
+            .call(&["LRANGE", key, "0", "-1"])
+            .items()
+            .iter()
+            .map(shown)
+            .collect(),
+        "set" => sorted(
+            wire.call(&["SMEMBERS", key])
+                .items()
+                .iter()
+                .map(shown)
+                .collect(),
+        ),
         "hash" => sorted(hash(wire, key)),
         "zset" => {
-            let scored = |pair: &[Value]| format!("{} {}", pair[0].text(), pair[1].text().parse::<f64>().unwrap());
-            wire.call(&["ZRANGE", key, "0", "-1", "WITHSCORES"]).items().chunks(2).map(scored).collect()
+            let scored = |pair: &[Value]| {
+                format!(
+                    "{} {}",
+                    pair[0].text(),
+                    pair[1].text().parse::<f64>().unwrap()
+                )
+            };
+            wire.call(&["ZRANGE", key, "0", "-1", "WITHSCORES"])
+                .items()
+                .chunks(2)
+                .map(scored)
+                .collect()
         }
         "stream" => stream(wire, key),
         _ => vec![shown(&wire.call(&["GET", key]))],
@@ -123,8 +179,18 @@ pub fn value(wire: &mut Wire, key: &str) -> Vec<String> {
 fn hash(wire: &mut Wire, key: &str) -> Vec<String> {
     let pairs = wire.call(&["HGETALL", key]);
     let names: Vec<String> = pairs.items().iter().step_by(2).map(Value::text).collect();
-    let times = wire.say(&format!("HPEXPIRETIME {key} FIELDS {} {}", names.len(), names.join(" ")));
-    let time = |at: usize| if times.is_error() { -1 } else { times.items()[at].int() };
+    let times = wire.say(&format!(
+        "HPEXPIRETIME {key} FIELDS {} {}",
+        names.len(),
+        names.join(" ")
+    ));
+    let time = |at: usize| {
+        if times.is_error() {
+            -1
+        } else {
+            times.items()[at].int()
+        }
+    };
     names
         .iter()
         .enumerate()
@@ -134,15 +200,37 @@ fn hash(wire: &mut Wire, key: &str) -> Vec<String> {
 
 fn stream(wire: &mut Wire, key: &str) -> Vec<String> {
     let info = wire.call(&["XINFO", "STREAM", key, "FULL", "COUNT", "0"]);
-    let fields =
-        |of: &Value, names: &[&str]| names.iter().map(|name| format!("{name} {} ", shown(of.field(name)))).collect();
+    let fields = |of: &Value, names: &[&str]| {
+        names
+            .iter()
+            .map(|name| format!("{name} {} ", shown(of.field(name))))
+            .collect()
+    };
     let mut lines = vec![
-        fields(&info, &["length", "last-generated-id", "max-deleted-entry-id", "entries-added", "entries"]),
+        fields(
+            &info,
+            &[
+                "length",
+                "last-generated-id",
+                "max-deleted-entry-id",
+                "entries-added",
+                "entries",
+            ],
+        ),
         shown(&wire.call(&["XREVRANGE", key, "+", "-"])),
     ];
     for group in info.field("groups").items() {
-        lines.push(fields(group, &["name", "last-delivered-id", "entries-read", "pending"]));
-        lines.extend(group.field("consumers").items().iter().map(|consumer| fields(consumer, &["name", "pending"])));
+        lines.push(fields(
+            group,
+            &["name", "last-delivered-id", "entries-read", "pending"],
+        ));
+        lines.extend(
+            group
+                .field("consumers")
+                .items()
+                .iter()
+                .map(|consumer| fields(consumer, &["name", "pending"])),
+        );
     }
     lines
 }
@@ -150,7 +238,10 @@ fn stream(wire: &mut Wire, key: &str) -> Vec<String> {
 fn shown(value: &Value) -> String {
     match value {
         Value::Text(text) => text.escape_ascii().to_string(),
-        Value::Many(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(" ")),
+        Value::Many(items) => format!(
+            "[{}]",
+            items.iter().map(shown).collect::<Vec<_>>().join(" ")
+        ),
         other => format!("{other:?}"),
     }
 }

@@ -19,7 +19,13 @@ use crate::users::ok;
 use crate::wire::{Value, Wire};
 
 fn export(port: u16, file: &Path, words: &[&str]) -> Output {
-    program().arg("export").arg(file).args(["--port", &port.to_string()]).args(words).output().unwrap()
+    program()
+        .arg("export")
+        .arg(file)
+        .args(["--port", &port.to_string()])
+        .args(words)
+        .output()
+        .unwrap()
 }
 
 fn summary(run: &Output) -> String {
@@ -30,12 +36,17 @@ fn summary(run: &Output) -> String {
 
 fn assert_refused(run: &Output, why: &str) {
     let said = String::from_utf8_lossy(&run.stderr);
-    assert!(run.status.code() == Some(1) && said.contains(why) && said.lines().count() == 1, "{why}: {said}");
+    assert!(
+        run.status.code() == Some(1) && said.contains(why) && said.lines().count() == 1,
+        "{why}: {said}"
+    );
 }
 
 #[test]
 fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_are() {
-    let Some(probe) = Redis::start(&[]) else { return };
+    let Some(probe) = Redis::start(&[]) else {
+        return;
+    };
     let mut cluster = Cluster::of(4, PATIENT);
     let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
     let (mut wire, file) = (Wire::to(port), dir.path().join("all.rdb"));
@@ -44,7 +55,11 @@ fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_
     wire.say("DYNAMO.PUT cart - milk");
     wire.say("DYNAMO.PUT cart - eggs");
     let_expire();
-    let words: &[&str] = if probe.is_valkey() && probe.knows("HEXPIRE") { &["--rdb-version", "80"] } else { &[] };
+    let words: &[&str] = if probe.is_valkey() && probe.knows("HEXPIRE") {
+        &["--rdb-version", "80"]
+    } else {
+        &[]
+    };
     for _ in 0..2 {
         let said = summary(&export(port, &file, words));
         assert!(said.contains("as plain reads answer them: 1\n"), "{said}");
@@ -64,13 +79,20 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
     let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
     let mut wire = cluster.nodes[1].wire();
     // With keys in all partitions, taking the snapshots lasts for many writes.
-    wire.say(&format!("MSET{}", (0..2000).map(|n| format!(" user:{n} v")).collect::<String>()));
+    wire.say(&format!(
+        "MSET{}",
+        (0..2000)
+            .map(|n| format!(" user:{n} v"))
+            .collect::<String>()
+    ));
     let exports = thread::spawn(move || {
         let counts = |_| {
             let file = dir.path().join("cut.rdb");
             summary(&export(port, &file, &[]));
             let redis = Redis::load(&file);
-            (0..COUNTERS).map(|n| redis.wire().say(&format!("INCRBY counter:{n} 0")).int()).collect()
+            (0..COUNTERS)
+                .map(|n| redis.wire().say(&format!("INCRBY counter:{n} 0")).int())
+                .collect()
         };
         (0..5).map(counts).collect::<Vec<Vec<i64>>>()
     });
@@ -80,7 +102,10 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
     let files = exports.join().unwrap();
     assert!(files[0] < files[4], "the client wrote meanwhile");
     for counts in files {
-        assert!(counts.is_sorted_by(|a, b| a >= b) && counts[0] - counts[COUNTERS - 1] <= 1, "{counts:?}");
+        assert!(
+            counts.is_sorted_by(|a, b| a >= b) && counts[0] - counts[COUNTERS - 1] <= 1,
+            "{counts:?}"
+        );
     }
 }
 
@@ -89,17 +114,34 @@ fn redis_cli_gets_all_keys_on_the_plain_face_and_those_of_a_node_on_the_other() 
     let Some(_) = Redis::start(&[]) else { return };
     let faces: [u16; 2] = free_ports();
     let cluster = Cluster::placed(2, PATIENT, |node| {
-        node.words.extend(["--cluster-port".to_owned(), faces[usize::from(node.name == "node-2")].to_string()]);
+        node.words.extend([
+            "--cluster-port".to_owned(),
+            faces[usize::from(node.name == "node-2")].to_string(),
+        ]);
     });
     let dir = tempfile::tempdir().unwrap();
-    cluster.nodes[0].wire().say(&format!("MSET{}", (0..100).map(|n| format!(" k{n} v")).collect::<String>()));
+    cluster.nodes[0].wire().say(&format!(
+        "MSET{}",
+        (0..100).map(|n| format!(" k{n} v")).collect::<String>()
+    ));
     let count = |port: u16, flag| {
         let file = dir.path().join(format!("{port}{flag}"));
-        summary(&tool("cli").args(["-p", &port.to_string(), flag]).arg(&file).output().unwrap());
+        summary(
+            &tool("cli")
+                .args(["-p", &port.to_string(), flag])
+                .arg(&file)
+                .output()
+                .unwrap(),
+        );
         Redis::load(&file).wire().say("DBSIZE").int()
     };
-    assert_eq!(["--rdb", "--functions-rdb"].map(|flag| count(cluster.nodes[0].port, flag)), [100, 0]);
-    eventually("the shares add up", || faces.map(|port| count(port, "--rdb")).iter().sum::<i64>() == 100);
+    assert_eq!(
+        ["--rdb", "--functions-rdb"].map(|flag| count(cluster.nodes[0].port, flag)),
+        [100, 0]
+    );
+    eventually("the shares add up", || {
+        faces.map(|port| count(port, "--rdb")).iter().sum::<i64>() == 100
+    });
     assert!(summary(&export(faces[0], Path::new("-"), &[])).starts_with("Exported 100 keys"));
 }
 
@@ -114,22 +156,48 @@ fn the_version_is_the_oldest_that_holds_the_data_and_an_older_one_says_what_it_d
     assert!(piped(&[]).stdout.starts_with(b"REDIS0010"));
     wire.say("HEXPIRE h 900 FIELDS 1 a");
     assert!(piped(&[]).stdout.starts_with(b"REDIS0012"));
-    assert!(piped(&["--rdb-version", "80"]).stdout.starts_with(b"VALKEY080"));
-    assert_eq!(summary(&piped(&["--rdb-version", "9"])).matches("cannot hold: 1\n").count(), 2);
+    assert!(
+        piped(&["--rdb-version", "80"])
+            .stdout
+            .starts_with(b"VALKEY080")
+    );
+    assert_eq!(
+        summary(&piped(&["--rdb-version", "9"]))
+            .matches("cannot hold: 1\n")
+            .count(),
+        2
+    );
 }
 
 #[test]
 fn a_length_that_servers_encode_differently_is_written_for_the_one_that_is_named() {
-    let Some(probe) = Redis::start(&["--rdbcompression", "no"]) else { return };
+    let Some(probe) = Redis::start(&["--rdbcompression", "no"]) else {
+        return;
+    };
     let cluster = Cluster::of(1, PATIENT);
     let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
     for port in [port, probe.port] {
-        Wire::to(port).call(&["XADD", "k", "1", "f", &"x".repeat(16_378), "g", &"y".repeat(2_097_146)]);
+        Wire::to(port).call(&[
+            "XADD",
+            "k",
+            "1",
+            "f",
+            &"x".repeat(16_378),
+            "g",
+            &"y".repeat(2_097_146),
+        ]);
     }
     let is_legacy = |rdb: &[u8]| rdb.windows(4).any(|bytes| bytes == b"x\0\xff\xff");
     for (version, legacy) in [("10", true), ("14", false), ("80", true), ("80.1", false)] {
         let run = export(port, Path::new("-"), &["--rdb-version", version]);
-        assert_eq!([is_legacy(&run.stdout), summary(&run).contains("Valkey 9.1: 1")], [legacy; 2], "{version}");
+        assert_eq!(
+            [
+                is_legacy(&run.stdout),
+                summary(&run).contains("Valkey 9.1: 1")
+            ],
+            [legacy; 2],
+            "{version}"
+        );
     }
     let version = match probe.wire().say("DUMP k") {
         Value::Text(payload) if is_legacy(&payload) => "10",
@@ -156,19 +224,54 @@ fn an_export_takes_tls_and_a_user_and_fails_in_one_line() {
     summary(&export(
         tls_port,
         &file,
-        &["--tls", "--cacert", &certificates.path("ca.crt"), "--user", "out", "-a", "pw"],
+        &[
+            "--tls",
+            "--cacert",
+            &certificates.path("ca.crt"),
+            "--user",
+            "out",
+            "-a",
+            "pw",
+        ],
     ));
     let before = fs::read(&file).unwrap();
 
-    assert_refused(&export(node.port, &file, &["--user", "out", "-a", "wrong"]), "password");
-    assert_refused(&export(node.port, &file, &["--user", "app", "-a", "pw"]), "NOPERM");
-    assert_refused(&export(node.port, &file, &["--user", "one", "-a", "pw"]), "NOPERM");
-    assert_refused(&export(node.port, &file, &["--rdb-version", "7"]), "9, 10, 11, 12, 14, 80 or 80.1");
-    assert_refused(&export(node.port, &dir.path().join("no/such.rdb"), &[]), "Cannot write");
-    assert_refused(&export(node.port, Path::new("/dev/full"), &[]), "No space left");
+    assert_refused(
+        &export(node.port, &file, &["--user", "out", "-a", "wrong"]),
+        "password",
+    );
+    assert_refused(
+        &export(node.port, &file, &["--user", "app", "-a", "pw"]),
+        "NOPERM",
+    );
+    assert_refused(
+        &export(node.port, &file, &["--user", "one", "-a", "pw"]),
+        "NOPERM",
+    );
+    assert_refused(
+        &export(node.port, &file, &["--rdb-version", "7"]),
+        "9, 10, 11, 12, 14, 80 or 80.1",
+    );
+    assert_refused(
+        &export(node.port, &dir.path().join("no/such.rdb"), &[]),
+        "Cannot write",
+    );
+    assert_refused(
+        &export(node.port, Path::new("/dev/full"), &[]),
+        "No space left",
+    );
     assert_refused(&export(node_that_sends(b"REDIS"), &file, &[]), "broke off");
-    assert_refused(&export(node_that_sends(b"REDIS0009\xffchecksum"), &file, &[]), "checksum is wrong");
-    assert_eq!((fs::read(&file).unwrap(), fs::read_dir(&dir).unwrap().count()), (before, 1));
+    assert_refused(
+        &export(node_that_sends(b"REDIS0009\xffchecksum"), &file, &[]),
+        "checksum is wrong",
+    );
+    assert_eq!(
+        (
+            fs::read(&file).unwrap(),
+            fs::read_dir(&dir).unwrap().count()
+        ),
+        (before, 1)
+    );
 }
 
 /// The port of a mock that announces a snapshot of 18 bytes.
@@ -178,7 +281,15 @@ fn node_that_sends(snapshot: &'static [u8]) -> u16 {
     thread::spawn(move || {
         let (mut socket, _) = listener.accept().unwrap();
         let mut replies = BytesMut::from("+OK\r\n+OK\r\n\n\n");
-        encode(&Summary { bytes: 18, ..Summary::default() }.to_reply(), Protocol::Resp3, &mut replies);
+        encode(
+            &Summary {
+                bytes: 18,
+                ..Summary::default()
+            }
+            .to_reply(),
+            Protocol::Resp3,
+            &mut replies,
+        );
         socket.write_all(&[&replies, snapshot].concat()).unwrap();
         socket.shutdown(Shutdown::Write).unwrap();
         std::io::copy(&mut socket, &mut std::io::sink())

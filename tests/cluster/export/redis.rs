@@ -26,15 +26,30 @@ impl Redis {
     pub fn start(words: &[&str]) -> Option<Redis> {
         let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
         let mut command = tool("server");
-        command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", ""]);
-        command.args(["--sanitize-dump-payload", "yes"]).args(words).current_dir(&dir);
-        let Ok(child) = command.stdout(File::create(dir.path().join("log")).unwrap()).spawn() else {
+        command.args([
+            "--bind",
+            "127.0.0.1",
+            "--port",
+            &port.to_string(),
+            "--save",
+            "",
+        ]);
+        command
+            .args(["--sanitize-dump-payload", "yes"])
+            .args(words)
+            .current_dir(&dir);
+        let Ok(child) = command
+            .stdout(File::create(dir.path().join("log")).unwrap())
+            .spawn()
+        else {
             skip("there is no redis-server");
             return None;
         };
         let redis = Redis { port, child, dir };
         let ping = || Wire::open(port)?.try_call(&["PING"]);
-        eventually("Redis answers", || ping().is_ok_and(|answer| !is_starting(&answer)));
+        eventually("Redis answers", || {
+            ping().is_ok_and(|answer| !is_starting(&answer))
+        });
         Some(redis)
     }
 
@@ -42,8 +57,14 @@ impl Redis {
     pub fn load(file: &Path) -> Redis {
         let checked = tool("check-rdb").arg(file).output().unwrap();
         let said = String::from_utf8_lossy(&checked.stdout);
-        assert!(checked.status.success() && said.contains("Checksum OK"), "{said}");
-        let (dir, name) = (file.parent().unwrap().to_str().unwrap(), file.file_name().unwrap().to_str().unwrap());
+        assert!(
+            checked.status.success() && said.contains("Checksum OK"),
+            "{said}"
+        );
+        let (dir, name) = (
+            file.parent().unwrap().to_str().unwrap(),
+            file.file_name().unwrap().to_str().unwrap(),
+        );
         Redis::start(&["--dir", dir, "--dbfilename", name]).unwrap()
     }
 
@@ -60,7 +81,10 @@ impl Redis {
     }
 
     pub fn is_valkey(&self) -> bool {
-        self.wire().say("INFO server").text().contains("valkey_version")
+        self.wire()
+            .say("INFO server")
+            .text()
+            .contains("valkey_version")
     }
 
     pub fn log(&self) -> String {

@@ -16,8 +16,12 @@ fn catch_up(node: &Node, redis: &Redis) {
     static MARK: AtomicU64 = AtomicU64::new(0);
     for _ in 0..3 {
         let mark = MARK.fetch_add(1, Ordering::Relaxed).to_string();
-        eventually("the mark is written", || !node.wire().call(&["SET", "mark", &mark]).is_error());
-        eventually("the replica has the mark", || redis.wire().say("GET mark") == mark.as_str().into());
+        eventually("the mark is written", || {
+            !node.wire().call(&["SET", "mark", &mark]).is_error()
+        });
+        eventually("the replica has the mark", || {
+            redis.wire().say("GET mark") == mark.as_str().into()
+        });
     }
 }
 
@@ -25,19 +29,27 @@ fn assert_follows(node: &Node, redis: &Redis) {
     let_expire();
     catch_up(node, redis);
     assert_same(node.port, redis.port);
-    assert!(!redis.log().contains("CRITICAL"), "the replica has refused a command");
+    assert!(
+        !redis.log().contains("CRITICAL"),
+        "the replica has refused a command"
+    );
 }
 
 /// `REDYNAMO_FUZZ` says how many changes are made.
 #[test]
 fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies() {
-    let Some(redis) = Redis::start(&[]) else { return };
+    let Some(redis) = Redis::start(&[]) else {
+        return;
+    };
     let mut cluster = Cluster::of(3, PATIENT);
     let mut writer = Writer::new(redis.knows("HEXPIRE"));
     let mut wire = cluster.nodes[1].wire();
     writer.fill(&mut wire);
     let node = &cluster.nodes[0];
-    ok(&mut redis.wire(), &[&format!("REPLICAOF 127.0.0.1 {}", node.port)]);
+    ok(
+        &mut redis.wire(),
+        &[&format!("REPLICAOF 127.0.0.1 {}", node.port)],
+    );
     for _ in 0..std::env::var("REDYNAMO_FUZZ").map_or(4000, |count| count.parse().unwrap()) / 500 {
         for count in [200, 100, 80, 40, 40, 20, 10, 10] {
             writer.change(&mut wire, count);
@@ -46,8 +58,13 @@ fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies
         assert_follows(node, &redis);
     }
     wire.call(&["FUNCTION", "LOAD", LIBRARY]);
-    eventually("the replica has the function", || redis.wire().say("FUNCTION LIST").items().len() == 1);
-    ok(&mut wire, &["SELECT 3", "FLUSHDB", "SET after flush", "SELECT 0"]);
+    eventually("the replica has the function", || {
+        redis.wire().say("FUNCTION LIST").items().len() == 1
+    });
+    ok(
+        &mut wire,
+        &["SELECT 3", "FLUSHDB", "SET after flush", "SELECT 0"],
+    );
     assert_follows(node, &redis);
     assert_eq!(node.log().matches("Sent a snapshot").count(), 1);
 
@@ -58,26 +75,41 @@ fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies
 
 #[test]
 fn a_small_change_to_a_large_collection_is_sent_as_one() {
-    let Some(redis) = Redis::start(&[]) else { return };
+    let Some(redis) = Redis::start(&[]) else {
+        return;
+    };
     let cluster = Cluster::of(1, &[]);
     let (node, mut wire) = (&cluster.nodes[0], cluster.nodes[0].wire());
     Writer::new(false).fill(&mut wire);
     let_expire();
-    ok(&mut redis.wire(), &[&format!("REPLICAOF 127.0.0.1 {}", node.port)]);
+    ok(
+        &mut redis.wire(),
+        &[&format!("REPLICAOF 127.0.0.1 {}", node.port)],
+    );
     catch_up(node, &redis);
     let lines = "HINCRBY large:hash f7 1; SPOP large:set; ZINCRBY large:zset 1 m7; EXPIRE list 900; LPOP list; RPUSH list a; \
         LSET list 200 x; LREM list 3 e5; XADD large:stream MAXLEN 140 * a b; XGROUP CREATE large:stream g 0; \
         XREADGROUP GROUP g c COUNT 5 STREAMS large:stream >";
-    lines.split("; ").for_each(|line| assert!(!wire.say(line).is_error(), "{line}"));
+    lines
+        .split("; ")
+        .for_each(|line| assert!(!wire.say(line).is_error(), "{line}"));
     assert_follows(node, &redis);
-    assert!(!redis.wire().say("INFO commandstats").text().contains("cmdstat_restore"));
+    assert!(
+        !redis
+            .wire()
+            .say("INFO commandstats")
+            .text()
+            .contains("cmdstat_restore")
+    );
 
     let info = || node.wire().say("INFO replication").text();
     eventually("it is level", || {
         info().contains(&format!("port={},state=online", redis.port)) && info().contains("lag=0")
     });
     signal(redis.pid(), "STOP");
-    eventually("it lags", || !info().contains("lag=0") && !info().contains("lag=1\r"));
+    eventually("it lags", || {
+        !info().contains("lag=0") && !info().contains("lag=1\r")
+    });
     assert_eq!(wire.say("CLIENT KILL TYPE replica"), Value::Int(1));
 }
 
@@ -97,11 +129,18 @@ fn a_replica_follows_over_tls_for_as_long_as_its_user_may() {
         "127.0.0.1",
         &port,
     ];
-    let files = certificates.settings().map(|[name, path]| [format!("--{name}"), path]).concat();
+    let files = certificates
+        .settings()
+        .map(|[name, path]| [format!("--{name}"), path])
+        .concat();
     words.extend(files.iter().map(String::as_str));
-    let Some(redis) = Redis::start(&words) else { return };
+    let Some(redis) = Redis::start(&words) else {
+        return;
+    };
     catch_up(&node, &redis);
     ok(&mut node.wire(), &["ACL SETUSER out -psync"]);
     node.wait_until_it_says("lost the right to follow");
-    eventually("it is gone", || node.wire().say("ROLE").items()[2].items().is_empty());
+    eventually("it is gone", || {
+        node.wire().say("ROLE").items()[2].items().is_empty()
+    });
 }

@@ -41,22 +41,39 @@ struct Pipes(Vec<(Wire, Vec<Vec<u8>>)>);
 
 impl Pipes {
     fn to(sources: &[Redis]) -> Pipes {
-        Pipes(sources.iter().map(|source| (source.wire(), Vec::new())).collect())
+        Pipes(
+            sources
+                .iter()
+                .map(|source| (source.wire(), Vec::new()))
+                .collect(),
+        )
     }
 
     fn add(&mut self, user: usize, lines: &str, number: u64) {
         // Without a hash tag, a command's keys lie in different partitions of the target.
-        let prefix = if self.0.len() > 1 { format!("user:{{{user}}}:") } else { format!("user:{user}:") };
+        let prefix = if self.0.len() > 1 {
+            format!("user:{{{user}}}:")
+        } else {
+            format!("user:{user}:")
+        };
         let server = usize::from(Slot::of(prefix.as_bytes()).number()) / 5462 % self.0.len();
-        let lines = lines.replace('@', &prefix).replace('#', &number.to_string());
-        self.0[server].1.extend(lines.split("; ").map(|line| request(&line.split(' ').collect::<Vec<_>>())));
+        let lines = lines
+            .replace('@', &prefix)
+            .replace('#', &number.to_string());
+        self.0[server].1.extend(
+            lines
+                .split("; ")
+                .map(|line| request(&line.split(' ').collect::<Vec<_>>())),
+        );
         if self.0[server].1.len() > 2000 {
             self.flush();
         }
     }
 
     fn flush(&mut self) {
-        self.0.iter_mut().for_each(|(wire, requests)| drop(wire.pipeline(&std::mem::take(requests))));
+        self.0
+            .iter_mut()
+            .for_each(|(wire, requests)| drop(wire.pipeline(&std::mem::take(requests))));
     }
 }
 
@@ -65,15 +82,29 @@ pub fn fill(sources: &[Redis], keys: usize) {
     let mut pipes = Pipes::to(sources);
     (0..keys / KEYS_OF_USER).for_each(|user| pipes.add(user, USER, user as u64));
     for number in 0..(keys as u64 / 20).max(600) {
-        pipes.add(0, "HSET @hash f# v#; SADD @set m#; ZADD @zset #.5 m#; RPUSH @list e#; XADD @stream * n #", number);
+        pipes.add(
+            0,
+            "HSET @hash f# v#; SADD @set m#; ZADD @zset #.5 m#; RPUSH @list e#; XADD @stream * n #",
+            number,
+        );
     }
     for length in [63, 64, 300, 4095, 4096, 16_377, 16_378, 16_379, 70_000] {
         pipes.add(1, &format!("RPUSH @lengths {}", "x".repeat(length)), 0);
     }
-    pipes.add(2, "SETRANGE @long 2500000 end; SETRANGE @long 1048570 across-two-parts", 0);
+    pipes.add(
+        2,
+        "SETRANGE @long 2500000 end; SETRANGE @long 1048570 across-two-parts",
+        0,
+    );
     pipes.add(0, ODD, 0);
     pipes.flush();
-    assert!(sources.iter().map(|source| source.run("DBSIZE").int()).sum::<i64>() > keys as i64);
+    assert!(
+        sources
+            .iter()
+            .map(|source| source.run("DBSIZE").int())
+            .sum::<i64>()
+            > keys as i64
+    );
 }
 
 /// Makes `count` changes of all kinds.
@@ -84,8 +115,16 @@ pub fn change(sources: &[Redis], keys: usize, count: usize) {
 fn send_changes(pipes: &mut Pipes, rng: &mut Rng, keys: usize, count: usize) {
     let changes: Vec<&str> = CHANGES.split("; ").collect();
     for _ in 0..count {
-        let users = if rng.chance(0.2) { 10 } else { keys / KEYS_OF_USER };
-        pipes.add(rng.below(users as u64) as usize, rng.pick(&changes).unwrap(), rng.below(1000));
+        let users = if rng.chance(0.2) {
+            10
+        } else {
+            keys / KEYS_OF_USER
+        };
+        pipes.add(
+            rng.below(users as u64) as usize,
+            rng.pick(&changes).unwrap(),
+            rng.below(1000),
+        );
     }
     pipes.flush();
 }
@@ -135,31 +174,75 @@ pub const NOT_LOGGED: &[&str] = &["entries-read"];
 pub fn assert_equal(sources: &[Redis], node: &Node, ignored: &[&str]) {
     let (mut ours, mut count) = (node.wire(), 0);
     for source in sources {
-        let (mut theirs, is_old, fields_expire) = (source.wire(), source.version() < (7, 0), source.has("HEXPIRE"));
-        let skipped = UNSETTABLE.split(' ').chain(SINCE_7.split(' ').filter(|_| is_old));
-        let skipped: Vec<Value> = skipped.chain(ignored.iter().copied()).map(Value::from).collect();
-        let keys: Vec<String> = theirs.say("KEYS *").items().iter().map(Value::text).collect();
+        let (mut theirs, is_old, fields_expire) = (
+            source.wire(),
+            source.version() < (7, 0),
+            source.has("HEXPIRE"),
+        );
+        let skipped = UNSETTABLE
+            .split(' ')
+            .chain(SINCE_7.split(' ').filter(|_| is_old));
+        let skipped: Vec<Value> = skipped
+            .chain(ignored.iter().copied())
+            .map(Value::from)
+            .collect();
+        let keys: Vec<String> = theirs
+            .say("KEYS *")
+            .items()
+            .iter()
+            .map(Value::text)
+            .collect();
         count += keys.len() as i64;
         for keys in keys.chunks(1000) {
-            let each = |words: &[&str]| keys.iter().map(|key| request(&[words, &[key]].concat())).collect::<Vec<_>>();
-            let kinds: Vec<String> = theirs.pipeline(&each(&["TYPE"])).iter().map(Value::text).collect();
-            let reads: Vec<_> = keys.iter().zip(&kinds).map(|(key, kind)| read(key, kind)).collect();
-            let pairs = theirs.pipeline(&reads).into_iter().zip(ours.pipeline(&reads));
+            let each = |words: &[&str]| {
+                keys.iter()
+                    .map(|key| request(&[words, &[key]].concat()))
+                    .collect::<Vec<_>>()
+            };
+            let kinds: Vec<String> = theirs
+                .pipeline(&each(&["TYPE"]))
+                .iter()
+                .map(Value::text)
+                .collect();
+            let reads: Vec<_> = keys
+                .iter()
+                .zip(&kinds)
+                .map(|(key, kind)| read(key, kind))
+                .collect();
+            let pairs = theirs
+                .pipeline(&reads)
+                .into_iter()
+                .zip(ours.pipeline(&reads));
             let mut fields = Vec::new();
             for ((key, kind), (wanted, got)) in keys.iter().zip(&kinds).zip(pairs) {
                 if kind == "hash" && fields_expire {
                     let names = wanted.items().iter().step_by(2);
-                    fields.extend(names.map(|name| request(&["HPEXPIRETIME", key, "FIELDS", "1", &name.text()])));
+                    fields.extend(
+                        names.map(|name| {
+                            request(&["HPEXPIRETIME", key, "FIELDS", "1", &name.text()])
+                        }),
+                    );
                 }
                 if wanted != got {
-                    assert_eq!(canonical(kind, &got, &skipped), canonical(kind, &wanted, &skipped), "{key}");
+                    assert_eq!(
+                        canonical(kind, &got, &skipped),
+                        canonical(kind, &wanted, &skipped),
+                        "{key}"
+                    );
                 }
             }
             assert_eq!(ours.pipeline(&fields), theirs.pipeline(&fields));
             let asked = each(&["PEXPIRETIME"]);
             let got = ours.pipeline(&asked);
-            let wanted = theirs.pipeline(&if is_old { each(&["EVAL", EXPIRETIME, "1"]) } else { asked });
-            keys.iter().zip(got).zip(wanted).for_each(|((key, got), wanted)| assert_eq!(got, wanted, "{key}"));
+            let wanted = theirs.pipeline(&if is_old {
+                each(&["EVAL", EXPIRETIME, "1"])
+            } else {
+                asked
+            });
+            keys.iter()
+                .zip(got)
+                .zip(wanted)
+                .for_each(|((key, got), wanted)| assert_eq!(got, wanted, "{key}"));
         }
     }
     assert_eq!(ours.say("DBSIZE").int(), count);
@@ -190,11 +273,21 @@ fn canonical(kind: &str, value: &Value, skipped: &[Value]) -> Vec<String> {
     };
     let score = |value: &Value| value.text().parse::<f64>().unwrap();
     let mut lines: Vec<String> = match kind {
-        "hash" => items.chunks(2).map(|pair| format!("{} {}", pair[0].text(), pair[1].text())).collect(),
-        "zset" => items.chunks(2).map(|pair| format!("{} {:e}", pair[0].text(), score(&pair[1]))).collect(),
+        "hash" => items
+            .chunks(2)
+            .map(|pair| format!("{} {}", pair[0].text(), pair[1].text()))
+            .collect(),
+        "zset" => items
+            .chunks(2)
+            .map(|pair| format!("{} {:e}", pair[0].text(), score(&pair[1])))
+            .collect(),
         _ => {
-            let kept = items.chunks(2).filter(|pair| !skipped.contains(&pair[0])).flatten();
-            kept.flat_map(|item| canonical(kind, item, skipped)).collect()
+            let kept = items
+                .chunks(2)
+                .filter(|pair| !skipped.contains(&pair[0]))
+                .flatten();
+            kept.flat_map(|item| canonical(kind, item, skipped))
+                .collect()
         }
     };
     if kind == "hash" || kind == "set" {

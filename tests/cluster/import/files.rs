@@ -13,12 +13,16 @@ use crate::wire::{Value, request};
 
 #[test]
 fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
-    let Some(source) = Redis::start(&["--maxmemory-policy", "allkeys-lru"]) else { return };
+    let Some(source) = Redis::start(&["--maxmemory-policy", "allkeys-lru"]) else {
+        return;
+    };
     let mut target = Cluster::of(1, &[]);
     let node = &mut target.nodes[0];
     fill(from_ref(&source), 8000);
     let importer = Importer::start(&source.save(), node, "--state progress");
-    eventually("the first keys are there", || node.wire().say("DBSIZE").int() > 0);
+    eventually("the first keys are there", || {
+        node.wire().say("DBSIZE").int() > 0
+    });
     node.kill();
     node.serve();
     println!("{}", importer.succeeds());
@@ -28,20 +32,40 @@ fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
 #[test]
 fn an_aof_is_replayed_with_and_without_an_rdb_head() {
     for head in ["yes", "no"] {
-        let words = ["--appendonly", "yes", "--aof-use-rdb-preamble", head, "--appendfsync", "no"];
-        let Some(source) = Redis::start(&words) else { return };
+        let words = [
+            "--appendonly",
+            "yes",
+            "--aof-use-rdb-preamble",
+            head,
+            "--appendfsync",
+            "no",
+        ];
+        let Some(source) = Redis::start(&words) else {
+            return;
+        };
         let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
         source.wire().say("CONFIG SET aof-timestamp-enabled yes");
         fill(sources, 300);
         // Rewritten as commands, pending entries that were deleted are lost to Redis as well.
         source.run("DEL user:0:gaps user:0:trimmed user:0:drained; BGREWRITEAOF");
-        eventually("the AOF is rewritten", || source.info("aof_rewrite_in_progress") == "0");
+        eventually("the AOF is rewritten", || {
+            source.info("aof_rewrite_in_progress") == "0"
+        });
         change(sources, 300, 1000);
         // Redis 6.2 looks at its clock again when it logs an expiry.
-        for key in source.run("KEYS *").items().iter().filter(|_| source.version() < (7, 0)) {
+        for key in source
+            .run("KEYS *")
+            .items()
+            .iter()
+            .filter(|_| source.version() < (7, 0))
+        {
             source.run(&format!("PEXPIREAT {} 4000000000000", key.text()));
         }
-        let log = source.path(if source.version() < (7, 0) { "appendonly.aof" } else { "appendonlydir" });
+        let log = source.path(if source.version() < (7, 0) {
+            "appendonly.aof"
+        } else {
+            "appendonlydir"
+        });
         let said = Importer::start(&log, &target.nodes[0], "").succeeds();
         assert!(!said.contains("Left out"), "{said}");
         assert_equal(sources, &target.nodes[0], NOT_LOGGED);
@@ -55,31 +79,58 @@ fn nothing_expires_during_a_replay_and_a_cut_transaction_is_left_out() {
     let log = "SET kept 1 PXAT 1000; INCR kept; PEXPIREAT kept 4000000000000; SET gone 1 PXAT 1000; INCR gone; \
         RENAME gone moved; HSET h a 1 b 2; HPEXPIREAT h 1000 FIELDS 2 a b; HPERSIST h FIELDS 1 a; COPY kept copy DB 1; \
         MULTI; INCR kept";
-    let log: Vec<u8> = log.split("; ").flat_map(|line| request(&line.split(' ').collect::<Vec<_>>())).collect();
+    let log: Vec<u8> = log
+        .split("; ")
+        .flat_map(|line| request(&line.split(' ').collect::<Vec<_>>()))
+        .collect();
     fs::write(node.dir.with_file_name("old.aof"), log).unwrap();
     Importer::start("old.aof", node, "--db 1:5").fails("truncated");
-    assert_eq!(ours.say("MGET kept gone moved").items(), ["2".into(), Value::Nil, Value::Nil]);
+    assert_eq!(
+        ours.say("MGET kept gone moved").items(),
+        ["2".into(), Value::Nil, Value::Nil]
+    );
     assert_eq!(ours.say("HKEYS h").items(), ["a".into()]);
-    assert_eq!(run(ours, "SELECT 5; PEXPIRETIME copy").int(), 4_000_000_000_000);
+    assert_eq!(
+        run(ours, "SELECT 5; PEXPIRETIME copy").int(),
+        4_000_000_000_000
+    );
 }
 
 #[test]
 fn what_does_not_fit_is_named_and_stops_nothing() {
-    let Some(source) = Redis::start(&["--databases", "32"]) else { return };
+    let Some(source) = Redis::start(&["--databases", "32"]) else {
+        return;
+    };
     let target = Cluster::of(1, &["--proto-max-bulk-len", "1mb"]);
     let (node, long) = (&target.nodes[0], "x".repeat(70_000));
-    source.run(&format!("SET a 1; SET {long} 1; SADD set m {long}; SETRANGE big 2000000 x; SELECT 20; SET far 1"));
+    source.run(&format!(
+        "SET a 1; SET {long} 1; SADD set m {long}; SETRANGE big 2000000 x; SELECT 20; SET far 1"
+    ));
     node.wire().say("MSET big ours set ours");
-    for (from, words, keys) in [(source.url(), "--dry-run", 2), (source.save(), "--dry-run", 2), (source.save(), "", 3)]
-    {
-        let said =
-            Importer::start(&from, node, &format!("{words} --replace --list-omitted --state progress")).succeeds();
-        for named in ["x\tkey longer", "\"set\" (db 0)\ta field", "\"big\" (db 0)\tvalue", "\"far\" (db 20)\tdatabase"]
-        {
+    for (from, words, keys) in [
+        (source.url(), "--dry-run", 2),
+        (source.save(), "--dry-run", 2),
+        (source.save(), "", 3),
+    ] {
+        let said = Importer::start(
+            &from,
+            node,
+            &format!("{words} --replace --list-omitted --state progress"),
+        )
+        .succeeds();
+        for named in [
+            "x\tkey longer",
+            "\"set\" (db 0)\ta field",
+            "\"big\" (db 0)\tvalue",
+            "\"far\" (db 20)\tdatabase",
+        ] {
             assert!(said.contains(named), "{named} in {said}");
         }
         assert_eq!(node.wire().say("DBSIZE").int(), keys);
-        assert_eq!(fs::read_dir(node.dir.with_file_name("progress")).map_or(0, Iterator::count), 0);
+        assert_eq!(
+            fs::read_dir(node.dir.with_file_name("progress")).map_or(0, Iterator::count),
+            0
+        );
     }
     assert_eq!(node.wire().say("GET big"), "ours".into());
     assert_eq!(node.wire().say("SMEMBERS set").items(), ["m".into()]);
@@ -87,7 +138,9 @@ fn what_does_not_fit_is_named_and_stops_nothing() {
 
 #[test]
 fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let target = Cluster::of(1, &[]);
     let (node, ours) = (&target.nodes[0], &mut target.nodes[0].wire());
     source.run("RPUSH both theirs; SET a 1; SELECT 1; RPUSH last one two three");
@@ -96,10 +149,17 @@ fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
     let mut damaged = sound.clone();
     damaged[sound.len() - 13] ^= 1;
     let cut = &sound[..sound.len() - 13];
-    for (bytes, error, keys) in [(&b"hello"[..], "neither", 1), (&damaged, "checksum", 1), (cut, "truncated", 2)] {
+    for (bytes, error, keys) in [
+        (&b"hello"[..], "neither", 1),
+        (&damaged, "checksum", 1),
+        (cut, "truncated", 2),
+    ] {
         fs::write(source.path("broken"), bytes).unwrap();
         Importer::start(&source.path("broken"), node, "--replace").fails(error);
-        assert_eq!((ours.say("DBSIZE").int(), ours.say("GET both")), (keys, "ours".into()));
+        assert_eq!(
+            (ours.say("DBSIZE").int(), ours.say("GET both")),
+            (keys, "ours".into())
+        );
     }
     assert_eq!(run(&mut node.wire(), "SELECT 1; DBSIZE").int(), 0);
 
@@ -115,7 +175,9 @@ fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
 
 #[test]
 fn the_reader_notices_every_cut_and_every_changed_byte() {
-    let Some(source) = Redis::start(&["--rdbcompression", "no"]) else { return };
+    let Some(source) = Redis::start(&["--rdbcompression", "no"]) else {
+        return;
+    };
     fill(from_ref(&source), 10);
     source.run("DEL user:0:hash user:0:set user:0:zset user:0:list user:0:stream user:1:lengths user:2:long");
     let read = |bytes: &[u8]| -> Result<u64, rdb::Error> {
@@ -127,10 +189,18 @@ fn the_reader_notices_every_cut_and_every_changed_byte() {
     for _ in 0..2 {
         let sound = fs::read(source.save()).unwrap();
         read(&sound).unwrap();
-        (0..sound.len()).for_each(|end| assert!(matches!(read(&sound[..end]), Err(rdb::Error::Truncated)), "{end}"));
+        (0..sound.len()).for_each(|end| {
+            assert!(
+                matches!(read(&sound[..end]), Err(rdb::Error::Truncated)),
+                "{end}"
+            )
+        });
         for _ in 0..5000 {
             // Versions before 5 have no checksum, so the header stays.
-            let (mut bytes, at) = (sound.clone(), 9 + rng.below(sound.len() as u64 - 9) as usize);
+            let (mut bytes, at) = (
+                sound.clone(),
+                9 + rng.below(sound.len() as u64 - 9) as usize,
+            );
             bytes[at] ^= 1 + rng.below(255) as u8;
             // An early end before eight zeros reads as a snapshot without a checksum, with bytes left over.
             assert_ne!(read(&bytes).ok(), Some(bytes.len() as u64), "{at}");

@@ -10,12 +10,22 @@ use crate::skip::skip;
 use crate::wire::Value;
 
 fn load() -> (usize, usize) {
-    (setting("KEYS").unwrap_or(1500), setting("RATE").unwrap_or(100))
+    (
+        setting("KEYS").unwrap_or(1500),
+        setting("RATE").unwrap_or(100),
+    )
 }
 
 /// Few partitions are taken over sooner.
 fn three_nodes() -> Cluster {
-    Cluster::of(3, if setting("KEYS").is_some() { &[] } else { &["--partitions", "16"] })
+    Cluster::of(
+        3,
+        if setting("KEYS").is_some() {
+            &[]
+        } else {
+            &["--partitions", "16"]
+        },
+    )
 }
 
 fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
@@ -25,7 +35,9 @@ fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
 
 #[test]
 fn a_server_under_load_is_copied_exactly() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let (sources, target, (keys, rate)) = (from_ref(&source), Cluster::of(1, &[]), load());
     fill(sources, keys);
     let writer = Writer::start(sources, keys, rate);
@@ -40,14 +52,18 @@ fn a_server_under_load_is_copied_exactly() {
 
 #[test]
 fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
-    let Some(sources) = Redis::cluster() else { return };
+    let Some(sources) = Redis::cluster() else {
+        return;
+    };
     let (mut target, (keys, rate)) = (three_nodes(), load());
     fill(&sources, keys);
     let writer = Writer::start(&sources, keys, rate);
     let importer = Importer::start(&sources[1].url(), &target.nodes[0], "");
     for part in 1..=8 {
         let is_far = |size| matches!(size, Value::Int(size) if size as usize > keys * part / 16);
-        eventually("the snapshot is being copied", || is_far(target.nodes[1].wire().say("DBSIZE")));
+        eventually("the snapshot is being copied", || {
+            is_far(target.nodes[1].wire().say("DBSIZE"))
+        });
     }
     target.nodes[0].kill();
     let importer = importer.caught_up();
@@ -65,37 +81,68 @@ fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
 
 #[test]
 fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
-    let Some(mut sources) = Redis::cluster() else { return };
+    let Some(mut sources) = Redis::cluster() else {
+        return;
+    };
     let (target, [bus], url) = (Cluster::of(1, &[]), free_ports(), sources[1].url());
-    let replica = Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &bus.to_string()]).unwrap();
-    sources.iter().for_each(|source| drop(source.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", replica.port))));
+    let replica = Redis::start(&[
+        "--cluster-enabled",
+        "yes",
+        "--cluster-port",
+        &bus.to_string(),
+    ])
+    .unwrap();
+    sources.iter().for_each(|source| {
+        drop(source.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", replica.port)))
+    });
     let [first, second] = [0, 1].map(|nth| sources[nth].run("CLUSTER MYID").text());
-    eventually("it replicates", || !replica.wire().call(&["CLUSTER", "REPLICATE", &first]).is_error());
-    eventually("it is in sync", || replica.info("master_link_status") == "up");
+    eventually("it replicates", || {
+        !replica
+            .wire()
+            .call(&["CLUSTER", "REPLICATE", &first])
+            .is_error()
+    });
+    eventually("it is in sync", || {
+        replica.info("master_link_status") == "up"
+    });
     let importer = Importer::start(&url, &target.nodes[0], "").caught_up();
     // The key lies in slot 3300.
     sources[0].run("RPUSH b before; WAIT 2 0");
     sources[0].kill();
     replica.run("CLUSTER FAILOVER TAKEOVER");
-    eventually("it takes writes", || !replica.wire().say("RPUSH b after").is_error());
-    until_it_has(&target.nodes[0], "LRANGE b 0 -1", Value::Many(vec!["before".into(), "after".into()]));
-    sources[1].run(&format!("CLUSTER SETSLOT 16383 NODE {second}; CLUSTER BUMPEPOCH"));
+    eventually("it takes writes", || {
+        !replica.wire().say("RPUSH b after").is_error()
+    });
+    until_it_has(
+        &target.nodes[0],
+        "LRANGE b 0 -1",
+        Value::Many(vec!["before".into(), "after".into()]),
+    );
+    sources[1].run(&format!(
+        "CLUSTER SETSLOT 16383 NODE {second}; CLUSTER BUMPEPOCH"
+    ));
     importer.fails("slots have moved");
 }
 
 #[test]
 fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let mut target = three_nodes();
     let importer = Importer::start(&source.url(), &target.nodes[0], "--retry 90").caught_up();
     let push = |value| {
-        let pushes: String = (0..30).map(|n| format!("RPUSH list{n} {value}; INCR count{n}; ")).collect();
+        let pushes: String = (0..30)
+            .map(|n| format!("RPUSH list{n} {value}; INCR count{n}; "))
+            .collect();
         source.run(&format!("MULTI; {pushes}EXEC"));
     };
     push("first");
     until_it_has(&target.nodes[0], "DBSIZE", Value::Int(60));
     // The other two never read what the first one tells them.
-    target.nodes[1..].iter().for_each(|node| signal(node.pid(), "STOP"));
+    target.nodes[1..]
+        .iter()
+        .for_each(|node| signal(node.pid(), "STOP"));
     push("second");
     std::thread::sleep(std::time::Duration::from_millis(300));
     target.nodes.iter_mut().for_each(Node::kill);
@@ -113,18 +160,29 @@ fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
 
 #[test]
 fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
-    let Some(source) = Redis::start(&["--repl-backlog-size", "32mb", "--repl-diskless-sync", "no"]) else { return };
+    let Some(source) = Redis::start(&["--repl-backlog-size", "32mb", "--repl-diskless-sync", "no"])
+    else {
+        return;
+    };
     let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
-    let (node, start) = (&target.nodes[0], || Importer::start(&source.url(), &target.nodes[0], ""));
+    let (node, start) = (&target.nodes[0], || {
+        Importer::start(&source.url(), &target.nodes[0], "")
+    });
     fill(sources, 5000);
     let importer = start();
-    eventually("the first keys are there", || node.wire().say("DBSIZE").int() > 0);
+    eventually("the first keys are there", || {
+        node.wire().say("DBSIZE").int() > 0
+    });
     drop(importer);
     change(sources, 5000, 500);
     let importer = start().caught_up();
     source.run("CLIENT KILL TYPE replica");
     let importer = importer.until("no change was missed");
-    source.wire().call(&["EVAL", "for n = 1, 5000 do redis.call('rpush', 'burst', n) end", "0"]);
+    source.wire().call(&[
+        "EVAL",
+        "for n = 1, 5000 do redis.call('rpush', 'burst', n) end",
+        "0",
+    ]);
     until_it_has(node, "EXISTS burst", Value::Int(1));
     drop(importer);
     change(sources, 5000, 500);
@@ -135,7 +193,9 @@ fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
 
 #[test]
 fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let target = Cluster::of(1, &[]);
     let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
     source.run("HSET session a 1; PEXPIRE session 3000; SET seen yes");
@@ -150,10 +210,19 @@ fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
 
 #[test]
 fn flushes_and_new_snapshots_remove_only_what_was_imported() {
-    let Some(source) = Redis::start(&["--repl-backlog-size", "16kb"]) else { return };
+    let Some(source) = Redis::start(&["--repl-backlog-size", "16kb"]) else {
+        return;
+    };
     let target = Cluster::of(1, &[]);
-    let (node, start) = (&target.nodes[0], |words| Importer::start(&source.url(), &target.nodes[0], words));
-    let values = || node.wire().say("MGET own both later a b c").items().to_vec();
+    let (node, start) = (&target.nodes[0], |words| {
+        Importer::start(&source.url(), &target.nodes[0], words)
+    });
+    let values = || {
+        node.wire()
+            .say("MGET own both later a b c")
+            .items()
+            .to_vec()
+    };
     let own_and = |more: [Value; 3]| [["ours"; 3].map(Value::from), more].concat();
     node.wire().say("MSET own ours both ours");
     source.run("MSET both theirs a 1");
@@ -175,7 +244,9 @@ fn flushes_and_new_snapshots_remove_only_what_was_imported() {
 
 #[test]
 fn filters_and_databases_apply_to_changes_too() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let target = Cluster::of(1, &[]);
     let ours = &mut target.nodes[0].wire();
     run(ours, "SELECT 3; RPUSH app:taken old");
@@ -184,41 +255,77 @@ fn filters_and_databases_apply_to_changes_too() {
     let importer = Importer::start(&source.url(), &target.nodes[0], words).caught_up();
     source
         .run("RENAME other app:in; RENAME app:a out; SET app:b text; MOVE app:c 1; RPUSH app:taken new; SADD app:s 1");
-    let Value::Text(dump) = source.run("DUMP out") else { panic!() };
-    source.wire().call(&[b"RESTORE", &b"app:back"[..], b"0", &dump]);
+    let Value::Text(dump) = source.run("DUMP out") else {
+        panic!()
+    };
+    source
+        .wire()
+        .call(&[b"RESTORE", &b"app:back"[..], b"0", &dump]);
     assert!(importer.switch().contains("database 3 has no place"));
     assert_eq!(ours.say("DBSIZE").int(), 3);
-    for (db, key, value) in [(3, "in", "4"), (3, "taken", "new"), (3, "back", "1"), (4, "c", "3")] {
-        assert_eq!(run(ours, &format!("SELECT {db}; LRANGE app:{key} 0 -1")).items(), [value.into()]);
+    for (db, key, value) in [
+        (3, "in", "4"),
+        (3, "taken", "new"),
+        (3, "back", "1"),
+        (4, "c", "3"),
+    ] {
+        assert_eq!(
+            run(ours, &format!("SELECT {db}; LRANGE app:{key} 0 -1")).items(),
+            [value.into()]
+        );
     }
 }
 
 #[test]
 fn libraries_and_the_commands_of_newer_servers_are_followed() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let target = Cluster::of(1, &[]);
     let (theirs, ours) = (&mut source.wire(), &mut target.nodes[0].wire());
-    let code = |name| format!("#!lua name={name}\nredis.register_function('{name}', function() return 7 end)");
+    let code = |name| {
+        format!("#!lua name={name}\nredis.register_function('{name}', function() return 7 end)")
+    };
     ours.call(&["FUNCTION", "LOAD", &code("own")]);
-    ["kept", "gone"].into_iter().for_each(|name| drop(theirs.call(&["FUNCTION", "LOAD", &code(name)])));
-    let foreign = ["VADD vectors VALUES 2 1 2 a", "ARSET array 0 a 1 2.5", "XADD once IDMP p 1 * a 1"];
-    let omitted = foreign.into_iter().filter(|line| !theirs.say(line).is_error()).count();
+    ["kept", "gone"]
+        .into_iter()
+        .for_each(|name| drop(theirs.call(&["FUNCTION", "LOAD", &code(name)])));
+    let foreign = [
+        "VADD vectors VALUES 2 1 2 a",
+        "ARSET array 0 a 1 2.5",
+        "XADD once IDMP p 1 * a 1",
+    ];
+    let omitted = foreign
+        .into_iter()
+        .filter(|line| !theirs.say(line).is_error())
+        .count();
     let importer = Importer::start(&source.url(), &target.nodes[0], "--list-omitted").caught_up();
     theirs.call(&["FUNCTION", "LOAD", &code("late")]);
     fill(from_ref(&source), 10);
-    for line in ["FUNCTION DELETE gone", "XACKDEL user:0:gaps g IDS 1 2-0", "ARSET array 9 b", "DEL vectors array"] {
+    for line in [
+        "FUNCTION DELETE gone",
+        "XACKDEL user:0:gaps g IDS 1 2-0",
+        "ARSET array 9 b",
+        "DEL vectors array",
+    ] {
         theirs.say(line);
     }
     let said = importer.switch();
     assert_eq!(said.matches("omitted\t").count(), omitted, "{said}");
     assert_equal(from_ref(&source), &target.nodes[0], &[]);
-    let works = ["own", "kept", "late", "gone"].map(|name| !ours.call(&["FCALL", name, "0"]).is_error());
-    assert_eq!(works, [true, source.has("FCALL"), source.has("FCALL"), false]);
+    let works =
+        ["own", "kept", "late", "gone"].map(|name| !ours.call(&["FCALL", name, "0"]).is_error());
+    assert_eq!(
+        works,
+        [true, source.has("FCALL"), source.has("FCALL"), false]
+    );
 }
 
 #[test]
 fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
-    let Some(mut source) = Redis::start(&[]) else { return };
+    let Some(mut source) = Redis::start(&[]) else {
+        return;
+    };
     let (target, url) = (Cluster::of(1, &[]), source.url());
     let start = |words| Importer::start(&url, &target.nodes[0], words);
     source.run("SET a 1");
@@ -235,25 +342,55 @@ fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
 
 #[test]
 fn it_logs_in_over_tls_and_reads_one_database() {
-    let Some(source) = Redis::start(&[]) else { return };
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
     let (certificates, [port], target) = (Certificates::new(), free_ports(), Cluster::of(1, &[]));
     let theirs = &mut source.wire();
-    for [name, value] in certificates.settings().into_iter().chain([["tls-port".to_owned(), port.to_string()]]) {
+    for [name, value] in certificates
+        .settings()
+        .into_iter()
+        .chain([["tls-port".to_owned(), port.to_string()]])
+    {
         if theirs.call(&["CONFIG", "SET", &name, &value]).is_error() {
             return skip("redis-server has no TLS");
         }
     }
-    let rights = "~* +@read +@transaction +psync +replconf +info +select +time +command +cluster|slots";
-    run(theirs, &format!("SET a 0; SELECT 2; SET b 2; ACL SETUSER mover on >hush@ {rights}; CONFIG SET requirepass x"));
-    let [authority, certificate, key] = ["ca.crt", "app.crt", "app.key"].map(|name| certificates.path(name));
-    let files = format!("--source-cacert {authority} --source-cert {certificate} --source-key {key}");
-    let start = |login, words| Importer::start(&format!("rediss://{login}127.0.0.1:{port}/2"), &target.nodes[0], words);
+    let rights =
+        "~* +@read +@transaction +psync +replconf +info +select +time +command +cluster|slots";
+    run(
+        theirs,
+        &format!(
+            "SET a 0; SELECT 2; SET b 2; ACL SETUSER mover on >hush@ {rights}; CONFIG SET requirepass x"
+        ),
+    );
+    let [authority, certificate, key] =
+        ["ca.crt", "app.crt", "app.key"].map(|name| certificates.path(name));
+    let files =
+        format!("--source-cacert {authority} --source-cert {certificate} --source-key {key}");
+    let start = |login, words| {
+        Importer::start(
+            &format!("rediss://{login}127.0.0.1:{port}/2"),
+            &target.nodes[0],
+            words,
+        )
+    };
     start("mover:hush%40@", "").fails("certificate");
     start("", &files).fails("wants a password");
-    assert!(!start("mover:hush@", &files).fails("password is wrong").contains("hush"));
+    assert!(
+        !start("mover:hush@", &files)
+            .fails("password is wrong")
+            .contains("hush")
+    );
     let importer = start("mover:hush%40@", &files).caught_up();
     run(theirs, "SELECT 0; MOVE a 2; SET c 0");
     importer.switch();
     let ours = &mut target.nodes[0].wire();
-    assert_eq!((run(ours, "DBSIZE").int(), run(ours, "SELECT 2; EXISTS a b").int()), (0, 2));
+    assert_eq!(
+        (
+            run(ours, "DBSIZE").int(),
+            run(ours, "SELECT 2; EXISTS a b").int()
+        ),
+        (0, 2)
+    );
 }

@@ -13,7 +13,9 @@ use crate::skip::skip;
 use crate::wire::{Value, Wire};
 
 pub fn setting(name: &str) -> Option<usize> {
-    std::env::var(format!("REDYNAMO_IMPORT_{name}")).ok().map(|value| value.parse().unwrap())
+    std::env::var(format!("REDYNAMO_IMPORT_{name}"))
+        .ok()
+        .map(|value| value.parse().unwrap())
 }
 
 /// Runs commands that are separated by `; ` and must succeed; returns the last reply.
@@ -36,11 +38,31 @@ impl Redis {
     /// None, and the test is skipped, if there is no such program.
     pub fn start(words: &[&str]) -> Option<Redis> {
         let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
-        let mut command = Command::new(std::env::var("REDYNAMO_IMPORT_SERVER").unwrap_or("redis-server".into()));
-        command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
-        command.args(["--repl-diskless-sync-delay", "0"]).args(words).current_dir(&dir).stdout(Stdio::null());
-        let child = command.spawn().inspect_err(|_| skip("redis-server is not installed")).ok()?;
-        let redis = Redis { port, dir, command, child };
+        let mut command =
+            Command::new(std::env::var("REDYNAMO_IMPORT_SERVER").unwrap_or("redis-server".into()));
+        command.args([
+            "--port",
+            &port.to_string(),
+            "--bind",
+            "127.0.0.1",
+            "--save",
+            "",
+        ]);
+        command
+            .args(["--repl-diskless-sync-delay", "0"])
+            .args(words)
+            .current_dir(&dir)
+            .stdout(Stdio::null());
+        let child = command
+            .spawn()
+            .inspect_err(|_| skip("redis-server is not installed"))
+            .ok()?;
+        let redis = Redis {
+            port,
+            dir,
+            command,
+            child,
+        };
         eventually("redis-server listens", || Wire::open(port).is_ok());
         Some(redis)
     }
@@ -52,16 +74,24 @@ impl Redis {
             return None;
         }
         let buses = free_ports::<3>().map(|port| port.to_string());
-        let start = |bus: &String| Redis::start(&["--cluster-enabled", "yes", "--cluster-port", bus]);
+        let start =
+            |bus: &String| Redis::start(&["--cluster-enabled", "yes", "--cluster-port", bus]);
         let all: Vec<Redis> = buses.iter().map(start).collect::<Option<_>>()?;
-        for (nth, (redis, slots)) in all.iter().zip(["0 5461", "5462 10923", "10924 16383"]).enumerate() {
+        for (nth, (redis, slots)) in all
+            .iter()
+            .zip(["0 5461", "5462 10923", "10924 16383"])
+            .enumerate()
+        {
             let next = (nth + 1) % 3;
             redis.run(&format!(
                 "CLUSTER ADDSLOTSRANGE {slots}; CLUSTER MEET 127.0.0.1 {} {}",
                 all[next].port, buses[next]
             ));
         }
-        eventually("the cluster is up", || all.iter().all(|one| one.run("CLUSTER INFO").text().contains("state:ok")));
+        eventually("the cluster is up", || {
+            all.iter()
+                .all(|one| one.run("CLUSTER INFO").text().contains("state:ok"))
+        });
         Some(all)
     }
 
@@ -79,11 +109,18 @@ impl Redis {
 
     pub fn info(&self, name: &str) -> String {
         let info = self.run("INFO").text();
-        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().to_owned()
+        info.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+            .unwrap()
+            .to_owned()
     }
 
     pub fn version(&self) -> (u32, u32) {
-        let numbers: Vec<u32> = self.info("redis_version").split('.').map(|part| part.parse().unwrap()).collect();
+        let numbers: Vec<u32> = self
+            .info("redis_version")
+            .split('.')
+            .map(|part| part.parse().unwrap())
+            .collect();
         (numbers[0], numbers[1])
     }
 
@@ -128,9 +165,16 @@ impl Importer {
     pub fn start(source: &str, node: &Node, words: &str) -> Importer {
         let out = node.dir.with_file_name("import.out");
         let mut command = program();
-        command.args(["import", source, "--port", &node.port.to_string()]).args(words.split_whitespace());
-        command.stdout(File::create(&out).unwrap()).stderr(File::create(out.with_extension("err")).unwrap());
-        Importer { child: command.current_dir(out.parent().unwrap()).spawn().unwrap(), out }
+        command
+            .args(["import", source, "--port", &node.port.to_string()])
+            .args(words.split_whitespace());
+        command
+            .stdout(File::create(&out).unwrap())
+            .stderr(File::create(out.with_extension("err")).unwrap());
+        Importer {
+            child: command.current_dir(out.parent().unwrap()).spawn().unwrap(),
+            out,
+        }
     }
 
     pub fn signal(&self, name: &str) {
@@ -138,17 +182,25 @@ impl Importer {
     }
 
     fn said(&self) -> (String, String) {
-        (fs::read_to_string(&self.out).unwrap(), fs::read_to_string(self.out.with_extension("err")).unwrap())
+        (
+            fs::read_to_string(&self.out).unwrap(),
+            fs::read_to_string(self.out.with_extension("err")).unwrap(),
+        )
     }
 
     pub fn until(mut self, wanted: &str) -> Importer {
-        let deadline = Instant::now() + PATIENCE + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
+        let deadline =
+            Instant::now() + PATIENCE + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
         loop {
             let runs = self.child.try_wait().unwrap().is_none();
             if self.said().0.contains(wanted) {
                 return self;
             }
-            assert!(runs && Instant::now() < deadline, "no {wanted:?} in {:?}", self.said());
+            assert!(
+                runs && Instant::now() < deadline,
+                "no {wanted:?} in {:?}",
+                self.said()
+            );
             sleep(Duration::from_millis(20));
         }
     }
@@ -158,8 +210,15 @@ impl Importer {
     }
 
     fn end(mut self, code: i32) -> (String, String) {
-        eventually("the import ends", || self.child.try_wait().unwrap().is_some());
-        assert_eq!(self.child.wait().unwrap().code(), Some(code), "{:?}", self.said());
+        eventually("the import ends", || {
+            self.child.try_wait().unwrap().is_some()
+        });
+        assert_eq!(
+            self.child.wait().unwrap().code(),
+            Some(code),
+            "{:?}",
+            self.said()
+        );
         self.said()
     }
 
@@ -178,7 +237,10 @@ impl Importer {
     /// Its error, which must be one line.
     pub fn fails(self, with: &str) -> String {
         let error = self.end(1).1;
-        assert!(error.lines().count() == 1 && error.contains(with), "{error}");
+        assert!(
+            error.lines().count() == 1 && error.contains(with),
+            "{error}"
+        );
         error
     }
 }
