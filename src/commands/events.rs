@@ -207,6 +207,8 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
                 }
                 ".FILL" => {}
                 _ if is_between_nodes(spec) => return events,
+                // An empty result is not stored: its destination is only deleted.
+                _ if spec.name.ends_with("STORE") || spec.group == Group::Geo => {}
                 _ if class_of(spec) == Classes::STRING
                     || matches!(spec.group, Group::Generic | Group::Server) => {}
                 _ => own_events(call, became, now)
@@ -302,6 +304,7 @@ fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
                 "srem"
             }])
         }
+        Group::SortedSet if call.spec.name == "ZADD" => SmallVec::from_slice(&[zset::added(call)]),
         Group::Stream if call.spec.container.is_empty() => stream::events(call, became, now),
         _ => return [own_event(call.spec)].into_iter().collect(),
     };
@@ -374,6 +377,12 @@ mod tests {
             (&["SETEX k 100 v"], "GETEX k PERSIST", &["persist"]),
             (&[], "ZADD k 1 a", &["new", "zadd"]),
             (&["ZADD k 1 a"], "ZINCRBY k 1 a", &["zincr"]),
+            (&["ZADD k 1 a"], "ZADD k XX incr 1 a", &["zincr"]),
+            (&["ZADD k 1 a"], "ZADD k 1 incr", &["zadd"]),
+            (&["SADD k a"], "SINTERSTORE k l", &["del"]),
+            (&["ZADD k 1 a"], "ZUNIONSTORE k 1 l", &["del"]),
+            (&["ZADD k 1 a"], "ZRANGESTORE k l 0 -1", &["del"]),
+            (&["ZADD k 1 a"], "GEORADIUS l 1 1 5 km STORE k", &["del"]),
             (&["ZADD k 1 a"], "ZPOPMIN k", &["zpopmin", "del"]),
             (
                 &["ZADD k 1 a"],

@@ -132,6 +132,15 @@ pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Condi
     }))
 }
 
+/// The keyspace event of a `ZADD`.
+pub fn added(call: &Call) -> &'static str {
+    if Conditions::parse(&mut call.cursor(2)).increment {
+        "zincr"
+    } else {
+        "zadd"
+    }
+}
+
 pub fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
     // Redis reads it as a ZADD with options, of which an argument is missing then.
     if ["NX", "XX", "GT", "LT", "CH", "INCR"]

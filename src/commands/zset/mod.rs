@@ -22,7 +22,7 @@ use crate::base::num::{format_17, format_f64};
 use crate::model::{Draft, Element, Fault, Look, View};
 use crate::resp::Reply;
 
-pub use add::{Conditions, add};
+pub use add::{Conditions, add, added};
 pub use members::{Scored, Window, place_at, replace, score, score_of};
 pub use pop::popped;
 pub use table::TABLE;
