@@ -105,6 +105,13 @@ fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
     eventually("it is in sync", || {
         replica.info("master_link_status") == "up"
     });
+    // It takes over only the slots that it knows its primary to have.
+    eventually("it knows all slots", || {
+        replica
+            .run("CLUSTER INFO")
+            .text()
+            .contains("slots_ok:16384")
+    });
     let importer = Importer::start(&url, &target.nodes[0], "").caught_up();
     // The key lies in slot 3300.
     sources[0].run("RPUSH b before; WAIT 2 0");

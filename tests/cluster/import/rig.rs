@@ -77,6 +77,10 @@ impl Redis {
         let start =
             |bus: &String| Redis::start(&["--cluster-enabled", "yes", "--cluster-port", bus]);
         let all: Vec<Redis> = buses.iter().map(start).collect::<Option<_>>()?;
+        // Primaries with equal epochs raise them at some later time, which may undo a failover.
+        for (epoch, redis) in (1..).zip(&all) {
+            redis.run(&format!("CLUSTER SET-CONFIG-EPOCH {epoch}"));
+        }
         for (nth, (redis, slots)) in all
             .iter()
             .zip(["0 5461", "5462 10923", "10924 16383"])
