@@ -11,6 +11,7 @@ use super::host::Host;
 use super::memory;
 use super::session::Session;
 use super::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use crate::base::num::parse_i64;
 use crate::commands::generic::object;
 use crate::model::View;
 use crate::resp::Reply;
@@ -35,6 +36,16 @@ pub static TABLE: &[Spec] = &[
     sub("PROTOCOL", "type", Run::Node(protocol)).doc(
         "Answers a value of a type of the protocol, for tests of parsers.",
         "6.0.0",
+        "O(1)",
+    ),
+    sub(
+        "SET-ACTIVE-EXPIRE",
+        "enabled",
+        Run::Cluster(set_active_expire),
+    )
+    .doc(
+        "With 0, this node hides expired keys but does not delete them.",
+        "2.8.0",
         "O(1)",
     ),
     sub("SLEEP", "seconds", Run::Cluster(sleep)).doc(
@@ -134,6 +145,11 @@ fn describe(call: &Call, view: &mut View) -> Answer {
         )
         .into(),
     ))
+}
+
+fn set_active_expire(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
+    let enabled = parse_i64(call.arg(2)).is_some_and(|number| number != 0);
+    Ok(ClusterCall::SetReaping(enabled))
 }
 
 fn sleep(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {

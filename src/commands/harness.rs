@@ -446,7 +446,7 @@ impl Replica {
                 }
                 Reply::Int(copied.into())
             }
-            ClusterCall::Sleep { .. } => Reply::ok(),
+            ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => Reply::ok(),
             ClusterCall::Wait { .. } => Reply::Int(0),
             ClusterCall::WaitAof { .. } => Reply::array([Reply::Int(0), Reply::Int(0)]),
             ClusterCall::CountInSlot(_) | ClusterCall::KeysInSlot { .. } => {

@@ -230,6 +230,8 @@ pub enum ClusterCall {
     Status,
     /// Preference list of a key and what each replica holds.
     Where(Bytes),
+    /// Whether this node deletes expired keys in the background.
+    SetReaping(bool),
     /// Nothing, for so many milliseconds, and this node's clients wait meanwhile.
     Sleep {
         /// How many.

@@ -323,6 +323,7 @@ impl Loader {
 /// The words of a list that was given as one word with blanks in it, as from the environment or in quotes.
 fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, String> {
     match arguments {
+        [] if directive.name == "save" => Ok(vec![String::new()]),
         [] => Err("wrong number of arguments".to_owned()),
         [one] if directive.kind.takes_many() && !one.is_empty() => {
             words::split(one).map_err(str::to_owned)
@@ -587,6 +588,7 @@ mod tests {
             ["Directives without meaning here, ignored: save, appendonly, replica-priority"]
         );
         assert_eq!(value(&settings, "save"), "900 1 300 10");
+        assert_eq!(value(&from_text("save").unwrap(), "save"), "");
         assert_eq!(value(&settings, "replica-priority"), "5");
         assert_eq!(
             settings.renamed_commands(),

@@ -1,6 +1,7 @@
 //! What a node does by itself: a pause and a step each.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,13 +28,18 @@ const TURNS_TO_FORGET: u32 = 10;
 const PURGE_BATCH: usize = 250;
 
 impl Node {
+    /// Starts or stops deleting expired keys. Readers do not see them either way.
+    pub fn set_reaping(&self, enabled: bool) {
+        self.reaping.store(enabled, Ordering::Relaxed);
+    }
+
     pub(super) async fn reap_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         while !self.is_stopping() {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
             let takes = self.replica().takes(Intake::Removals);
-            if takes {
+            if takes && self.reaping.load(Ordering::Relaxed) {
                 self.coordinator.reap(self.options.max_skew).await;
             }
             for region in self

@@ -136,6 +136,8 @@ pub struct Node {
     pulling: Mutex<Option<(u64, Instant)>>,
     resignation: Resignation,
     described_by: OnceLock<Weak<dyn Describes>>,
+    /// Cleared by `DEBUG SET-ACTIVE-EXPIRE 0`.
+    reaping: AtomicBool,
     stopping: AtomicBool,
 }
 
@@ -219,6 +221,7 @@ impl Node {
             pulling: Mutex::default(),
             resignation: Resignation::default(),
             described_by: OnceLock::new(),
+            reaping: AtomicBool::new(true),
             stopping: AtomicBool::new(false),
         })
     }

@@ -95,7 +95,9 @@ impl Coordinator {
             ClusterCall::RandomKey => self.random_key(scope, db).await,
             ClusterCall::Flush(which) => self.flush(scope, which).await,
             // Whoever serves the connection looks and keeps what is seen, or waits.
-            ClusterCall::Watch(_) | ClusterCall::Sleep { .. } => Ok(Reply::ok()),
+            ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
+                Ok(Reply::ok())
+            }
             ClusterCall::Migrate(_) => Err("only the server connects to other servers".into()),
             ClusterCall::Status => {
                 Err("only whoever serves a connection knows how all nodes are".into())

@@ -109,6 +109,10 @@ impl Server {
             Run::Cluster(run) => match run(&call, session) {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
+                Ok(ClusterCall::SetReaping(enabled)) => {
+                    node.set_reaping(enabled);
+                    done(Reply::ok())
+                }
                 Ok(ClusterCall::Status) => self.start_status(node),
                 Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
                     &node.coordinator,

@@ -33,7 +33,7 @@ def main():
     cases += [(f"redynamo {word}", word_is_answered, word, *answer) for word, answer in WORDS.items()]
     for function in [compose_command, include_flag, eviction_policy, relative_logfile, admin_port_taken, wait_for_a_node,
                      local_without_a_count, health_of_a_full_disk, average_ttl, keepalive_probes, moved_to_ipv6,
-                     entries_read, scan_count, cached_cardinality, debug_sleep]:
+                     entries_read, scan_count, cached_cardinality, debug_sleep, active_expire]:
         cases.append((function.__name__.replace("_", " "), function))
     for case in cases:
         with tempfile.TemporaryDirectory(prefix="redynamo-ordinary-") as directory, contextlib.chdir(directory):
@@ -201,6 +201,15 @@ def debug_sleep():
         sleeper.sendall(b"DEBUG SLEEP 2\r\n")
         time.sleep(1)
         has(ask(port, "EXISTS k"), b":0")
+
+
+def active_expire():
+    with node("--enable-debug-command", "yes") as port:
+        ask(port, "DEBUG SET-ACTIVE-EXPIRE 0", "SET k v PX 100")
+        time.sleep(1)
+        has(ask(port, "INFO stats"), b"expired_keys:0")
+        ask(port, "DEBUG SET-ACTIVE-EXPIRE 1")
+        eventually(lambda: b"expired_keys:1" in ask(port, "INFO stats"))
 
 
 if __name__ == "__main__":
