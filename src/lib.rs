@@ -16,7 +16,7 @@
 //!
 //! [`causality`] knows what happened before what: every change has a dot, every replica of a region a clock of dots, and
 //! from those two any two replicas can be made equal, in any order, without losing a concurrent change and without
-//! a tombstone for each row. Everything heals by one mechanism, a sync of two replicas, in [`replication::sync`].
+//! a tombstone for each row. Everything heals by one mechanism, a sync of two replicas, in [`replication::repair::sync`].
 //!
 //! # What makes it run
 //!

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::clock::{Clock, Known};
 use super::dot::{Dot, put_dots, read_dots};
 use super::hlc::Stamp;
-use super::local::Local;
+use super::key_summary::Local;
 use super::payload::Payload;
 use crate::base::codec::{Decoded, Reader, put_varint};
 

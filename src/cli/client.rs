@@ -9,7 +9,7 @@ use rustls::{ClientConnection, StreamOwned};
 
 use super::survey::Entrance;
 use crate::base::num::parse_i64;
-use crate::commands::session::DEFAULT_USER;
+use crate::commands::core::session::DEFAULT_USER;
 use crate::resp::Reply;
 pub use crate::resp::parts::{field, int, items, text};
 
@@ -208,7 +208,7 @@ fn odd() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::session::Protocol;
+    use crate::commands::core::session::Protocol;
     use crate::resp::encode;
     use bytes::BytesMut;
 

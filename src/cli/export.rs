@@ -13,10 +13,10 @@ use super::client::Client;
 use super::survey::Entrance;
 use super::{Refusal, help, raw_words, take_value};
 use crate::base::crc64;
-use crate::commands::follow::ANY_VERSION;
+use crate::commands::node::follow::ANY_VERSION;
 use crate::rdb::write::Version;
 use crate::replication::export::Summary;
-use crate::server::survey::status::bytes;
+use crate::server::observe::survey::status::bytes;
 
 /// How long the node may be silent: it may have to read a very large collection.
 const PATIENCE: Duration = Duration::from_secs(300);

@@ -149,7 +149,7 @@ mod tests {
     fn every_alert_and_every_page_that_the_program_names_is_explained() {
         let named = [
             include_str!("../../grafana/prometheus/alerts.yml"),
-            include_str!("../server/survey/doctor.rs"),
+            include_str!("../server/observe/survey/doctor.rs"),
         ];
         let is_part = |c: char| !c.is_ascii_alphanumeric();
         let mut count = 0;

@@ -28,7 +28,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::config::{ConfigError, REDIS_VERSION, Settings, Sources};
-use crate::server::survey::{doctor, status};
+use crate::server::observe::survey::{doctor, status};
 use crate::tls::TlsError;
 
 /// The variable in which redis-cli looks for a password.

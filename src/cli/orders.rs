@@ -15,7 +15,7 @@ use super::client::{Client, field, int, items, text};
 use super::raw_words;
 use super::survey::{Entrance, connect};
 use crate::resp::Reply;
-use crate::server::survey::status::{bytes, duration, table};
+use crate::server::observe::survey::status::{bytes, duration, table};
 
 /// How often to ask how a change gets on.
 const LOOK: Duration = Duration::from_millis(300);

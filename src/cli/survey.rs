@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use super::client::{Client, items, text};
 use crate::config::Config;
 use crate::resp::Reply;
-pub use crate::server::survey::{Node, Own, Survey};
+pub use crate::server::observe::survey::{Node, Own, Survey};
 use crate::tls::{self, TlsError};
 
 /// How long a node may take for an answer.

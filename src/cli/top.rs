@@ -16,8 +16,8 @@ use termion::screen::IntoAlternateScreen;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::survey::{Entrance, Own, Survey};
-use crate::server::survey::doctor::{Grade, findings};
-use crate::server::survey::status::{bytes, duration, line, summary};
+use crate::server::observe::survey::doctor::{Grade, findings};
+use crate::server::observe::survey::status::{bytes, duration, line, summary};
 
 /// Between two looks at the cluster, and between two looks at the keyboard.
 const EVERY: Duration = Duration::from_secs(1);
@@ -251,7 +251,7 @@ fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::survey::doctor::tests::cluster;
+    use crate::server::observe::survey::doctor::tests::cluster;
     use ratatui::backend::TestBackend;
 
     fn drawn(screen: &Screen) -> String {

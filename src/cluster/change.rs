@@ -74,7 +74,7 @@ pub struct Present {
 pub struct Course {
     /// The layout on its way out.
     pub settled: Arc<Layout>,
-    /// What will be in force: [`Change::next`], but for regions that would have nobody left ([`crate::ring::heirs`]).
+    /// What will be in force: [`Change::next`], but for regions that would have nobody left ([`crate::ring::replacements`]).
     pub next: Arc<Layout>,
     /// Partitions that get other owners.
     pub changing: Vec<Partition>,

@@ -54,7 +54,7 @@ pub const STRETCHES: u64 = 0b1_0000;
 /// It asks for parts of several long replies, each under a name; earlier programs are told all of it at once.
 pub const NAMED_PARTS: u64 = 0b10_0000;
 
-/// It remembers writes that are to be done once ([`crate::replication::errands`]).
+/// It remembers writes that are to be done once ([`crate::replication::write::idempotency`]).
 pub const ERRANDS: u64 = 0b100_0000;
 
 /// It says in which stretch a page of a comparison ended; earlier programs name a row alone.

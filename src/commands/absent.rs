@@ -110,8 +110,8 @@ fn rows(title: &str, reasons: &'static [(&str, &str)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::core::session::Face;
     use crate::commands::harness::Replica;
-    use crate::commands::session::Face;
     use crate::commands::{by_full_name, everything};
     use crate::resp::Reply;
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::acl::categories;
 use super::all;
-use super::spec::{Across, Combine, Flags, Keys, Spec};
-use super::syntax::{Argument, Kind, parse};
+use super::core::spec::{Across, Combine, Flags, Keys, Spec};
+use super::core::syntax::{Argument, Kind, parse};
 use crate::resp::Reply;
 
 /// All commands, without subcommands, in the order of their names.

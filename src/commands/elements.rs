@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::call::{Call, Cursor, int};
-use super::errors::{Answer, CommandError, SYNTAX};
+use super::core::call::{Call, Cursor, int};
+use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::piece;
 use crate::base::glob;
 use crate::base::kind::Kind;

@@ -12,8 +12,8 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::call::Call;
-use super::spec::{Group, Spec};
+use super::core::call::Call;
+use super::core::spec::{Group, Spec};
 use super::zset;
 use super::{hash, list, stream};
 use crate::base::kind::Kind;

@@ -10,17 +10,17 @@ use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
 use redynamo::base::kind::Kind;
 use redynamo::causality::context::{ContextKey, Sealer};
 use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
-use redynamo::commands::errors::DB_OUT_OF_RANGE;
+use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
+use redynamo::commands::core::session::Face;
+use redynamo::commands::core::spec::{ClusterCall, Run};
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
 use redynamo::commands::scripting::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
-use redynamo::commands::session::Face;
-use redynamo::commands::spec::{ClusterCall, Run};
 use redynamo::commands::{Call, CommandError, Session, list, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
-use redynamo::model::{Draft, DraftContext, Fault, Heads, Look, RowKey, View, reindex, settle};
+use redynamo::model::{Draft, DraftContext, Fault, Heads, Look, RowKey, View, reindex, summarize};
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;
 
@@ -102,8 +102,8 @@ impl Rows {
                 hides.as_ref().filter(|_| head != *row),
                 change,
             );
-            if head == *row && settle::fresh_clears(&before, &cell).next().is_some() {
-                let clear = settle::cleared_by(&before, &cell);
+            if head == *row && summarize::fresh_clears(&before, &cell).next().is_some() {
+                let clear = summarize::cleared_by(&before, &cell);
                 for (row, cell) in
                     reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory")
                 {
@@ -112,14 +112,14 @@ impl Rows {
                         false => self.cells.insert(row, cell),
                     };
                 }
-                let mut local = settle::recount(&before, &cell);
+                let mut local = summarize::recount(&before, &cell);
                 local.hidden = local
                     .hidden
                     .filter(|_| self.rows_of(&head).next().is_some());
                 cell.set_local(Some(Box::new(local)));
             }
             if let Some((tag, _)) = RowKey::split(row) {
-                let index = |cell: &Cell| settle::index_of(&head, tag, row, cell);
+                let index = |cell: &Cell| summarize::index_of(&head, tag, row, cell);
                 index(&before)
                     .into_iter()
                     .for_each(|(row, _)| drop(self.cells.remove(&row)));
@@ -145,9 +145,9 @@ impl Rows {
 
     fn count(&mut self, head: Bytes) {
         let mut cell = Cell::clone(&self.shown(&head));
-        let mut local = settle::recount(&cell, &cell);
+        let mut local = summarize::recount(&cell, &cell);
         for row in self.rows_of(&head).cloned().collect::<Vec<_>>() {
-            settle::count_row(&mut local, &row, &self.shown(&row), |_, _| 0);
+            summarize::count_row(&mut local, &row, &self.shown(&row), |_, _| 0);
         }
         cell.set_local(Some(Box::new(local)));
         match cell.is_blank() {

@@ -1,10 +1,10 @@
 //! What a container's `HELP` answers, drawn from its table.
 
 use super::Answer;
-use super::call::Call;
-use super::host::Host;
-use super::session::Session;
-use super::spec::{Flags, Group, Run, Spec};
+use super::core::call::Call;
+use super::core::host::Host;
+use super::core::session::Session;
+use super::core::spec::{Flags, Group, Run, Spec};
 use crate::resp::Reply;
 
 /// The `HELP` of a container that came with version `since` of Redis.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::OnceLock;
 
-use super::spec::Spec;
+use super::core::spec::Spec;
 use super::{all, everything};
 
 /// No command has a longer name.

@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
+use super::core::spec::{Group, Keys, Run, Spec};
 use super::docs::commands;
-use super::spec::{Group, Keys, Run, Spec};
 
 /// The whole document. A test compares it with the one that is checked in.
 pub fn commands_markdown() -> String {

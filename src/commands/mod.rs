@@ -1,7 +1,7 @@
 //! Commands: each declared once, as a row of its family's table, and a pure function over the rows of its keys.
 //!
 //! No async, no clock, no network, no storage in here. What a command needs of its connection comes as a
-//! [`session::Session`], what it needs of its node through [`host::Host`], its rows through a [`View`](crate::model::View)
+//! [`self::core::session::Session`], what it needs of its node through [`self::core::host::Host`], its rows through a [`View`](crate::model::View)
 //! or a [`Draft`](crate::model::Draft).
 //!
 //! Routing, COMMAND, COMMAND DOCS, GETKEYS, metrics labels, COMMANDS.md and the fuzzers derive from the tables.
@@ -9,63 +9,38 @@
 pub mod absent;
 pub mod acl;
 pub mod bitmap;
-pub mod call;
-pub mod client;
-pub mod client_kill;
-pub mod client_list;
-pub mod cluster;
-pub mod cluster_moves;
-pub mod command;
-pub mod config;
-pub mod connection;
-pub mod debug;
+pub mod core;
 pub mod docs;
 pub mod dump;
 pub mod dynamo;
 pub mod elements;
-pub mod errors;
 pub mod events;
-pub mod facts;
-pub mod follow;
 pub mod generic;
 pub mod geo;
 pub mod hash;
 pub mod help;
-pub mod host;
 pub mod hyperloglog;
 mod index;
-pub mod info;
-pub mod latency;
-pub mod layout;
 pub mod list;
 pub mod markdown;
-pub mod memory;
-pub mod operate;
+pub mod node;
 pub mod piece;
-pub mod pubsub;
 pub mod scripting;
-pub mod server;
-pub mod session;
 pub mod set;
-pub mod slowlog;
-pub mod spec;
 pub mod stream;
 pub mod string;
-pub mod syntax;
 pub mod transactions;
-pub mod waiting;
-pub mod when;
 pub mod zset;
 
 use bytes::Bytes;
 
-pub use call::Call;
-pub use errors::{Answer, CommandError};
+pub use self::core::call::Call;
+pub use self::core::errors::{Answer, CommandError};
+pub use self::core::session::Session;
+pub use self::core::spec::Spec;
 pub use index::place;
-pub use session::Session;
-pub use spec::Spec;
 
-use errors::{miscounted, unknown_command, unknown_subcommand};
+use self::core::errors::{miscounted, unknown_command, unknown_subcommand};
 
 /// Every command, by family. A static, not a constant: a declaration has one address, by which statistics know it, and a
 /// constant may have one wherever it is named.
@@ -82,12 +57,12 @@ pub static FAMILIES: &[&[Spec]] = &[
     bitmap::TABLE,
     hyperloglog::TABLE,
     generic::TABLE,
-    connection::TABLE,
-    pubsub::TABLE,
+    node::connection::TABLE,
+    node::pubsub::TABLE,
     transactions::TABLE,
     scripting::TABLE,
-    server::TABLE,
-    cluster::TABLE,
+    node::server::TABLE,
+    node::cluster::TABLE,
     dynamo::TABLE,
     dynamo::DOTTED,
 ];

@@ -9,15 +9,15 @@ use bytes::{Bytes, BytesMut};
 
 use redynamo::base::glob;
 use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
-use redynamo::commands::connection::WRONG_PASSWORD;
-use redynamo::commands::facts::{
+use redynamo::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use redynamo::commands::host::{Host, Pause};
-use redynamo::commands::operate::Asked;
-use redynamo::commands::pubsub::News;
-use redynamo::commands::session::{Session, Subscription};
-use redynamo::commands::spec::Run;
+use redynamo::commands::core::host::{Host, Pause};
+use redynamo::commands::core::session::{Session, Subscription};
+use redynamo::commands::core::spec::Run;
+use redynamo::commands::dynamo::operate::Asked;
+use redynamo::commands::node::connection::WRONG_PASSWORD;
+use redynamo::commands::node::pubsub::News;
 use redynamo::commands::{Answer, Call, CommandError, resolve};
 use redynamo::resp::{Reply, encode};
 

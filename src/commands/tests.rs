@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use super::core::spec::{Across, Flags, Keys, Run};
+use super::core::syntax::{Argument, Kind, parse};
 use super::harness::Replica;
-use super::spec::{Across, Flags, Keys, Run};
-use super::syntax::{Argument, Kind, parse};
 use super::*;
 use crate::resp::Reply;
 

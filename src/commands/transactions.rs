@@ -8,11 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::call::Call;
-use super::errors::{Answer, CommandError};
-use super::host::Host;
-use super::session::Session;
-use super::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError};
+use super::core::host::Host;
+use super::core::session::Session;
+use super::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 use crate::base::id::Db;
 use crate::resp::Reply;
 

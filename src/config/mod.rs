@@ -12,8 +12,8 @@
 mod backup;
 mod error;
 pub mod example;
-mod facts;
 mod later;
+mod overview;
 mod redis;
 mod rewrite;
 mod schedule;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::backup::BackupConfig;
-use super::facts;
+use super::overview;
 use super::statement::decode;
 use super::table::{self, Directive};
 use super::tls::TlsConfig;
@@ -428,7 +428,7 @@ impl Config {
             io_threads: Some(values.number("io-threads")?).filter(|threads| *threads > 0),
             daemonize: values.yes("daemonize"),
             exit_with_stdin: values.yes("exit-with-stdin"),
-            doubts: facts::doubts(values),
+            doubts: overview::doubts(values),
         })
     }
 

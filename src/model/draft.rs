@@ -5,7 +5,7 @@
 //! replaces itself never leave it, but their dots do, as superseded: so that clocks stay without gaps.
 
 mod collections;
-mod look;
+mod reading;
 mod savepoint;
 mod score;
 

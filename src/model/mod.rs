@@ -15,7 +15,7 @@ pub mod rank;
 pub mod reindex;
 pub mod row;
 pub mod score;
-pub mod settle;
+pub mod summarize;
 pub mod view;
 pub mod visible;
 
@@ -25,6 +25,6 @@ pub use draft::{Became, Changed, Draft, DraftContext, IncrError, Ttl};
 pub use image::Image;
 pub use look::{Element, Held, Holds, Look, Span};
 pub use row::RowKey;
-pub use settle::Touched;
+pub use summarize::Touched;
 pub use view::{Fault, Heads, View};
 pub use visible::Visible;

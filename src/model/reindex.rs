@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::look::PAGE;
 use super::row::RowKey;
-use super::settle::{Touched, index_of, indexed_by, without};
+use super::summarize::{Touched, index_of, indexed_by, without};
 use super::view::{Fault, Heads};
 use crate::base::kind::{Role, Tag};
 use crate::causality::{Cell, Clock};

@@ -16,16 +16,17 @@ use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
 use crate::commands::acl::Record;
-use crate::commands::operate::names_backup;
-use crate::commands::session::Quorum;
+use crate::commands::core::session::Quorum;
+use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::{Delta, Fault};
 use crate::peer::{Errand, FeedStep, Request, Response};
 use crate::replica::{Applied, Described, LeafHashes, rows_said};
-use crate::replication::admission::{Work, to_read};
+use crate::replication::multi_key::element_export;
+use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
-use crate::replication::{Started, Task, parcels};
+use crate::replication::{Started, Task};
 use crate::storage::Ticket;
 use crate::storage::backup::Place;
 
@@ -281,7 +282,7 @@ impl Node {
     /// A script is one, or has to wait for one; a change of very many rows is another.
     pub fn may_take_long(&self, request: &Request) -> bool {
         match request {
-            Request::Execute { args, .. } if parcels::may_run_scripts(args) => true,
+            Request::Execute { args, .. } if element_export::may_run_scripts(args) => true,
             Request::Apply { delta, .. } | Request::Keep { delta, .. }
                 if delta.rows.len() >= MANY_ROWS =>
             {
@@ -359,7 +360,7 @@ impl Node {
         (hops, errand, until_ms): (u8, Option<Errand>, Option<u64>),
     ) -> Answer {
         let name = args.first().map(|name| &name[..]).unwrap_or_default();
-        let found = parcels::internal(name).or_else(|| crate::commands::resolve(&args).ok());
+        let found = element_export::internal(name).or_else(|| crate::commands::resolve(&args).ok());
         let Some(spec) = found.filter(|spec| {
             spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < self.options.databases)
         }) else {

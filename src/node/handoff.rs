@@ -17,7 +17,7 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::Delta;
 use crate::peer::{Request, Response};
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 
 /// How often to look for something to hand off.
 const PAUSE: Duration = Duration::from_millis(250);

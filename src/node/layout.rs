@@ -13,8 +13,8 @@ use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::view::Era;
 use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Place, Subject};
 use crate::metrics;
-use crate::replication::admission::Work;
-use crate::replication::sync::Brought;
+use crate::replication::repair::sync::Brought;
+use crate::replication::repair::throttle::Work;
 use crate::ring::Layout;
 
 /// How often to look when nobody rings.

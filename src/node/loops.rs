@@ -11,7 +11,7 @@ use crate::base::id::Region;
 use crate::env::blocking;
 use crate::model::Fault;
 use crate::replica::Intake;
-use crate::replication::admission::{INTERVAL, Work};
+use crate::replication::repair::throttle::{INTERVAL, Work};
 
 const REAP_PAUSE: Duration = Duration::from_millis(100);
 /// How often it is looked for clients that wait although there is something.

@@ -4,15 +4,15 @@
 
 mod answer;
 mod backup;
+mod catch_up;
 mod current;
 mod describe;
-mod gaps;
 mod handoff;
 mod layout;
 mod loops;
 mod membership;
+mod missed_updates;
 mod resign;
-mod settle;
 mod verify;
 mod watch;
 
@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::gaps::Gaps;
+use self::missed_updates::Gaps;
 use self::resign::Resignation;
 use self::verify::Verified;
 pub use self::verify::{SyncStatus, Unverified};

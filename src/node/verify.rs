@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Node;
 use crate::base::id::{NodeId, Partition};
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 
 /// In how many steps a period is done: each compares what is due then.
 const STEPS: u32 = 8;

@@ -3,8 +3,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::awaited::Awaited;
-use super::errand::{put_errand, read_errand};
 use super::export::FeedStep;
+use super::idempotency::{put_errand, read_errand};
+use super::key_ranges::{
+    put_described, put_found, put_held, read_described, read_found, read_held,
+};
 use super::message::{Request, Response};
 use super::news::{put_listening, put_news, read_listening, read_news};
 use super::parts::{
@@ -13,7 +16,6 @@ use super::parts::{
     read_term,
 };
 use super::scripts::{put_notice, put_will, read_notice, read_will};
-use super::stretches::{put_described, put_found, put_held, read_described, read_found, read_held};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::causality::cell::{Cell, RowAnswer, RowChange};
@@ -675,7 +677,7 @@ fn read_outlook(reader: &mut Reader) -> Decoded<Option<Outlook>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::session::Quorum;
+    use crate::commands::core::session::Quorum;
 
     #[test]
     fn a_quorum_arrives_as_it_was_sent() {

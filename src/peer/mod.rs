@@ -8,18 +8,18 @@
 
 mod awaited;
 mod encoding;
-mod errand;
 mod export;
 pub mod frame;
 pub mod handshake;
+mod idempotency;
+mod key_ranges;
 pub mod message;
 mod news;
 mod parts;
 mod scripts;
-mod stretches;
 
 pub use awaited::Awaited;
-pub use errand::Errand;
 pub use export::{FeedPlan, FeedStep};
+pub use idempotency::Errand;
 pub use message::{Request, Response};
 pub use scripts::{AboutWill, Will};

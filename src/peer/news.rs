@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::parts::{put_all, put_option, read_all, read_option};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
-use crate::commands::pubsub::{Listening, News};
+use crate::commands::node::pubsub::{Listening, News};
 
 pub(super) fn put_news(news: &News, out: &mut BytesMut) {
     out.put_u8(news.shard.into());

@@ -7,7 +7,7 @@ use crate::base::id::{NodeId, Partition, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
 use crate::cluster::{ERRANDS, TOLD_OF_PASSED};
-use crate::commands::session::{MAX_ZONES, Quorum};
+use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::model::Delta;
 use crate::model::delta::Answered;
 use crate::replica::Snapshot;

@@ -1,13 +1,13 @@
 //! What nodes say to each other about scripts: what all are to know of them, and what one is to finish if another ends in the
-//! middle of it ([`crate::replication::wills`]).
+//! middle of it ([`crate::replication::scripts::failover`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::parts::{put_all, put_quorum, read_all, read_quorum};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::Db;
+use crate::commands::core::session::Quorum;
 use crate::commands::scripting::Notice;
-use crate::commands::session::Quorum;
 
 /// A script whose commands are run one by one.
 #[derive(Debug, Clone, PartialEq)]

@@ -15,33 +15,22 @@
 //!
 //! Deliberately absent: peers, quorums, liveness. A replica does what it is told and knows nothing of others.
 
+mod apply;
 mod backup;
-mod compare;
-mod differ;
-mod door;
+mod cache;
 mod doubt;
-mod edges;
-mod ends;
-mod forget;
-mod heads;
 mod hints;
 mod identity;
 mod intake;
-mod look;
 mod open;
-mod pending;
-mod proof;
-mod pulls;
-mod ranks;
-mod reconsider;
+mod outcome;
+mod reclaim;
 mod region;
 mod seen;
 mod shown;
-mod stretches;
-mod sweep;
+mod sync;
 mod tap;
 mod terms;
-mod uses;
 
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -60,28 +49,30 @@ use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, SyncPolicy, Ticket};
 
 pub use self::backup::{Copied, CopiedRows};
-pub use self::compare::{LeafRows, Snapshot};
-pub use self::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
+use self::cache::access_stats::Uses;
+use self::cache::row_cache::HeadCache;
 use self::doubt::delta_names_unborn;
-pub use self::ends::EndsSum;
-pub use self::forget::Pinned;
-use self::heads::HeadCache;
 pub use self::hints::{Hint, HintStats};
 use self::hints::{Hints, NewHint};
 use self::identity::Identity;
 pub use self::identity::LAST_KEY;
 pub use self::intake::Intake;
 pub use self::open::{Options, StartError};
-pub use self::proof::{DueRows, Held};
-pub use self::pulls::Pulling;
+pub use self::reclaim::expiry_index::EndsSum;
+pub use self::reclaim::forget::Pinned;
+pub use self::reclaim::sweep::{Expired, ScannedKey};
 use self::region::RegionState;
 pub use self::region::Tally;
 pub use self::shown::Hiding;
-pub use self::stretches::{Comparison, Described, Found, Next, Reached, Said, Stretch, rows_said};
-pub use self::sweep::{Expired, ScannedKey};
+pub use self::sync::compare::{LeafRows, Snapshot};
+pub use self::sync::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
+pub use self::sync::in_flight::Pulling;
+pub use self::sync::proof::{DueRows, Held};
+pub use self::sync::range_digests::{
+    Comparison, Described, Found, Next, Reached, Said, Stretch, rows_said,
+};
 pub use self::tap::{Tap, TapError};
 use self::terms::Terms;
-use self::uses::Uses;
 
 /// What this node holds.
 pub struct Replica {
@@ -94,7 +85,7 @@ pub struct Replica {
     identity: Identity,
     terms: Terms,
     hints: Hints,
-    pins: forget::Pins,
+    pins: reclaim::forget::Pins,
     taps: tap::Taps,
     /// A policy of syncing that waits for the mark.
     wanted_policy: Mutex<Option<SyncPolicy>>,

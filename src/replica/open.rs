@@ -10,12 +10,12 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::heads::{HeadCache, decode};
+use super::cache::row_cache::{HeadCache, decode};
 use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
 use super::region::RegionState;
 use super::terms::Terms;
-use super::{Intake, Replica, door};
+use super::{Intake, Replica, apply};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Clock, Hlc, Stamp};
@@ -136,7 +136,7 @@ impl Replica {
     fn replay(&self) -> Result<BTreeMap<Region, Clock>, StartError> {
         let (mut noted, mut damage) = (BTreeMap::<Region, Clock>::new(), None);
         replay_notes(&*self.store, |batch, notes| {
-            let read = door::read_notes(notes, |region, dots| match dots {
+            let read = apply::read_notes(notes, |region, dots| match dots {
                 [] => drop(noted.remove(&region)),
                 dots => noted
                     .entry(region)

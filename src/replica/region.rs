@@ -11,12 +11,12 @@ use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use super::edges::Edges;
-use super::ends::{Ends, end_of};
+use super::cache::pending::Pending;
+use super::cache::queue_ends::Edges;
+use super::cache::ranks::Ranks;
 use super::identity::Life;
-use super::pending::Pending;
-use super::pulls::Pulls;
-use super::ranks::Ranks;
+use super::reclaim::expiry_index::{Ends, end_of};
+use super::sync::in_flight::Pulls;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::causality::{Cell, Clock, Dot, Local, Payload, RowChange};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::heads::decode;
+use super::cache::row_cache::decode;
 use super::region::RegionState;
 use super::{Commit, Intake, Replica};
 use crate::base::id::Region;

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Replica;
-use super::heads::decode;
-use super::sweep::MANY_ROWS;
+use super::cache::row_cache::decode;
+use super::reclaim::sweep::MANY_ROWS;
 use crate::base::id::Region;
 use crate::base::kind::Role;
 use crate::causality::{Cell, Clock};

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Replica;
-use super::door::Passing;
+use super::apply::Passing;
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::kind::Tag;
 use crate::model::dirty::Dirty;
-use crate::model::settle::fresh_clears;
+use crate::model::summarize::fresh_clears;
 use crate::model::{Fault, Heads, RowKey};
 
 /// What a noted key or row takes in memory, beside its name and data.

@@ -782,12 +782,12 @@ mod collections;
 mod counters;
 #[path = "tests_doubt.rs"]
 mod doubt;
-#[path = "tests_ends.rs"]
-mod ends;
+#[path = "tests_expiry_index.rs"]
+mod expiry_index;
 #[path = "tests_intake.rs"]
 mod intake;
-#[path = "tests_reconsider.rs"]
-mod reconsider;
+#[path = "tests_outcome.rs"]
+mod outcome;
 
 #[test]
 fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well() {

@@ -10,7 +10,7 @@ use crate::base::rng::Rng;
 use crate::causality::{Known, Local};
 use crate::model::look::PAGE;
 use crate::model::name::name_of;
-use crate::model::settle::index_of;
+use crate::model::summarize::index_of;
 use crate::model::{Element, Look, Span, rank};
 use crate::storage::HashTree;
 use crate::storage::tree::LEAVES;

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::Coordinator;
-use super::admission::Work;
+use super::repair::throttle::Work;
 use crate::base::id::{NodeId, Region};
 use crate::causality::Clock;
 use crate::env::blocking;

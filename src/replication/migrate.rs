@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::transaction::fingerprint;
+use super::scripts::transaction::fingerprint;
 use super::{Coordinator, Finished, Task};
 use crate::commands::dump::{PAYLOAD_VERSION, encode_key};
 use crate::commands::events::Classes;

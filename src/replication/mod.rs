@@ -14,45 +14,25 @@
 //! (a [`ClusterView`] says so).
 
 pub mod access;
-pub mod admission;
+pub mod blocking;
 mod clears;
-pub mod errands;
-pub mod events;
 pub mod export;
-pub mod functions;
-pub mod gather;
-mod leaves;
-mod lists;
 pub mod load;
 pub mod long;
 pub mod migrate;
-pub mod pace;
-pub mod parcels;
-pub mod publish;
-pub mod queues;
+pub mod multi_key;
+pub mod peer_latency;
+pub mod pubsub;
 pub mod quorum;
 mod read;
 mod reap;
-mod reconsider;
+pub mod repair;
 mod report;
 mod route;
-pub mod running;
-pub mod script;
-mod sort;
-mod spread;
-mod stretches;
-pub mod sweep;
-pub mod sync;
-mod telling;
-pub mod term;
+pub mod scripts;
 pub mod trace;
-pub mod transaction;
 pub mod wait;
-pub mod waiting;
-mod watched;
-pub mod wills;
-mod write;
-mod written;
+pub mod write;
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -64,14 +44,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::admission::Admission;
-use self::errands::Errands;
-use self::events::Notified;
-use self::functions::Libraries;
-use self::pace::Paces;
-use self::publish::Audience;
-use self::queues::Queues;
-use self::script::Scripts;
+use self::blocking::queues::Queues;
+use self::peer_latency::Paces;
+use self::pubsub::events::Notified;
+use self::pubsub::publish::Audience;
+use self::repair::throttle::Admission;
+use self::scripts::functions::Libraries;
+use self::scripts::script::Scripts;
+use self::write::idempotency::Errands;
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_TOLD_BEHIND,
@@ -79,7 +59,7 @@ use crate::base::limits::{
 use crate::causality::Dot;
 use crate::cluster::{ClusterView, Uptimes};
 use crate::commands::Spec;
-use crate::commands::session::Quorum;
+use crate::commands::core::session::Quorum;
 use crate::env::Env;
 use crate::peer::Errand;
 use crate::replica::Replica;
@@ -90,9 +70,9 @@ use crate::storage::Ticket;
 use self::load::Load;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
-pub use self::term::Hold;
-use self::term::Terms;
-use self::wills::Wills;
+use self::scripts::failover::Wills;
+pub use self::write::term::Hold;
+use self::write::term::Terms;
 
 /// A command on its way.
 #[derive(Clone)]
@@ -185,7 +165,7 @@ pub struct Coordinator {
     /// Which keyspace events are published.
     pub notified: Notified,
     /// Keys that somebody watches, and to which nothing was done by being written.
-    watched: watched::Watched,
+    watched: scripts::watched::Watched,
     /// Who waits for keys that this node coordinates.
     pub queues: Arc<Queues>,
     /// Long replies that clients of other nodes are reading.
@@ -197,7 +177,7 @@ pub struct Coordinator {
     wills: Wills,
     terms: Terms,
     /// Under which terms strict writes were made.
-    written: written::Written,
+    written: write::strict::Written,
     /// Who listens at this node.
     audience: OnceLock<Arc<dyn Audience>>,
     access: OnceLock<Weak<dyn access::Access>>,
@@ -217,7 +197,7 @@ impl Coordinator {
         replica.set_busy(scripts.running.busy());
         let partitions = usize::from(replica.partitions().count());
         Coordinator {
-            written: written::Written::new(&replica),
+            written: write::strict::Written::new(&replica),
             env,
             terms: Terms::new(partitions),
             replica,
@@ -227,7 +207,7 @@ impl Coordinator {
             quorums,
             databases,
             patience,
-            admission: Admission::new(admission::Rules::default()),
+            admission: Admission::new(repair::throttle::Rules::default()),
             paces: Paces::new(patience),
             uptimes: Uptimes::default(),
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
@@ -237,7 +217,7 @@ impl Coordinator {
             scripts,
             libraries: Libraries::default(),
             notified: Notified::default(),
-            watched: watched::Watched::default(),
+            watched: scripts::watched::Watched::default(),
             queues: Arc::default(),
             kept: long::Kept::default(),
             errands: Errands::new(),

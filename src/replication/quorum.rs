@@ -206,7 +206,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::commands::session::Quorum;
+    use crate::commands::core::session::Quorum;
 
     fn task(db: u8, quorum: Quorum) -> Task {
         let args = super::super::arguments(

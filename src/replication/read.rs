@@ -17,9 +17,11 @@ use smallvec::SmallVec;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use super::quorum::Need;
-use super::telling::Nodes;
+use super::scripts::transaction;
 use super::trace::{self, Step};
-use super::{Coordinator, Finished, Started, Task, telling, transaction};
+use super::write::fan_out;
+use super::write::fan_out::Nodes;
+use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::causality::{Cell, Dot, RowAnswer};
 use crate::cluster::ClusterView;
@@ -117,7 +119,7 @@ pub(super) struct Asking {
 /// What came of a peer's answers.
 struct Merged {
     /// What it lacked, on its way to it.
-    repair: Option<telling::Call>,
+    repair: Option<fan_out::Call>,
     /// Head rows of keys of which other rows differ, as their digests say.
     apart: Vec<Bytes>,
 }

@@ -14,10 +14,10 @@ use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 
 use super::Coordinator;
-use super::admission::Work;
 use super::quorum::to_meet_all;
 use super::read::Asking;
-use super::telling::Nodes;
+use super::repair::throttle::Work;
+use super::write::fan_out::Nodes;
 use crate::base::id::{NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::cluster::ClusterView;

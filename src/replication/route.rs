@@ -7,15 +7,15 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
 
-use super::errands::Silent;
 use super::trace::{self, Step};
+use super::write::idempotency::Silent;
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::{ClusterView, ERRANDS, ZONES};
 use crate::commands::Call;
-use crate::commands::session::Quorum;
-use crate::commands::spec::{Flags, Run};
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Flags, Run};
 use crate::env::CallError;
 use crate::metrics;
 use crate::peer::{Request, Response};

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::{Coordinator, Finished, Started};
 use crate::base::id::{NodeId, Partition, Region};
 use crate::cluster::ClusterView;
-use crate::commands::facts::TracedStep;
+use crate::commands::core::facts::TracedStep;
 use crate::resp::Reply;
 
 tokio::task_local! {

@@ -4,18 +4,18 @@
 //! Read in this order: a key has a [`Slot`] and a [`Token`] ([`slot`]); a run of slots is a partition ([`partition`]);
 //! a [`Layout`] says who owns each partition ([`layout`]), and how many of them each database has ([`replicas`]); [`plan()`] computes the next layout from the last
 //! ([`mod@plan`], on `ideal` shares and a small `flow` solver); a [`Ring`] is a layout made ready for requests, with
-//! the preference list of each partition ([`preference`]); and [`heirs`] says who owns what when owners are gone for good.
+//! the preference list of each partition ([`preference`]); and [`replacements`] says who owns what when owners are gone for good.
 //!
 //! Deliberately absent: who is alive (callers pass a closure), how far a change of layout has come (cluster), and how
 //! data moves (replication).
 
 mod flow;
-pub mod heirs;
 mod ideal;
 pub mod layout;
 pub mod partition;
 pub mod plan;
 pub mod preference;
+pub mod replacements;
 pub mod replicas;
 pub mod slot;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::watch::Watchdog;
 use crate::config::Settings;
 use crate::node::CurrentNode;
-use crate::server::system::Process;
+use crate::server::observe::system::Process;
 use crate::storage::{Committer, SyncPolicy};
 
 /// How often to look.

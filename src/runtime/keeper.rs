@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 use super::closable::ClosableStore;
-use super::disk::{Questions, probe};
+use super::disk_probe::{Questions, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
 use super::watch::{Needs, mb};

@@ -8,7 +8,7 @@
 //! ```
 
 mod closable;
-mod disk;
+mod disk_probe;
 pub mod env;
 mod files;
 mod founding;
@@ -53,8 +53,9 @@ use crate::config::{Config, Fsync, Settings};
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
+use crate::server::observe::system;
 use crate::server::rename::Renames;
-use crate::server::{self, Server, system};
+use crate::server::{self, Server};
 use crate::storage::format::BACKUPS;
 use crate::storage::{Committer, DiskOptions, DiskStore, Space, Store, StoreError, SyncPolicy};
 
@@ -135,7 +136,7 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
 /// Clients that there are no files for would take those of the store.
 fn lower_maxclients(settings: &Settings) {
     let wanted = settings.config().maxclients;
-    let most = server::files::allow(wanted);
+    let most = server::file_limit::allow(wanted);
     if most < wanted {
         tracing::warn!(
             "maxclients has been reduced from {wanted} to {most} to compensate for low ulimit. If you need higher maxclients \

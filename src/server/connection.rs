@@ -10,8 +10,8 @@
 
 mod exchange;
 mod moving;
-mod nudge;
 mod pushes;
+mod slot_refresh;
 mod transaction;
 mod waiting;
 
@@ -29,23 +29,23 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use self::exchange::Exchange;
-use self::nudge::Nudged;
+use self::slot_refresh::Nudged;
 use self::transaction::{Queued, finished};
 use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
 use super::dispatch::{Touched, Wrote, touched};
-use super::slow::Held;
-use super::spans::Followed;
-use super::system::wall;
-use crate::commands::host::{Host, Pause};
-use crate::commands::session::Face;
-use crate::commands::spec::Run;
+use super::observe::slow::Held;
+use super::observe::spans::Followed;
+use super::observe::system::wall;
+use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::session::Face;
+use crate::commands::core::spec::Run;
 use crate::commands::{CommandError, Session, Spec};
 use crate::config::Requirement;
 use crate::node::Node;
+use crate::replication::blocking::waiting::is_nothing;
 use crate::replication::trace::Trace;
-use crate::replication::waiting::is_nothing;
 use crate::replication::{Finished, Started};
 use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, Shape, encode};
 use crate::storage::{StoreError, Ticket};

@@ -19,8 +19,8 @@ use super::clients::{Client, ClientState};
 use crate::cluster::Member;
 use crate::cluster::view::Standing;
 use crate::commands::Session;
-use crate::commands::host::Host;
-use crate::commands::session::{Face, Notices};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::{Face, Notices};
 use crate::config::Config;
 use crate::node::Node;
 

@@ -6,22 +6,23 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::clients::Client;
-use super::system;
-use super::{Server, facts, files, users};
+use super::observe::facts;
+use super::observe::system;
+use super::{Server, file_limit, users};
 use crate::commands::acl::{DenialLog, Users};
-use crate::commands::events::Classes;
-use crate::commands::facts::{
+use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use crate::commands::host::{Host, Pause};
-use crate::commands::operate::Asked;
-use crate::commands::pubsub::News;
-use crate::commands::session::Subscription;
+use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::session::Subscription;
+use crate::commands::dynamo::operate::Asked;
+use crate::commands::events::Classes;
+use crate::commands::node::pubsub::News;
 use crate::commands::{Call, CommandError, Session};
 use crate::config::{Config, Fsync};
 use crate::env::blocking;
 use crate::node::Node;
-use crate::replication::admission::Rules;
+use crate::replication::repair::throttle::Rules;
 use crate::resp::Reply;
 use crate::storage::SyncPolicy;
 
@@ -318,7 +319,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let most = files::allow(wanted);
+    let most = file_limit::allow(wanted);
     if most >= wanted {
         return Ok(());
     }
@@ -393,7 +394,7 @@ pub(super) fn client_facts(client: &Client) -> ClientFacts {
 mod tests {
     use super::*;
     use crate::commands::find;
-    use crate::replication::admission::Reason;
+    use crate::replication::repair::throttle::Reason;
     use crate::server::testing::{run, server, server_and_store};
     use crate::storage::Ticket;
 

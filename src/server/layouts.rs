@@ -1,4 +1,4 @@
-//! What an operator is told of layouts, and what of them he may change: see [`crate::commands::layout`].
+//! What an operator is told of layouts, and what of them he may change: see [`crate::commands::dynamo::layout`].
 //!
 //! Bytes of partitions are estimated by what this node stores, as if all were alike.
 
@@ -9,8 +9,8 @@ use super::Server;
 use super::operate::{int, millis, node_or_nil};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::{ClusterView, Membership, Subject};
-use crate::commands::errors::DB_OUT_OF_RANGE;
-use crate::commands::layout::{Change, OfLayout};
+use crate::commands::core::errors::DB_OUT_OF_RANGE;
+use crate::commands::dynamo::layout::{Change, OfLayout};
 use crate::node::Wish;
 use crate::resp::Reply;
 use crate::ring::Layout;

@@ -15,7 +15,7 @@ use super::Server;
 use super::starting::LOADING;
 use crate::commands::Session;
 use crate::commands::acl::Credential;
-use crate::commands::session::Face;
+use crate::commands::core::session::Face;
 use crate::config::{Config, Requirement};
 use crate::tls::{Party, Stream};
 

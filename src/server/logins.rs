@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::Server;
 use super::starting::LOADING;
 use crate::commands::acl::{Credential, Denial, PasswordHash, Reason};
-use crate::commands::connection::WRONG_PASSWORD;
-use crate::commands::host::Host;
+use crate::commands::core::host::Host;
+use crate::commands::node::connection::WRONG_PASSWORD;
 use crate::commands::{Call, CommandError, Session};
 
 /// Failed logins of one host as one user that cost nothing. Each further one adds [`DELAY_STEP`] to every login of that

@@ -1,8 +1,8 @@
 //! Clients: who is connected, what they ask for, and what they get.
 //!
 //! [`listener`] accepts, [`connection`] reads and writes, [`dispatch`] finds out what a request is and hands it to whoever
-//! runs it, [`rename`] under which names; [`pubsub`] knows who listens to what, [`monitor`] shows what is asked; [`host`] is the node as commands see it, [`facts`], [`sampler`] and [`system`] what it knows of itself, [`slow`]
-//! and [`spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`starting`] what they are told before it is there, [`slots`] how they hear of nodes that have gone, [`hot`] which keys are used most, [`spans`] what a collector of traces is sent, [`survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
+//! runs it, [`rename`] under which names; [`pubsub`] knows who listens to what, [`observe::monitor`] shows what is asked; [`host`] is the node as commands see it, [`observe::facts`], [`observe::sampler`] and [`observe::system`] what it knows of itself, [`observe::slow`]
+//! and [`observe::spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`starting`] what they are told before it is there, [`slots`] how they hear of nodes that have gone, [`observe::hot`] which keys are used most, [`observe::spans`] what a collector of traces is sent, [`observe::survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
 //!
 //! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
 //! [`follow`] and `migrate` send data to Redis servers.
@@ -14,33 +14,23 @@ pub mod admin;
 pub mod clients;
 pub mod connection;
 pub mod dispatch;
-pub mod facts;
-pub mod files;
+pub mod file_limit;
 pub mod follow;
 pub mod handover;
 pub mod host;
-pub mod hot;
 pub mod http;
 mod layouts;
 pub mod listener;
 mod logins;
-mod measure;
 mod migrate;
-mod monitor;
+mod multi_partition;
+pub mod observe;
 mod operate;
 pub mod pubsub;
 pub mod rename;
-mod roaming;
-pub mod sampler;
 mod scripts;
 pub mod slots;
-pub mod slow;
-pub mod spans;
-pub mod spikes;
 pub mod starting;
-pub mod stats;
-pub mod survey;
-pub mod system;
 #[cfg(test)]
 mod testing;
 pub mod users;
@@ -54,23 +44,23 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::commands::acl::{DenialLog, Users};
-use crate::commands::host::Pause;
+use crate::commands::core::host::Pause;
 use crate::config::Settings;
 use crate::node::{CurrentNode, Node};
 use crate::tls::Tls;
 
 use self::clients::Clients;
-use self::hot::HotKeys;
 use self::logins::Logins;
+use self::multi_partition::Roaming;
+use self::observe::hot::HotKeys;
+use self::observe::sampler::Samples;
+use self::observe::slow::SlowLog;
+use self::observe::spans::Spans;
+use self::observe::spikes::Spikes;
+use self::observe::stats::Stats;
 use self::pubsub::PubSub;
 use self::rename::Renames;
-use self::roaming::Roaming;
-use self::sampler::Samples;
 use self::slots::Slots;
-use self::slow::SlowLog;
-use self::spans::Spans;
-use self::spikes::Spikes;
-use self::stats::Stats;
 
 /// Room on the disk of the data directory, in bytes; 0 before the first look.
 #[derive(Debug, Clone, Default)]

@@ -12,12 +12,12 @@ use super::Server;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::Standing;
 use crate::cluster::{ClusterView, Membership, Opinion, Place};
-use crate::commands::host::Host;
-use crate::commands::operate::{Asked, Scope};
+use crate::commands::core::host::Host;
+use crate::commands::dynamo::operate::{Asked, Scope};
 use crate::metrics::REPAIRED_ROWS;
 use crate::node::{BackupStatus, Listing, Unverified};
 use crate::replica::HintStats;
-use crate::replication::admission::Slice;
+use crate::replication::repair::throttle::Slice;
 use crate::replication::trace::shown;
 use crate::resp::Reply;
 

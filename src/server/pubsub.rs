@@ -17,14 +17,14 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::clients::{Client, Unread};
-use super::monitor;
+use super::observe::monitor;
 use crate::base::glob;
 use crate::base::id::Db;
-use crate::commands::pubsub::{Listening, News};
-use crate::commands::session::Subscription;
+use crate::commands::core::session::Subscription;
+use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::{Call, Session};
 use crate::config::{OutputLimit, Settings};
-use crate::replication::publish::Audience;
+use crate::replication::pubsub::publish::Audience;
 use crate::resp::Reply;
 
 /// What a message takes in an inbox beside its text.

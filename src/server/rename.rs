@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
+use crate::commands::core::errors::unknown_command;
 use crate::commands::dynamo::inner_at;
-use crate::commands::errors::unknown_command;
 use crate::commands::{Call, CommandError, Spec, find, lookup};
 use crate::resp::Arguments;
 

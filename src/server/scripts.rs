@@ -1,7 +1,7 @@
 //! Running a script for a client. Where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
-//! One that uses several regions runs here, and each of its commands by itself: see [`super::roaming`]. A script that turns out
+//! One that uses several regions runs here, and each of its commands by itself: see [`super::multi_partition`]. A script that turns out
 //! to want more than its region has done nothing by then, and is begun anew.
 
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use bytes::Bytes;
 
 use super::Server;
 use crate::base::limits::MAX_KEY_BYTES;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::Run;
 use crate::commands::scripting::ScriptCall;
 use crate::commands::scripting::verify::{forbidden, may_call, verify};
-use crate::commands::session::Quorum;
-use crate::commands::spec::Run;
 use crate::commands::{Call, Session, Spec};
 use crate::lua::{self, Called, Host, Overseer};
 use crate::node::Node;
-use crate::replication::running;
-use crate::replication::script::{self, Found, wants_more};
+use crate::replication::scripts::running;
+use crate::replication::scripts::script::{self, Found, wants_more};
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 

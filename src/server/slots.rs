@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Server, facts};
+use super::Server;
+use super::observe::facts;
 use crate::commands::Session;
-use crate::commands::cluster_moves::notice;
-use crate::commands::facts::ClusterFacts;
-use crate::commands::host::Host;
-use crate::commands::session::{Face, Notices};
+use crate::commands::core::facts::ClusterFacts;
+use crate::commands::core::host::Host;
+use crate::commands::core::session::{Face, Notices};
+use crate::commands::node::cluster_moves::notice;
 use crate::node::Node;
 use crate::resp::Reply;
 

@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Server;
-use super::sampler::Samples;
+use super::observe::sampler::Samples;
 use crate::commands::acl::{Credential, Login};
-use crate::commands::session::DEFAULT_USER;
-use crate::commands::spec::{Flags, Group, Run};
+use crate::commands::core::session::DEFAULT_USER;
+use crate::commands::core::spec::{Flags, Group, Run};
 use crate::commands::{Call, CommandError, Session, Spec};
 
 /// How long after its start a node keeps clients waiting before it tells them so.

@@ -28,7 +28,7 @@ struct Nowhere;
 
 impl Env for Nowhere {
     fn now_ms(&self) -> u64 {
-        super::system::wall().as_millis() as u64
+        super::observe::system::wall().as_millis() as u64
     }
 
     fn uptime_ms(&self) -> u64 {

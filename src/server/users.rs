@@ -24,7 +24,7 @@ use crate::base::codec::{Decoded, Reader, put_bytes};
 use crate::base::id::NodeId;
 use crate::cluster::USERS;
 use crate::commands::acl::{Declared, NO_FILE, PasswordHash, Record, User};
-use crate::commands::session::DEFAULT_USER;
+use crate::commands::core::session::DEFAULT_USER;
 use crate::config::{self, Config};
 use crate::env::blocking;
 use crate::peer::{Request, Response};

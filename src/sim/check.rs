@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::client::ask;
+use super::clients::ask;
 use super::env::EPOCH_MS;
 use super::world::{Crash, World};
 use crate::base::codec::Reader;

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::client::Client;
+use super::clients::Client;
 use super::history::{Deed, Key, Op, check_counter};
 use super::lists::check_list;
 use super::streams::check_stream;

@@ -8,7 +8,7 @@ use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::config::StrictDatabases;
 use crate::node::NodeOptions;
-use crate::replication::admission::Rules;
+use crate::replication::repair::throttle::Rules;
 use crate::ring::{Partitions, Replicas};
 use crate::storage::SyncPolicy;
 

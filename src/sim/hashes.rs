@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::client::{Client, Told};
+use super::clients::{Client, Told};
 use super::history::{Deed, Key, Outcome};
 use crate::base::id::Db;
 use crate::resp::Reply;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::client::Client;
+use super::clients::Client;
 use super::history::{Deed, Key, Op, Outcome};
 use crate::base::id::Db;
 use crate::resp::Reply;

@@ -15,7 +15,7 @@
 
 mod ambush;
 pub mod check;
-pub mod client;
+pub mod clients;
 pub mod collections;
 pub mod config;
 pub mod disk;

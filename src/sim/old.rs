@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::client::Client;
+use super::clients::Client;
 use super::history::{Deed, History, Key, Op, Outcome};
 use super::world::World;
 use crate::base::id::Db;

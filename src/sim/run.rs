@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::check;
-use super::client::{Client, ask};
+use super::clients::{Client, ask};
 use super::collections;
 use super::config::{Config, Weather};
 use super::history::{

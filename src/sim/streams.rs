@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::client::{Client, Told, ask};
+use super::clients::{Client, Told, ask};
 use super::history::{Deed, History, Key, Op};
 use super::world::World;
 use crate::base::id::Db;

@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::client::{Client, Told};
+use super::clients::{Client, Told};
 use super::history::{Deed, Key, Outcome};
 use crate::base::id::{Db, Region};
 use crate::causality::Dot;

@@ -27,7 +27,7 @@ use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership, NAMED_ENDS};
 use crate::node::{MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
-use crate::replication::admission::Rules;
+use crate::replication::repair::throttle::Rules;
 use crate::ring::{Replicas, plan};
 use crate::storage::{Space, Store, SyncPolicy};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::client::Client;
+use super::clients::Client;
 use super::collections::{FIELDS, check_set, elements, elements_of};
 use super::history::{Deed, Key, Op, check_counter};
 use super::world::World;

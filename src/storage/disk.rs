@@ -29,11 +29,11 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
-use super::journal::{self, Journal, Recovered, Sealed, Writer};
-use super::overlay::{Overlay, Rows, RowsBack};
+use super::memtable::{Overlay, Rows, RowsBack};
 use super::room::Room;
 use super::segment;
 use super::tables::Tables;
+use super::wal::{self, Journal, Recovered, Sealed, Writer};
 use super::{
     Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError,
     Usage, Visitor,
@@ -697,7 +697,7 @@ fn open_journal(dir: &mut DataDir, tables: &Tables) -> Result<(Journal, Recovere
         let marker = tables
             .marker()
             .map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
-        journal::recover(&place, marker, boot)?
+        wal::recover(&place, marker, boot)?
     } else {
         dir.make_journal()?;
         if !dir.is_fresh() {

@@ -24,11 +24,10 @@ pub mod backup;
 pub mod committer;
 pub mod disk;
 pub mod format;
-mod journal;
 pub mod map;
 pub mod memory;
+mod memtable;
 mod notes;
-mod overlay;
 pub mod room;
 mod segment;
 #[cfg(test)]
@@ -36,6 +35,7 @@ mod suite;
 mod tables;
 pub mod tree;
 mod waiters;
+mod wal;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use memchr::memmem;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::overlay::Row;
+use super::memtable::Row;
 use super::{Change, Space};
 use crate::base::codec::{DecodeError, Decoded, Reader};
 

@@ -42,9 +42,9 @@ use rustix::process::{Resource, getrlimit};
 use self::moving::Cuts;
 use super::disk::DiskOptions;
 use super::format::{DataDir, OpenError};
-use super::journal::Marker;
-use super::overlay::{Overlay, Row};
+use super::memtable::{Overlay, Row};
 use super::room::Room;
+use super::wal::Marker;
 use super::{MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, Usage};
 use crate::base::codec::Reader;
 

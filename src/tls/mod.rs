@@ -11,8 +11,8 @@
 pub mod authority;
 mod contexts;
 mod files;
-mod stream;
 mod suites;
+mod transport;
 mod trust;
 
 use std::io;
@@ -28,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::contexts::Contexts;
 pub use self::contexts::{for_command_line, for_source};
-pub use self::stream::Stream;
+pub use self::transport::Stream;
 use crate::config::{Requirement, TlsConfig};
 use crate::metrics;
 

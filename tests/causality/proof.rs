@@ -6,9 +6,9 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::{Draft, Fault, Ttl};
 
+use crate::key_ranges::live;
 use crate::real::{Flaw, Machine, Sync, refused};
 use crate::seeds::{Outcome, holds, is_caught};
-use crate::stretches::live;
 
 const FLAWS: [Flaw; 5] = [
     Flaw::Skipped,

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::face::{cluster_of, faces};
+use super::cluster_mode::{cluster_of, faces};
 use super::process::{Cluster, PATIENCE};
 use super::wire::{Value, Wire};
 

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
-use redynamo::commands::spec::{Group, Run, Spec};
-use redynamo::commands::syntax::{Argument, Kind, parse};
+use redynamo::commands::core::spec::{Group, Run, Spec};
+use redynamo::commands::core::syntax::{Argument, Kind, parse};
 use redynamo::commands::{all, resolve};
 
 /// Commands that are not called, and why.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use redynamo::commands::core::spec::{Group, Spec};
 use redynamo::commands::docs::{entry, named_docs};
-use redynamo::commands::spec::{Group, Spec};
 use redynamo::commands::{
     bitmap, everything, generic, geo, hash, hyperloglog, list, set, stream, string, zset,
 };

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use bytes::Bytes;
+use redynamo::commands::core::spec::Flags;
 use redynamo::commands::resolve;
-use redynamo::commands::spec::Flags;
 use redynamo::resp::Protocol;
 
 use super::calls::{Caller, makes_consumers};

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
+use redynamo::commands::core::spec::Run;
 use redynamo::commands::resolve;
-use redynamo::commands::spec::Run;
 use redynamo::resp::Protocol;
 
 use super::servers::Server;

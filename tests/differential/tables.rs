@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use redynamo::base::limits::MAX_STRING_BYTES;
-use redynamo::commands::spec::{Flags, Group, Keys, Spec};
+use redynamo::commands::core::spec::{Flags, Group, Keys, Spec};
 use redynamo::commands::{
     all, bitmap, generic, geo, hash, hyperloglog, list, resolve, set, stream, string, zset,
 };

@@ -7,7 +7,7 @@ use redynamo::base::id::{ActorId, ClusterId, Db};
 use redynamo::causality::Dot;
 use redynamo::causality::context::{Context, ContextKey, Sealer};
 use redynamo::cluster::FEATURES;
-use redynamo::commands::session::Quorum;
+use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
 use redynamo::peer::handshake::Step;
 use redynamo::peer::{Errand, Request, Response};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redynamo::base::id::{Db, Partition, Region};
-use redynamo::commands::session::Quorum;
+use redynamo::commands::core::session::Quorum;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use tokio::time::sleep;

@@ -6,7 +6,7 @@ use redynamo::base::id::Db;
 use redynamo::config::StrictDatabases;
 use redynamo::node::Wish;
 use redynamo::resp::Reply;
-use redynamo::sim::client::ask;
+use redynamo::sim::clients::ask;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{Config, World, check};

@@ -10,7 +10,7 @@ use redynamo::config::StrictDatabases;
 use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
-use redynamo::sim::client::ask;
+use redynamo::sim::clients::ask;
 use redynamo::sim::net::Cut;
 use redynamo::sim::{Plant, World, check};
 use tokio::time::{Instant, sleep};

@@ -18,11 +18,12 @@
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 mod campaign;
+mod catch_up;
 mod counters;
-mod errands;
 mod expiring;
 mod families;
 mod handoff;
+mod idempotency;
 mod layouts;
 mod links;
 mod members;
@@ -31,7 +32,6 @@ mod ranked;
 mod reads;
 mod returning;
 mod scenarios;
-mod settling;
 mod slow;
 mod streams;
 mod takeover;

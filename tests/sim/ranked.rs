@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
-use redynamo::commands::session::Quorum;
+use redynamo::commands::core::session::Quorum;
 use redynamo::model::RowKey;
 use redynamo::resp::Reply;
-use redynamo::sim::client::{Asking, ask_as};
+use redynamo::sim::clients::{Asking, ask_as};
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{Config, World, check};

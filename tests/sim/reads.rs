@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redynamo::base::id::{ActorId, Db, Partition, Region};
 use redynamo::causality::{Dot, Payload, RowChange, Stamp, Value, Version};
-use redynamo::commands::session::Quorum;
+use redynamo::commands::core::session::Quorum;
 use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
 use redynamo::sim::config::Weather;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
 use redynamo::base::rng::Rng;
 use redynamo::causality::{Dot, Payload, RowChange, Value};
-use redynamo::commands::session::Quorum;
+use redynamo::commands::core::session::Quorum;
 use redynamo::config::StrictDatabases;
 use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
-use redynamo::sim::client::{Asking, ask_as};
+use redynamo::sim::clients::{Asking, ask_as};
 use redynamo::sim::net::Cut;
 use tokio::time::sleep;
 

@@ -1,11 +1,11 @@
 //! Imports an RDB file or an AOF.
 
-use super::changes::read_batch;
 use super::copier::Copier;
 use super::error::Result;
 use super::input::Input;
 use super::options::Policy;
 use super::progress::Stage;
+use super::replay::read_batch;
 use super::snapshot::Checked;
 use super::state::{Phase, Table};
 use super::wire::Commands;

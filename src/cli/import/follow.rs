@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::changes::read_batch;
 use super::copier::Copier;
 use super::error::{Error, Result};
 use super::input::Input;
 use super::link::Link;
 use super::progress::Stage;
+use super::replay::read_batch;
 use super::source::Primary;
 use super::spool::Spool;
 use super::state::{Phase, Table};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_u64;
-use crate::commands::spec::{Group, Run};
+use crate::commands::core::spec::{Group, Run};
 use crate::commands::{Call, resolve};
 
 pub struct Footprint {

@@ -12,7 +12,6 @@
 //! not do, since a node that dies may have stored a batch that no other has, and bring it back when it returns.
 
 mod batch;
-mod changes;
 mod copier;
 mod directory;
 mod error;
@@ -28,6 +27,7 @@ mod options;
 mod ownership;
 mod progress;
 mod recopy;
+mod replay;
 mod snapshot;
 mod source;
 mod spool;

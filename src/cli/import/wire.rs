@@ -11,7 +11,7 @@ use rustls::{ClientConnection, StreamOwned};
 use crate::base::num::parse_u64;
 use crate::cli::client::{self, Duplex};
 use crate::cli::survey::Entrance;
-use crate::commands::session::DEFAULT_USER;
+use crate::commands::core::session::DEFAULT_USER;
 use crate::rdb;
 use crate::resp::Reply;
 

@@ -1,6 +1,6 @@
 //! The categories of commands, which follow from their families and flags.
 
-use crate::commands::spec::{Flags, Group, Spec};
+use crate::commands::core::spec::{Flags, Group, Spec};
 
 /// All categories, in Redis' order.
 pub const CATEGORIES: [&str; 22] = [

@@ -7,7 +7,7 @@ use proptest::sample::select;
 use super::{PasswordHash, Reason, Record, User, Users, categories};
 use crate::base::codec::Reader;
 use crate::base::id::Db;
-use crate::commands::spec::{Group, Keys};
+use crate::commands::core::spec::{Group, Keys};
 use crate::commands::testing::args;
 use crate::commands::{Call, by_full_name, everything, resolve};
 

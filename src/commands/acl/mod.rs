@@ -10,7 +10,7 @@
 
 mod categories;
 mod denial;
-mod log;
+mod denial_log;
 mod login;
 mod needs;
 mod permitted;
@@ -24,18 +24,18 @@ use bytes::Bytes;
 
 pub use self::categories::{CATEGORIES, categories};
 pub use self::denial::{Context, Denial, Reason};
-pub use self::log::DenialLog;
+pub use self::denial_log::DenialLog;
 pub use self::login::{Credential, Login};
 pub use self::record::Record;
 pub use self::rule::{BadRule, RuleError, is_word};
 pub use self::user::{PasswordHash, User};
 pub use self::users::{Declared, Users};
-use super::call::Call;
-use super::errors::{Answer, CommandError, miscounted, misused};
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError, miscounted, misused};
+use super::core::host::Host;
+use super::core::session::{DEFAULT_USER, Session};
+use super::core::spec::{Flags, Group, Run, Spec};
 use super::help;
-use super::host::Host;
-use super::session::{DEFAULT_USER, Session};
-use super::spec::{Flags, Group, Run, Spec};
 use super::{everything, lookup};
 use crate::resp::Reply;
 

@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use super::categories::categories;
+use crate::commands::core::spec::{Group, Keys, Reach};
 use crate::commands::docs::{access_words, access_words_of_call};
-use crate::commands::spec::{Group, Keys, Reach};
 use crate::commands::{Call, Spec, by_full_name, everything, find, place};
 
 /// The right to read a key.

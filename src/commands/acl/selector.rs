@@ -11,7 +11,7 @@ use crate::base::glob;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::Call;
-use crate::commands::spec::{Flags, Reach, Run};
+use crate::commands::core::spec::{Flags, Reach, Run};
 
 /// A pattern for keys or channels.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::record::Record;
 use super::user::{PasswordHash, User};
-use crate::commands::session::DEFAULT_USER;
+use crate::commands::core::session::DEFAULT_USER;
 
 const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();
 

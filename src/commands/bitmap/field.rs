@@ -4,8 +4,8 @@ use bytes::BytesMut;
 
 use super::{grow, offset};
 use crate::base::num::parse_i64;
-use crate::commands::call::{Call, Cursor};
-use crate::commands::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, View};
 use crate::resp::Reply;
 

@@ -9,9 +9,9 @@ mod range;
 use bytes::{Bytes, BytesMut};
 
 use self::range::{Span, Unit};
-use super::call::{Call, Cursor};
-use super::errors::{Answer, CommandError, SYNTAX};
-use super::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::call::{Call, Cursor};
+use super::core::errors::{Answer, CommandError, SYNTAX};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
 use crate::causality::expiry::Deadline;
@@ -220,7 +220,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
     };
     let end = args.next_arg();
     let unit = unit(&mut args)?;
-    let end = end.map(|end| super::call::int(end)).transpose()?;
+    let end = end.map(|end| super::core::call::int(end)).transpose()?;
     let Some(span) = Span::of(&text, start, end, unit) else {
         return Ok(Reply::Int(-1));
     };

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::commands::errors::SYNTAX;
-use crate::commands::session::Face;
-use crate::commands::spec::ClusterCall;
+use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::session::Face;
+use crate::commands::core::spec::ClusterCall;
 use crate::commands::{Call, CommandError, Session};
 
 /// Positions among the arguments.

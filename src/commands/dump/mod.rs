@@ -8,9 +8,9 @@ mod restore;
 
 pub use self::encode::{Encoded, KeyEncoder, encode_key};
 pub use self::restore::{BAD_FOOTER, BAD_FORMAT};
-use super::call::Call;
-use super::errors::Answer;
-use super::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::call::Call;
+use super::core::errors::Answer;
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use crate::model::View;
 use crate::rdb::write::Version;
 use crate::resp::Reply;

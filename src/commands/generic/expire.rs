@@ -1,9 +1,9 @@
 //! When a key ends: set, asked for, taken back.
 
 use crate::causality::expiry::Deadline;
-use crate::commands::call::{Call, Cursor};
-use crate::commands::errors::{Answer, CommandError, quoted};
-use crate::commands::when::When;
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, CommandError, quoted};
+use crate::commands::core::when::When;
 use crate::model::{Draft, View};
 use crate::resp::Reply;
 

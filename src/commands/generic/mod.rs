@@ -1,15 +1,15 @@
 //! The generic family: what can be done with a key whatever it holds, and what concerns all keys at once.
 
 mod expire;
+mod keyspace;
 pub(super) mod object;
 pub mod sort;
-mod sweep;
 
-use super::call::Call;
+use super::core::call::Call;
+use super::core::errors::{Answer, NO_SUCH_KEY};
+use super::core::spec::{Combine, Flags, Group, Keys, Reach, Run, Spec};
 use super::dump;
-use super::errors::{Answer, NO_SUCH_KEY};
 use super::help::help;
-use super::spec::{Combine, Flags, Group, Keys, Reach, Run, Spec};
 use crate::base::kind::Kind;
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
@@ -115,7 +115,7 @@ pub const TABLE: &[Spec] = &[
         .flags(FAST)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]]),
-    cluster("COPY", "source destination [DB destination-db] [REPLACE]", sweep::copy)
+    cluster("COPY", "source destination [DB destination-db] [REPLACE]", keyspace::copy)
         .reach(Reach::DatabasesFrom(3))
         .doc(
             "Copies what a key holds to another name or database.",
@@ -126,7 +126,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::WRITE.and(Flags::DENYOOM))
         .keys(TWO_KEYS)
         .access(&[&["RO", "access"], &["OW", "update"]]),
-    cluster("MOVE", "key db", sweep::move_key)
+    cluster("MOVE", "key db", keyspace::move_key)
         .reach(Reach::DatabasesFrom(2))
         .doc("Moves a key to another database unless it has one of that name.", "1.0.0", "O(1)")
         .arity(3)
@@ -136,23 +136,23 @@ pub const TABLE: &[Spec] = &[
     dump::RESTORE,
     dump::RESTORE_ASKING,
     dump::MIGRATE,
-    server("SWAPDB", "index1 index2", sweep::swapdb)
+    server("SWAPDB", "index1 index2", keyspace::swapdb)
         .reach(Reach::DatabasesFrom(1))
         .doc("Refused: each database has a clock of its own on every replica.", "4.0.0", "O(1)")
         .arity(3)
         .flags(Flags::WRITE.and(FAST))
         .categories(&["keyspace", "dangerous"]),
-    cluster("RANDOMKEY", "", sweep::randomkey)
+    cluster("RANDOMKEY", "", keyspace::randomkey)
         .doc("Returns any one key of the database.", "1.0.0", "O(1)")
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
-    cluster("KEYS", "pattern", sweep::keys)
+    cluster("KEYS", "pattern", keyspace::keys)
         .doc("Returns all keys whose name matches a pattern.", "1.0.0", "O(N), N the number of keys in the database")
         .arity(2)
         .flags(Flags::READONLY)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"]),
-    cluster("SCAN", "cursor [MATCH pattern] [COUNT count] [TYPE type]", sweep::scan)
+    cluster("SCAN", "cursor [MATCH pattern] [COUNT count] [TYPE type]", keyspace::scan)
         .doc(
             "Walks through the keys of the database in steps.",
             "2.8.0",
@@ -161,12 +161,12 @@ pub const TABLE: &[Spec] = &[
         .arity(-2)
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
-    server("DBSIZE", "", sweep::dbsize)
+    server("DBSIZE", "", keyspace::dbsize)
         .doc("Counts the keys of the database.", "1.0.0", "O(P), P the number of partitions")
         .flags(Flags::READONLY.and(FAST))
         .categories(&["keyspace"])
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"]),
-    server("FLUSHDB", "[ASYNC | SYNC]", sweep::flushdb)
+    server("FLUSHDB", "[ASYNC | SYNC]", keyspace::flushdb)
         .doc(
             "Deletes all keys of the database.",
             "1.0.0",
@@ -176,7 +176,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::WRITE)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
-    server("FLUSHALL", "[ASYNC | SYNC]", sweep::flushall)
+    server("FLUSHALL", "[ASYNC | SYNC]", keyspace::flushall)
         .reach(Reach::AllDatabases)
         .doc(
             "Deletes all keys of all databases.",
@@ -206,12 +206,12 @@ pub const TABLE: &[Spec] = &[
         .arity(-2)
         .children(OBJECT)
         .categories(&[]),
-    cluster("WAIT", "numreplicas timeout", sweep::wait)
+    cluster("WAIT", "numreplicas timeout", keyspace::wait)
         .doc("Waits until so many other replicas have what this connection wrote.", "3.0.0", "O(1)")
         .arity(3)
         .categories(CONNECTION)
         .tips(TO_ALL),
-    cluster("WAITAOF", "numlocal numreplicas timeout", sweep::waitaof)
+    cluster("WAITAOF", "numlocal numreplicas timeout", keyspace::waitaof)
         .doc(
             "Waits until this node and so many other replicas have on disk what this connection wrote.",
             "7.2.0",
@@ -273,11 +273,11 @@ const fn write(
     Spec::new(name, syntax, Group::Generic, Run::Write(run)).keys(Keys::FIRST)
 }
 
-const fn cluster(name: &'static str, syntax: &'static str, run: sweep::Asks) -> Spec {
+const fn cluster(name: &'static str, syntax: &'static str, run: keyspace::Asks) -> Spec {
     Spec::new(name, syntax, Group::Generic, Run::Cluster(run))
 }
 
-const fn server(name: &'static str, syntax: &'static str, run: sweep::Asks) -> Spec {
+const fn server(name: &'static str, syntax: &'static str, run: keyspace::Asks) -> Spec {
     Spec::new(name, syntax, Group::Server, Run::Cluster(run))
 }
 

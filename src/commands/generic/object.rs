@@ -5,8 +5,8 @@ use bytes::Bytes;
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::commands::call::Call;
-use crate::commands::errors::Answer;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::Answer;
 use crate::commands::{list, piece};
 use crate::model::{Look, View};
 use crate::resp::Reply;

@@ -1,7 +1,7 @@
 //! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or by what other keys say of them.
 //!
 //! Without patterns all is done over the key's rows. Patterns name other keys, which may lie anywhere: then the coordinator
-//! fetches what they name (`replication/sort.rs`) and asks the same functions what that makes.
+//! fetches what they name (`replication/multi_key/sort.rs`) and asks the same functions what that makes.
 
 use std::cmp::Ordering;
 
@@ -9,9 +9,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
-use crate::commands::call::{Call, int};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::elements::member_of;
-use crate::commands::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::list;
 use crate::commands::zset::Window;
 use crate::model::{Draft, Fault, Look, View};

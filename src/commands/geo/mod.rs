@@ -6,9 +6,9 @@ mod search;
 use bytes::Bytes;
 
 use self::hash::Point;
-use super::call::{Call, Cursor};
-use super::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
-use super::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::call::{Call, Cursor};
+use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use super::zset::{Conditions, add, score};
 use crate::base::kind::Kind;
 use crate::base::num::{format_17_places, parse_f64};

@@ -2,7 +2,7 @@
 //! answers, increments all count, and what was written stays, whatever else removes at the same time without having seen
 //! it.
 
-mod ends;
+mod field_ttl;
 #[cfg(test)]
 mod tests;
 
@@ -11,10 +11,10 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::call::Call;
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, scan};
-use super::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
-use super::spec::{Flags, Group, Keys, Run, Spec};
 use super::string::kept;
 use crate::base::kind::Kind;
 use crate::base::num::{add_decimal, parse_long_double};
@@ -149,7 +149,7 @@ pub const TABLE: &[Spec] = &[
         .tips(&["nondeterministic_output"]),
 ];
 
-pub use ends::LATER;
+pub use field_ttl::LATER;
 
 const fn read(
     name: &'static str,
@@ -182,7 +182,7 @@ pub fn events(call: &Call, longer: Ordering) -> SmallVec<[&'static str; 2]> {
         "HPERSIST" => one("hpersist"),
         "HGETEX" if call.arg(2).eq_ignore_ascii_case(b"PERSIST") => one("hpersist"),
         "HEXPIRE" | "HPEXPIRE" | "HEXPIREAT" | "HPEXPIREAT" | "HGETEX" => one(ended),
-        "HSETEX" if ends::sets_end(call) => SmallVec::from_slice(&["hset", ended]),
+        "HSETEX" if field_ttl::sets_end(call) => SmallVec::from_slice(&["hset", ended]),
         _ => one("hset"),
     }
 }

@@ -1,6 +1,6 @@
 //! Fields that end by themselves: every option, refusal and edge, with the replies of Redis 8.2.3.
 
-use crate::commands::errors::{NOT_AN_INTEGER, WRONG_TYPE};
+use crate::commands::core::errors::{NOT_AN_INTEGER, WRONG_TYPE};
 use crate::commands::tests::check_all;
 
 const NEGATIVE: &str = "ERR invalid expire time, must be >= 0";

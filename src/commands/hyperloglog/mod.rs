@@ -9,9 +9,9 @@ mod registers;
 use bytes::Bytes;
 
 use self::registers::{Encoding, Invalid, Registers};
-use super::call::Call;
-use super::errors::{Answer, CommandError};
-use super::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use crate::causality::Cell;
 use crate::model::{Draft, Ttl, View, Visible};
 use crate::resp::Reply;

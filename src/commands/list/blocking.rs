@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 
-use super::ends::{Counted, counted_keys, counted_keys_at, ends_moved, move_element, pop_first};
+use super::push_pop::{
+    Counted, counted_keys, counted_keys_at, ends_moved, move_element, pop_first,
+};
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::base::kind::Kind;
-use crate::commands::call::Call;
-use crate::commands::errors::Answer;
-use crate::commands::spec::{Flags, Keys, Spec};
-use crate::commands::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::spec::{Flags, Keys, Spec};
+use crate::commands::core::waiting::{Patience, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 

@@ -5,14 +5,14 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
-use super::ends::{position_of, push, remove, remove_all};
+use super::push_pop::{position_of, push, remove, remove_all};
 use super::walk::{from_end, slice, walk};
 use crate::base::kind::Kind;
 use crate::causality::Position;
 use crate::causality::expiry::Deadline;
-use crate::commands::call::{Call, int};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, scrolled, within_signs};
-use crate::commands::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::string::kept;
 use crate::model::look::Held;
 use crate::model::{Draft, Element, Fault, Look, Ttl, View};

@@ -4,10 +4,10 @@
 //! Lists of one partition are changed together. A move between two partitions is a push, then a removal.
 
 mod blocking;
-mod ends;
 mod inner;
 #[cfg(test)]
 mod laws;
+mod push_pop;
 mod walk;
 
 use std::cmp::Ordering;
@@ -15,19 +15,19 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::call::Call;
-use super::errors::{Answer, CommandError, SYNTAX};
-use super::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError, SYNTAX};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use crate::model::{Draft, View};
 
 pub use blocking::counted_keys_after_timeout;
-pub use ends::{End, ends_moved, pop_first, push};
 pub use inner::{at_index, replace};
+pub use push_pop::{End, ends_moved, pop_first, push};
 pub use walk::{slice, walk};
 
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
-    write("LPUSH", "key element [element ...]", ends::lpush)
+    write("LPUSH", "key element [element ...]", push_pop::lpush)
         .doc(
             "Puts elements before a list; creates the key if need be.",
             "1.0.0",
@@ -36,7 +36,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
-    write("RPUSH", "key element [element ...]", ends::rpush)
+    write("RPUSH", "key element [element ...]", push_pop::rpush)
         .doc(
             "Puts elements behind a list; creates the key if need be.",
             "1.0.0",
@@ -45,7 +45,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
-    write("LPUSHX", "key element [element ...]", ends::lpushx)
+    write("LPUSHX", "key element [element ...]", push_pop::lpushx)
         .doc(
             "Puts elements before a list that is there.",
             "2.2.0",
@@ -54,7 +54,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
-    write("RPUSHX", "key element [element ...]", ends::rpushx)
+    write("RPUSHX", "key element [element ...]", push_pop::rpushx)
         .doc(
             "Puts elements behind a list that is there.",
             "2.2.0",
@@ -63,7 +63,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS),
-    write("LPOP", "key [count]", ends::lpop)
+    write("LPOP", "key [count]", push_pop::lpop)
         .doc(
             "Removes the first elements of a list and returns them.",
             "1.0.0",
@@ -72,7 +72,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-2)
         .flags(Flags::FAST)
         .access(TAKES),
-    write("RPOP", "key [count]", ends::rpop)
+    write("RPOP", "key [count]", push_pop::rpop)
         .doc(
             "Removes the last elements of a list and returns them.",
             "1.0.0",
@@ -84,7 +84,7 @@ pub const TABLE: &[Spec] = &[
     write(
         "LMPOP",
         "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
-        ends::lmpop,
+        push_pop::lmpop,
     )
     .doc(
         "Removes elements from an end of the first list that has any.",
@@ -93,13 +93,13 @@ pub const TABLE: &[Spec] = &[
     )
     .arity(-4)
     .flags(Flags::MOVABLEKEYS)
-    .keys(Keys::Found(ends::counted_keys))
+    .keys(Keys::Found(push_pop::counted_keys))
     .access(TAKES)
     .waits(blocking::NEVER),
     write(
         "LMOVE",
         "source destination <LEFT | RIGHT> <LEFT | RIGHT>",
-        ends::lmove,
+        push_pop::lmove,
     )
     .doc(
         "Moves an element from an end of a list to an end of another.",
@@ -110,7 +110,7 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM)
     .keys(TWO)
     .access(MOVES),
-    write("RPOPLPUSH", "source destination", ends::rpoplpush)
+    write("RPOPLPUSH", "source destination", push_pop::rpoplpush)
         .doc(
             "Moves the last element of a list to the beginning of another.",
             "1.2.0",

@@ -4,11 +4,11 @@ use bytes::Bytes;
 
 use super::{AboutScripts, RUNS, Script, ScriptCall};
 use crate::base::num::parse_i64;
-use crate::commands::call::Call;
-use crate::commands::errors::{CommandError, misused};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{CommandError, misused};
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 use crate::commands::help;
-use crate::commands::session::Session;
-use crate::commands::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 
 /// `FCALL` and its kin.
 pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {

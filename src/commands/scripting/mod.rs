@@ -1,10 +1,10 @@
-//! Scripts, as far as a client has to do with them: how they are called, loaded and ended. [`held`] runs one over a draft.
+//! Scripts, as far as a client has to do with them: how they are called, loaded and ended. [`single_partition`] runs one over a draft.
 //!
 //! A script is a transaction whose commands are not known beforehand. Who serves the connection finds its text and where it
 //! runs; this table only says what was asked for.
 
 pub mod functions;
-pub mod held;
+pub mod single_partition;
 pub mod verify;
 
 use std::ops::Range;
@@ -12,11 +12,11 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use self::functions::AboutFunctions;
-use super::call::Call;
-use super::errors::CommandError;
+use super::core::call::Call;
+use super::core::errors::CommandError;
+use super::core::session::Session;
+use super::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 use super::help;
-use super::session::Session;
-use super::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 use crate::base::num::parse_i64;
 
 /// The table.
@@ -204,7 +204,7 @@ fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
     let count = args
         .get(2)
         .and_then(|count| parse_i64(count))
-        .ok_or(super::errors::NOT_AN_INTEGER)?;
+        .ok_or(super::core::errors::NOT_AN_INTEGER)?;
     if count < 0 {
         return Err("ERR Number of keys can't be negative".into());
     }
@@ -247,7 +247,7 @@ fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     Ok(ClusterCall::Scripts(AboutScripts::Flush))
 }
 
-fn debug(call: &Call, _: &Session, _: &dyn super::host::Host) -> super::Answer {
+fn debug(call: &Call, _: &Session, _: &dyn super::core::host::Host) -> super::Answer {
     match call.arg(2).eq_ignore_ascii_case(b"no") {
         true => Ok(crate::resp::Reply::ok()),
         false => {

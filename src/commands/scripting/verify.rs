@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::base::id::Db;
 use crate::commands::acl::Denial;
-use crate::commands::session::Face;
-use crate::commands::spec::{Flags, Spec};
+use crate::commands::core::session::Face;
+use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::{Call, Session, lookup, resolve};
 use crate::lua::Permissions;
 use crate::resp::Reply;
@@ -118,13 +118,13 @@ pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<boo
 }
 
 /// The message that a command sends to subscribers, if that is what it does.
-pub fn news_of(call: &Call) -> Option<crate::commands::pubsub::News> {
+pub fn news_of(call: &Call) -> Option<crate::commands::node::pubsub::News> {
     let shard = match call.spec.name {
         "PUBLISH" => false,
         "SPUBLISH" => true,
         _ => return None,
     };
-    Some(crate::commands::pubsub::News {
+    Some(crate::commands::node::pubsub::News {
         shard,
         channel: call.arg(1).clone(),
         message: call.arg(2).clone(),

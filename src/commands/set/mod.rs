@@ -8,10 +8,10 @@ mod algebra;
 
 use bytes::Bytes;
 
-use super::call::Call;
+use super::core::call::Call;
+use super::core::errors::{Answer, SYNTAX};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, positive, scan};
-use super::errors::{Answer, SYNTAX};
-use super::spec::{Flags, Group, Keys, Run, Spec};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::model::look::{Held, PAGE, Span};

@@ -7,8 +7,8 @@ use std::ops::ControlFlow;
 
 use super::id::Id;
 use super::opened::{Opened, Way};
-use crate::commands::call::{Call, int};
-use crate::commands::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 

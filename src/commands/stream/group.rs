@@ -12,7 +12,7 @@ use super::log::Log;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 use crate::model::Fault;
-use crate::model::settle::{PENDING_ROW, put_name};
+use crate::model::summarize::{PENDING_ROW, put_name};
 
 const LOG_ROW: u8 = 0;
 const GROUP_ROW: u8 = 1;

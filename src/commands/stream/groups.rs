@@ -5,8 +5,8 @@ use super::id::Id;
 use super::log::Log;
 use super::opened::Opened;
 use super::{no_such_group, signed};
-use crate::commands::call::{Call, int};
-use crate::commands::errors::{Answer, CommandError, misused};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, misused};
 use crate::model::Draft;
 use crate::resp::Reply;
 

@@ -4,8 +4,8 @@ use super::group::Group;
 use super::id::Id;
 use super::opened::{Opened, PendingPages, Way};
 use super::{entries, no_such_group, signed};
-use crate::commands::call::{Call, int};
-use crate::commands::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
 use crate::model::{Fault, View};
 use crate::resp::Reply;
 

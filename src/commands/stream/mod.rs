@@ -20,11 +20,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::call::{Call, int};
+use super::core::call::{Call, int};
+use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
+use super::core::spec::{Flags, Group, Keys, Run, Spec};
 use super::elements::READ_AT_ONCE;
-use super::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::help::spec as help;
-use super::spec::{Flags, Group, Keys, Run, Spec};
 use crate::base::kind::{Kind, Tag};
 use crate::model::{Became, Draft, Fault, View};
 use crate::resp::{Long, Reply, Shape};

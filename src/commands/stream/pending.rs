@@ -8,8 +8,8 @@ use super::group::{Group, Pending};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, shown};
 use super::{ids, no_group, signed};
-use crate::commands::call::{Call, int};
-use crate::commands::errors::{Answer, CommandError, SYNTAX, quoted};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX, quoted};
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 

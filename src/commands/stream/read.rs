@@ -9,9 +9,9 @@ use super::id::Id;
 use super::opened::{Opened, PendingPages, Way, shown, shown_by};
 use super::{entries_from, no_group};
 use crate::base::kind::Kind;
-use crate::commands::call::Call;
-use crate::commands::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::waiting::{Patience, Waits, with_arguments};
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 

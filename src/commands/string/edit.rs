@@ -3,8 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::call::Call;
-use crate::commands::errors::{Answer, CommandError, TOO_LONG};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, TOO_LONG};
 use crate::model::{Draft, View};
 use crate::resp::Reply;
 

@@ -2,8 +2,8 @@
 //! through the table takes the same turns as Redis', so that the answers agree.
 
 use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::call::Call;
-use crate::commands::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Fault, View};
 use crate::resp::Reply;
 

@@ -9,9 +9,9 @@ mod set;
 
 use bytes::Bytes;
 
-use super::call::Call;
-use super::errors::{Answer, CommandError};
-use super::spec::{Combine, Flags, Group, Keys, Run, Spec};
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError};
+use super::core::spec::{Combine, Flags, Group, Keys, Run, Spec};
 use crate::base::num::add_decimal;
 use crate::causality::expiry::Deadline;
 use crate::model::{Draft, Fault, Ttl, View};

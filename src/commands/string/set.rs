@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::kept;
 use crate::causality::expiry::Deadline;
-use crate::commands::call::{Call, Cursor};
-use crate::commands::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::when::When;
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::when::When;
 use crate::model::{Draft, Fault, Ttl};
 use crate::resp::Reply;
 

@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
-use crate::commands::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use crate::commands::elements::name_of;
-use crate::commands::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use crate::model::Draft;
 use crate::resp::Reply;
 

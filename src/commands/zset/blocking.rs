@@ -6,10 +6,10 @@ use super::members::Scored;
 use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::base::kind::Kind;
-use crate::commands::call::Call;
-use crate::commands::errors::{Answer, CommandError};
-use crate::commands::spec::{Flags, Keys, Spec};
-use crate::commands::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::spec::{Flags, Keys, Spec};
+use crate::commands::core::waiting::{Patience, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 

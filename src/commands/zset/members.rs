@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::base::kind::{Kind, Tag};
 use crate::causality::expiry::Deadline;
+use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::elements::{READ_AT_ONCE, member_of, name_of};
-use crate::commands::errors::{Answer, CommandError};
 use crate::model::look::{Held, NEAR, PAGE, Span};
 use crate::model::score::{SCORE_BYTES, place_of, score_at, to_value};
 use crate::model::{Draft, Element, Fault, Look, Ttl, View, Visible};

@@ -14,9 +14,9 @@ mod tests;
 
 use bytes::Bytes;
 
-use super::call::Call;
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use super::elements::{name_of, scan};
-use super::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
 use crate::model::{Draft, Element, Fault, Look, View};

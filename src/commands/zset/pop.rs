@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::members::{Scored, Window, shown};
 use crate::base::kind::Kind;
-use crate::commands::call::{Call, int};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{Draw, draw, drawn, name_of, positive};
-use crate::commands::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
 

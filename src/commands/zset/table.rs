@@ -3,9 +3,9 @@
 use super::{
     add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
 };
-use crate::commands::call::Call;
-use crate::commands::errors::Answer;
-use crate::commands::spec::{Flags, Group, Keys, Run, Spec};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::spec::{Flags, Group, Keys, Run, Spec};
 use crate::model::{Draft, View};
 
 /// Every command of the family.

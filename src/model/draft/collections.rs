@@ -19,7 +19,7 @@ use crate::base::kind::{Role, Tag};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::{Clock, Local, Part};
 use crate::model::look::{Element, Held, Holds, Known, Look, PAGE, Parcel, Parts};
-use crate::model::settle::move_row;
+use crate::model::summarize::move_row;
 
 /// Collections of so many rows are ended row by row: that leaves nothing to be remembered or swept up later.
 const ENDED_BY_ROW: u64 = if cfg!(test) { 4 } else { 32 };

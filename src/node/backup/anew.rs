@@ -21,7 +21,7 @@ use crate::cluster::OUTLOOKS;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, Place};
 

@@ -17,7 +17,7 @@ use super::{Site, Stage};
 use crate::base::id::{Partition, Region};
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 use crate::ring::partition::Partitions;
 
 /// How often to look whether others have what was restored.

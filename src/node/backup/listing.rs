@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::super::Node;
-use crate::commands::operate::names_backup;
+use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
 use crate::storage::backup::Location;
 use crate::storage::backup::catalog::Entry;

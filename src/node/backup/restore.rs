@@ -10,7 +10,7 @@ use super::frame::Frame;
 use super::{BackupError, Site, Stage, files_of};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
-use crate::commands::operate::{Restore, Return};
+use crate::commands::dynamo::operate::{Restore, Return};
 use crate::config::BackupConfig;
 use crate::model::RowKey;
 use crate::storage::backup::BackupReader;

@@ -8,7 +8,7 @@ use super::BackupError;
 use super::frame::Frame;
 use crate::config::{BackupConfig, SharedLocation};
 use crate::env::blocking;
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 use crate::storage::backup::{BackupReader, Bucket, Directory, Location, Summary, damage};
 
 /// One backup in its location.

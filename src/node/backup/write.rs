@@ -10,7 +10,7 @@ use super::{BackupError, Site};
 use crate::base::id::Db;
 use crate::config::BackupConfig;
 use crate::replica::Copied;
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 use crate::storage::backup::catalog::{self, DATA, Entry, Manifest};
 use crate::storage::backup::{BackupWriter, Directory, Summary};
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{Connection, End};
-use crate::commands::session::{Face, Notices};
+use crate::commands::core::session::{Face, Notices};
 use crate::resp::{Reply, encode};
 use crate::server::handover::patience;
 use crate::tls::Stream;

@@ -9,14 +9,15 @@ use tokio::time::sleep;
 
 use super::{Connection, End, Running};
 use crate::commands::acl::Context;
-use crate::commands::spec::Run;
-use crate::commands::waiting::Patience;
+use crate::commands::core::spec::Run;
+use crate::commands::core::waiting::Patience;
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::replication::access::Access;
-use crate::replication::{Finished, Task, waiting};
+use crate::replication::blocking::waiting;
+use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
-use crate::server::slow::Held;
+use crate::server::observe::slow::Held;
 use crate::tls::Stream;
 
 /// The answer to a client that CLIENT UNBLOCK woke with an error.

@@ -18,14 +18,14 @@ use super::clients::Client;
 use super::{Server, run_id};
 use crate::base::crc64;
 use crate::base::num::parse_u64;
-use crate::commands::follow::Follower;
-use crate::commands::info::{OWN_VERSION, REDIS_VERSION};
-use crate::commands::session::Face;
+use crate::commands::core::session::Face;
+use crate::commands::node::follow::Follower;
+use crate::commands::node::info::{OWN_VERSION, REDIS_VERSION};
 use crate::commands::{Call, Session, find};
 use crate::rdb::write::{END, Version, functions_payload, put_aux, put_header, put_library};
 use crate::replication::Coordinator;
 use crate::replication::export::{Export, ExportError, Summary};
-use crate::replication::sweep::Scope;
+use crate::replication::multi_key::scan::Scope;
 use crate::resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
 use crate::tls::Stream;
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use tokio::time::Instant;
 
 use crate::commands::Session;
-use crate::commands::facts::FollowerFacts;
+use crate::commands::core::facts::FollowerFacts;
 
 /// Rounds that are remembered for a follower that does not acknowledge them.
 const MAX_ROUNDS: usize = 4096;

@@ -206,7 +206,7 @@ fn a_kill_at_any_moment_of_carrying_over_loses_nothing_and_brings_nothing_back()
         // Only one space has come into the tables, and no marker.
         let dir = DataDir::open(&half).unwrap();
         let tables = Tables::open(&dir, &SMALL).unwrap();
-        let found = journal::recover(&dir.journal(), tables.marker().unwrap(), boot_id()).unwrap();
+        let found = wal::recover(&dir.journal(), tables.marker().unwrap(), boot_id()).unwrap();
         tables
             .ingest_space(Space::Hints, &found.sealed[0].overlay, None)
             .unwrap();

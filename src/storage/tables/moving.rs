@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use ::fjall::{AbstractTree, Error, Keyspace, Readable};
 use bytes::Bytes;
 
-use super::super::overlay::{Row, Rows};
+use super::super::memtable::{Row, Rows};
 use super::super::room::Room;
 use super::{
     Marker, RESERVED_KEY, Space, Tables, encode_marker, guarded_step, ingest, keyspace_options,
@@ -343,7 +343,7 @@ mod tests {
 
     use super::super::super::disk::DiskOptions;
     use super::super::super::format::DataDir;
-    use super::super::super::overlay::Overlay;
+    use super::super::super::memtable::Overlay;
     use super::*;
     use crate::base::rng::Rng;
 

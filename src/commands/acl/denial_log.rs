@@ -1,0 +1,125 @@
+//! `ACL LOG`: what this node has refused lately. Equal refusals that follow each other closely are one entry.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::denial::{Context, Denial};
+use crate::commands::core::facts::ClientFacts;
+use crate::commands::node::client_list::line;
+use crate::resp::Reply;
+
+/// A refusal joins an equal one among so many of the latest entries, if that is no older than this; as in Redis.
+const JOINED_AMONG: usize = 10;
+const JOINED_WITHIN_MS: u64 = 60_000;
+
+/// See the module.
+#[derive(Default)]
+pub struct DenialLog(Mutex<Entries>);
+
+#[derive(Default)]
+struct Entries {
+    latest_first: VecDeque<Entry>,
+    next_id: u64,
+}
+
+struct Entry {
+    /// Reason, context, object and user.
+    what: [Bytes; 4],
+    id: u64,
+    count: u64,
+    client: String,
+    first_ms: u64,
+    last_ms: u64,
+}
+
+impl DenialLog {
+    /// Notes that `user` was refused something, and keeps at most `limit` entries.
+    pub fn add(
+        &self,
+        denial: &Denial,
+        context: Context,
+        user: &[u8],
+        client: &ClientFacts,
+        now_ms: u64,
+        limit: usize,
+    ) {
+        let context = match context {
+            Context::TopLevel => "toplevel",
+            Context::Queued | Context::Exec => "multi",
+            Context::Script => "lua",
+        };
+        let what = [
+            denial.reason.word().into(),
+            context.into(),
+            denial.object.clone(),
+            Bytes::copy_from_slice(user),
+        ];
+        let client = line(client).trim_end_matches('\n').to_owned();
+        let Entries {
+            latest_first,
+            next_id,
+        } = &mut *self.0.lock();
+        let joins = |entry: &Entry| {
+            entry.what == what && entry.last_ms.abs_diff(now_ms) <= JOINED_WITHIN_MS
+        };
+        let entry = match latest_first
+            .iter()
+            .take(JOINED_AMONG)
+            .position(joins)
+            .and_then(|at| latest_first.remove(at))
+        {
+            Some(earlier) => Entry {
+                count: earlier.count + 1,
+                client,
+                last_ms: now_ms,
+                ..earlier
+            },
+            None => {
+                *next_id += 1;
+                Entry {
+                    what,
+                    id: *next_id - 1,
+                    count: 1,
+                    client,
+                    first_ms: now_ms,
+                    last_ms: now_ms,
+                }
+            }
+        };
+        latest_first.push_front(entry);
+        latest_first.truncate(limit);
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.lock().latest_first.clear();
+    }
+
+    pub(super) fn latest(&self, count: usize, now_ms: u64) -> Reply {
+        Reply::array(self.0.lock().latest_first.iter().take(count).map(|entry| {
+            let [reason, context, object, user] = entry.what.clone().map(Reply::Bulk);
+            Reply::map([
+                ("count", Reply::Int(entry.count.cast_signed())),
+                ("reason", reason),
+                ("context", context),
+                ("object", object),
+                ("username", user),
+                (
+                    "age-seconds",
+                    Reply::Double(now_ms.saturating_sub(entry.last_ms) as f64 / 1000.0),
+                ),
+                ("client-info", Reply::bulk(entry.client.clone())),
+                ("entry-id", Reply::Int(entry.id.cast_signed())),
+                (
+                    "timestamp-created",
+                    Reply::Int(entry.first_ms.cast_signed()),
+                ),
+                (
+                    "timestamp-last-updated",
+                    Reply::Int(entry.last_ms.cast_signed()),
+                ),
+            ])
+        }))
+    }
+}

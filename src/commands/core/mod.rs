@@ -1,0 +1,11 @@
+//! What every command is built from: its declaration, its call, errors, the session and the host.
+
+pub mod call;
+pub mod errors;
+pub mod facts;
+pub mod host;
+pub mod session;
+pub mod spec;
+pub mod syntax;
+pub mod waiting;
+pub mod when;

@@ -1,0 +1,116 @@
+//! Commands that wait until one of their keys has something for them: BLPOP and kin.
+//!
+//! Such a command is an ordinary one that answers nothing (`Nil` or `NilArray`) when there is nothing for it; inside a
+//! transaction that is all there is to it. Elsewhere its declaration says how it waits, and the connection has it waiting:
+//! see `replication/blocking/waiting.rs`.
+//!
+//! A command whose meaning depends on when it was called (`$` of XREAD) answers `Reply::NotYet`, with the arguments to
+//! use from then on.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::call::Call;
+use super::errors::CommandError;
+use crate::base::kind::Kind;
+use crate::base::num::parse_f64;
+use crate::resp::Arguments;
+
+/// How a command waits.
+#[derive(Debug, Clone, Copy)]
+pub struct Waits {
+    /// For how long; none if it does not wait as it was called.
+    pub patience: fn(&Call) -> Result<Option<Patience>, CommandError>,
+    /// Where among its arguments the keys stand that it waits for, in their order.
+    pub keys: fn(&Call) -> Vec<usize>,
+    /// What a key must hold for its turn to come; none: it comes whenever the key changes, also when it goes.
+    pub kind: Option<Kind>,
+    /// What it asks when the turn of one of these keys has come.
+    pub alone: fn(&Call, usize) -> Arguments,
+}
+
+/// For how long a client waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Patience {
+    /// Until there is something.
+    Endless,
+    /// So long.
+    For(Duration),
+}
+
+impl Patience {
+    /// A timeout in seconds, which may have a fraction; 0 is for ever.
+    pub fn seconds(arg: &[u8]) -> Result<Patience, CommandError> {
+        let seconds = parse_f64(arg).ok_or("ERR timeout is not a float or out of range")?;
+        Patience::of((seconds * 1000.0).ceil())
+    }
+
+    /// A timeout in milliseconds; 0 is for ever.
+    pub fn milliseconds(arg: &[u8]) -> Result<Patience, CommandError> {
+        let ms = crate::base::num::parse_i64(arg)
+            .ok_or("ERR timeout is not an integer or out of range")?;
+        Patience::of(ms as f64)
+    }
+
+    fn of(ms: f64) -> Result<Patience, CommandError> {
+        /// Later than this no clock goes.
+        const MOST: f64 = (i64::MAX - (1 << 42)) as f64;
+        match ms {
+            _ if ms >= MOST => Err("ERR timeout is out of range".into()),
+            _ if ms < 0.0 => Err("ERR timeout is negative".into()),
+            _ if ms == 0.0 => Ok(Patience::Endless),
+            _ => Ok(Patience::For(Duration::from_millis(ms as u64))),
+        }
+    }
+}
+
+/// The arguments of a call with others in place of some of them.
+pub fn with_arguments(
+    call: &Call,
+    range: std::ops::Range<usize>,
+    instead: impl IntoIterator<Item = Bytes>,
+) -> Arguments {
+    let part =
+        |range: std::ops::Range<usize>| call.args.get(range).unwrap_or_default().iter().cloned();
+    part(0..range.start)
+        .chain(instead)
+        .chain(part(range.end..call.args.len()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_are_read_and_refused_as_in_redis() {
+        let ms = |ms| Ok(Patience::For(Duration::from_millis(ms)));
+        for (arg, patience) in [
+            ("0", Ok(Patience::Endless)),
+            ("0.0001", ms(1)),
+            ("1.5", ms(1500)),
+            ("3e-1", ms(300)),
+        ] {
+            assert_eq!(Patience::seconds(arg.as_bytes()), patience, "{arg}");
+        }
+        for (arg, error) in [
+            ("x", "ERR timeout is not a float or out of range"),
+            ("nan", "ERR timeout is not a float or out of range"),
+            ("-1", "ERR timeout is negative"),
+            ("9223372036854775807", "ERR timeout is out of range"),
+            ("1e300", "ERR timeout is out of range"),
+        ] {
+            assert_eq!(
+                Patience::seconds(arg.as_bytes()),
+                Err(error.into()),
+                "{arg}"
+            );
+        }
+        assert_eq!(Patience::milliseconds(b"20"), ms(20));
+        assert_eq!(
+            Patience::milliseconds(b"0.5"),
+            Err("ERR timeout is not an integer or out of range".into())
+        );
+    }
+}

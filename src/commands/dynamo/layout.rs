@@ -1,0 +1,376 @@
+//! Who owns what, and how that changes: the part of the dynamo family by which nodes join, leave and are replaced. Every node
+//! takes these commands, and whoever runs it answers ([`Host::operate`]).
+//!
+//! `DYNAMO LAYOUT STAGE change` prepares a change, `PLAN` shows what all that is staged would move, `COMMIT` has it happen
+//! and `REVERT` drops it. The same words without `LAYOUT STAGE` (`DYNAMO LEAVE node`) do it in one go.
+
+use bytes::Bytes;
+
+use super::operate::{Asked, answer};
+use super::{SINCE, first, sub};
+use crate::base::id::Db;
+use crate::commands::core::call::{Call, Cursor, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::{Flags, Run, Spec};
+
+/// A change of the next layout. Nodes are called by id or name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// A member owns data, or a larger or smaller part of it: of this weight, in this zone, or as it says itself.
+    Join {
+        /// Which.
+        node: String,
+        /// Its part of the data, relative to others'; 0: it gives away what it has and stays.
+        weight: Option<u32>,
+        /// What it may fail together with.
+        zone: Option<String>,
+    },
+    /// A member stands in another zone.
+    Zone {
+        /// Which.
+        node: String,
+        /// What it may fail together with.
+        zone: String,
+    },
+    /// A member gives away what it has, then it leaves the cluster.
+    Leave(String),
+    /// A member that is away for good leaves the cluster.
+    Remove(String),
+    /// The same, and another one gets its place.
+    Replace {
+        /// Who is away.
+        gone: String,
+        /// Who owns nothing yet.
+        by: String,
+    },
+    /// Keys have so many owners: those of one database, or of all that have no number of their own.
+    Replicas {
+        /// How many; none: as many as those of all others.
+        replicas: Option<u8>,
+        /// Of which database.
+        db: Option<Db>,
+    },
+}
+
+/// What is asked about layouts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OfLayout {
+    /// The one in force, the one on its way, and what is staged.
+    Show,
+    /// What a change would move; without one, what all that is staged would.
+    Plan(Option<Change>),
+    /// Stage a change; in one go if it is to be committed.
+    Change(Change, bool),
+    /// Have all that is staged happen.
+    Commit,
+    /// Drop it.
+    Revert,
+    /// How far the change on its way has come.
+    Transfers,
+}
+
+pub(super) const LAYOUT: Spec = sub(
+    "LAYOUT",
+    "[SHOW | PLAN [change] | STAGE change | COMMIT | REVERT]",
+    Run::Node(layout),
+)
+.doc(
+    "Tells who owns how much; prepares, shows, commits or drops changes of that.",
+    SINCE,
+    "O(N), N the number of partitions",
+)
+.arity(-2)
+.flags(Flags::ADMIN);
+pub(super) const TRANSFERS: Spec = sub("TRANSFERS", "", Run::Node(transfers))
+    .doc(
+        "Tells how far a change of owners has come, and whom it waits for.",
+        SINCE,
+        "O(N), N the number of partitions",
+    )
+    .arity(2);
+
+const fn change(name: &'static str, syntax: &'static str, arity: i16, doc: &'static str) -> Spec {
+    sub(name, syntax, Run::Node(at_once))
+        .doc(doc, SINCE, "O(N), N the number of partitions")
+        .arity(arity)
+        .flags(Flags::ADMIN)
+}
+
+pub(super) const JOIN: Spec = change(
+    "JOIN",
+    "node [WEIGHT weight] [ZONE zone]",
+    -3,
+    "Has a member own its part of the data.",
+);
+pub(super) const LEAVE: Spec = change(
+    "LEAVE",
+    "node",
+    3,
+    "Has a member give away what it owns, then leave the cluster.",
+);
+pub(super) const DRAIN: Spec = change(
+    "DRAIN",
+    "node",
+    3,
+    "Has a member give away what it owns, and stay.",
+);
+pub(super) const REMOVE: Spec = change(
+    "REMOVE",
+    "node",
+    3,
+    "Removes a member that is away for good. It cannot come back.",
+);
+pub(super) const REPLACE: Spec = change(
+    "REPLACE",
+    "gone-node node",
+    4,
+    "Removes a member that is away for good, and gives its place to another one.",
+);
+pub(super) const WEIGHT: Spec = change(
+    "WEIGHT",
+    "node weight",
+    4,
+    "Changes how much of the data a member owns.",
+);
+pub(super) const ZONE: Spec = change(
+    "ZONE",
+    "node zone",
+    4,
+    "Changes the zone of a member: owners are spread over zones.",
+);
+pub(super) const REPLICAS: Spec = change(
+    "REPLICAS",
+    "<replicas | -> [DB db]",
+    -3,
+    "Changes how many owners each key has, or those of one database; - has it go by the others again.",
+);
+
+fn layout(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let asked = match rest
+        .next_arg()
+        .map(|word| word.to_ascii_uppercase())
+        .as_deref()
+    {
+        None | Some(b"SHOW") => OfLayout::Show,
+        Some(b"PLAN") => OfLayout::Plan(staged(&mut rest)?),
+        Some(b"COMMIT") => OfLayout::Commit,
+        Some(b"REVERT") => OfLayout::Revert,
+        Some(b"STAGE") => OfLayout::Change(staged(&mut rest)?.ok_or(SYNTAX)?, false),
+        _ => return Err(SYNTAX.into()),
+    };
+    rest.finish()?;
+    answer(host, Asked::Layout(asked))
+}
+
+fn at_once(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let name = call.spec.name.rsplit('.').next().unwrap_or_default();
+    let change = parse(name.as_bytes(), &mut rest)?;
+    rest.finish()?;
+    answer(host, Asked::Layout(OfLayout::Change(change, true)))
+}
+
+fn transfers(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    answer(host, Asked::Layout(OfLayout::Transfers))
+}
+
+/// A change by its name, if there is more.
+fn staged(rest: &mut Cursor) -> Result<Option<Change>, CommandError> {
+    let name = rest.next_arg().map(|word| word.to_ascii_uppercase());
+    name.map(|name| parse(&name, rest)).transpose()
+}
+
+/// The change of this name, with its arguments taken off the front of `rest`.
+fn parse(name: &[u8], rest: &mut Cursor) -> Result<Change, CommandError> {
+    let join = |node, weight, zone| Ok(Change::Join { node, weight, zone });
+    match name {
+        b"JOIN" => {
+            let (node, mut weight, mut zone) = (text(rest)?, None, None);
+            loop {
+                match () {
+                    () if rest.take("WEIGHT") => weight = Some(number(rest, 1, u32::MAX)?),
+                    () if rest.take("ZONE") => zone = Some(text(rest)?),
+                    () => return join(node, weight, zone),
+                }
+            }
+        }
+        b"WEIGHT" => join(text(rest)?, Some(number(rest, 0, u32::MAX)?), None),
+        b"ZONE" => Ok(Change::Zone {
+            node: text(rest)?,
+            zone: text(rest)?,
+        }),
+        b"DRAIN" => join(text(rest)?, Some(0), None),
+        b"LEAVE" => Ok(Change::Leave(text(rest)?)),
+        b"REMOVE" => Ok(Change::Remove(text(rest)?)),
+        b"REPLACE" => Ok(Change::Replace {
+            gone: text(rest)?,
+            by: text(rest)?,
+        }),
+        b"REPLICAS" => {
+            let most = u32::from(crate::ring::layout::MAX_REPLICAS);
+            let replicas = if rest.take("-") {
+                None
+            } else {
+                Some(number(rest, 1, most)? as u8)
+            };
+            // Of 256 that there could be, the last one is the cluster's own.
+            let db = if rest.take("DB") {
+                Some(Db(number(rest, 0, 254)? as u8))
+            } else {
+                None
+            };
+            if replicas.is_none() && db.is_none() {
+                Err(SYNTAX.into())
+            } else {
+                Ok(Change::Replicas { replicas, db })
+            }
+        }
+        _ => Err(SYNTAX.into()),
+    }
+}
+
+fn text(rest: &mut Cursor) -> Result<String, CommandError> {
+    Ok(String::from_utf8_lossy(rest.expect()?).into_owned())
+}
+
+fn number(rest: &mut Cursor, least: u32, most: u32) -> Result<u32, CommandError> {
+    let arg: &Bytes = rest.expect()?;
+    let number = int(arg).ok().and_then(|number| u32::try_from(number).ok());
+    let out = || format!("ERR value is out of range, must be between {least} and {most}").into();
+    number
+        .filter(|number| (least..=most).contains(number))
+        .ok_or_else(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::operate::tests::asked;
+    use super::*;
+
+    #[test]
+    fn a_change_is_the_same_staged_or_in_one_go() {
+        let node = || "n-2".to_owned();
+        for (words, change) in [
+            (
+                "JOIN n-2",
+                Change::Join {
+                    node: node(),
+                    weight: None,
+                    zone: None,
+                },
+            ),
+            (
+                "join n-2 zone east WEIGHT 3",
+                Change::Join {
+                    node: node(),
+                    weight: Some(3),
+                    zone: Some("east".into()),
+                },
+            ),
+            (
+                "WEIGHT n-2 0",
+                Change::Join {
+                    node: node(),
+                    weight: Some(0),
+                    zone: None,
+                },
+            ),
+            (
+                "DRAIN n-2",
+                Change::Join {
+                    node: node(),
+                    weight: Some(0),
+                    zone: None,
+                },
+            ),
+            (
+                "ZONE n-2 west",
+                Change::Zone {
+                    node: node(),
+                    zone: "west".into(),
+                },
+            ),
+            ("LEAVE n-2", Change::Leave(node())),
+            ("REMOVE n-2", Change::Remove(node())),
+            (
+                "REPLACE n-2 n-3",
+                Change::Replace {
+                    gone: node(),
+                    by: "n-3".into(),
+                },
+            ),
+            (
+                "REPLICAS 5",
+                Change::Replicas {
+                    replicas: Some(5),
+                    db: None,
+                },
+            ),
+            (
+                "REPLICAS 2 DB 5",
+                Change::Replicas {
+                    replicas: Some(2),
+                    db: Some(Db(5)),
+                },
+            ),
+            (
+                "replicas - db 0",
+                Change::Replicas {
+                    replicas: None,
+                    db: Some(Db(0)),
+                },
+            ),
+        ] {
+            for (prefix, commits) in [
+                ("DYNAMO LAYOUT STAGE ", false),
+                ("DYNAMO ", true),
+                ("DYNAMO.", true),
+            ] {
+                let expected = Asked::Layout(OfLayout::Change(change.clone(), commits));
+                assert_eq!(
+                    asked(&format!("{prefix}{words}")),
+                    Ok(expected),
+                    "{prefix}{words}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn layouts_are_shown_unless_something_else_is_asked_for() {
+        for (line, expected) in [
+            ("DYNAMO LAYOUT", OfLayout::Show),
+            ("dynamo.layout show", OfLayout::Show),
+            ("DYNAMO LAYOUT PLAN", OfLayout::Plan(None)),
+            (
+                "DYNAMO LAYOUT PLAN leave n-2",
+                OfLayout::Plan(Some(Change::Leave("n-2".into()))),
+            ),
+            ("DYNAMO LAYOUT COMMIT", OfLayout::Commit),
+            ("DYNAMO.LAYOUT REVERT", OfLayout::Revert),
+            ("DYNAMO.TRANSFERS", OfLayout::Transfers),
+        ] {
+            assert_eq!(asked(line), Ok(Asked::Layout(expected)), "{line}");
+        }
+        for wrong in [
+            "DYNAMO LAYOUT x",
+            "DYNAMO LAYOUT STAGE",
+            "DYNAMO LAYOUT STAGE LEAVE",
+            "DYNAMO LAYOUT COMMIT 2",
+            "DYNAMO LEAVE a b",
+            "DYNAMO REPLICAS 0",
+            "DYNAMO REPLICAS 17",
+            "DYNAMO REPLICAS -",
+            "DYNAMO REPLICAS 2 DB",
+            "DYNAMO REPLICAS 2 DB 255",
+            "DYNAMO REPLICAS 2 5",
+            "DYNAMO WEIGHT a x",
+            "DYNAMO JOIN a WEIGHT 0",
+        ] {
+            assert!(asked(wrong).is_err(), "{wrong}");
+        }
+    }
+}

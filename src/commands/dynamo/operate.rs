@@ -1,0 +1,374 @@
+//! The operator's part of the dynamo family: who is there, what is kept for whom, what has been made equal with whom and
+//! when, who coordinates what. Whoever runs the node answers ([`Host::operate`]); here is only what may be asked.
+
+use bytes::Bytes;
+
+use super::layout::OfLayout;
+use super::{SINCE, first, sub};
+use crate::base::id::Partition;
+use crate::base::num::parse_i64;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::{Flags, Run, Spec};
+
+/// What an operator asks a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Asked {
+    /// Every member: an array of maps.
+    Nodes,
+    /// Hints, by the owner that they are kept for.
+    Hints,
+    /// How old what was verified is, what is running, what was repaired, and the slice of background work.
+    Sync,
+    /// When one partition was verified, with whom.
+    SyncOf(Partition),
+    /// Begin to sync.
+    SyncNow(Scope),
+    /// The keys that this node's clients use most lately.
+    Hot,
+    /// The latest slow commands, with what became of them if that is kept: as many.
+    Slow(usize),
+    /// Who coordinates under which term: one partition, or all that this node owns.
+    Terms(Option<Partition>),
+    /// How it stands with backups.
+    Backups,
+    /// Write what this node holds into a backup of this name.
+    Backup(String),
+    /// The backups that were found last.
+    BackupList {
+        /// Begin to look for them again.
+        refresh: bool,
+    },
+    /// Restore a backup.
+    Restore(Restore),
+    /// Who owns what, and changes of that.
+    Layout(OfLayout),
+}
+
+/// What is to be restored, and how.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restore {
+    /// The backup's name.
+    pub name: String,
+    /// With its history, or by new writes.
+    pub how: Return,
+    /// Go on although files are missing or damaged.
+    pub partial: bool,
+}
+
+/// How a backup comes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Return {
+    /// With its history, as another node's rows would: what was deleted since stays deleted.
+    AsItWas,
+    /// By writes of its keys, but those that are there.
+    Anew,
+}
+
+/// What is to be synced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// Everything that this node owns, with everyone.
+    All,
+    /// One partition, with everyone.
+    Partition(Partition),
+    /// Everything that it shares with one node, of this id or name.
+    Node(String),
+}
+
+pub(super) const NODES: Spec = sub("NODES", "", Run::Node(nodes))
+    .doc(
+        "Lists the members of the cluster as this node sees them, and why.",
+        SINCE,
+        "O(N), N the number of nodes",
+    )
+    .arity(2);
+pub(super) const HINTS: Spec = sub("HINTS", "", Run::Node(hints))
+    .doc(
+        "Tells what this node keeps for owners that are away: how much, and since when.",
+        SINCE,
+        "O(N), N the number of nodes",
+    )
+    .arity(2);
+pub(super) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Run::Node(sync))
+    .doc(
+        "Tells when partitions were last found equal with their other owners, and what was repaired; NOW begins to sync.",
+        SINCE,
+        "O(N), N the number of partitions",
+    )
+    .arity(-2)
+    .flags(Flags::ADMIN);
+pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Run::Node(terms))
+    .doc(
+        "Tells who coordinates each partition that this node owns, and under which term.",
+        SINCE,
+        "O(N), N the number of partitions",
+    )
+    .arity(-2);
+
+pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Run::Node(backup))
+    .doc(
+        "Begins to write all that this node holds into a backup, and verifies it; without a name, tells how far it is.",
+        SINCE,
+        "O(N), N the number of rows, in the background",
+    )
+    .arity(-2)
+    .flags(Flags::ADMIN);
+pub(super) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Run::Node(backups))
+    .doc(
+        "Lists the backups that this node found at the last REFRESH, which reads their location in the background.",
+        SINCE,
+        "O(N), N the number of backups",
+    )
+    .arity(-2)
+    .flags(Flags::ADMIN);
+pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTIAL]", Run::Node(restore))
+    .doc(
+        "Begins to restore a backup; ANEW also brings back keys deleted since, PARTIAL accepts missing or damaged files.",
+        SINCE,
+        "O(N), N the number of rows, in the background",
+    )
+    .arity(-3)
+    .flags(Flags::ADMIN);
+pub(super) const HOT: Spec = sub("HOT", "", Run::Node(hot))
+    .doc(
+        "Returns the keys that clients of this node use most lately, with about how many commands a second they get.",
+        SINCE,
+        "O(1)",
+    )
+    .arity(2)
+    .flags(Flags::ADMIN);
+pub(super) const SLOW: Spec = sub("SLOW", "[count]", Run::Node(slow))
+    .doc(
+        "Returns the latest slow commands as SLOWLOG does, with their steps if 'slowlog-trace' is on.",
+        SINCE,
+        "O(N), N the number of entries returned",
+    )
+    .arity(-2)
+    .flags(Flags::ADMIN);
+
+/// How many slow commands are answered unless the client says otherwise.
+const DEFAULT_SLOW: usize = 10;
+
+fn nodes(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    answer(host, Asked::Nodes)
+}
+
+fn hints(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    answer(host, Asked::Hints)
+}
+
+fn sync(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let asked = if rest.take("NOW") {
+        Asked::SyncNow(rest.next_arg().map_or(Scope::All, scope))
+    } else if rest.take("PARTITION") {
+        Asked::SyncOf(partition(rest.expect()?)?)
+    } else {
+        Asked::Sync
+    };
+    rest.finish()?;
+    answer(host, asked)
+}
+
+fn terms(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let which = rest.next_arg().map(partition).transpose()?;
+    rest.finish().map_err(|_| SYNTAX)?;
+    answer(host, Asked::Terms(which))
+}
+
+fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let asked = rest
+        .next_arg()
+        .map(backup_name)
+        .transpose()?
+        .map_or(Asked::Backups, Asked::Backup);
+    rest.finish()?;
+    answer(host, asked)
+}
+
+fn backups(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let refresh = rest.take("REFRESH");
+    rest.finish()?;
+    answer(host, Asked::BackupList { refresh })
+}
+
+fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let name = backup_name(rest.expect()?)?;
+    let how = if rest.take("ANEW") {
+        Return::Anew
+    } else {
+        Return::AsItWas
+    };
+    let partial = rest.take("PARTIAL");
+    rest.finish()?;
+    answer(host, Asked::Restore(Restore { name, how, partial }))
+}
+
+/// A name, never a path: whoever asks chooses among backups, not among the machine's files.
+pub fn names_backup(name: &[u8]) -> bool {
+    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+    (1..=64).contains(&name.len()) && name.iter().all(plain) && !name.starts_with(b".")
+}
+
+fn backup_name(arg: &Bytes) -> Result<String, CommandError> {
+    match names_backup(arg) {
+        true => Ok(String::from_utf8_lossy(arg).into_owned()),
+        false => Err(
+            "ERR a backup's name is up to 64 letters, digits, dots, dashes and underscores".into(),
+        ),
+    }
+}
+
+fn hot(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    answer(host, Asked::Hot)
+}
+
+fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let count = rest
+        .next_arg()
+        .map(|arg| parse_i64(arg).and_then(|count| usize::try_from(count).ok()));
+    rest.finish()?;
+    answer(
+        host,
+        Asked::Slow(
+            count
+                .unwrap_or(Some(DEFAULT_SLOW))
+                .ok_or("ERR count should be 0 or greater")?,
+        ),
+    )
+}
+
+pub(in crate::commands) fn answer(host: &dyn Host, asked: Asked) -> Answer {
+    host.operate(&asked).map_err(CommandError::from)
+}
+
+/// A short number is a partition's; everything else names a node: ids have 16 digits.
+fn scope(arg: &Bytes) -> Scope {
+    match partition(arg) {
+        Ok(partition) if arg.len() < 16 => Scope::Partition(partition),
+        _ => Scope::Node(String::from_utf8_lossy(arg).into_owned()),
+    }
+}
+
+fn partition(arg: &Bytes) -> Result<Partition, CommandError> {
+    let number = parse_i64(arg).and_then(|number| u16::try_from(number).ok());
+    number
+        .map(Partition)
+        .ok_or("ERR a partition is a number, from 0 to one less than there are".into())
+}
+
+#[cfg(test)]
+pub(in crate::commands) mod tests {
+    use super::*;
+    use crate::commands::testing::FakeHost;
+    use crate::resp::{Reply, inline};
+
+    /// What a node is asked by a line, or the error.
+    pub(in super::super) fn asked(line: &str) -> Result<Asked, String> {
+        let (host, args) = (FakeHost::default(), inline::split(line.as_bytes()).unwrap());
+        let spec = crate::commands::resolve(&args).map_err(|error| format!("{error:?}"))?;
+        let Run::Node(run) = spec.run else {
+            panic!("asked of the node")
+        };
+        let session = Session::default();
+        run(&Call { spec, args: &args }, &session, &host).map_err(|error| format!("{error:?}"))?;
+        Ok(host.asked.lock().unwrap().clone().unwrap())
+    }
+
+    #[test]
+    fn what_an_operator_types_is_what_the_node_is_asked() {
+        let partition = Partition(12);
+        let restore = |how, partial| {
+            Asked::Restore(Restore {
+                name: "nightly_1".into(),
+                how,
+                partial,
+            })
+        };
+        for (line, expected) in [
+            ("DYNAMO NODES", Asked::Nodes),
+            ("dynamo.hints", Asked::Hints),
+            ("DYNAMO SYNC", Asked::Sync),
+            ("DYNAMO.SYNC partition 12", Asked::SyncOf(partition)),
+            ("DYNAMO SYNC NOW", Asked::SyncNow(Scope::All)),
+            (
+                "DYNAMO.SYNC now 12",
+                Asked::SyncNow(Scope::Partition(partition)),
+            ),
+            (
+                "DYNAMO SYNC NOW n-2",
+                Asked::SyncNow(Scope::Node("n-2".into())),
+            ),
+            (
+                "DYNAMO SYNC NOW 0000000000000012",
+                Asked::SyncNow(Scope::Node("0000000000000012".into())),
+            ),
+            ("DYNAMO.TERMS", Asked::Terms(None)),
+            ("DYNAMO.HOT", Asked::Hot),
+            ("DYNAMO.SLOW", Asked::Slow(DEFAULT_SLOW)),
+            ("DYNAMO SLOW 3", Asked::Slow(3)),
+            ("DYNAMO TERMS 12", Asked::Terms(Some(partition))),
+            ("DYNAMO.BACKUP", Asked::Backups),
+            (
+                "DYNAMO BACKUP of-2026.12",
+                Asked::Backup("of-2026.12".into()),
+            ),
+            ("DYNAMO.RESTORE nightly_1", restore(Return::AsItWas, false)),
+            (
+                "DYNAMO RESTORE nightly_1 anew",
+                restore(Return::Anew, false),
+            ),
+            (
+                "DYNAMO RESTORE nightly_1 anew partial",
+                restore(Return::Anew, true),
+            ),
+            (
+                "DYNAMO.BACKUPS refresh",
+                Asked::BackupList { refresh: true },
+            ),
+        ] {
+            assert_eq!(asked(line), Ok(expected), "{line}");
+        }
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_not_asked() {
+        for line in [
+            "DYNAMO SYNC PARTITION",
+            "DYNAMO SYNC PARTITION x",
+            "DYNAMO SYNC 12",
+            "DYNAMO SYNC NOW 1 2",
+            "DYNAMO TERMS -1",
+            "DYNAMO TERMS 65536",
+            "DYNAMO TERMS 1 2",
+            "DYNAMO HINTS all",
+            "DYNAMO BACKUP ../elsewhere",
+            "DYNAMO BACKUP ..",
+            "DYNAMO RESTORE /etc",
+            "DYNAMO RESTORE",
+            "DYNAMO RESTORE a b",
+            "DYNAMO SLOW -1",
+        ] {
+            assert!(asked(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_refuses_says_why() {
+        let host = FakeHost::default();
+        host.refuses
+            .store(true, std::sync::atomic::Ordering::Relaxed);
+        let refused = answer(&host, Asked::SyncNow(Scope::All))
+            .unwrap_err()
+            .into_reply();
+        assert_eq!(refused, Reply::error("ERR not here"));
+    }
+}

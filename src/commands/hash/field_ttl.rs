@@ -1,0 +1,365 @@
+//! Fields that end by themselves: the HEXPIRE family of Redis 7.4, and HGETEX, HSETEX and HGETDEL of Redis 8.
+
+use bytes::Bytes;
+
+use super::{read, text, write};
+use crate::base::kind::Kind;
+use crate::causality::expiry::Deadline;
+use crate::commands::core::call::{Call, Cursor, int};
+use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
+use crate::commands::core::spec::{Flags, Spec};
+use crate::commands::core::when::When;
+use crate::commands::elements::name_of;
+use crate::commands::string::kept;
+use crate::model::look::Held;
+use crate::model::{Draft, Fault, Look, Ttl, View, Visible};
+use crate::resp::Reply;
+
+/// Commands of later versions of Redis than 7.2.
+pub const LATER: &[Spec] = &[
+    ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
+        .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields"),
+    ends("HPEXPIRE", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
+        expire(c, d, When::PX)
+    })
+    .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields"),
+    ends("HEXPIREAT", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
+        expire(c, d, When::EXAT)
+    })
+    .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields"),
+    ends("HPEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
+        expire(c, d, When::PXAT)
+    })
+    .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields"),
+    write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
+        .doc("Takes the end of fields of a hash away.", "7.4.0", "O(N), N the number of fields")
+        .arity(-5)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "update"]]),
+    tells("HTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
+        .doc("Returns in how many seconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+    tells("HPTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now)))
+        .doc("Returns in how many milliseconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+    tells("HEXPIRETIME", |c, v| tell(c, v, |end, _| end.div_ceil(1000)))
+        .doc("Returns at which second fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+    tells("HPEXPIRETIME", |c, v| tell(c, v, |end, _| end))
+        .doc("Returns at which millisecond fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+    write("HGETDEL", "key FIELDS numfields field [field ...]", getdel)
+        .doc("Returns fields of a hash and removes them.", "8.0.0", "O(N), N the number of fields")
+        .arity(-5)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "access", "delete"]]),
+    write(
+        "HGETEX",
+        "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] \
+         FIELDS numfields field [field ...]",
+        getex,
+    )
+    .doc("Returns fields of a hash and changes when they end.", "8.0.0", "O(N), N the number of fields")
+    .arity(-5)
+    .flags(Flags::FAST)
+    .access(&[&["RW", "access", "update"]]),
+    write(
+        "HSETEX",
+        "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] \
+         FIELDS numfields field value [field value ...]",
+        setex,
+    )
+    .doc("Writes fields of a hash and says when they end.", "8.0.0", "O(N), N the number of fields")
+    .arity(-6)
+    .flags(Flags::DENYOOM.and(Flags::FAST))
+    .access(&[&["RW", "update"]]),
+];
+
+const fn ends(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
+    write(name, syntax, run)
+        .arity(-6)
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .access(&[&["RW", "update"]])
+}
+
+const fn tells(name: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+    read(name, "key FIELDS numfields field [field ...]", run)
+        .arity(-5)
+        .flags(Flags::FAST)
+        .access(&[&["RO", "access"]])
+}
+
+/// There is no such field.
+const NO_FIELD: i64 = -2;
+/// It does not end.
+const NO_END: i64 = -1;
+/// A condition does not hold.
+const REFUSED: i64 = 0;
+const DONE: i64 = 1;
+/// The time has passed: it is gone.
+const GONE: i64 = 2;
+
+/// The last moment at which Redis lets a field end.
+const LAST: i64 = (1 << 46) - 1;
+const NO_FIELDS: &str = "ERR Mandatory argument FIELDS is missing or not at the right position";
+const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
+
+/// The moment that `arg` says, which may have passed.
+fn moment(call: &Call, when: When, arg: &[u8], now: u64) -> Result<u64, CommandError> {
+    if int(arg)? < 0 {
+        return Err("ERR invalid expire time, must be >= 0".into());
+    }
+    let at = when.time(arg, now, call.spec)?;
+    u64::try_from(at)
+        .ok()
+        .filter(|_| at <= LAST)
+        .ok_or_else(|| invalid_expire(&call.spec.full_name()))
+}
+
+/// `FIELDS numfields` and so many fields, which are all that is left. `uncounted` refuses what is no such number.
+fn fields<'a>(
+    call: &Call,
+    rest: &mut Cursor<'a>,
+    uncounted: &'static str,
+) -> Result<&'a [Bytes], CommandError> {
+    if !rest.take("FIELDS") {
+        return Err(NO_FIELDS.into());
+    }
+    let count = rest
+        .next_arg()
+        .ok_or_else(|| wrong_arity(&call.spec.full_name()))?;
+    let count = counted(count).ok_or(uncounted)?;
+    let named = rest.rest();
+    if count != named.len() {
+        return Err("ERR The `numfields` parameter must match the number of arguments".into());
+    }
+    Ok(named)
+}
+
+/// A number of fields: one at least.
+fn counted(arg: &[u8]) -> Option<usize> {
+    int(arg)
+        .ok()
+        .and_then(|count| usize::try_from(count).ok())
+        .filter(|count| *count > 0)
+}
+
+fn each_field(
+    fields: &[Bytes],
+    mut each: impl FnMut(&Bytes) -> Result<i64, CommandError>,
+) -> Answer {
+    Ok(Reply::Array(
+        fields
+            .iter()
+            .map(|field| each(field).map(Reply::Int))
+            .collect::<Result<_, _>>()?,
+    ))
+}
+
+/// When a field ends; none if there is no such field.
+fn end_of(
+    look: &mut impl Look,
+    key: &[u8],
+    held: Option<Held>,
+    field: &[u8],
+) -> Result<Option<Deadline>, Fault> {
+    let Some(held) = held else { return Ok(None) };
+    let now = look.now();
+    let element = look.element(key, held, &name_of(field))?;
+    Ok(element.and_then(|element| {
+        Visible::of(element.cell.versions(), now).map(|visible| visible.deadline())
+    }))
+}
+
+fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
+    let key = call.arg(1);
+    let held = draft.open(key, Kind::Hash)?;
+    let at = moment(call, when, call.arg(2), draft.now())?;
+    let mut rest = call.cursor(3);
+    let word = ["NX", "XX", "GT", "LT"]
+        .into_iter()
+        .find(|word| rest.take(word));
+    let fields = fields(
+        call,
+        &mut rest,
+        "ERR Parameter `numFields` should be greater than 0",
+    )?;
+    each_field(fields, |field| {
+        let Some(end) = end_of(draft, key, held, field)? else {
+            return Ok(NO_FIELD);
+        };
+        let allowed = match (word, end.ms()) {
+            (Some("NX"), end) => end.is_none(),
+            (Some("XX"), end) => end.is_some(),
+            (Some("GT"), end) => end.is_some_and(|end| at > end),
+            (Some("LT"), end) => end.is_none_or(|end| at < end),
+            _ => true,
+        };
+        match allowed {
+            false => Ok(REFUSED),
+            true => Ok(if end_at(draft, key, field, Deadline::At(at))? {
+                GONE
+            } else {
+                DONE
+            }),
+        }
+    })
+}
+
+/// Ends a field then, at once if that has passed; says whether it is gone.
+fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<bool, Fault> {
+    if end <= Deadline::At(draft.now()) {
+        return draft.remove_element(key, Kind::Hash, &name_of(field));
+    }
+    draft.expire_element(key, Kind::Hash, &name_of(field), end)?;
+    Ok(false)
+}
+
+fn persist(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    let held = draft.open(key, Kind::Hash)?;
+    let fields = fields(call, &mut call.cursor(2), NOT_POSITIVE)?;
+    each_field(fields, |field| match end_of(draft, key, held, field)? {
+        None => Ok(NO_FIELD),
+        Some(Deadline::Never) => Ok(NO_END),
+        Some(Deadline::At(_)) => {
+            end_at(draft, key, field, Deadline::Never)?;
+            Ok(DONE)
+        }
+    })
+}
+
+fn tell(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -> Answer {
+    let (key, now) = (call.arg(1), view.now());
+    let held = view.open(key, Kind::Hash)?;
+    let fields = fields(call, &mut call.cursor(2), NOT_POSITIVE)?;
+    each_field(fields, |field| {
+        Ok(match end_of(view, key, held, field)? {
+            None => NO_FIELD,
+            Some(Deadline::Never) => NO_END,
+            Some(Deadline::At(end)) => i64::try_from(of(end, now)).unwrap_or(i64::MAX),
+        })
+    })
+}
+
+fn getdel(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    let held = draft.open(key, Kind::Hash)?;
+    let fields = fields(call, &mut call.cursor(2), NOT_POSITIVE)?;
+    let mut values = Vec::with_capacity(fields.len());
+    for field in fields {
+        let value = text(draft, key, held, field)?;
+        if value.is_some() {
+            draft.remove_element(key, Kind::Hash, &name_of(field))?;
+        }
+        values.push(Reply::bulk_or_nil(value));
+    }
+    Ok(Reply::Array(values))
+}
+
+fn getex(call: &Call, draft: &mut Draft) -> Answer {
+    let (key, mut rest) = (call.arg(1), call.cursor(2));
+    let held = draft.open(key, Kind::Hash)?;
+    let end = match When::option(call.arg(2)) {
+        Some(when) => {
+            rest.next_arg();
+            Some(Deadline::At(moment(
+                call,
+                when,
+                rest.expect()?,
+                draft.now(),
+            )?))
+        }
+        None => rest.take("PERSIST").then_some(Deadline::Never),
+    };
+    let fields = fields(call, &mut rest, NOT_POSITIVE)?;
+    let mut values = Vec::with_capacity(fields.len());
+    for field in fields {
+        values.push(Reply::bulk_or_nil(text(draft, key, held, field)?));
+        match (end, end_of(draft, key, held, field)?) {
+            (None, _) | (_, None) | (Some(Deadline::Never), Some(Deadline::Never)) => {}
+            (Some(end), Some(_)) => drop(end_at(draft, key, field, end)?),
+        }
+    }
+    Ok(Reply::Array(values))
+}
+
+/// What HSETEX is asked for.
+struct Setting<'a> {
+    /// Whether all fields must be there, or none may.
+    there: Option<bool>,
+    ttl: Ttl,
+    pairs: &'a [Bytes],
+}
+
+impl<'a> Setting<'a> {
+    fn parse(call: &Call<'a>, now: u64) -> Result<Setting<'a>, CommandError> {
+        let (mut there, mut ttl, mut rest) = (None, None, call.cursor(2));
+        let arity = || wrong_arity(&call.spec.full_name());
+        while !rest.take("FIELDS") {
+            let word = rest.next_arg().ok_or_else(arity)?;
+            let (when, is) = (When::option(word), |name: &str| {
+                word.eq_ignore_ascii_case(name.as_bytes())
+            });
+            if is("FXX") || is("FNX") {
+                if there.replace(is("FXX")).is_some() {
+                    return Err("ERR Only one of FXX or FNX arguments can be specified".into());
+                }
+            } else if when.is_none() && !is("KEEPTTL") {
+                return Err(format!("ERR unknown argument: {}", quoted(word, word.len())).into());
+            } else if ttl.is_some() {
+                return Err(
+                    "ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified"
+                        .into(),
+                );
+            } else {
+                ttl = Some(match when {
+                    Some(when) => Ttl::Set(Deadline::At(moment(call, when, rest.expect()?, now)?)),
+                    None => Ttl::Keep,
+                });
+            }
+        }
+        let count = rest
+            .next_arg()
+            .filter(|_| rest.rest().len() >= 2)
+            .ok_or_else(arity)?;
+        let (count, pairs) = (
+            counted(count).ok_or("ERR invalid number of fields")?,
+            rest.rest(),
+        );
+        if count.checked_mul(2) != Some(pairs.len()) {
+            return Err(arity());
+        }
+        Ok(Setting {
+            there,
+            ttl: ttl.unwrap_or(Ttl::Set(Deadline::Never)),
+            pairs,
+        })
+    }
+}
+
+/// Whether an HSETEX says when its fields end.
+pub fn sets_end(call: &Call) -> bool {
+    Setting::parse(call, 0).is_ok_and(|setting| matches!(setting.ttl, Ttl::Set(Deadline::At(_))))
+}
+
+fn setex(call: &Call, draft: &mut Draft) -> Answer {
+    let (key, now) = (call.arg(1), draft.now());
+    let Setting { there, ttl, pairs } = Setting::parse(call, now)?;
+    let held = draft.begin(key, Kind::Hash)?;
+    for pair in pairs.chunks_exact(2) {
+        let is_there = text(draft, key, held, &pair[0])?.is_some();
+        if there.is_some_and(|there| there != is_there) {
+            return Ok(Reply::Int(0));
+        }
+    }
+    for pair in pairs.chunks_exact(2) {
+        match ttl {
+            Ttl::Set(end) if end <= Deadline::At(now) => {
+                draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?
+            }
+            _ => draft.put_element(key, Kind::Hash, &name_of(&pair[0]), kept(&pair[1]), ttl)?,
+        };
+    }
+    Ok(Reply::Int(1))
+}

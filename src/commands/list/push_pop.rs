@@ -1,0 +1,293 @@
+//! Commands at the ends of lists: a push, a pop or a move touches the rows of its elements, however long the list is.
+
+use bytes::Bytes;
+
+use super::end_of;
+use super::walk::from_end;
+use crate::base::kind::Kind;
+use crate::base::num::parse_i64;
+use crate::causality::Position;
+use crate::causality::expiry::Deadline;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::commands::elements::positive;
+use crate::commands::string::kept;
+use crate::model::look::Held;
+use crate::model::{Draft, Element, Fault, Look, Ttl};
+use crate::resp::Reply;
+
+/// An end of a list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    /// Where its first element is.
+    Left,
+    /// Where its last element is.
+    Right,
+}
+
+/// A position that a row's name gives; there is no other name.
+pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
+    Position::decode(name)
+        .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
+}
+
+/// Puts elements one after the other at an end of a list, which was begun.
+pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Result<(), Fault> {
+    let bounds = draft.part(key, Kind::List)?.and_then(|part| part.bounds);
+    let outermost = bounds.map(|bounds| {
+        if end == End::Left {
+            bounds.first.clone()
+        } else {
+            bounds.last.clone()
+        }
+    });
+    let mut outermost = outermost.map(|name| position_of(&name)).transpose()?;
+    for element in elements {
+        let (left, right) = match end {
+            End::Left => (None, outermost.as_ref()),
+            End::Right => (outermost.as_ref(), None),
+        };
+        let position = Position::between(left, right, draft.next_dot());
+        draft.put_element(
+            key,
+            Kind::List,
+            &position.encode(),
+            kept(element),
+            Ttl::Set(Deadline::Never),
+        )?;
+        outermost = Some(position);
+    }
+    Ok(())
+}
+
+/// Takes up to `count` elements from an end of what was opened, and answers them in that order.
+pub(super) fn pop(
+    draft: &mut Draft,
+    key: &[u8],
+    held: Held,
+    end: End,
+    count: u64,
+) -> Result<Vec<Element>, Fault> {
+    let popped = from_end(draft, key, held, end, count)?;
+    remove(draft, key, held, &popped)?;
+    Ok(popped)
+}
+
+/// Removes elements of what was opened: all there are of many as a whole, which takes one row.
+pub(super) fn remove(
+    draft: &mut Draft,
+    key: &[u8],
+    held: Held,
+    elements: &[Element],
+) -> Result<(), Fault> {
+    const MANY: usize = 100;
+    if elements.len() >= MANY && elements.len() as u64 >= held.count && remove_all(draft, key)? {
+        return Ok(());
+    }
+    elements
+        .iter()
+        .try_for_each(|element| draft.remove_found(key, held, element).map(drop))
+}
+
+/// Removes a list as a whole; not if the key holds something beside it.
+pub(super) fn remove_all(draft: &mut Draft, key: &[u8]) -> Result<bool, Fault> {
+    let holds = draft.holds(key)?;
+    if holds.text || holds.parts.len() > 1 {
+        return Ok(false);
+    }
+    draft.remove(key)
+}
+
+/// Takes up to `count` elements from an end of the first key that has any; none if all are absent.
+pub fn pop_first<'k>(
+    draft: &mut Draft,
+    keys: impl IntoIterator<Item = &'k Bytes>,
+    end: End,
+    count: u64,
+) -> Result<Option<(&'k Bytes, Vec<Bytes>)>, Fault> {
+    for key in keys {
+        if let Some(held) = draft.open(key, Kind::List)? {
+            let (popped, now) = (pop(draft, key, held, end, count)?, draft.now());
+            return Ok(Some((
+                key,
+                popped.iter().map(|element| element.text(now)).collect(),
+            )));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn lpush(call: &Call, draft: &mut Draft) -> Answer {
+    push_all(call, draft, End::Left, false)
+}
+
+pub(super) fn rpush(call: &Call, draft: &mut Draft) -> Answer {
+    push_all(call, draft, End::Right, false)
+}
+
+pub(super) fn lpushx(call: &Call, draft: &mut Draft) -> Answer {
+    push_all(call, draft, End::Left, true)
+}
+
+pub(super) fn rpushx(call: &Call, draft: &mut Draft) -> Answer {
+    push_all(call, draft, End::Right, true)
+}
+
+fn push_all(call: &Call, draft: &mut Draft, end: End, only_there: bool) -> Answer {
+    let (key, elements) = (call.arg(1), call.args.get(2..).unwrap_or_default());
+    let held = if only_there {
+        draft.open(key, Kind::List)?
+    } else {
+        draft.begin(key, Kind::List)?
+    };
+    if only_there && held.is_none() {
+        return Ok(Reply::Int(0));
+    }
+    push(draft, key, end, elements)?;
+    let count = held
+        .map_or(0, |held| held.count)
+        .saturating_add(elements.len() as u64);
+    Ok(Reply::Int(i64::try_from(count).unwrap_or(i64::MAX)))
+}
+
+pub(super) fn lpop(call: &Call, draft: &mut Draft) -> Answer {
+    pop_some(call, draft, End::Left)
+}
+
+pub(super) fn rpop(call: &Call, draft: &mut Draft) -> Answer {
+    pop_some(call, draft, End::Right)
+}
+
+fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
+    let key = call.arg(1);
+    if call.args.len() > 3 {
+        return Err(wrong_arity(&call.spec.full_name()));
+    }
+    let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
+    let Some(held) = draft.open(key, Kind::List)? else {
+        return Ok(if count.is_some() {
+            Reply::NilArray
+        } else {
+            Reply::Nil
+        });
+    };
+    let (popped, now) = (pop(draft, key, held, end, count.unwrap_or(1))?, draft.now());
+    let mut popped = popped.iter().map(|element| Reply::Bulk(element.text(now)));
+    Ok(match count {
+        Some(_) => Reply::Array(popped.collect()),
+        None => popped.next().unwrap_or(Reply::Nil),
+    })
+}
+
+/// The keys of `numkeys key [key ...] …`.
+pub(super) fn counted_keys(args: &[Bytes]) -> Vec<usize> {
+    counted_keys_at(args, 1)
+}
+
+/// The keys behind their number at `at`.
+pub(super) fn counted_keys_at(args: &[Bytes], at: usize) -> Vec<usize> {
+    let count = args
+        .get(at)
+        .and_then(|arg| parse_i64(arg))
+        .and_then(|count| usize::try_from(count).ok());
+    let first = at + 1;
+    (first..args.len().min(count.unwrap_or(0).saturating_add(first))).collect()
+}
+
+pub(super) fn lmpop(call: &Call, draft: &mut Draft) -> Answer {
+    Counted::parse(call, 1)?.pop(draft)
+}
+
+/// What `numkeys key [key ...] <LEFT | RIGHT> [COUNT count]` asks for.
+pub(super) struct Counted<'a> {
+    keys: &'a [Bytes],
+    end: End,
+    count: u64,
+}
+
+impl<'a> Counted<'a> {
+    /// Reads it from argument `at` on.
+    pub(super) fn parse(call: &Call<'a>, at: usize) -> Result<Counted<'a>, CommandError> {
+        let number = |arg: &Bytes| {
+            parse_i64(arg)
+                .and_then(|number| u64::try_from(number).ok())
+                .filter(|n| *n > 0)
+        };
+        let keys = number(call.arg(at)).ok_or("ERR numkeys should be greater than 0")?;
+        let keys = usize::try_from(keys)
+            .ok()
+            .and_then(|count| call.args.get(at + 1..(at + 1).checked_add(count)?));
+        let keys = keys.ok_or(SYNTAX)?;
+        let mut rest = call.cursor(at + 1 + keys.len());
+        let (end, mut count) = (end_of(rest.expect()?)?, None);
+        while !rest.rest().is_empty() {
+            if count.is_some() || !rest.take("COUNT") {
+                return Err(SYNTAX.into());
+            }
+            count = Some(number(rest.expect()?).ok_or("ERR count should be greater than 0")?);
+        }
+        Ok(Counted {
+            keys,
+            end,
+            count: count.unwrap_or(1),
+        })
+    }
+
+    /// Does it.
+    pub(super) fn pop(self, draft: &mut Draft) -> Answer {
+        let popped = pop_first(draft, self.keys, self.end, self.count)?;
+        Ok(popped.map_or(Reply::NilArray, |(key, elements)| {
+            Reply::array([
+                Reply::Bulk(key.clone()),
+                Reply::array(elements.into_iter().map(Reply::Bulk)),
+            ])
+        }))
+    }
+}
+
+pub(super) fn lmove(call: &Call, draft: &mut Draft) -> Answer {
+    let (from, to) = (end_of(call.arg(3))?, end_of(call.arg(4))?);
+    move_element(call, draft, from, to)
+}
+
+pub(super) fn rpoplpush(call: &Call, draft: &mut Draft) -> Answer {
+    move_element(call, draft, End::Right, End::Left)
+}
+
+/// Moves an element between the two keys of a call.
+pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -> Answer {
+    let (source, target) = (call.arg(1), call.arg(2));
+    let Some(held) = draft.open(source, Kind::List)? else {
+        return Ok(Reply::Nil);
+    };
+    draft.open(target, Kind::List)?;
+    let Some(element) = from_end(draft, source, held, from, 1)?.pop() else {
+        return Ok(Reply::Nil);
+    };
+    let text = element.text(draft.now());
+    if source == target && (held.count == 1 || from == to) {
+        // It goes where it is.
+        let name = &element.name;
+        draft.put_element(
+            source,
+            Kind::List,
+            name,
+            text.clone(),
+            Ttl::Set(Deadline::Never),
+        )?;
+        return Ok(Reply::Bulk(text));
+    }
+    draft.begin(target, Kind::List)?;
+    push(draft, target, to, std::slice::from_ref(&text))?;
+    draft.remove_found(source, held, &element)?;
+    Ok(Reply::Bulk(text))
+}
+
+/// Which end of `source` and of `target` a command moves an element between: LMOVE and kin, for those whose keys lie in
+/// several partitions.
+pub fn ends_moved(call: &Call) -> Result<(End, End), CommandError> {
+    match call.spec.name {
+        "LMOVE" | "BLMOVE" => Ok((end_of(call.arg(3))?, end_of(call.arg(4))?)),
+        _ => Ok((End::Right, End::Left)),
+    }
+}

@@ -1,0 +1,267 @@
+//! `DEBUG`: what tests of servers and of client libraries ask for. Only where `enable-debug-command` allows it.
+//!
+//! Deliberately absent: what looks into Redis' own memory and files (`RELOAD`, `LISTPACK`, `HTSTATS`, `SEGFAULT` and kin).
+
+use bytes::Bytes;
+
+use super::memory;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use crate::commands::generic::object;
+use crate::commands::help;
+use crate::model::View;
+use crate::resp::Reply;
+use crate::ring::Token;
+
+/// The subcommands.
+pub static TABLE: &[Spec] = &[
+    sub("ERROR", "message", Run::Node(error)).doc(
+        "Answers the message as an error.",
+        "1.0.0",
+        "O(1)",
+    ),
+    help::spec("DEBUG", Group::Server, "1.0.0"),
+    sub("OBJECT", "key", Run::Read(describe))
+        .keys(Keys::Range {
+            first: 2,
+            last: 2,
+            step: 1,
+        })
+        .access(&[&["RO"]])
+        .doc("Describes how a value is kept.", "1.0.0", "O(1)"),
+    sub("PROTOCOL", "type", Run::Node(protocol)).doc(
+        "Answers a value of a type of the protocol, for tests of parsers.",
+        "6.0.0",
+        "O(1)",
+    ),
+    sub("SLEEP", "seconds", Run::Cluster(sleep)).doc(
+        "Has all clients of this node wait for some seconds.",
+        "1.0.0",
+        "O(1)",
+    ),
+];
+
+const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+    Spec::new(name, syntax, Group::Server, run)
+        .of("DEBUG")
+        .arity(3)
+        .flags(
+            Flags::ADMIN
+                .and(Flags::NOSCRIPT)
+                .and(Flags::LOADING)
+                .and(Flags::STALE),
+        )
+}
+
+/// Refuses a command that a setting (`no`, `local` or `yes`) does not allow this client. Test suites look for this sentence
+/// and skip what needs the command.
+fn check_allowed(
+    command: &str,
+    option: &'static str,
+    session: &Session,
+    host: &dyn Host,
+) -> Result<(), CommandError> {
+    let set = host.config_get(&[Bytes::from_static(option.as_bytes())]);
+    let is_local = || {
+        ["127.", "[::1]"]
+            .iter()
+            .any(|local| session.addr.starts_with(local))
+    };
+    match set.first().map(|(_, value)| value.as_str()) {
+        Some("yes") => Ok(()),
+        Some("local") if is_local() => Ok(()),
+        _ => Err(not_allowed(command, option)),
+    }
+}
+
+/// What Redis says of a command that a setting keeps from being used.
+pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
+    format!(
+        "ERR {command} command not allowed. If the {option} option is set to \"local\", you can run it from a local \
+         connection, otherwise you need to set this option in the configuration file, and then restart the server."
+    )
+    .into()
+}
+
+/// Whether this client may use the command, if it is one of these.
+///
+/// # Errors
+/// Redis' own for one that `enable-debug-command` does not allow.
+pub fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
+    match spec.container {
+        "DEBUG" => check_allowed("DEBUG", "enable-debug-command", session, host),
+        _ => Ok(()),
+    }
+}
+
+fn error(call: &Call, _: &Session, _: &dyn Host) -> Answer {
+    let text: Vec<u8> = call
+        .arg(2)
+        .iter()
+        .map(|&byte| if byte.is_ascii_control() { b' ' } else { byte })
+        .collect();
+    Ok(Reply::Error(text.into()))
+}
+
+/// Nothing has an address here: the key's place on the ring stands for it.
+fn describe(call: &Call, view: &mut View) -> Answer {
+    let key = call.arg(2);
+    if !view.exists(key)? {
+        return Err(NO_SUCH_KEY.into());
+    }
+    let text = |answer: Answer| match answer {
+        Ok(Reply::Bulk(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
+        Ok(Reply::Int(number)) => Ok(number.to_string()),
+        Ok(_) => Ok(String::new()),
+        Err(error) => Err(error),
+    };
+    // Not known where frequencies are counted in its place.
+    let idle: u64 = text(object::idletime(call, view))
+        .ok()
+        .and_then(|idle| idle.parse().ok())
+        .unwrap_or(0);
+    Ok(Reply::Simple(
+        format!(
+            "Value at:0x{:x} refcount:{} encoding:{} serializedlength:{} lru:{} lru_seconds_idle:{idle}",
+            Token::of(key).raw(),
+            text(object::refcount(call, view))?,
+            text(object::encoding(call, view))?,
+            memory::stored_bytes(key, view)?,
+            (view.now() / 1000).saturating_sub(idle) & 0xff_ffff,
+        )
+        .into(),
+    ))
+}
+
+fn sleep(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
+    let seconds = std::str::from_utf8(call.arg(2))
+        .ok()
+        .and_then(|text| text.parse::<f64>().ok());
+    let seconds = seconds
+        .filter(|seconds| (0.0..1e6).contains(seconds))
+        .ok_or("ERR value is not a valid float")?;
+    Ok(ClusterCall::Sleep {
+        ms: (seconds * 1000.0) as u64,
+    })
+}
+
+/// Redis' own; not meant to be π.
+#[allow(clippy::approx_constant, reason = "tests of parsers compare it")]
+const A_DOUBLE: f64 = 3.141;
+
+/// The values are those of Redis, which tests of parsers compare.
+fn protocol(call: &Call, _: &Session, _: &dyn Host) -> Answer {
+    let numbers = || (0..3).map(Reply::Int);
+    Ok(match &call.arg(2).to_ascii_lowercase()[..] {
+        b"string" => Reply::bulk_static("Hello World"),
+        b"integer" => Reply::Int(12345),
+        b"double" => Reply::Double(A_DOUBLE),
+        b"null" => Reply::Nil,
+        b"array" => Reply::array(numbers()),
+        b"set" => Reply::Set(numbers().collect()),
+        b"map" => Reply::Map(
+            (0..3)
+                .map(|at| (Reply::Int(at), Reply::Bool(at == 1)))
+                .collect(),
+        ),
+        b"push" => Reply::Push(
+            [Reply::bulk_static("server-cpu-usage"), Reply::Int(42)]
+                .into_iter()
+                .collect(),
+        ),
+        b"verbatim" => Reply::text("This is a verbatim\nstring"),
+        b"true" => Reply::Bool(true),
+        b"false" => Reply::Bool(false),
+        b"bignum" => Reply::BigNumber(Bytes::from_static(b"1234567999999999999999999999999999999")),
+        _ => {
+            return Err(
+                "ERR Wrong protocol type name. Please use one of the following: \
+                        string|integer|double|null|array|set|map|attrib|push|verbatim|true|false"
+                    .into(),
+            );
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::harness::Replica;
+    use crate::commands::testing::Bench;
+
+    #[test]
+    fn a_setting_says_who_may_debug() {
+        let mut bench = Bench::new();
+        for (value, allowed) in [("no", false), ("yes", true), ("local", true)] {
+            bench.host.debug = value;
+            let check = check_allowed("DEBUG", "enable-debug-command", &bench.session, &bench.host);
+            assert_eq!(check.is_ok(), allowed, "{value}");
+        }
+        bench.session.addr = "10.0.0.1:5".into();
+        let refused = check_allowed("DEBUG", "enable-debug-command", &bench.session, &bench.host)
+            .unwrap_err();
+        let Reply::Error(text) = refused.into_reply() else {
+            panic!("an error")
+        };
+        assert!(
+            text.starts_with(b"ERR DEBUG command not allowed. If the enable-debug-command option")
+        );
+    }
+
+    #[test]
+    fn a_value_is_described_by_what_is_stored_of_it() {
+        let mut replica = Replica::new(1);
+        replica.run("SET n 12345");
+        replica.run("RPUSH l a b c");
+        replica.run(&format!("SET longer {}", "x".repeat(1000)));
+        let mut described = |key: &str| match replica.run(&format!("DEBUG OBJECT {key}")) {
+            Reply::Simple(text) => String::from_utf8_lossy(&text).into_owned(),
+            other => panic!("{other:?}"),
+        };
+        let (number, list, longer) = (described("n"), described("l"), described("longer"));
+        assert!(
+            number.starts_with("Value at:0x") && number.contains(" refcount:1 encoding:int "),
+            "{number}"
+        );
+        assert!(
+            list.contains(" encoding:listpack ") || list.contains(" encoding:quicklist "),
+            "{list}"
+        );
+        let bytes = |text: &str| {
+            let (_, rest) = text.split_once(" serializedlength:").unwrap();
+            rest.split(' ').next().unwrap().parse::<u64>().unwrap()
+        };
+        assert!(
+            0 < bytes(&number) && bytes(&number) + 900 < bytes(&longer),
+            "{number}; {longer}"
+        );
+        assert!(number.ends_with(" lru_seconds_idle:0"), "{number}");
+        assert_eq!(
+            replica.run("DEBUG OBJECT nosuch"),
+            Reply::error("ERR no such key")
+        );
+    }
+
+    #[test]
+    fn parsers_get_what_they_ask_for() {
+        let mut bench = Bench::new();
+        bench.check(
+            "DEBUG PROTOCOL map",
+            "*6\r\n:0\r\n:0\r\n:1\r\n:1\r\n:2\r\n:0\r\n",
+        );
+        bench.check("DEBUG ERROR WRONG", "-WRONG\r\n");
+        bench.run("HELLO 3");
+        bench.check(
+            "DEBUG PROTOCOL map",
+            "%3\r\n:0\r\n#f\r\n:1\r\n#t\r\n:2\r\n#f\r\n",
+        );
+        assert!(
+            bench
+                .run("DEBUG PROTOCOL nosuch")
+                .starts_with("-ERR Wrong protocol type name.")
+        );
+    }
+}

@@ -1,0 +1,105 @@
+//! `REPLCONF`, `SYNC` and `PSYNC`. They note in the session what a follower wants; its connection then sends that.
+
+use bytes::Bytes;
+
+use crate::base::num::parse_u64;
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::{ReplyMode, Session};
+use crate::rdb::write::Version;
+use crate::resp::Reply;
+
+/// The word by which `REPLCONF export` leaves the version to the node.
+pub const ANY_VERSION: &str = "auto";
+
+/// What a replica, or a tool that acts as one, has asked for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Follower {
+    /// The command by which it asked for a snapshot, once it has.
+    pub command: Option<&'static str>,
+    /// The port on which it serves clients.
+    pub port: u16,
+    /// Whether it wants no changes after the snapshot.
+    pub snapshot_only: bool,
+    /// Whether the snapshot is to have no keys.
+    pub without_keys: bool,
+    /// Whether it is to have no functions.
+    pub without_functions: bool,
+    /// The version of RDB; none for the oldest that holds the data.
+    pub version: Option<Version>,
+    /// Whether it is `redynamo export`, which gets a summary, and all slots on either face.
+    pub exports: bool,
+}
+
+pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
+    let (pairs, []) = call.cursor(1).rest().as_chunks::<2>() else {
+        return Err(SYNTAX.into());
+    };
+    for [option, value] in pairs {
+        set_option(&mut session.follower, option, value)?;
+    }
+    Ok(Reply::ok())
+}
+
+fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<(), CommandError> {
+    match &option.to_ascii_lowercase()[..] {
+        b"listening-port" => {
+            follower.port = u16::try_from(int(value)?).map_err(|_| "ERR value is out of range")?
+        }
+        b"capa" | b"ip-address" | b"rdb-no-compress" | b"rdb-no-checksum" => {}
+        b"rdb-only" => follower.snapshot_only = int(value)? != 0,
+        b"rdb-filter-only" if value.is_empty() || value.eq_ignore_ascii_case(b"functions") => {
+            follower.without_keys = true;
+            follower.without_functions = value.is_empty();
+        }
+        b"rdb-filter-only" => {
+            return Err(format!("ERR Unsupported rdb-filter-only option: {}", shown(value)).into());
+        }
+        // Only Valkey states its version.
+        b"version" => {
+            let release: Vec<u64> = value
+                .split(|byte| *byte == b'.')
+                .take(2)
+                .map_while(parse_u64)
+                .collect();
+            follower.version = match release[..] {
+                [9, 0] => Some(Version::Valkey9),
+                [major, _] if major >= 9 => Some(Version::Valkey91),
+                _ => None,
+            };
+        }
+        b"export" => {
+            let version = Version::named(value);
+            if version.is_none() && value != ANY_VERSION {
+                return Err(format!("ERR the version of RDB must be {}", Version::NAMES).into());
+            }
+            *follower = Follower {
+                version,
+                exports: true,
+                snapshot_only: true,
+                ..*follower
+            };
+        }
+        _ => return Err(format!("ERR Unrecognized REPLCONF option: {}", shown(option)).into()),
+    }
+    Ok(())
+}
+
+fn shown(word: &[u8]) -> String {
+    word.get(..128).unwrap_or(word).escape_ascii().to_string()
+}
+
+/// There is no backlog, so the id and the offset of a `PSYNC` do not matter.
+pub(in crate::commands) fn sync(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
+    if session.executes {
+        return Err("ERR Command not allowed inside a transaction".into());
+    }
+    if call.arg(3).eq_ignore_ascii_case(b"FAILOVER") {
+        return Err("ERR PSYNC FAILOVER can't be sent to a master.".into());
+    }
+    session.follower.command = Some(call.spec.name);
+    session.reply_mode = ReplyMode::Off;
+    session.closing = true;
+    Ok(Reply::ok())
+}

@@ -1,0 +1,286 @@
+//! `LATENCY`: how long calls took, and what took at least `latency-monitor-threshold`.
+//!
+//! Events are `command`, `fast-command` and `commit` (waiting until writes are on their way to the disk). Redis has more:
+//! there everything waits for one thread.
+
+use crate::commands::by_full_name;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::facts::{Histogram, LatencyEvent};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::{Flags, Group, Run, Spec};
+use crate::commands::help;
+use crate::resp::Reply;
+
+/// The subcommands.
+pub static TABLE: &[Spec] = &[
+    sub("DOCTOR", "", doctor)
+        .doc("Says in words what took long.", "2.8.13", "O(1)")
+        .tips(EACH_NODE),
+    sub("GRAPH", "event", graph)
+        .arity(3)
+        .doc("Draws the samples of an event.", "2.8.13", "O(1)")
+        .tips(EACH_NODE),
+    help::spec("LATENCY", Group::Server, "2.8.13"),
+    sub("HISTOGRAM", "[command [command ...]]", histogram)
+        .arity(-2)
+        .doc(
+            "Returns how many calls of each command took at most how long.",
+            "7.0.0",
+            "O(N) where N is the number of commands with latency information being retrieved.",
+        )
+        .tips(EACH_NODE),
+    sub("HISTORY", "event", history)
+        .arity(3)
+        .doc(
+            "Returns the samples of an event: when, and how many milliseconds.",
+            "2.8.13",
+            "O(1)",
+        )
+        .tips(EACH_NODE),
+    sub("LATEST", "", latest)
+        .doc(
+            "Returns the latest sample of each event, and the longest ever.",
+            "2.8.13",
+            "O(1)",
+        )
+        .tips(EACH_NODE),
+    sub("RESET", "[event [event ...]]", reset)
+        .arity(-2)
+        .doc(
+            "Forgets samples and answers of how many events.",
+            "2.8.13",
+            "O(1)",
+        )
+        .tips(&["request_policy:all_nodes", "response_policy:agg_sum"]),
+];
+
+const EACH_NODE: &[&str] = &[
+    "nondeterministic_output",
+    "request_policy:all_nodes",
+    "response_policy:special",
+];
+
+const fn sub(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &Session, &dyn Host) -> Answer,
+) -> Spec {
+    Spec::new(name, syntax, Group::Server, Run::Node(run))
+        .of("LATENCY")
+        .arity(2)
+        .flags(
+            Flags::ADMIN
+                .and(Flags::NOSCRIPT)
+                .and(Flags::LOADING)
+                .and(Flags::STALE),
+        )
+}
+
+fn latest(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let latest = |event: LatencyEvent| {
+        let &(at, ms) = event.samples.last()?;
+        Some(Reply::array([
+            Reply::bulk_static(event.name),
+            int(at),
+            int(ms),
+            int(event.max_ms),
+        ]))
+    };
+    Ok(Reply::array(
+        host.latency_events().into_iter().filter_map(latest),
+    ))
+}
+
+fn history(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let samples = named(call.arg(2), host)
+        .map(|event| event.samples)
+        .unwrap_or_default();
+    Ok(Reply::array(
+        samples
+            .into_iter()
+            .map(|(at, ms)| Reply::array([int(at), int(ms)])),
+    ))
+}
+
+fn reset(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    Ok(Reply::Int(
+        host.reset_latency_events(call.cursor(2).rest())
+            .try_into()
+            .unwrap_or(i64::MAX),
+    ))
+}
+
+fn named(name: &[u8], host: &dyn Host) -> Option<LatencyEvent> {
+    host.latency_events()
+        .into_iter()
+        .find(|event| event.name.as_bytes().eq_ignore_ascii_case(name))
+}
+
+/// Rows and columns of a graph.
+const GRAPH: (u64, usize) = (4, 80);
+
+/// A column for each sample, latest right, as high as its share of the longest.
+fn graph(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let event = named(call.arg(2), host).filter(|event| !event.samples.is_empty());
+    let event = event.ok_or_else(|| {
+        CommandError::from(format!(
+            "ERR No samples available for event '{}'",
+            String::from_utf8_lossy(call.arg(2))
+        ))
+    })?;
+    let (rows, columns) = GRAPH;
+    let shown = event
+        .samples
+        .get(event.samples.len().saturating_sub(columns)..)
+        .unwrap_or_default();
+    let high = shown.iter().map(|(_, ms)| *ms).max().unwrap_or(0);
+    let low = shown.iter().map(|(_, ms)| *ms).min().unwrap_or(0);
+    let title = format!(
+        "{} - high {high} ms, low {low} ms (all time high {} ms)\n",
+        event.name, event.max_ms
+    );
+    let line = "-".repeat(columns);
+    let row = |row: u64| {
+        let reaches = |ms: u64| ms.saturating_mul(rows) > high.saturating_mul(row);
+        shown
+            .iter()
+            .map(|(_, ms)| if reaches(*ms) { '#' } else { ' ' })
+            .chain(['\n'])
+            .collect::<String>()
+    };
+    Ok(Reply::text(format!(
+        "{title}{line}\n{}{line}\n",
+        (0..rows).rev().map(row).collect::<String>()
+    )))
+}
+
+fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let events = host.latency_events();
+    let more =
+        "LATENCY HISTOGRAM shows how long commands take, SLOWLOG GET which ones took long.\n";
+    if events.is_empty() {
+        return Ok(Reply::text(format!(
+            "Nothing was noted. CONFIG SET latency-monitor-threshold says from how many milliseconds on it is. {more}"
+        )));
+    }
+    let told = |event: &LatencyEvent| {
+        let count = event.samples.len();
+        let mean = event
+            .samples
+            .iter()
+            .fold(0, |sum: u64, (_, ms)| sum.saturating_add(*ms))
+            / count.max(1) as u64;
+        format!(
+            "{}: {count} spikes, {mean} ms on average, {} ms at most.\n",
+            event.name, event.max_ms
+        )
+    };
+    Ok(Reply::text(
+        events
+            .iter()
+            .map(told)
+            .chain([more.to_owned()])
+            .collect::<String>(),
+    ))
+}
+
+fn histogram(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let asked = call.cursor(2).rest();
+    let wanted = |histogram: &&Histogram| {
+        asked.is_empty()
+            || asked
+                .iter()
+                .filter_map(|name| by_full_name(name))
+                .any(|spec| {
+                    let name = spec.full_name();
+                    histogram.command == name || histogram.command.starts_with(&format!("{name}|"))
+                })
+    };
+    let pairs = host.histograms().iter().filter(wanted).map(shown).collect();
+    Ok(Reply::Map(pairs))
+}
+
+fn int(value: u64) -> Reply {
+    Reply::Int(value.try_into().unwrap_or(i64::MAX))
+}
+
+fn shown(histogram: &Histogram) -> (Reply, Reply) {
+    let steps = histogram
+        .cumulative
+        .iter()
+        .map(|&(micros, calls)| (int(micros), int(calls)))
+        .collect();
+    let body = Reply::map([
+        ("calls", int(histogram.calls)),
+        ("histogram_usec", Reply::Map(steps)),
+    ]);
+    (Reply::bulk(histogram.command.clone()), body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::testing::Bench;
+
+    #[test]
+    fn events_are_shown_and_forgotten() {
+        let mut bench = Bench::new();
+        let event = LatencyEvent {
+            name: "command",
+            samples: vec![(7, 300), (9, 100)],
+            max_ms: 400,
+        };
+        bench.host.latency = vec![event];
+        bench.check(
+            "LATENCY LATEST",
+            "*1\r\n*4\r\n$7\r\ncommand\r\n:9\r\n:100\r\n:400\r\n",
+        );
+        bench.check(
+            "LATENCY HISTORY Command",
+            "*2\r\n*2\r\n:7\r\n:300\r\n*2\r\n:9\r\n:100\r\n",
+        );
+        let line = "-".repeat(80);
+        let graph = format!(
+            "high 300 ms, low 100 ms (all time high 400 ms)\n{line}\n# \n# \n##\n##\n{line}\n"
+        );
+        assert!(bench.run("LATENCY GRAPH command").contains(&graph));
+        assert!(
+            bench
+                .run("LATENCY DOCTOR")
+                .contains("command: 2 spikes, 200 ms on average, 400 ms at most.\n")
+        );
+    }
+
+    #[test]
+    fn where_nothing_took_long_there_are_no_events() {
+        let mut bench = Bench::new();
+        bench.check("LATENCY LATEST", "*0\r\n");
+        bench.check("LATENCY HISTORY command", "*0\r\n");
+        bench.check("LATENCY RESET", ":0\r\n");
+        bench.check(
+            "LATENCY GRAPH command",
+            "-ERR No samples available for event 'command'\r\n",
+        );
+    }
+
+    #[test]
+    fn a_histogram_is_cumulative_and_can_be_narrowed_to_commands() {
+        let mut bench = Bench::new();
+        let of = |command: &str| Histogram {
+            command: command.into(),
+            calls: 3,
+            cumulative: vec![(1, 2), (4, 3)],
+        };
+        bench.host.histograms = vec![of("client|id"), of("echo")];
+        let echo = "$4\r\necho\r\n*4\r\n$5\r\ncalls\r\n:3\r\n$14\r\nhistogram_usec\r\n*4\r\n:1\r\n:2\r\n:4\r\n:3\r\n";
+        bench.check("LATENCY HISTOGRAM echo nosuch", &format!("*2\r\n{echo}"));
+        assert!(bench.run("LATENCY HISTOGRAM").starts_with("*4\r\n"));
+        assert!(
+            bench
+                .run("LATENCY HISTOGRAM client")
+                .starts_with("*2\r\n$9\r\nclient|id\r\n")
+        );
+    }
+}

@@ -1,0 +1,198 @@
+//! A script over a draft: all its keys lie in one region, which is held while it runs. So it sees its own writes, nobody
+//! sees half of it, and what it did is one delta. An error in the middle leaves what was written before, as in Redis.
+//!
+//! Keys that it has not named are as good as those that it has, as long as they lie there. At anything else it ends and
+//! leaves nothing: it is run again by whoever can reach that.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::Db;
+use crate::base::num::parse_i64;
+use crate::commands::core::spec::Run;
+use crate::commands::node::pubsub::News;
+use crate::commands::{Answer, Call, CommandError};
+use crate::lua::{self, Called, Host, Overseer, Program};
+use crate::model::{Draft, Fault};
+use crate::resp::{Arguments, Reply};
+
+use super::verify::{Caller, may_call, news_of, unwaited, verify};
+
+/// Who looks on while a script runs.
+pub struct Around<'a> {
+    /// Whose rights it has; none for all rights.
+    pub caller: Option<Caller<'a>>,
+    /// Who may end it.
+    pub overseer: Arc<dyn Overseer>,
+    /// Told of each command that was done, while what that changed can be told apart.
+    pub note: &'a mut dyn FnMut(&Call, &Draft),
+    /// Told of each message that it publishes; answers how many hear it.
+    pub publish: &'a mut dyn FnMut(News) -> usize,
+}
+
+/// Why a script could not go on here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum End {
+    /// It wants what is not in this region.
+    Elsewhere,
+    /// Rows could not be read or changed.
+    Fault(Fault),
+}
+
+/// What a script is refused with that wants more than its region. Begins as no error of a script can be seen to.
+pub const ELSEWHERE: &str = "\u{1}ELSEWHERE";
+
+/// What is run.
+#[derive(Clone, Copy)]
+pub struct What<'a> {
+    /// The script, or the library of a function.
+    pub program: &'a Program,
+    /// The function's name, if it is one.
+    pub function: Option<&'a Bytes>,
+    /// Its keys.
+    pub keys: &'a [Bytes],
+    /// Its other arguments.
+    pub args: &'a [Bytes],
+    /// It may not write.
+    pub read_only: bool,
+}
+
+/// Runs a script over a draft.
+///
+/// # Errors
+/// [`ELSEWHERE`], faults, and that it was ended: then nothing of the draft may be kept.
+pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
+    let (
+        overseer,
+        What {
+            program,
+            function,
+            keys,
+            args,
+            read_only,
+        },
+    ) = (around.overseer.clone(), *what);
+    let mut host = Held {
+        draft,
+        around,
+        read_only,
+        end: None,
+    };
+    let reply = lua::run(
+        &lua::Run {
+            program,
+            function,
+            keys,
+            args,
+            overseer: overseer.clone(),
+        },
+        &mut host,
+    );
+    match host.end {
+        // Somebody may have taken care of that already, and have answered something else.
+        None => match overseer.must_end() {
+            Some(why) => Err(format!("ERR {why}").into()),
+            None => Ok(reply),
+        },
+        Some(End::Elsewhere) => Err(ELSEWHERE.into()),
+        Some(End::Fault(fault)) => Err(CommandError::Fault(fault)),
+    }
+}
+
+struct Held<'a, 'd, 'h> {
+    draft: &'a mut Draft<'h>,
+    around: Around<'d>,
+    read_only: bool,
+    end: Option<End>,
+}
+
+impl Held<'_, '_, '_> {
+    fn ended(&mut self, why: End) -> Called {
+        self.end = Some(why);
+        Called::Ended
+    }
+
+    fn covers(&self, call: &Call) -> bool {
+        if call.spec.strays.is_some_and(|strays| strays(call)) {
+            return false;
+        }
+        let mut keys = call.keys().peekable();
+        keys.peek().is_some() && keys.all(|key| self.draft.covers(key))
+    }
+
+    /// What needs no rows, and no more of the node than is known here.
+    fn plain(&mut self, call: &Call) -> Option<Reply> {
+        if let Some(news) = news_of(call) {
+            return Some(Reply::Int((self.around.publish)(news) as i64));
+        }
+        if let Some(reply) = unwaited(call.spec) {
+            return Some(reply);
+        }
+        match (call.spec.container, call.spec.name) {
+            ("", "PING") if call.args.len() == 1 => Some(Reply::status("PONG")),
+            ("", "PING" | "ECHO") => Some(Reply::Bulk(call.arg(1).clone())),
+            // Time stands still while a script runs.
+            ("", "TIME") => {
+                let now = self.draft.now();
+                Some(Reply::array(
+                    [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
+                ))
+            }
+            ("", "SELECT") => {
+                let chosen = parse_i64(call.arg(1)).and_then(|db| u8::try_from(db).ok());
+                (chosen.map(Db) == Some(self.draft.db())).then(Reply::ok)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Host for Held<'_, '_, '_> {
+    fn call(&mut self, args: Arguments) -> Called {
+        let spec = match verify(&args, self.read_only) {
+            Ok(spec) => spec,
+            Err(refused) => return Called::Answered(refused),
+        };
+        let call = Call { spec, args: &args };
+        if let Some(Err(refused)) = self
+            .around
+            .caller
+            .map(|caller| caller.may(&call, self.draft.db()))
+        {
+            return Called::Answered(refused);
+        }
+        let answer = match spec.run {
+            Run::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
+            Run::Write(write) if self.covers(&call) => {
+                self.draft.save();
+                write(&call, self.draft)
+            }
+            _ => match self.plain(&call) {
+                Some(reply) => return Called::Answered(reply),
+                None => return self.ended(End::Elsewhere),
+            },
+        };
+        match answer {
+            Ok(reply) => {
+                (self.around.note)(&call, self.draft);
+                Called::Answered(reply)
+            }
+            Err(CommandError::Fault(fault)) => self.ended(End::Fault(fault)),
+            Err(refused) => {
+                if let Run::Write(_) = spec.run {
+                    self.draft.go_back();
+                }
+                Called::Answered(refused.into_reply())
+            }
+        }
+    }
+
+    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+        may_call(
+            self.around.caller.map(|caller| caller.session),
+            args,
+            self.draft.db(),
+        )
+    }
+}

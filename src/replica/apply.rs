@@ -1,0 +1,786 @@
+//! The one door through which rows change. In one batch: rows, the note of what the clock gained; under the same lock:
+//! clock, hash tree, counts, the cache of heads.
+//!
+//! Changes are submitted first and taken into memory only when the committer has them: a refused change leaves no trace.
+//!
+//! A dot is searched in its own row only, never in the whole change, which may have a million rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::cache::ranks::{Moved, moved_between};
+use super::cache::row_cache::without_hidden;
+use super::hints::NewHint;
+use super::region::{RegionState, difference, leaf_of, makes_siblings, record_key, row_hash};
+use super::{Applied, Intake, Replica};
+use crate::base::codec::{Decoded, Reader};
+use crate::base::id::Region;
+use crate::base::kind::{Kind, Role, Tag};
+use crate::base::scratch::carve;
+use crate::causality::dot::{put_dots, read_dots};
+use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
+use crate::metrics;
+use crate::model::delta::{put_region, read_region};
+use crate::model::draft::Changed;
+use crate::model::rank::has_place;
+use crate::model::summarize::{cleared_by, index_of, settle};
+use crate::model::{Delta, Fault, Heads, RowKey, Touched, reindex};
+use crate::ring::slot::Token;
+use crate::storage::{Change, Space, StoreError, Ticket};
+
+/// A row on its way through the door.
+pub(super) struct Passing {
+    pub row: Bytes,
+    token: Token,
+    /// What of its key it is.
+    pub tag: Tag,
+    pub before: Arc<Cell>,
+    pub after: Arc<Cell>,
+}
+
+impl Passing {
+    /// Whether nothing but this row changes with it.
+    fn is_alone(&self) -> bool {
+        self.tag == Tag::HEAD && self.before.local().is_none() && self.after.local().is_none()
+    }
+}
+
+impl Replica {
+    /// Commits what a draft changed. The delta has its rows only if somebody is to be told; `telling` says so, and whether
+    /// the change is conditional.
+    pub(super) fn commit_draft(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        changed: SmallVec<[Changed; 1]>,
+        counter: u64,
+        telling: Option<bool>,
+    ) -> Result<(Delta, Ticket), Fault> {
+        let mut gained = Gained::default();
+        gained.extend((state.counter + 1..=counter).map(|n| state.dot(n)));
+        let mut delta = Delta::new(region);
+        let mut passing = SmallVec::<[Passing; 1]>::new();
+        let first = state.dot(state.counter + 1);
+        let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
+        delta.first = changed
+            .iter()
+            .any(|changed| changed.superseded.iter().any(passed))
+            .then_some(first);
+        for changed in changed {
+            // A client's context may name dots that have not arrived here.
+            for dot in changed
+                .superseded
+                .iter()
+                .filter(|dot| !passed(dot) && !state.clock.contains(**dot))
+            {
+                if !gained.contains(dot) {
+                    gained.push(*dot);
+                }
+            }
+            if let Some(conditional) = telling {
+                delta.rows.push((changed.row.clone(), changed.change()));
+                delta.kept.extend(changed.kept().filter(|_| conditional));
+            }
+            passing.push(self.passing(region, changed.row, changed.before, changed.after)?);
+        }
+        let ticket = self.pass(state, region, passing, gained, None)?;
+        state.counter = counter;
+        Ok((delta, ticket))
+    }
+
+    /// Applies a peer's delta to a region whose lock is held; with it goes a hint. Conflicts are looked for at the moment
+    /// that is given, if one is.
+    pub(super) fn apply_locked(
+        &self,
+        state: &mut RegionState,
+        delta: &Delta,
+        conflicts_at: Option<u64>,
+        hint: Option<NewHint>,
+    ) -> Result<Applied, Fault> {
+        let (mut gaps, mut conflict) = (Vec::new(), false);
+        if let Some(clear) = &delta.clear {
+            self.receive_clear(state, delta.region, clear)?;
+        }
+        let (mut passing, mut gained) = (SmallVec::<[Passing; 1]>::new(), Gained::default());
+        for (row, change) in in_order(&delta.rows) {
+            let before = self.heads.of_region(&*self.store, state).head(row)?;
+            let hides = self.hides_within(state, row, &passing)?;
+            let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
+            let stands = after.as_ref().unwrap_or(&before);
+            if let Some(now) = conflicts_at {
+                conflict |= delta.conflicts(change, stands, now);
+            }
+            let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.passed(*dot);
+            let is_new = |dot: Dot| change.new.iter().any(|version| version.dot == dot);
+            if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
+                gaps.push(row.clone());
+            }
+            state.note_arrival(row, change, None);
+            if let Some(after) = after {
+                passing.push(self.passing(delta.region, row.clone(), before, Arc::new(after))?);
+            }
+        }
+        // A stand-in lacks most of what a coordinator has seen, and gives no exact numbers.
+        if hint.is_none() {
+            gaps.extend(delta.counters_ahead_of(&state.clock).cloned());
+        }
+        if !passing.is_empty() || !gained.is_empty() || hint.is_some() {
+            self.pass(state, delta.region, passing, gained, hint)?;
+        }
+        // Also of what was known already: it may still be on its way to the store.
+        Ok(Applied {
+            ticket: state.last,
+            gaps,
+            conflict,
+        })
+    }
+
+    /// Merges a peer's cell of a row, given what the peer knew when it read its clock.
+    pub(super) fn merge_locked(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        row: &Bytes,
+        theirs: &Cell,
+        peer: Known<'_>,
+    ) -> Result<Option<Ticket>, Fault> {
+        let before = self.heads.of_region(&*self.store, state).head(row)?;
+        state.pulls.settle(row, peer.clock);
+        let mut change = RowChange::default();
+        let mine_gone = before
+            .dots()
+            .filter(|dot| !theirs.holds(*dot) && peer.contains(*dot));
+        change.superseded.extend(mine_gone);
+        change.new.extend(
+            theirs
+                .versions()
+                .iter()
+                .filter(|version| !before.holds(version.dot))
+                .cloned(),
+        );
+        let (mut gained, hides) = (Gained::default(), self.hides(state, row)?);
+        let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
+        if after.is_none() && gained.is_empty() {
+            return Ok(None);
+        }
+        state.note_arrival(row, &change, Some(peer.clock));
+        state.pulls.note_dropped(&change.superseded, peer.clock);
+        let mut passing = SmallVec::<[Passing; 1]>::new();
+        if let Some(after) = after {
+            passing.push(self.passing(region, row.clone(), before, Arc::new(after))?);
+        }
+        self.pass(state, region, passing, gained, None).map(Some)
+    }
+
+    /// Puts versions into a row whatever the clock says of them.
+    pub(super) fn put_back<'v>(
+        &self,
+        region: Region,
+        row: &Bytes,
+        versions: impl Iterator<Item = &'v Version>,
+    ) -> Result<(), Fault> {
+        let mut state = self.region(region);
+        let before = self.heads.of_region(&*self.store, &state).head(row)?;
+        let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
+        for version in versions.filter(|version| !before.holds(version.dot)) {
+            after.insert(version.clone());
+            gained.push(version.dot);
+        }
+        gained.retain(|dot| !state.clock.contains(*dot));
+        let passing = self.passing(region, row.clone(), before, Arc::new(after))?;
+        self.pass(
+            &mut state,
+            region,
+            [passing].into_iter().collect(),
+            gained,
+            None,
+        )
+        .map(drop)
+    }
+
+    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB).
+    pub fn clear<S>(
+        &self,
+        region: Region,
+        tell: impl FnOnce(Delta) -> S,
+    ) -> Result<Option<(Ticket, S)>, Fault> {
+        self.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
+        if state.clock.is_empty() {
+            return Ok(None);
+        }
+        let clear = state.clock.clone();
+        let ticket = self.hide(&mut state, region, &clear)?;
+        state.reset_derived();
+        Ok(Some((
+            ticket,
+            tell(Delta {
+                clear: Some(clear),
+                ..Delta::new(region)
+            }),
+        )))
+    }
+
+    /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (see
+    /// rule 9 (digests)).
+    pub(super) fn receive_clear(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<(), Fault> {
+        if state
+            .clear
+            .as_ref()
+            .is_some_and(|known| known.covers(clear))
+        {
+            return Ok(());
+        }
+        state.learn();
+        let hides_all = clear.covers(&state.clock);
+        self.hide(state, region, clear)?;
+        if hides_all {
+            state.reset_derived();
+        } else {
+            self.rescan(state, region)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the region's whole record, in order with its rows.
+    pub(super) fn write_record(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+    ) -> Result<Ticket, Fault> {
+        let record = Change::put(Space::Clocks, record_key(region), state.record());
+        let ticket = self.submit([record], &[])?;
+        (state.noted, state.last) = (false, ticket);
+        Ok(ticket)
+    }
+
+    fn hide(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<Ticket, Fault> {
+        self.tap_clear(region);
+        let mut all = state.clear.take().unwrap_or_default();
+        all.join(clear);
+        state.pulls.note_gone(clear);
+        state.set_clear(Some(all));
+        let ticket = self.write_record(state, region)?;
+        state.hidden_until = Some(ticket);
+        Ok(ticket)
+    }
+
+    pub(super) fn passing(
+        &self,
+        region: Region,
+        row: Bytes,
+        before: Arc<Cell>,
+        after: Arc<Cell>,
+    ) -> Result<Passing, Fault> {
+        // A peer's word is not taken for it: a row of another region would be counted and compared in the wrong place.
+        let token = RowKey::token_of(&row).filter(|token| {
+            self.partitions.of_token(*token) == region.partition
+                && row.first() == Some(&region.db.0)
+        });
+        let tag = RowKey::split(&row)
+            .map(|(tag, _)| tag)
+            .filter(|tag| tag.role() != Role::Index);
+        let (Some(token), Some(tag)) = (token, tag) else {
+            return Err(Fault::Store(
+                "a row key of another region, or of no row that travels".into(),
+            ));
+        };
+        Ok(Passing {
+            row,
+            token,
+            tag,
+            before,
+            after,
+        })
+    }
+
+    /// What clears hide of a row, those included that rows on their way bring.
+    fn hides_within(
+        &self,
+        state: &RegionState,
+        row: &Bytes,
+        passing: &[Passing],
+    ) -> Result<Option<Clock>, Fault> {
+        let mut hides = self.hides(state, row)?;
+        if passing.is_empty() || RowKey::is_head(row) {
+            return Ok(hides);
+        }
+        let head = RowKey::head_of(row);
+        // They come first: see [`in_order`].
+        let heads = passing
+            .iter()
+            .take_while(|passing| passing.tag == Tag::HEAD);
+        for passing in heads.filter(|passing| Some(&passing.row) == head.as_ref()) {
+            let clear = cleared_by(&passing.before, &passing.after);
+            clear
+                .iter()
+                .for_each(|clear| hides.get_or_insert_default().join(clear));
+        }
+        Ok(hides)
+    }
+
+    /// The door.
+    pub(super) fn pass(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        passing: SmallVec<[Passing; 1]>,
+        gained: Gained,
+        hint: Option<NewHint>,
+    ) -> Result<Ticket, Fault> {
+        if self.taps.any() {
+            self.tap_rows(state, region, &passing);
+        }
+        if !state.pulls.is_empty() {
+            state.pulls.note_gone(&gone_with(&passing, &gained));
+        }
+        let (heads, others, moved) = match passing.iter().all(Passing::is_alone) {
+            true => (passing, Others::new(), Moved::new()),
+            false => self.with_heads(state, passing)?,
+        };
+        let marks = heads.iter().map(
+            |Passing {
+                 row, before, after, ..
+             }| {
+                (
+                    self.heads.hash(row),
+                    difference(self.hash_seed, row, before, after),
+                )
+            },
+        );
+        let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
+        for Passing {
+            row, before, after, ..
+        } in &heads
+        {
+            if after.versions().len() > 1
+                && after.values().count() > 1
+                && before.values().count() < 2
+            {
+                self.note_apart(region, row);
+            }
+            // Nearly never: only clearings of collections hide anything.
+            if after.is_ended() || !state.ended.is_empty() {
+                state.note_ended(row, after);
+            }
+        }
+        let put = |key: Bytes, cell: &Cell| Change {
+            space: Space::Data,
+            key,
+            value: (!cell.is_blank()).then(|| encode(cell)),
+        };
+        let mut heads = heads;
+        let of_heads = heads
+            .iter_mut()
+            .map(|passing| put(std::mem::take(&mut passing.row), &passing.after));
+        let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
+        let ticket =
+            self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
+        state.last = ticket;
+        for (
+            Passing {
+                token,
+                before,
+                after,
+                ..
+            },
+            (hash, difference),
+        ) in heads.into_iter().zip(marks)
+        {
+            state
+                .tree
+                .toggle(leaf_of(self.partitions, token), difference);
+            if state.count(token, &before, &after) {
+                metrics::siblings_made(Kind::Text);
+            }
+            self.heads.put_at(hash, after, ticket);
+        }
+        let committed = self.committer.committed();
+        for (row, after) in others {
+            state.note_row(row.clone(), &after, ticket, committed);
+            self.heads.put(&row, after, ticket);
+        }
+        if !moved.is_empty() {
+            self.move_ranks(state, moved);
+        }
+        state.noted |= !gained.is_empty();
+        if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
+            state.learn();
+        }
+        gained.into_iter().for_each(|dot| {
+            state.clock.add(dot);
+        });
+        Ok(ticket)
+    }
+
+    /// Where rows of collections change: each key's head row with its local facts as they will be, and all other rows,
+    /// index rows among them.
+    fn with_heads(
+        &self,
+        state: &RegionState,
+        passing: SmallVec<[Passing; 1]>,
+    ) -> Result<WithHeads, Fault> {
+        let mut keys = Keys::default();
+        for passing in passing {
+            let key = match keys.of(&passing.row) {
+                Some(key) => key,
+                None => {
+                    let Some(row) = RowKey::head_of(&passing.row) else {
+                        continue;
+                    };
+                    let head = self.heads.of_region(&*self.store, state).head(&row)?;
+                    let (before, after, touched) = (head.clone(), head, SmallVec::new());
+                    keys.add(OneKey {
+                        row,
+                        token: passing.token,
+                        before,
+                        after,
+                        touched,
+                    })
+                }
+            };
+            let Passing {
+                row,
+                tag,
+                before,
+                after,
+                ..
+            } = passing;
+            match tag {
+                Tag::HEAD => (key.before, key.after) = (before, after),
+                tag => key.touched.push(Touched {
+                    tag,
+                    row,
+                    before,
+                    after,
+                }),
+            }
+        }
+        let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
+        let ranked = !state.ranks.borrow().is_empty();
+        for OneKey {
+            row,
+            token,
+            before,
+            after,
+            touched,
+        } in keys.list
+        {
+            let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
+            let clear = cleared_by(&before, &after);
+            let mut local = match settle(&before, &after, &touched, &state.clock, hash) {
+                Some(local) => local,
+                None => {
+                    let mut heads = self.heads.of_region(&*self.store, state);
+                    others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
+                    heads.recount(&row, &before, &after, &touched)?
+                }
+            };
+            if ranked && clear.is_some() {
+                state.ranks.borrow_mut().forget(&row);
+            }
+            others.extend(self.keep_seen(state, &row, (&before, &after), &touched, &mut local)?);
+            local.under = state.under;
+            let after = Arc::new(after.with_local(local));
+            for Touched {
+                tag,
+                row: other,
+                before,
+                after,
+            } in touched
+            {
+                if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
+                    metrics::siblings_made(kind);
+                }
+                let shown = without_hidden(after.clone(), clear.as_ref());
+                let index = (
+                    index_of(&row, tag, &other, &before),
+                    index_of(&row, tag, &other, &shown),
+                );
+                if ranked {
+                    let place = |cell: &Cell| has_place(cell).then(|| other.clone());
+                    moved.extend(moved_between(place(&before), place(&after)));
+                    let place =
+                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
+                    moved.extend(moved_between(place(&index.0), place(&index.1)));
+                }
+                if index.0 != index.1 {
+                    others.extend(index.0.map(|(row, _)| (row, Arc::default())));
+                    others.extend(index.1.map(|(row, cell)| (row, Arc::new(cell))));
+                }
+                others.push((other, after));
+            }
+            heads.push(Passing {
+                row,
+                token,
+                tag: Tag::HEAD,
+                before,
+                after,
+            });
+        }
+        Ok((heads, others, moved))
+    }
+
+    /// Stores rows that nobody else knows of, or of which nobody else sees a difference.
+    pub(super) fn store_rows(
+        &self,
+        state: &mut RegionState,
+        rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
+    ) -> Result<(), Fault> {
+        for (row, cell) in rows {
+            let value = (!cell.is_blank()).then(|| encode(&cell));
+            let ticket = self.submit(
+                [Change {
+                    space: Space::Data,
+                    key: row.clone(),
+                    value,
+                }],
+                &[],
+            )?;
+            state.note_row(row.clone(), &cell, ticket, self.committer.committed());
+            self.heads.put(&row, cell, ticket);
+        }
+        Ok(())
+    }
+
+    /// Stores a head row of which only local facts have changed that are neither counted nor digested.
+    pub(super) fn store_head(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        after: Cell,
+    ) -> Result<(), Fault> {
+        state.note_ended(row, &after);
+        self.store_rows(state, [(row.clone(), Arc::new(after))])
+    }
+
+    pub(super) fn submit(
+        &self,
+        changes: impl IntoIterator<Item = Change>,
+        note: &[u8],
+    ) -> Result<Ticket, Fault> {
+        self.committer
+            .submit(changes, note)
+            .map_err(|error: StoreError| Fault::Store(error.to_string()))
+    }
+
+    /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.
+    fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
+        state.reset_derived();
+        let mut fault = None;
+        for row in self.stored_rows(region)? {
+            match self.heads.of_region(&*self.store, state).head(&row) {
+                Ok(cell) => self.take_in(state, &row, &cell),
+                Err(error) => fault = Some(error),
+            }
+            let anew = reindex::of_row(&mut self.heads.of_region(&*self.store, state), &row, None);
+            anew.and_then(|rows| self.store_rows(state, rows))
+                .unwrap_or_else(|error| fault = Some(error));
+        }
+        fault.map_or(Ok(()), Err)
+    }
+
+    /// Adds a visible head row to counts and digest, and with it what its local facts say of the key's other rows.
+    pub(super) fn take_in(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
+        let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
+            return;
+        };
+        state.note_ended(row, cell);
+        state.digest(
+            leaf_of(self.partitions, token),
+            self.hash_seed,
+            row,
+            &Cell::default(),
+            cell,
+        );
+        state.count(token, &Cell::default(), cell);
+    }
+}
+
+/// A key of which rows change: its head row as it was and as it will be, and its other rows.
+struct OneKey {
+    row: Bytes,
+    token: Token,
+    before: Arc<Cell>,
+    after: Arc<Cell>,
+    touched: SmallVec<[Touched; 1]>,
+}
+
+/// Keys of which rows change: one after the other, and nearly always a single one.
+#[derive(Default)]
+struct Keys {
+    list: SmallVec<[OneKey; 1]>,
+    /// By head row, once there are several.
+    places: BTreeMap<Bytes, usize>,
+}
+
+impl Keys {
+    /// The key that a row is of, if another of its rows was met.
+    fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
+        let last = self.list.len().checked_sub(1)?;
+        let at = match RowKey::is_of(row, &self.list.get(last)?.row) {
+            true => last,
+            false => *self.places.get(&RowKey::head_of(row)?)?,
+        };
+        self.list.get_mut(at)
+    }
+
+    fn add(&mut self, key: OneKey) -> &mut OneKey {
+        if self.list.len() == 1 {
+            self.places
+                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
+        }
+        let at = self.list.len();
+        if at > 0 {
+            self.places.insert(key.row.clone(), at);
+        }
+        self.list.push(key);
+        &mut self.list[at]
+    }
+}
+
+/// Rows with what they will be.
+type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
+
+/// Head rows on their way, other rows, and what of that came or went.
+type WithHeads = (SmallVec<[Passing; 1]>, Others, Moved);
+
+/// Head rows first: what they clear goes before what comes with it.
+fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
+    let (mut heads, mut others) = (rows, &rows[..0]);
+    if rows.len() > 1 && rows.iter().any(|(row, _)| !RowKey::is_head(row)) {
+        others = rows;
+        heads = rows;
+    }
+    let split = !others.is_empty();
+    let heads = heads
+        .iter()
+        .filter(move |(row, _)| !split || RowKey::is_head(row));
+    heads.chain(others.iter().filter(|(row, _)| !RowKey::is_head(row)))
+}
+
+/// Rows that are looked through rather than put in order.
+const FEW: usize = 4;
+
+/// What is replaced, removed or hidden with these rows, and what was so before it arrived.
+fn gone_with(passing: &[Passing], gained: &[Dot]) -> Clock {
+    let mut gone = Clock::new();
+    let mut add = |dot: Dot| _ = gone.add(dot);
+    // A pull brings rows one by one, and there are many.
+    let many: BTreeSet<Dot> = match passing.len() {
+        0..=FEW => BTreeSet::new(),
+        _ => passing
+            .iter()
+            .flat_map(|passing| passing.after.dots())
+            .collect(),
+    };
+    let stays = |dot: &Dot| match passing.len() {
+        0..=FEW => passing.iter().any(|passing| passing.after.holds(*dot)),
+        _ => many.contains(dot),
+    };
+    passing
+        .iter()
+        .flat_map(|passing| passing.before.dots())
+        .filter(|dot| !stays(dot))
+        .for_each(&mut add);
+    gained
+        .iter()
+        .copied()
+        .filter(|dot| !stays(dot))
+        .for_each(&mut add);
+    gone
+}
+
+/// Dots that a change brings.
+type Gained = SmallVec<[Dot; 2]>;
+
+/// What `change` makes of a cell of which clears hide what `hides` says; none if it stays as it is. `gained` collects the
+/// dots that are new to the region.
+fn changed_by(
+    before: &Cell,
+    state: &RegionState,
+    hides: Option<&Clock>,
+    gained: &mut Gained,
+    change: &RowChange,
+) -> Option<Cell> {
+    let known = Known {
+        clock: &state.clock,
+        clear: hides,
+    };
+    // A dot is of one row: what others gained need not be looked through, which for a million rows would take for ever.
+    let (mut after, from) = (None, gained.len());
+    for dot in &change.superseded {
+        if before.holds(*dot) {
+            after.get_or_insert_with(|| before.clone()).remove(*dot);
+        }
+        if !known.clock.contains(*dot) && !gained[from..].contains(dot) {
+            gained.push(*dot);
+        }
+    }
+    for version in &change.new {
+        if gained[from..].contains(&version.dot) || known.clock.contains(version.dot) {
+            continue;
+        }
+        if !known.clears(version.dot) {
+            after
+                .get_or_insert_with(|| before.clone())
+                .insert(version.clone());
+        }
+        gained.push(version.dot);
+    }
+    after
+}
+
+fn encode(cell: &Cell) -> Bytes {
+    let expect = cell
+        .versions()
+        .iter()
+        .map(|version| version.payload.data_len() + 64)
+        .sum();
+    carve(expect, |out| cell.put_stored(out))
+}
+
+/// A note: which region gained which dots; nothing for none.
+fn note(region: Region, gained: &[Dot]) -> Bytes {
+    if gained.is_empty() {
+        return Bytes::new();
+    }
+    carve(gained.len() * 16, |out| {
+        put_region(region, out);
+        put_dots(out, gained);
+    })
+}
+
+/// A note without dots: all that the log had of the region before it is void.
+pub(super) fn void_notes(region: Region) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_region(region, &mut out);
+    put_dots(&mut out, &[]);
+    out
+}
+
+/// Reads notes one after the other. One without dots voids those of its region before it.
+pub(super) fn read_notes(raw: Bytes, mut each: impl FnMut(Region, &[Dot])) -> Decoded<()> {
+    let mut reader = Reader::new(raw);
+    while reader.remaining() > 0 {
+        let region = read_region(&mut reader)?;
+        let dots: SmallVec<[Dot; 4]> = read_dots(&mut reader)?;
+        each(region, &dots);
+    }
+    Ok(())
+}

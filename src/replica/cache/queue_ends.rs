@@ -1,0 +1,396 @@
+//! What lies at the ends of collections, so that whoever eats one from an end neither searches nor wades through what was
+//! eaten before.
+//!
+//! The rows of a queue go where the next ones are looked for, and a store that is read in order has to pass all that it was
+//! told is gone until it has tidied up. So the rows next to an end are remembered, all there are from it on up to some place,
+//! and kept right wherever rows change. When they run out the next ones are read from that place on.
+//!
+//! In memory only, of collections from which something was removed, and of those the ones used last. Losing them, or
+//! beginning without, costs one longer read.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::row_cache::after;
+use crate::base::kind::{Kind, Tag};
+use crate::model::RowKey;
+
+/// Most orders of a region of which ends are remembered.
+const KEPT: usize = 64;
+/// Rows that are read at once: at first, at most.
+const READ: (usize, usize) = (4, 128);
+/// Most rows that are remembered of an end.
+const LONGEST: usize = 256;
+
+/// Whoever asks for more rows than this at once reads them from the store.
+pub const FEW: usize = READ.1;
+
+/// An end of an order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Side {
+    /// Where rows are least.
+    First,
+    /// Where they are greatest.
+    Last,
+}
+
+/// Ends of the orders of a region's collections.
+#[derive(Debug, Default)]
+pub struct Edges {
+    /// By what the keys of their rows begin with.
+    known: BTreeMap<Bytes, Ends>,
+    clock: u64,
+}
+
+#[derive(Debug)]
+struct Ends {
+    first: Edge,
+    last: Edge,
+    used: u64,
+}
+
+/// Rows from one end inwards: all there are before `rest`.
+#[derive(Debug)]
+pub struct Edge {
+    side: Side,
+    rows: VecDeque<Bytes>,
+    /// Where others may begin, that one included; for the last end, the first row behind them. None when there are no
+    /// others.
+    rest: Option<Bytes>,
+    /// Where the order ends on the other side.
+    far: Bytes,
+    /// How many to read the next time.
+    reads: usize,
+}
+
+/// Rows of a range from one end of it, and where to go on if there may be more.
+pub type Taken = (Vec<Bytes>, Option<Bytes>);
+
+/// What has to be read before anything can be taken: from where to where, and how many rows.
+pub type Lacks = (Bytes, Bytes, usize);
+
+impl Edges {
+    /// What is remembered of the end of an order to which `[from, to)` reaches; none if it does not, or nothing is.
+    pub fn of(&mut self, side: Side, from: &[u8], to: &[u8]) -> Option<&mut Edge> {
+        if self.known.is_empty() {
+            return None;
+        }
+        self.clock += 1;
+        let ends = self.known.get_mut(RowKey::kin(from)?)?;
+        ends.used = self.clock;
+        let edge = if side == Side::First {
+            &mut ends.first
+        } else {
+            &mut ends.last
+        };
+        edge.is_within(from, to).then_some(edge)
+    }
+
+    /// The outermost row at an end of an order, whose row keys begin with `kin`, if it is remembered.
+    pub fn outermost(&mut self, side: Side, kin: &[u8]) -> Option<Bytes> {
+        let ends = self.known.get_mut(kin)?;
+        self.clock += 1;
+        ends.used = self.clock;
+        let edge = if side == Side::First {
+            &ends.first
+        } else {
+            &ends.last
+        };
+        edge.rows.front().cloned()
+    }
+
+    /// A row is there from now on, or is not.
+    pub fn changed(&mut self, row: &[u8], there: bool) {
+        if there && self.known.is_empty() {
+            return;
+        }
+        let Some(kin) = RowKey::kin(row).filter(|kin| is_eaten(kin)) else {
+            return;
+        };
+        match self.known.get_mut(kin) {
+            Some(ends) => {
+                ends.first.change(row, there);
+                ends.last.change(row, there);
+            }
+            None if there => {}
+            None => self.remember(kin),
+        }
+    }
+
+    fn remember(&mut self, kin: &[u8]) {
+        if self.known.len() >= KEPT
+            && let Some(oldest) = self
+                .known
+                .iter()
+                .min_by_key(|(_, ends)| ends.used)
+                .map(|(kin, _)| kin.clone())
+        {
+            self.known.remove(&oldest);
+        }
+        self.clock += 1;
+        let Some((kin, end)) = RowKey::kin_of(&Bytes::copy_from_slice(kin)) else {
+            return;
+        };
+        let first = Edge::new(Side::First, kin.clone(), end.clone());
+        let last = Edge::new(Side::Last, end, kin.clone());
+        self.known.insert(
+            kin,
+            Ends {
+                first,
+                last,
+                used: self.clock,
+            },
+        );
+    }
+}
+
+/// Whether rows that begin so are taken from an end: others are found by their names.
+fn is_eaten(kin: &[u8]) -> bool {
+    let tag = kin.last().copied().and_then(Tag::of);
+    tag.is_some_and(|tag| [Kind::List.tag(), Kind::Stream.tag(), Tag::ZSET_INDEX].contains(&tag))
+}
+
+impl Edge {
+    fn new(side: Side, near: Bytes, far: Bytes) -> Edge {
+        Edge {
+            side,
+            rows: VecDeque::new(),
+            rest: Some(near),
+            far,
+            reads: READ.0,
+        }
+    }
+
+    /// Whether a row lies nearer to this end than a place does, or at it.
+    fn is_before(&self, row: &[u8], place: &[u8]) -> bool {
+        match self.side {
+            Side::First => row < place,
+            Side::Last => row >= place,
+        }
+    }
+
+    /// Whether nothing lies between this end and `[from, to)`.
+    fn is_within(&self, from: &[u8], to: &[u8]) -> bool {
+        let (first, rest) = (self.rows.front(), self.rest.as_ref());
+        match self.side {
+            Side::First => first.or(rest).is_none_or(|row| from <= &row[..]),
+            Side::Last => first.map_or_else(
+                || rest.is_none_or(|rest| to >= &rest[..]),
+                |row| to > &row[..],
+            ),
+        }
+    }
+
+    /// Up to `limit` rows from this end that lie before `end`, the far end of a range.
+    pub fn take(&self, end: &[u8], limit: usize) -> Result<Taken, Lacks> {
+        let within = self
+            .rows
+            .iter()
+            .take(limit)
+            .take_while(|row| self.is_before(row, end));
+        let taken: Vec<Bytes> = within.cloned().collect();
+        if taken.len() == limit {
+            let more = self.rest.is_some() || self.rows.len() > limit;
+            let next = taken.last().filter(|_| more).map(|last| self.inwards(last));
+            return Ok((taken, next));
+        }
+        let is_over = |rest: &Bytes| {
+            if self.side == Side::First {
+                rest[..] >= *end
+            } else {
+                rest[..] <= *end
+            }
+        };
+        match &self.rest {
+            Some(rest) if taken.len() == self.rows.len() && !is_over(rest) => {
+                let count = self.reads.max(limit - taken.len());
+                let (rest, far) = (rest.clone(), self.far.clone());
+                Err(if self.side == Side::First {
+                    (rest, far, count)
+                } else {
+                    (far, rest, count)
+                })
+            }
+            _ => Ok((taken, None)),
+        }
+    }
+
+    /// From where on a range has to be read that begins at this end; none if nothing is there.
+    pub fn outermost(&self) -> Option<Bytes> {
+        let first = self.rows.front().map(|row| {
+            if self.side == Side::First {
+                row.clone()
+            } else {
+                after(row)
+            }
+        });
+        first.or_else(|| self.rest.clone())
+    }
+
+    /// Takes in what was read, and where others may begin. What the keys are parts of stays in memory with them.
+    pub fn extend(&mut self, rows: impl IntoIterator<Item = Bytes>, rest: Option<Bytes>) {
+        self.rows.extend(rows);
+        self.rest = rest;
+        self.reads = (self.reads * 2).min(READ.1);
+    }
+
+    fn change(&mut self, row: &[u8], there: bool) {
+        if self
+            .rest
+            .as_ref()
+            .is_some_and(|rest| !self.is_before(row, rest))
+        {
+            return;
+        }
+        let side = self.side;
+        let place = self.rows.binary_search_by(|known| match side {
+            Side::First => known[..].cmp(row),
+            Side::Last => row.cmp(&known[..]),
+        });
+        match (place, there) {
+            (Ok(at), false) => drop(self.rows.remove(at)),
+            (Err(at), true) => self.rows.insert(at, Bytes::copy_from_slice(row)),
+            _ => {}
+        }
+        while self.rows.len() > LONGEST
+            && let Some(inmost) = self.rows.pop_back()
+        {
+            self.rest = Some(if side == Side::First {
+                inmost
+            } else {
+                after(&inmost)
+            });
+        }
+    }
+
+    /// Where to go on behind a row.
+    fn inwards(&self, row: &Bytes) -> Bytes {
+        if self.side == Side::First {
+            after(row)
+        } else {
+            row.clone()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::base::id::Db;
+
+    fn row(key: &[u8], name: &[u8]) -> Bytes {
+        RowKey::element(&RowKey::head(Db(0), key), Kind::List.tag(), name)
+    }
+
+    fn end_of(kin: &Bytes) -> Bytes {
+        RowKey::kin_of(kin).unwrap().1
+    }
+
+    /// Takes rows, reading what is lacking as the store would.
+    fn take(
+        edges: &mut Edges,
+        side: Side,
+        there: &BTreeSet<Bytes>,
+        (from, to): (&Bytes, &Bytes),
+        limit: usize,
+    ) -> Option<Taken> {
+        loop {
+            let edge = edges.of(side, from, to)?;
+            let (from, to, count) =
+                match edge.take(if side == Side::First { to } else { from }, limit) {
+                    Ok(taken) => return Some(taken),
+                    Err(lacks) => lacks,
+                };
+            let within = there.range(from..to);
+            let read: Vec<Bytes> = match side {
+                Side::First => within.take(count).cloned().collect(),
+                Side::Last => within.rev().take(count).cloned().collect(),
+            };
+            let rest = read
+                .last()
+                .filter(|_| read.len() == count)
+                .map(|last| edge.inwards(last));
+            edge.extend(read, rest);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_remembered_of_an_end_is_what_is_there(
+            changes in proptest::collection::vec((0u8..200, any::<bool>(), 0usize..6, 0u8..=200), 0..200),
+            last: bool,
+        ) {
+            let side = if last { Side::Last } else { Side::First };
+            let (mut edges, mut there) = (Edges::default(), BTreeSet::new());
+            let kin = row(b"k", b"");
+            edges.changed(&row(b"k", &[0]), false);
+            for (name, is_there, limit, end) in changes {
+                let name = row(b"k", &[name]);
+                if is_there { there.insert(name.clone()); } else { there.remove(&name); }
+                edges.changed(&name, is_there);
+                if limit == 0 {
+                    continue;
+                }
+                let end = row(b"k", &[end]);
+                let (from, to) = if last { (end, end_of(&kin)) } else { (kin.clone(), end) };
+                let (taken, next) = take(&mut edges, side, &there, (&from, &to), limit).unwrap();
+                let within: Vec<Bytes> = there.range(from..to).cloned().collect();
+                let expected: Vec<Bytes> = match side {
+                    Side::First => within.iter().take(limit).cloned().collect(),
+                    Side::Last => within.iter().rev().take(limit).cloned().collect(),
+                };
+                prop_assert_eq!(&taken, &expected);
+                prop_assert!(next.is_some() || taken.len() == within.len());
+            }
+        }
+    }
+
+    #[test]
+    fn only_what_reaches_to_an_end_is_answered_from_it() {
+        let (mut edges, there) = (
+            Edges::default(),
+            (0..9)
+                .map(|name| row(b"k", &[name]))
+                .collect::<BTreeSet<_>>(),
+        );
+        let (kin, end) = (row(b"k", b""), end_of(&row(b"k", b"")));
+        assert!(
+            edges.of(Side::First, &kin, &end).is_none(),
+            "nothing was removed yet"
+        );
+        edges.changed(&row(b"k", &[9]), false);
+        let first = take(&mut edges, Side::First, &there, (&kin, &end), 1).unwrap();
+        assert_eq!(
+            first,
+            (vec![row(b"k", &[0])], Some(after(&row(b"k", &[0]))))
+        );
+        assert!(edges.of(Side::First, &row(b"k", &[1]), &end).is_none());
+        assert!(edges.of(Side::Last, &kin, &row(b"k", &[8])).is_none());
+        assert_eq!(
+            take(&mut edges, Side::Last, &there, (&kin, &end), 1)
+                .unwrap()
+                .0,
+            [row(b"k", &[8])]
+        );
+    }
+
+    #[test]
+    fn the_orders_used_last_are_remembered() {
+        let mut edges = Edges::default();
+        for n in 0..100u8 {
+            edges.changed(&row(&[n], b"a"), false);
+            edges.changed(&row(b"hot", b"a"), false);
+            assert!(
+                edges
+                    .of(Side::First, &row(b"hot", b""), &row(b"hot", b"z"))
+                    .is_some()
+            );
+        }
+        assert_eq!(edges.known.len(), KEPT);
+    }
+}

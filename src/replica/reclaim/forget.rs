@@ -1,0 +1,105 @@
+//! A stand-in forgets a region (see rule 4 (handoff)): all of it together, or nothing.
+//!
+//! Rows, clock and clear go in one submission, and with them goes a note that voids all earlier notes of the region: the
+//! log is replayed on top of records, and would bring the clock back without the rows. What stays is who counted there and
+//! how far, so that no dot is given twice and no run extended that others know more of; and the hints.
+//!
+//! A command that is told by others what there is decides by what is here then: until it has, the region is pinned.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::base::id::Region;
+use crate::model::Fault;
+use crate::replica::apply::void_notes;
+use crate::replica::region::{RegionState, record_key};
+use crate::replica::{Intake, Replica};
+use crate::storage::{Change, Space, Ticket};
+
+/// Regions that are not to be forgotten, and for how many commands.
+#[derive(Default)]
+pub(in crate::replica) struct Pins(Mutex<BTreeMap<Region, usize>>);
+
+/// As long as it lives, its region is not forgotten.
+pub struct Pinned {
+    replica: Arc<Replica>,
+    region: Region,
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        let mut pins = self.replica.pins.0.lock();
+        if let Some(left) = pins.get_mut(&self.region) {
+            *left -= 1;
+            if *left == 0 {
+                pins.remove(&self.region);
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Keeps a region from being forgotten; to be asked before others are heard of it.
+    pub fn pin(self: &Arc<Self>, region: Region) -> Pinned {
+        *self.pins.0.lock().entry(region).or_default() += 1;
+        Pinned {
+            replica: self.clone(),
+            region,
+        }
+    }
+
+    /// Regions of which something is known here though this node does not own them: it has stood in for an owner.
+    pub fn regions_outside(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
+        let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
+        let outside = self.regions().filter(|region| !owns(*region));
+        outside
+            .filter(|region| self.existing(*region).is_some_and(|state| holds(&state)))
+            .collect()
+    }
+
+    /// Root and hash of all that is known of a region: what [`Replica::forget_region`] compares.
+    pub fn digest(&self, region: Region) -> (u128, u64) {
+        self.existing(region).map_or_else(
+            || RegionState::default().digest_of_all(),
+            |state| state.digest_of_all(),
+        )
+    }
+
+    /// Forgets a region if its [`Replica::digest`] still is `expected`: what came since has been given back to nobody. None
+    /// if it is another one, or nothing is known of the region, or it is pinned, or `wanted` here after all, which is asked under
+    /// the region's lock: whoever looks for it from then on finds that it is gone. Lists its rows in the store: blocks.
+    pub fn forget_region(
+        &self,
+        region: Region,
+        expected: (u128, u64),
+        wanted: impl FnOnce() -> bool,
+    ) -> Result<Option<Ticket>, Fault> {
+        self.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
+        let wanted = wanted() || self.pins.0.lock().contains_key(&region);
+        if wanted
+            || state.digest_of_all() != expected
+            || (state.clock.is_empty() && state.clear.is_none())
+        {
+            return Ok(None);
+        }
+        let rows = self.stored_rows(region)?;
+        let after = state.forgotten();
+        let record = Change::put(Space::Clocks, record_key(region), after.record());
+        let removed = rows
+            .iter()
+            .map(|row| Change::remove(Space::Data, row.clone()));
+        let ticket = self.submit(removed.chain([record]), &void_notes(region))?;
+        *state = after;
+        // Not taken out: until the store has let go of them it would be asked.
+        for row in rows {
+            self.heads.put(&row, Arc::default(), ticket);
+            state.note_row(row, &Arc::default(), ticket, self.committer.committed());
+        }
+        Ok(Some(ticket))
+    }
+}

@@ -1,0 +1,199 @@
+//! Which rows of a leaf two replicas hold differently: the side that pulls sends the hashes of its rows, the other answers
+//! with its rows that are not among them, and says which of the hashes it does not have. A leaf of very many rows is sent
+//! whole. So it is done with programs that cannot compare [stretches](super::range_digests), and only with those.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::compare::LeafRows;
+use super::range_digests::Stretch;
+use crate::base::id::Region;
+use crate::causality::Cell;
+use crate::model::Fault;
+use crate::replica::Replica;
+use crate::replica::region::row_hash;
+
+/// Most rows of a leaf that are compared by their hashes.
+const MOST_HASHES: usize = 1 << 14;
+
+/// What one side has of a leaf.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeafHashes {
+    /// Number of the leaf.
+    pub leaf: u16,
+    /// Hashes of its rows; none if there are too many, so that all of the other side's rows are wanted.
+    pub hashes: Vec<u128>,
+}
+
+/// A page of what differs in some leaves.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Difference {
+    /// Rows that the asking side does not have, or has otherwise.
+    pub rows: LeafRows,
+    /// Hashes that the asking side named and the other does not have, of the leaves that were looked at. They tell of rows
+    /// on this page only: what lies in front of it was sent, or is as it was, and what lies behind is to come.
+    pub lacking: Vec<u128>,
+    /// Which of the leaves to go on in, by its place among those asked for, and at which row: the page ends before it.
+    pub next: Option<(u16, Bytes)>,
+    /// The region's incarnation after all that was read: rows of another one than the sync began with say nothing, nor do
+    /// those that are missing.
+    pub incarnation: u64,
+}
+
+impl Difference {
+    /// How many rows, and about how many bytes they take.
+    pub fn weight(&self) -> (usize, usize) {
+        weigh(&self.rows)
+    }
+}
+
+/// One side's rows of some leaves, by their hashes: what the other side is asked about.
+#[derive(Debug, Default)]
+pub struct Hashed {
+    /// What is sent.
+    pub leaves: Vec<LeafHashes>,
+    rows: BTreeMap<u128, Bytes>,
+    /// Rows of leaves that are compared whole.
+    whole: Vec<Bytes>,
+}
+
+impl Hashed {
+    /// How many hashes there are to send.
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Rows that this side has and the other side lacks, or has otherwise, on a page that began at `from`.
+    pub fn lacking(&self, found: &Difference, from: &[u8]) -> impl Iterator<Item = Bytes> {
+        let end = found.next.as_ref().map(|(_, row)| row);
+        let rows = found.lacking.iter().filter_map(|hash| self.rows.get(hash));
+        rows.filter(move |row| row[..] >= *from && end.is_none_or(|end| *row < end))
+            .cloned()
+    }
+
+    /// Rows of which nothing was said: whatever the other side sends, they are to be merged.
+    pub fn whole(&self) -> &[Bytes] {
+        &self.whole
+    }
+}
+
+impl Replica {
+    /// The hashes of this replica's visible rows of some leaves, of as many as make a request of sensible size; one at
+    /// least. Reads the store: what is in memory must be there.
+    pub fn hashed(&self, region: Region, leaves: &[u16]) -> Result<Hashed, Fault> {
+        let mut all = Hashed::default();
+        for leaf in leaves {
+            if all.len() > MOST_HASHES {
+                break;
+            }
+            let mut rows = Vec::new();
+            self.each_of_leaf(region, *leaf, |row, cell| {
+                rows.push((
+                    row_hash(self.hash_seed, row, &cell),
+                    Bytes::copy_from_slice(row),
+                ));
+            })?;
+            let whole = rows.len() > MOST_HASHES;
+            let hashes = if whole {
+                Vec::new()
+            } else {
+                rows.iter().map(|(hash, _)| *hash).collect()
+            };
+            all.leaves.push(LeafHashes {
+                leaf: *leaf,
+                hashes,
+            });
+            match whole {
+                true => all.whole.extend(rows.into_iter().map(|(_, row)| row)),
+                false => all.rows.extend(rows),
+            }
+        }
+        Ok(all)
+    }
+
+    /// What differs from another side's `leaves`, until rows are gathered that cost about `limit`; of the first leaf, rows
+    /// from `from` on. Leaves are looked through to their end all the same, to know what of them is lacking.
+    pub fn difference(
+        &self,
+        region: Region,
+        leaves: &[LeafHashes],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Difference, Fault> {
+        let (mut found, mut size) = (Difference::default(), 0usize);
+        for (place, asked) in leaves.iter().enumerate() {
+            let from = if place == 0 { from } else { &[] };
+            let mut lacking: BTreeSet<u128> = asked.hashes.iter().copied().collect();
+            self.each_of_leaf(region, asked.leaf, |row, cell| {
+                if lacking.remove(&row_hash(self.hash_seed, row, &cell))
+                    || row < from
+                    || found.next.is_some()
+                {
+                    return;
+                }
+                if size >= limit {
+                    found.next = Some((place as u16, Bytes::copy_from_slice(row)));
+                    return;
+                }
+                size += cost(row, &cell);
+                found.rows.push((Bytes::copy_from_slice(row), cell));
+            })?;
+            found.lacking.extend(lacking);
+            if found.next.is_some() {
+                break;
+            }
+        }
+        // Read last: if rows were being forgotten meanwhile, it waits for that to be over.
+        found.incarnation = self.incarnation(region);
+        Ok(found)
+    }
+
+    /// Calls `each` with every visible row of a leaf, ascending.
+    fn each_of_leaf(
+        &self,
+        region: Region,
+        leaf: u16,
+        mut each: impl FnMut(&[u8], Cell),
+    ) -> Result<(), Fault> {
+        let Stretch { from, to } = self.stretch_of_leaf(region, leaf);
+        let each = |row: &[u8], cell: Cell| {
+            each(row, cell);
+            ControlFlow::Continue(())
+        };
+        self.each_row(region, (&from, &to), usize::MAX, each)
+            .map(drop)
+    }
+}
+
+/// What a row costs beside its bytes: it is looked up, merged and written, however small it is.
+pub const ROW_COST: usize = 256;
+
+/// What a row costs on a page, in bytes.
+pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
+    ROW_COST + row.len() + weight(cell)
+}
+
+/// How many rows, and about how many bytes they take.
+pub fn weigh(rows: &LeafRows) -> (usize, usize) {
+    (
+        rows.len(),
+        rows.iter()
+            .map(|(row, cell)| row.len() + weight(cell))
+            .sum(),
+    )
+}
+
+/// About how many bytes a cell takes.
+pub(in crate::replica) fn weight(cell: &Cell) -> usize {
+    cell.versions()
+        .iter()
+        .map(|version| 32 + version.payload.data_len())
+        .sum()
+}

@@ -1,0 +1,205 @@
+//! What others bring while a region is pulled from a peer.
+//!
+//! A pull ends with joining what the peer knew when it began (see rule 1 (clock join)): every row was compared, so
+//! whatever the peer had seen and does not hold is gone here, too. But a former owner that gives back what it has, or a
+//! hint, may bring a version after its row was compared. If the peer had seen that, and it was replaced since, it would
+//! stay here from then on as if it were wanted. So its row is noted, and compared once more before anything is joined.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::Region;
+use crate::causality::{Clock, Dot};
+use crate::replica::{Replica, Snapshot};
+
+/// Rows that are noted for one pull. Where there are more it is begun anew: what came is no difference any more then.
+const MOST: usize = 1_000;
+
+/// The pulls of a region that are under way.
+#[derive(Debug, Default)]
+pub struct Pulls(Vec<Pull>);
+
+#[derive(Debug)]
+pub(in crate::replica) struct Pull {
+    pub peer: Arc<Snapshot>,
+    /// What was seen here when it began.
+    pub had: Clock,
+    /// What was replaced, removed or hidden here since.
+    pub gone: Clock,
+    /// What was removed because this peer was said not to have it.
+    pub dropped: Clock,
+    /// None once there were too many: which they were is not known any more.
+    doubtful: Option<BTreeSet<Bytes>>,
+}
+
+impl Pull {
+    fn new(peer: Arc<Snapshot>, had: Clock) -> Pull {
+        Pull {
+            peer,
+            had,
+            gone: Clock::new(),
+            dropped: Clock::new(),
+            doubtful: Some(BTreeSet::new()),
+        }
+    }
+}
+
+impl Pulls {
+    /// That of a peer's snapshot.
+    pub(in crate::replica) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
+        self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
+    }
+
+    /// Versions are not here any more, or not to come.
+    pub fn note_gone(&mut self, dots: &Clock) {
+        self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
+    }
+
+    /// Versions are removed since a peer does not have them, which was read when its clock was `by`.
+    pub fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
+        for pull in self
+            .0
+            .iter_mut()
+            .filter(|pull| std::ptr::eq(by, &pull.peer.clock))
+        {
+            dots.iter().for_each(|dot| _ = pull.dropped.add(*dot));
+        }
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Notes a row that gets versions which were not here. `by` is the clock of the peer that they are pulled from, if they
+    /// are: the very one, since that is how a pull is told from another.
+    pub fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
+        for Pull { peer, doubtful, .. } in &mut self.0 {
+            let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));
+            if is_its_own || !dots.iter().any(|dot| peer.clock.contains(*dot)) {
+                continue;
+            }
+            if let Some(rows) = doubtful {
+                rows.insert(row.clone());
+            }
+            doubtful.take_if(|rows| rows.len() > MOST);
+        }
+    }
+
+    /// A row is compared with that of a peer, by its clock, now: whatever came before makes no doubt.
+    pub fn settle(&mut self, row: &Bytes, by: &Clock) {
+        for pull in self
+            .0
+            .iter_mut()
+            .filter(|pull| std::ptr::eq(by, &pull.peer.clock))
+        {
+            pull.doubtful.as_mut().map(|rows| rows.remove(row));
+        }
+    }
+
+    /// Whether something is noted for the pull from `peer`.
+    pub fn has_doubts(&self, peer: &Snapshot) -> bool {
+        let is_sure = |pull: &Pull| pull.doubtful.as_ref().is_some_and(BTreeSet::is_empty);
+        self.0
+            .iter()
+            .any(|pull| std::ptr::eq(&*pull.peer, peer) && !is_sure(pull))
+    }
+}
+
+/// A pull that is under way, until it is dropped.
+pub struct Pulling {
+    pub(in crate::replica) replica: Arc<Replica>,
+    pub(in crate::replica) region: Region,
+    pub(in crate::replica) peer: Arc<Snapshot>,
+}
+
+impl Replica {
+    /// From now on what others bring is noted; to be called before anything is compared.
+    pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
+        let mut state = self.region(region);
+        let had = state.clock.clone();
+        state.pulls.0.push(Pull::new(peer.clone(), had));
+        drop(state);
+        Pulling {
+            replica: self.clone(),
+            region,
+            peer: peer.clone(),
+        }
+    }
+}
+
+impl Pulling {
+    /// None if the region was forgotten meanwhile.
+    pub(in crate::replica) fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
+        self.replica
+            .region(self.region)
+            .pulls
+            .of(&self.peer)
+            .map(look)
+    }
+
+    /// Whether anything is noted.
+    pub fn is_doubtful(&self) -> bool {
+        self.replica
+            .region(self.region)
+            .pulls
+            .has_doubts(&self.peer)
+    }
+
+    /// Rows that have to be compared with the peer's once more. None if they were too many.
+    pub fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
+        let mut state = self.replica.region(self.region);
+        match state
+            .pulls
+            .0
+            .iter_mut()
+            .find(|pull| Arc::ptr_eq(&pull.peer, &self.peer))
+        {
+            Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
+            // The region was forgotten meanwhile: joining fails.
+            None => Some(BTreeSet::new()),
+        }
+    }
+}
+
+impl Drop for Pulling {
+    fn drop(&mut self) {
+        self.replica
+            .region(self.region)
+            .pulls
+            .0
+            .retain(|pull| !Arc::ptr_eq(&pull.peer, &self.peer));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::ActorId;
+
+    #[test]
+    fn where_too_many_rows_were_noted_no_comparison_makes_up_for_those_that_were_not() {
+        let dot = Dot::new(ActorId(1), 1);
+        let mut clock = Clock::default();
+        clock.add(dot);
+        let peer = Arc::new(Snapshot {
+            incarnation: 1,
+            clock,
+            clear: None,
+            branches: Vec::new(),
+        });
+        let mut pulls = Pulls(vec![Pull::new(peer.clone(), Clock::new())]);
+        let row = |at: usize| Bytes::from(at.to_string());
+        let note = |pulls: &mut Pulls, rows: std::ops::Range<usize>| {
+            rows.for_each(|at| pulls.note(&row(at), &[dot], None));
+        };
+        note(&mut pulls, 0..MOST);
+        (0..MOST).for_each(|at| pulls.settle(&row(at), &peer.clock));
+        assert!(!pulls.has_doubts(&peer));
+        note(&mut pulls, 0..MOST + 2);
+        (0..MOST + 2).for_each(|at| pulls.settle(&row(at), &peer.clock));
+        assert!(pulls.has_doubts(&peer));
+    }
+}

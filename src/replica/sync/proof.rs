@@ -1,0 +1,158 @@
+//! Whether a pull has brought all that it was to bring: looked at before the peer's clock is joined, since what that clock
+//! contains and is not here counts as deleted from then on, for everybody.
+//!
+//! What differs is found by comparing [stretches](super::range_digests); this does not go by what that came to. A version that the
+//! peer had seen when the pull began, and still holds, must be here, in the same row, unless it was replaced here meanwhile. Leaves
+//! of the hash tree that are now as they were at the peer have all of them; in the others, mostly few, the peer names them.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use crate::base::id::Region;
+use crate::causality::{Clock, Dot, Version};
+use crate::metrics;
+use crate::model::{Fault, Heads};
+use crate::replica::{Pulling, Replica};
+use crate::storage::tree::LEAVES_PER_BRANCH;
+
+/// Rows that are read for one answer, and named in it, at most.
+const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
+const NAMED: usize = if cfg!(test) { 3 } else { 1 << 12 };
+
+/// Rows with the dots that were asked for, and that live there.
+pub type DueRows = Vec<(Bytes, Vec<Dot>)>;
+
+/// What a peer holds of versions that were due.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Held {
+    /// Ascending.
+    pub rows: DueRows,
+    /// The row that the page ends before.
+    pub next: Option<Bytes>,
+    /// The region's incarnation after all that was read.
+    pub incarnation: u64,
+}
+
+impl Replica {
+    /// What lives here of the versions that `due` names, in some leaves of a region; in rows from `from` on.
+    pub fn held(
+        &self,
+        region: Region,
+        leaves: &BTreeSet<u16>,
+        from: &Bytes,
+        due: &Clock,
+    ) -> Result<Held, Fault> {
+        let (mut rows, mut next, mut left) = (DueRows::new(), None, READ);
+        for leaf in leaves {
+            let stretch = self.stretch_of_leaf(region, *leaf);
+            if stretch.to <= *from {
+                continue;
+            }
+            let first = from.max(&stretch.from);
+            next = self.each_row(region, (first, &stretch.to), left, |row, cell| {
+                if rows.len() >= NAMED {
+                    return ControlFlow::Break(());
+                }
+                left = left.saturating_sub(1);
+                let dots: Vec<Dot> = cell.dots().filter(|dot| due.contains(*dot)).collect();
+                if !dots.is_empty() {
+                    rows.push((Bytes::copy_from_slice(row), dots));
+                }
+                ControlFlow::Continue(())
+            })?;
+            if next.is_some() {
+                break;
+            }
+        }
+        // Read last: see [`Replica::compare`].
+        Ok(Held {
+            rows,
+            next,
+            incarnation: self.incarnation(region),
+        })
+    }
+
+    /// Counts rows that a pull should have brought and had not.
+    pub fn note_missed(&self, rows: usize) {
+        self.missed.fetch_add(rows as u64, Ordering::Relaxed);
+        metrics::SYNC_MISSED_ROWS.add(rows as u64);
+    }
+
+    /// How many that were since the node started: none, unless something is wrong.
+    pub fn missed(&self) -> u64 {
+        self.missed.load(Ordering::Relaxed)
+    }
+
+    /// The leaves among these, each with its hash at a peer, that are not the same here now.
+    pub fn unlike(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
+        let is_same = |(leaf, hash): &(u16, u128)| {
+            let (branch, at) = (
+                usize::from(*leaf) / LEAVES_PER_BRANCH,
+                usize::from(*leaf) % LEAVES_PER_BRANCH,
+            );
+            self.leaves(region, branch).get(at).unwrap_or(&0) == hash
+        };
+        leaves
+            .iter()
+            .filter(|leaf| !is_same(leaf))
+            .map(|(leaf, _)| *leaf)
+            .collect()
+    }
+}
+
+impl Pulling {
+    /// Versions that the peer had seen when the pull began, and this replica had not, or has removed since because the peer was
+    /// said not to have them.
+    pub fn due(&self) -> Clock {
+        self.with(|pull| {
+            let mut due = pull.peer.clock.without(&pull.had);
+            due.join(&pull.dropped);
+            due
+        })
+        .unwrap_or_default()
+    }
+
+    /// Of rows that the peer holds, those of which something due is not here, although nobody is known to have replaced it.
+    pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
+        let mut missing = Vec::new();
+        for (row, dots) in held {
+            if !self.lacking(row, dots.iter().copied())?.is_empty() {
+                missing.push(row.clone());
+            }
+        }
+        // Where the store has failed meanwhile, rows were looked at that it has not got.
+        self.replica.check_sound()?;
+        Ok(missing)
+    }
+
+    /// Puts back what this pull has lost of a row, as the peer has it now: also where the clock here says that it was seen.
+    pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
+        let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
+        let versions = versions
+            .iter()
+            .filter(|version| lacking.contains(&version.dot));
+        self.replica.put_back(self.region, row, versions)
+    }
+
+    fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
+        let state = self.replica.region(self.region);
+        let cell = self
+            .replica
+            .heads
+            .of_region(&*self.replica.store, &state)
+            .head(row)?;
+        let hides = self.replica.hides(&state, row)?;
+        let Some(pull) = state.pulls.of(&self.peer) else {
+            return Ok(Vec::new());
+        };
+        let is_here =
+            |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
+        let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
+        Ok(dots
+            .filter(|dot| !is_here(*dot) && !is_gone(*dot))
+            .collect())
+    }
+}

@@ -1,0 +1,564 @@
+//! Where the rows of two replicas differ, found by digests of ever shorter stretches of them.
+//!
+//! A leaf of the hash tree may hold a collection of millions of rows. The side that pulls reads its rows once, cuts them
+//! into a few stretches, and names the digest of each; the other side says in which of them it has something else. Those
+//! are cut again, until there are so few rows that they are named one by one: then the other side sends what is not among
+//! them, and says which of them it lacks. So what travels is the rows that differ, and about a kilobyte to find one.
+//!
+//! The side that pulls keeps what is left to compare ([`Comparison`]), the other one nothing. No question makes either read
+//! more than some ten thousand rows, no answer has more rows than a page. Where one side has nothing, nothing is digested.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::compare::LeafRows;
+use super::differ::{cost, weigh};
+use crate::base::id::Region;
+use crate::causality::Cell;
+use crate::model::{Fault, RowKey};
+use crate::replica::region::{row_hash, tokens_of_leaf};
+use crate::replica::{Replica, Snapshot};
+
+/// Most rows of a stretch that are named one by one. Tests have few rows, and are to come to everything.
+const FEW: usize = if cfg!(test) { 4 } else { 32 };
+/// Most stretches that a longer one is cut into.
+const CUTS: usize = if cfg!(test) { 2 } else { 8 };
+/// Rows that are read for one stretch, at most: those of a longer one are for further questions. It takes some tens of
+/// milliseconds.
+const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
+/// Bytes that a question may take here, names of rows among them; it is a fraction of that on its way.
+const SAID: usize = 64 << 10;
+/// Rows that are merged with nothing at once, at most.
+const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
+
+/// Rows by their names: from the first bound to before the second.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Stretch {
+    /// The first name that belongs to it.
+    pub from: Bytes,
+    /// The first one behind it.
+    pub to: Bytes,
+}
+
+/// What one side says of its rows in a stretch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Said {
+    /// The hash of each.
+    Rows(Vec<u128>),
+    /// They are so many, and this is the exclusive or of their hashes.
+    Digest(u64, u128),
+}
+
+/// A stretch, and what the side that asks has there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Described {
+    /// Which.
+    pub stretch: Stretch,
+    /// What is there.
+    pub said: Said,
+}
+
+/// How many rows are said to be in some stretches.
+pub fn rows_said(stretches: &[Described]) -> usize {
+    let rows = |described: &Described| match &described.said {
+        Said::Rows(hashes) => hashes.len(),
+        Said::Digest(rows, _) => *rows as usize,
+    };
+    stretches.iter().map(rows).sum()
+}
+
+/// How far a page came: stretches before this one were compared as a whole, those behind it not at all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reached {
+    /// The stretch that it ends in, by its place among those asked about. Programs of before name the row alone.
+    pub stretch: Option<u32>,
+    /// The row that it ends before.
+    pub row: Bytes,
+}
+
+/// What a peer finds when it compares stretches with its own rows.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Found {
+    /// Its rows that are not among those named one by one.
+    pub rows: LeafRows,
+    /// Which of those it does not have, by their place among all that were named. They tell of rows on this page only.
+    pub lacking: Vec<u32>,
+    /// Digested stretches in which it has something else, by their place among those asked about.
+    pub apart: Vec<u32>,
+    /// The same where it has nothing.
+    pub empty: Vec<u32>,
+    /// What the page came to, if not to the end: of all behind it nothing was said.
+    pub reached: Option<Reached>,
+    /// The region's incarnation after all that was read: rows of another one than the sync began with say nothing, nor do
+    /// those that are missing.
+    pub incarnation: u64,
+}
+
+impl Found {
+    /// The same for a program that concludes from the row which a page ended before that all in front of it was compared. One
+    /// that has not asked in order would take for equal, and in the end for gone, what the page did not come to: it is told
+    /// that the region is another one now, and so begins anew, without the rows that it has got meanwhile.
+    pub fn by_row(mut self, asked: &[Described]) -> Found {
+        let in_order = asked.is_sorted_by(|one, next| one.stretch.to <= next.stretch.from);
+        if let Some(reached) = &mut self.reached {
+            reached.stretch = None;
+            self.incarnation = if in_order {
+                self.incarnation
+            } else {
+                !self.incarnation
+            };
+        }
+        self
+    }
+
+    /// How many rows, and about how many bytes they take.
+    pub fn weight(&self) -> (usize, usize) {
+        weigh(&self.rows)
+    }
+}
+
+/// What to do next in a comparison.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Next {
+    /// To ask the peer about these stretches, ascending, and to let [`Comparison::hear`] the answer.
+    Ask(Vec<Described>),
+    /// To merge these rows with nothing: the peer has seen something of them, and has none.
+    Merge(LeafRows),
+    /// Nothing: all is compared.
+    Done,
+}
+
+/// What the side that pulls has still to compare.
+///
+/// Everything lies in one stack, what comes first on top, so questions ascend whatever the answers were: whoever answers is
+/// told so, and programs of before conclude from a row that all before it was compared.
+#[derive(Debug, Clone, Default)]
+pub struct Comparison {
+    /// What is left.
+    left: Vec<Left>,
+    /// What the peer was asked and has not answered yet.
+    asked: Vec<Piece>,
+}
+
+/// A stretch that is still to be compared.
+#[derive(Debug, Clone)]
+enum Left {
+    /// It has to be read here.
+    Unread(Stretch),
+    /// It was read, and asked about; a page did not come to it.
+    Unsaid(Piece),
+    /// The peer has nothing there.
+    Gone(Stretch),
+}
+
+/// A stretch as it was read here.
+#[derive(Debug, Clone)]
+struct Piece {
+    stretch: Stretch,
+    rows: u64,
+    digest: u128,
+    /// All of its rows with their hashes, if they are few.
+    named: Option<Vec<(Bytes, u128)>>,
+}
+
+impl Piece {
+    /// Takes in the one that follows it, if both name their rows.
+    fn join(&mut self, next: &mut Piece) -> bool {
+        match (&mut self.named, &mut next.named) {
+            (Some(mine), Some(more)) if self.stretch.to == next.stretch.from => {
+                mine.append(more);
+                self.stretch.to = std::mem::take(&mut next.stretch.to);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Forgets what lies before `row`; says whether there is something left.
+    fn go_on_at(&mut self, row: &Bytes) -> bool {
+        if self.stretch.from < *row {
+            self.stretch.from = row.clone();
+            self.named
+                .iter_mut()
+                .for_each(|named| named.retain(|(name, _)| name >= row));
+        }
+        self.stretch.from < self.stretch.to
+    }
+
+    /// How many rows were read for it; a look counts as one.
+    fn read(&self) -> usize {
+        self.named
+            .as_ref()
+            .map_or(self.rows as usize, |named| named.len().max(1))
+    }
+
+    /// About how many bytes it takes.
+    fn weight(&self) -> usize {
+        let names = self
+            .named
+            .iter()
+            .flatten()
+            .map(|(row, _)| row.len() + size_of::<u128>());
+        self.stretch.to.len() + size_of::<u128>() + names.sum::<usize>()
+    }
+
+    fn described(&self) -> Described {
+        let said = match &self.named {
+            Some(named) => Said::Rows(named.iter().map(|(_, hash)| *hash).collect()),
+            None => Said::Digest(self.rows, self.digest),
+        };
+        Described {
+            stretch: self.stretch.clone(),
+            said,
+        }
+    }
+}
+
+impl Comparison {
+    /// Of some stretches, ascending.
+    pub fn of(stretches: impl IntoIterator<Item = Stretch>) -> Comparison {
+        let mut left: Vec<Left> = stretches.into_iter().map(Left::Unread).collect();
+        left.reverse();
+        Comparison {
+            left,
+            asked: Vec::new(),
+        }
+    }
+
+    /// Reads here what is to be compared next. What is in memory only must be stored before the first time.
+    pub fn next(
+        &mut self,
+        replica: &Replica,
+        region: Region,
+        theirs: &Snapshot,
+    ) -> Result<Next, Fault> {
+        let (mut said, mut read) = (0, 0);
+        while self.asked.is_empty() || (read < READ / 2 && said < SAID) {
+            let pieces = match self.left.pop() {
+                None if self.asked.is_empty() => return Ok(Next::Done),
+                None => break,
+                Some(Left::Gone(stretch)) if self.asked.is_empty() => {
+                    return self.gone(replica, region, stretch, theirs);
+                }
+                Some(gone @ Left::Gone(_)) => {
+                    self.left.push(gone);
+                    break;
+                }
+                Some(Left::Unsaid(piece)) => vec![piece],
+                Some(Left::Unread(stretch)) => {
+                    let (pieces, rest) = replica.cut(region, stretch)?;
+                    // Much was read then, hidden rows among it.
+                    read += if rest.is_some() { READ } else { 0 };
+                    self.left.extend(rest.map(Left::Unread));
+                    pieces
+                }
+            };
+            for mut piece in pieces {
+                read += piece.read();
+                said += piece.weight();
+                if !self
+                    .asked
+                    .last_mut()
+                    .is_some_and(|last| last.join(&mut piece))
+                {
+                    self.asked.push(piece);
+                }
+            }
+        }
+        Ok(Next::Ask(self.asked.iter().map(Piece::described).collect()))
+    }
+
+    /// Where the peer has nothing: those rows of which it has seen something.
+    fn gone(
+        &mut self,
+        replica: &Replica,
+        region: Region,
+        at: Stretch,
+        theirs: &Snapshot,
+    ) -> Result<Next, Fault> {
+        let (mut rows, known) = (LeafRows::new(), theirs.known());
+        let rest = replica.each_row(region, (&at.from, &at.to), READ, |row, cell| {
+            if rows.len() >= GONE {
+                return ControlFlow::Break(());
+            }
+            if cell.dots().any(|dot| known.contains(dot)) {
+                rows.push((Bytes::copy_from_slice(row), Cell::default()));
+            }
+            ControlFlow::Continue(())
+        })?;
+        self.left
+            .extend(rest.map(|from| Left::Gone(Stretch { from, to: at.to })));
+        Ok(Next::Merge(rows))
+    }
+
+    /// Takes in an answer: what is to be merged, ascending. None if it is about something else than what was asked, or the
+    /// peer does not get on, which would go on for ever.
+    pub fn hear(&mut self, found: Found) -> Option<LeafRows> {
+        let asked = std::mem::take(&mut self.asked);
+        let end = match found.reached {
+            Some(reached) => Some(End::of(reached, &asked)?),
+            None => None,
+        };
+        let is_said =
+            |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
+        let is_answer = |(row, _): &(Bytes, Cell)| {
+            let at = asked.partition_point(|piece| piece.stretch.to <= *row);
+            asked
+                .get(at)
+                .is_some_and(|piece| piece.stretch.from <= *row)
+                && is_said(at, row)
+        };
+        if !found.rows.iter().all(is_answer) {
+            return None;
+        }
+        let named = (0..)
+            .zip(&asked)
+            .flat_map(|(at, piece)| piece.named.iter().flatten().map(move |(row, _)| (at, row)));
+        let named: Vec<(usize, &Bytes)> = named.collect();
+        let lacking = found
+            .lacking
+            .iter()
+            .filter_map(|place| named.get(*place as usize));
+        let lacking = lacking
+            .filter(|(at, row)| is_said(*at, row))
+            .map(|(_, row)| (Bytes::clone(row), Cell::default()));
+        let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
+        // A row that it has otherwise is lacking and sent.
+        rows.extend(found.rows);
+        let (apart, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
+            found.apart.into_iter().collect(),
+            found.empty.into_iter().collect(),
+        );
+        for (at, mut piece) in asked.into_iter().enumerate().rev() {
+            let left = match &end {
+                Some(end) if at > end.at => Some(Left::Unsaid(piece)),
+                Some(end) if at == end.at => {
+                    piece.go_on_at(&end.row).then_some(Left::Unsaid(piece))
+                }
+                _ if piece.named.is_some() => None,
+                _ if empty.contains(&(at as u32)) => Some(Left::Gone(piece.stretch)),
+                _ if apart.contains(&(at as u32)) => Some(Left::Unread(piece.stretch)),
+                _ => None,
+            };
+            self.left.extend(left);
+        }
+        Some(rows.into_iter().collect())
+    }
+}
+
+/// Where an answer ended.
+struct End {
+    /// The piece that it came to.
+    at: usize,
+    /// The row there that it ended before.
+    row: Bytes,
+}
+
+impl End {
+    /// None if that is no place in what was asked, or nothing was compared.
+    fn of(Reached { stretch, row }: Reached, asked: &[Piece]) -> Option<End> {
+        // Questions ascend, so the row tells the stretch where nobody names it.
+        let at = stretch.map_or_else(
+            || asked.partition_point(|piece| piece.stretch.to <= row),
+            |at| at as usize,
+        );
+        let Stretch { from, to } = &asked.get(at)?.stretch;
+        let gets_on = at > 0 || *from < row;
+        (gets_on && *from <= row && row < *to).then_some(End { at, row })
+    }
+
+    /// Whether a row of a piece was compared.
+    fn is_behind(&self, at: usize, row: &Bytes) -> bool {
+        at < self.at || (at == self.at && *row < self.row)
+    }
+}
+
+impl Replica {
+    /// The rows of a leaf.
+    pub fn stretch_of_leaf(&self, region: Region, leaf: u16) -> Stretch {
+        let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
+        Stretch {
+            from: RowKey::bound(region.db, first),
+            to: RowKey::bound(region.db, end),
+        }
+    }
+
+    /// Reads a stretch and cuts it; what was too long for that is left over.
+    fn cut(
+        &self,
+        region: Region,
+        stretch: Stretch,
+    ) -> Result<(Vec<Piece>, Option<Stretch>), Fault> {
+        let mut cutter = Cutter::default();
+        let rest = self.each_row(region, (&stretch.from, &stretch.to), READ, |row, cell| {
+            cutter.add(row, row_hash(self.hash_seed, row, &cell));
+            ControlFlow::Continue(())
+        })?;
+        let Stretch { from, to } = stretch;
+        let end = rest.clone().unwrap_or_else(|| to.clone());
+        Ok((
+            cutter.finish(from, end),
+            rest.map(|from| Stretch { from, to }),
+        ))
+    }
+
+    /// Compares stretches with what is here, until rows are gathered that cost about `limit`.
+    pub fn compare(
+        &self,
+        region: Region,
+        asked: &[Described],
+        limit: usize,
+    ) -> Result<Found, Fault> {
+        let (mut found, mut size, mut named) = (Found::default(), 0usize, 0u32);
+        for (at, Described { stretch, said }) in (0..).zip(asked) {
+            let range = (&stretch.from[..], &stretch.to[..]);
+            match said {
+                Said::Digest(rows, digest) => match self.digest_of(region, range, *rows)? {
+                    Some((0, _)) => found.empty.push(at),
+                    Some(here) if here == (*rows, *digest) => {}
+                    _ => found.apart.push(at),
+                },
+                Said::Rows(hashes) => {
+                    let mut lacking: BTreeMap<u128, u32> =
+                        hashes.iter().copied().zip(named..).collect();
+                    named = named.saturating_add(hashes.len() as u32);
+                    let stopped = self.each_row(region, range, READ, |row, cell| {
+                        if lacking
+                            .remove(&row_hash(self.hash_seed, row, &cell))
+                            .is_some()
+                        {
+                            return ControlFlow::Continue(());
+                        }
+                        if size >= limit {
+                            return ControlFlow::Break(());
+                        }
+                        size += cost(row, &cell);
+                        found.rows.push((Bytes::copy_from_slice(row), cell));
+                        ControlFlow::Continue(())
+                    })?;
+                    found.lacking.extend(lacking.into_values());
+                    found.reached = stopped.map(|row| Reached {
+                        stretch: Some(at),
+                        row,
+                    });
+                }
+            }
+            if found.reached.is_some() {
+                break;
+            }
+        }
+        // Read last: if rows were being forgotten meanwhile, it waits for that to be over.
+        found.incarnation = self.incarnation(region);
+        Ok(found)
+    }
+
+    /// How many rows there are, and their digest; none if they are more than `most`, or too much is hidden among them.
+    fn digest_of(
+        &self,
+        region: Region,
+        range: (&[u8], &[u8]),
+        most: u64,
+    ) -> Result<Option<(u64, u128)>, Fault> {
+        let (mut rows, mut digest) = (0, 0);
+        let stopped = self.each_row(region, range, 2 * READ, |row, cell| {
+            if rows >= most {
+                return ControlFlow::Break(());
+            }
+            rows += 1;
+            digest ^= row_hash(self.hash_seed, row, &cell);
+            ControlFlow::Continue(())
+        })?;
+        Ok(stopped.is_none().then_some((rows, digest)))
+    }
+}
+
+/// Cuts rows into a few pieces of the same length while they are read, however many there will be.
+#[derive(Default)]
+struct Cutter {
+    /// Where each piece begins, how many rows it has, and their digest.
+    pieces: Vec<(Bytes, u64, u128)>,
+    /// How often pieces were joined in pairs, so that they became twice as long.
+    doubled: u32,
+    /// All rows, as long as they are few.
+    named: Vec<(Bytes, u128)>,
+    last: Vec<u8>,
+}
+
+impl Cutter {
+    fn add(&mut self, row: &[u8], hash: u128) {
+        let length = ((FEW / CUTS) as u64) << self.doubled;
+        if self
+            .pieces
+            .last()
+            .is_none_or(|(_, rows, _)| *rows >= length)
+        {
+            if self.pieces.len() == CUTS {
+                self.pieces = self.pieces.chunks(2).map(joined).collect();
+                self.doubled += 1;
+            }
+            self.pieces.push((between(&self.last, row), 0, 0));
+        }
+        if let Some((_, rows, digest)) = self.pieces.last_mut() {
+            (*rows, *digest) = (*rows + 1, *digest ^ hash);
+        }
+        if self.named.len() <= FEW {
+            self.named.push((Bytes::copy_from_slice(row), hash));
+        }
+        self.last.clear();
+        self.last.extend_from_slice(row);
+    }
+
+    /// What was read from `from` to before `to`.
+    fn finish(self, from: Bytes, to: Bytes) -> Vec<Piece> {
+        if self.named.len() <= FEW {
+            return vec![Piece {
+                stretch: Stretch { from, to },
+                rows: 0,
+                digest: 0,
+                named: Some(self.named),
+            }];
+        }
+        let ends: Vec<Bytes> = self
+            .pieces
+            .iter()
+            .skip(1)
+            .map(|(from, ..)| from.clone())
+            .chain([to])
+            .collect();
+        let mut begin = from;
+        let pieces = self.pieces.into_iter().zip(ends);
+        let piece = |((_, rows, digest), to): (_, Bytes)| {
+            let from = std::mem::replace(&mut begin, to.clone());
+            Piece {
+                stretch: Stretch { from, to },
+                rows,
+                digest,
+                named: None,
+            }
+        };
+        pieces.map(piece).collect()
+    }
+}
+
+fn joined(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
+    let begin = pair
+        .first()
+        .map(|(from, ..)| from.clone())
+        .unwrap_or_default();
+    pair.iter()
+        .fold((begin, 0, 0), |(from, rows, digest), (_, more, other)| {
+            (from, rows + more, digest ^ other)
+        })
+}
+
+/// The shortest name behind `last` that is not behind `row`.
+fn between(last: &[u8], row: &[u8]) -> Bytes {
+    let same = last
+        .iter()
+        .zip(row)
+        .take_while(|(last, row)| last == row)
+        .count();
+    Bytes::copy_from_slice(row.get(..=same).unwrap_or(row))
+}

@@ -1,0 +1,365 @@
+//! Queues of clients that wait for keys, at the node that coordinates these keys. Whoever came first has its turn first:
+//! it is told, looks, and then goes or waits for its next turn, at its old place.
+//!
+//! Data and locks only. Who has turns given, and what a client does with its turn, is in [`waiting`](super::waiting).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::base::id::{Db, NodeId};
+use crate::base::kind::Kind;
+use crate::peer::Awaited;
+
+/// Who waits: a node, and the number that it gave the client's waiting.
+pub type Who = (NodeId, u64);
+
+/// What is waited for: a key, and the kind that it must hold; none for whatever becomes of it.
+pub type Wanted = (Db, Bytes, Option<Kind>);
+
+/// What stands for all keys of one who waits, where a turn names one of them.
+pub const ALL: u64 = u64::MAX;
+
+/// All queues of a node.
+#[derive(Default)]
+pub struct Queues {
+    state: Mutex<State>,
+    /// Nearly always nobody waits, and then a write pays one load.
+    any: AtomicBool,
+    /// Rung when others may coordinate some keys than before.
+    pub(in crate::replication) moved: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    queues: BTreeMap<Wanted, Queue>,
+    waiters: BTreeMap<Who, Arc<Waiter>>,
+    /// Numbers of places, in the order in which they were taken.
+    last: u64,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// By number of their places.
+    waiters: BTreeMap<u64, Arc<Waiter>>,
+    /// Held by whoever gives turns.
+    serving: Arc<tokio::sync::Mutex<()>>,
+    /// The key has changed since that began.
+    stirred: bool,
+    /// What the key was like when turns were given last; none if that never was.
+    seen: Option<Bytes>,
+}
+
+/// One who waits at a place of its own in the queues of its keys.
+pub struct Waiter {
+    who: Who,
+    place: u64,
+    db: Db,
+    keys: Vec<Bytes>,
+    kind: Option<Kind>,
+    turn: Mutex<Turn>,
+    /// Rung when it has used its turn.
+    back: Notify,
+}
+
+enum Turn {
+    /// It waits for it.
+    Awaited(oneshot::Sender<u64>),
+    /// It has it, and looks.
+    Taken,
+    /// It has one, and the next has come meanwhile: that of this key.
+    Owed(u64),
+}
+
+impl Queues {
+    /// Gives somebody a place in the queues of its keys, or has it wait on at the one it has. What is answered says whose
+    /// turn has come, as the number of a key among those that were named; nothing when the place is lost.
+    pub fn enter(&self, who: Who, awaited: Awaited) -> oneshot::Receiver<u64> {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.state.lock();
+        if let Some(waiter) = state.waiters.get(&who) {
+            waiter.wait_on(sender);
+            return receiver;
+        }
+        let Awaited {
+            db,
+            keys,
+            kind,
+            again,
+            ..
+        } = awaited;
+        state.last += 1;
+        // It has lost its place, and with it perhaps its turn: it had better look.
+        let turn = if again {
+            tell(sender, ALL)
+        } else {
+            Turn::Awaited(sender)
+        };
+        let (place, turn) = (state.last, Mutex::new(turn));
+        let waiter = Arc::new(Waiter {
+            who,
+            place,
+            db,
+            keys,
+            kind,
+            turn,
+            back: Notify::new(),
+        });
+        for key in &waiter.keys {
+            let queue = state.queues.entry((db, key.clone(), kind)).or_default();
+            queue.waiters.insert(place, waiter.clone());
+        }
+        state.waiters.insert(who, waiter);
+        self.any.store(true, Ordering::SeqCst);
+        receiver
+    }
+
+    /// Takes somebody out of all queues.
+    pub fn leave(&self, who: Who) {
+        let mut state = self.state.lock();
+        let Some(waiter) = state.waiters.remove(&who) else {
+            return;
+        };
+        for key in &waiter.keys {
+            let wanted = (waiter.db, key.clone(), waiter.kind);
+            if let Some(queue) = state.queues.get_mut(&wanted) {
+                queue.waiters.remove(&waiter.place);
+                if queue.waiters.is_empty() {
+                    state.queues.remove(&wanted);
+                }
+            }
+        }
+        self.any.store(!state.waiters.is_empty(), Ordering::SeqCst);
+        // Several may wait for it, each in the queue of another key; or one that is only about to.
+        waiter.back.notify_waiters();
+        waiter.back.notify_one();
+    }
+
+    /// Nobody gives turns here any more: whoever waits is told so.
+    pub fn close(&self) {
+        *self.state.lock() = State::default();
+        self.any.store(false, Ordering::SeqCst);
+        self.moved.notify_waiters();
+    }
+
+    /// Others may coordinate some keys from now on.
+    pub fn note_move(&self) {
+        self.moved.notify_waiters();
+    }
+
+    /// Whether somebody waits for anything.
+    pub fn any(&self) -> bool {
+        self.any.load(Ordering::SeqCst)
+    }
+
+    /// What is waited for of a key.
+    pub fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
+        let (state, first) = (self.state.lock(), (db, key.clone(), None));
+        let queues = state
+            .queues
+            .range(first..)
+            .take_while(|((of, name, _), _)| *of == db && name == key);
+        queues.map(|(wanted, _)| wanted.clone()).collect()
+    }
+
+    /// All that is waited for, with what each key was like when turns were given last.
+    pub fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
+        self.state
+            .lock()
+            .queues
+            .iter()
+            .map(|(wanted, queue)| (wanted.clone(), queue.seen.clone()))
+            .collect()
+    }
+
+    /// How many keys are waited for, and how many of them also for their going.
+    pub fn key_counts(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        let keys: BTreeSet<(Db, &Bytes)> =
+            state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
+        let going = state
+            .queues
+            .keys()
+            .filter(|(_, _, kind)| kind.is_none())
+            .count();
+        (keys.len() as u64, going as u64)
+    }
+
+    /// Nodes of which somebody waits.
+    pub fn waiters(&self) -> Vec<Who> {
+        self.state.lock().waiters.keys().copied().collect()
+    }
+
+    /// A key has changed; answers what is to be held while turns are given for it.
+    pub(super) fn stir(&self, wanted: &Wanted) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        let mut state = self.state.lock();
+        let queue = state.queues.get_mut(wanted)?;
+        queue.stirred = true;
+        Some(queue.serving.clone())
+    }
+
+    /// Whether the key, which is now as `seen` says, has changed since turns were last given for it.
+    pub(super) fn take_stirred(&self, wanted: &Wanted, seen: Bytes) -> bool {
+        let mut state = self.state.lock();
+        state.queues.get_mut(wanted).is_some_and(|queue| {
+            queue.seen = Some(seen);
+            std::mem::take(&mut queue.stirred)
+        })
+    }
+
+    /// The same, and it goes on being so.
+    pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
+        self.state
+            .lock()
+            .queues
+            .get(wanted)
+            .is_some_and(|queue| queue.stirred)
+    }
+
+    /// The next in a queue behind a place.
+    pub(in crate::replication) fn next(&self, wanted: &Wanted, behind: u64) -> Option<Arc<Waiter>> {
+        let state = self.state.lock();
+        let mut waiters = state
+            .queues
+            .get(wanted)?
+            .waiters
+            .range((Bound::Excluded(behind), Bound::Unbounded));
+        waiters.next().map(|(_, waiter)| waiter.clone())
+    }
+}
+
+impl Waiter {
+    /// Its place: later ones have greater numbers.
+    pub(super) fn place(&self) -> u64 {
+        self.place
+    }
+
+    /// Who it is.
+    pub(super) fn who(&self) -> Who {
+        self.who
+    }
+
+    /// Gives it its turn for one of its keys.
+    pub(in crate::replication) fn call(&self, key: &Bytes) {
+        let at = self.keys.iter().position(|known| known == key).unwrap_or(0) as u64;
+        let mut turn = self.turn.lock();
+        *turn = match std::mem::replace(&mut *turn, Turn::Taken) {
+            Turn::Awaited(sender) => tell(sender, at),
+            Turn::Taken | Turn::Owed(_) => Turn::Owed(at),
+        };
+    }
+
+    /// Resolves when it has used its turn.
+    pub(super) async fn back(&self) {
+        self.back.notified().await;
+    }
+
+    fn wait_on(&self, sender: oneshot::Sender<u64>) {
+        let mut turn = self.turn.lock();
+        *turn = match *turn {
+            Turn::Owed(at) => tell(sender, at),
+            _ => Turn::Awaited(sender),
+        };
+        self.back.notify_one();
+    }
+}
+
+fn tell(sender: oneshot::Sender<u64>, key: u64) -> Turn {
+    // Whoever does not listen any more is taken out by whoever waits for it to come back.
+    let _ = sender.send(key);
+    Turn::Taken
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    fn awaited(keys: &[&'static str], again: bool) -> Awaited {
+        let keys = keys
+            .iter()
+            .map(|key| Bytes::from_static(key.as_bytes()))
+            .collect();
+        Awaited {
+            waiter: 0,
+            db: Db(0),
+            keys,
+            kind: Some(Kind::List),
+            again,
+        }
+    }
+
+    fn wanted(key: &'static str) -> Wanted {
+        (Db(0), key.into(), Some(Kind::List))
+    }
+
+    #[test]
+    fn who_came_first_is_first_in_every_queue() {
+        let queues = Queues::default();
+        let mut first = queues.enter((NODE, 7), awaited(&["a", "b"], false));
+        let _second = queues.enter((NODE, 3), awaited(&["b"], false));
+        let _third = queues.enter(
+            (NODE, 4),
+            Awaited {
+                kind: None,
+                ..awaited(&["b"], false)
+            },
+        );
+        assert_eq!(queues.key_counts(), (2, 1));
+        queues.leave((NODE, 4));
+        let next = queues.next(&wanted("b"), 0).unwrap();
+        assert_eq!(next.who(), (NODE, 7));
+        next.call(&"b".into());
+        assert_eq!(first.try_recv(), Ok(1), "the turn of its second key");
+        assert_eq!(
+            queues.next(&wanted("b"), next.place()).unwrap().who(),
+            (NODE, 3)
+        );
+        queues.leave((NODE, 7));
+        assert!(
+            queues.next(&wanted("a"), 0).is_none() && queues.of_key(Db(0), &"a".into()).is_empty()
+        );
+        queues.leave((NODE, 3));
+        assert!(!queues.any() && queues.all().is_empty());
+    }
+
+    #[test]
+    fn a_turn_that_comes_while_one_looks_is_not_lost() {
+        let queues = Queues::default();
+        let mut turn = queues.enter((NODE, 1), awaited(&["a"], false));
+        let waiter = queues.next(&wanted("a"), 0).unwrap();
+        waiter.call(&"a".into());
+        waiter.call(&"a".into());
+        assert_eq!(turn.try_recv(), Ok(0));
+        let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
+        assert_eq!(turn.try_recv(), Ok(0), "the second turn");
+        let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
+        assert!(turn.try_recv().is_err(), "and no third");
+        assert_eq!(
+            queues.next(&wanted("a"), 0).unwrap().place(),
+            waiter.place(),
+            "it has kept its place"
+        );
+    }
+
+    #[test]
+    fn who_has_lost_its_place_looks_at_once() {
+        let queues = Queues::default();
+        assert_eq!(
+            queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),
+            Ok(ALL)
+        );
+        assert!(
+            queues
+                .enter((NODE, 1), awaited(&["a"], true))
+                .try_recv()
+                .is_err()
+        );
+    }
+}

@@ -1,0 +1,474 @@
+//! Commands that wait until a key has something for them (BLPOP, XREAD BLOCK), wherever in the cluster it comes.
+//!
+//! ```text
+//! a client's node                        the node that coordinates the key
+//! looks, finds nothing ── Await ───────▶ a place in the key's queue
+//! looks again                            a write changes the key: before it is answered
+//! looks as any client does ◀─ its turn ─ the first in the queue has its turn, then the next
+//! has something ── Leave ──────────────▶ its place is free
+//! nothing ── Await ────────────────────▶ it waits on at its place
+//! ```
+//!
+//! **To wait is only to wait.** What there is, is taken by an ordinary command with all that holds of it: nothing is taken for
+//! somebody who has left or was not reached, and no coordinator that died can have taken it silently.
+//!
+//! A lost turn heals: whoever's coordinator dies or changes takes a place at the new one and looks; whoever does not come
+//! back from its turn loses its place, and looks at once when it asks for it; and twice a second each coordinator compares
+//! keys that are awaited with what they were when turns were last given. A client that waits costs a place in memory, no
+//! thread and no messages.
+//!
+//! Popping at the coordinator would save a message, and lose the element if either node died meanwhile. A write to an
+//! awaited key is answered after the waiting clients' turns (250 ms at most), so the writer then sees the list as it
+//! would in Redis.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::queues::{ALL, Queues, Wanted, Who};
+use crate::base::id::{Db, NodeId, Region};
+use crate::causality::Cell;
+use crate::cluster::ClusterView;
+use crate::commands::Call;
+use crate::commands::core::waiting::Waits;
+use crate::env::Env;
+use crate::model::RowKey;
+use crate::model::look::kind_of_head;
+use crate::peer::{Awaited, Request, Response};
+use crate::replication::scripts::transaction::fingerprint;
+use crate::replication::scripts::{script, transaction};
+use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::resp::Reply;
+
+/// How long somebody may take for its turn before the next has it, and how long a write waits for those it serves.
+const TURN: Duration = Duration::from_millis(250);
+/// Pauses before a place is asked for again that could not be had or was lost: at first, at most.
+const AGAIN: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
+
+impl Coordinator {
+    /// Starts a write, then has those served who wait for what it touches, before it is answered.
+    pub(in crate::replication) fn serving(
+        self: &Arc<Self>,
+        task: Task,
+        start: impl FnOnce(Task) -> Started,
+    ) -> Started {
+        let (db, waits) = (task.db, task.spec.waits.is_some());
+        // Nobody knows which keys a script will feed.
+        let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
+        let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
+        let started = start(task);
+        // To be asked after the write: whoever has taken a place before looks after it.
+        if !self.queues.any() {
+            return started;
+        }
+        let wanted: Vec<Wanted> = match touched {
+            Some(keys) => keys
+                .iter()
+                .flat_map(|key| self.queues.of_key(db, key))
+                .collect(),
+            None => self
+                .queues
+                .all()
+                .into_iter()
+                .map(|(wanted, _)| wanted)
+                .collect(),
+        };
+        if wanted.is_empty() {
+            return started;
+        }
+        let this = self.clone();
+        Started::Later(match started {
+            Started::Done(finished) => Box::pin(self.serve(wanted, !waits).map(|()| finished)),
+            Started::Committed(finished, ticket) => {
+                let served = self.serve(wanted, !waits);
+                Box::pin(async move {
+                    served.await;
+                    this.committed(finished, ticket).await
+                })
+            }
+            Started::Later(later) => Box::pin(async move {
+                let finished = later.await;
+                this.serve(wanted, !waits).await;
+                finished
+            }),
+        })
+    }
+
+    /// Keys in which a write may leave something for others: what it takes from itself it does not.
+    fn fed_by(&self, task: &Task) -> Vec<Bytes> {
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let awaited = task
+            .spec
+            .waits
+            .map(|waits| (waits.keys)(&call))
+            .unwrap_or_default();
+        let fed = task
+            .spec
+            .keys
+            .positions(&task.args)
+            .into_iter()
+            .filter(|at| !awaited.contains(at));
+        fed.filter_map(|at| task.args.get(at).cloned()).collect()
+    }
+
+    /// Gives turns for keys that have changed. Resolves when all who could have something had theirs, or after a while; the
+    /// rest goes on by itself. Who is not `patient` leaves what is being served already to whoever does it.
+    fn serve(
+        self: &Arc<Self>,
+        wanted: Vec<Wanted>,
+        patient: bool,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (done, served) = oneshot::channel::<()>();
+        let this = self.clone();
+        self.env.spawn(Box::pin(async move {
+            for wanted in wanted {
+                this.serve_queue(&wanted, patient).await;
+            }
+            drop(done);
+        }));
+        async move { drop(timeout(TURN, served).await) }
+    }
+
+    async fn serve_queue(&self, wanted: &Wanted, patient: bool) {
+        let Some(serving) = self.queues.stir(wanted) else {
+            return;
+        };
+        loop {
+            let held = match patient {
+                true => serving.lock().await,
+                false => match serving.try_lock() {
+                    Ok(held) => held,
+                    Err(_) => return,
+                },
+            };
+            while self.queues.take_stirred(wanted, self.seen_of(wanted)) {
+                self.give_turns(wanted).await;
+            }
+            drop(held);
+            // Somebody may have left it to this one just now.
+            if !self.queues.is_stirred(wanted) {
+                return;
+            }
+        }
+    }
+
+    /// One turn for each in a queue, in order, as long as there is something of what they want.
+    async fn give_turns(&self, wanted: &Wanted) {
+        let (db, key, kind) = wanted;
+        let mut behind = 0;
+        while kind.is_none() || kind_of_head(&self.head_of(*db, key), self.env.now_ms()) == *kind {
+            let Some(waiter) = self.queues.next(wanted, behind) else {
+                return;
+            };
+            behind = waiter.place();
+            waiter.call(key);
+            if timeout(TURN, waiter.back()).await.is_err() {
+                self.queues.leave(waiter.who());
+            }
+        }
+    }
+
+    fn head_of(&self, db: Db, key: &Bytes) -> Arc<Cell> {
+        self.replica
+            .cell(self.region_of(db, key), &RowKey::head(db, key))
+            .unwrap_or_default()
+    }
+
+    fn seen_of(&self, (db, key, _): &Wanted) -> Bytes {
+        fingerprint(&self.head_of(*db, key), self.env.now_ms(), 0)
+    }
+
+    /// Serves keys that have changed without anybody having been served, and forgets those who wait at nodes that are
+    /// away. To be called about twice a second.
+    pub async fn mend_queues(self: &Arc<Self>) {
+        if !self.queues.any() {
+            return;
+        }
+        let view = self.view.load_full();
+        let lost = self
+            .queues
+            .waiters()
+            .into_iter()
+            .filter(|(node, _)| !view.is_live(*node));
+        lost.for_each(|who| self.queues.leave(who));
+        let changed = self
+            .queues
+            .all()
+            .into_iter()
+            .filter(|(wanted, seen)| *seen != Some(self.seen_of(wanted)));
+        let changed: Vec<Wanted> = changed.map(|(wanted, _)| wanted).collect();
+        if !changed.is_empty() {
+            self.serve(changed, true).await;
+        }
+    }
+
+    /// Takes a place in the queues of all keys that a command waits for.
+    fn take_places(&self, task: &Task, waits: &Waits) -> Places {
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let view = self.view.load();
+        let (mut places, waiter) = (Vec::<Place>::new(), self.env.random());
+        for at in (waits.keys)(&call) {
+            let key = call.arg(at);
+            let node = self.queue_of(&view, self.region_of(task.db, key));
+            let known = places
+                .iter()
+                .position(|place| place.node == node)
+                .unwrap_or_else(|| {
+                    let here = (node == view.me).then(|| self.queues.clone());
+                    let awaited = Awaited {
+                        waiter,
+                        db: task.db,
+                        keys: Vec::new(),
+                        kind: waits.kind,
+                        again: false,
+                    };
+                    let (env, positions, turn) =
+                        (self.env.clone(), Vec::new(), std::future::pending().boxed());
+                    places.push(Place {
+                        node,
+                        me: view.me,
+                        here,
+                        env,
+                        awaited,
+                        positions,
+                        turn,
+                    });
+                    places.len() - 1
+                });
+            places[known].awaited.keys.push(key.clone());
+            places[known].positions.push(at);
+        }
+        places.iter_mut().for_each(Place::wait);
+        Places(places)
+    }
+
+    /// Whether these places are still where the keys are coordinated.
+    fn are_right(&self, places: &Places) -> bool {
+        let view = self.view.load();
+        places.0.iter().all(|place| {
+            let regions = place
+                .awaited
+                .keys
+                .iter()
+                .map(|key| self.region_of(place.awaited.db, key));
+            regions
+                .into_iter()
+                .all(|region| self.queue_of(&view, region) == place.node)
+        })
+    }
+
+    /// At which node clients wait for keys of a region: where they are coordinated, or, if this node does not reach that one,
+    /// where changes of it are seen.
+    fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
+        view.coordinator(region.partition)
+            .map_or(view.me, |node| view.way_to(node))
+    }
+}
+
+/// A client's places in the queues of its keys, one at each coordinator of some of them.
+struct Places(Vec<Place>);
+
+struct Place {
+    node: NodeId,
+    me: NodeId,
+    /// The queues, if they are this node's.
+    here: Option<Arc<Queues>>,
+    env: Arc<dyn Env>,
+    awaited: Awaited,
+    /// Where each of its keys stands among the command's arguments.
+    positions: Vec<usize>,
+    /// The number of the key whose turn has come; none if the place is lost.
+    turn: BoxFuture<'static, Option<u64>>,
+}
+
+impl Place {
+    fn who(&self) -> Who {
+        (self.me, self.awaited.waiter)
+    }
+
+    /// Waits for the next turn.
+    fn wait(&mut self) {
+        self.turn = match &self.here {
+            Some(queues) => queues
+                .enter(self.who(), self.awaited.clone())
+                .map(Result::ok)
+                .boxed(),
+            None => {
+                let call = self
+                    .env
+                    .call(self.node, &Request::Await(self.awaited.clone()));
+                let turn = |answer| {
+                    if let Ok(Response::Number(key)) = answer {
+                        Some(key)
+                    } else {
+                        None
+                    }
+                };
+                call.map(turn).boxed()
+            }
+        };
+        self.awaited.again = true;
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        match &self.here {
+            Some(queues) => queues.leave(self.who()),
+            None => drop(
+                self.env
+                    .call(self.node, &Request::Leave(self.awaited.waiter)),
+            ),
+        }
+    }
+}
+
+impl Places {
+    /// The next turn: the place, and where its key stands among the arguments, if it is of one. None when a place is lost.
+    async fn turn(&mut self) -> Option<(usize, Option<usize>)> {
+        let turn = poll_fn(|context| {
+            for (at, place) in self.0.iter_mut().enumerate() {
+                if let Poll::Ready(turn) = place.turn.poll_unpin(context) {
+                    return Poll::Ready((at, turn));
+                }
+            }
+            Poll::Pending
+        });
+        let (at, turn) = turn.await;
+        let key = usize::try_from(turn?).ok().filter(|_| turn != Some(ALL));
+        Some((
+            at,
+            key.and_then(|key| self.0[at].positions.get(key).copied()),
+        ))
+    }
+}
+
+/// Why a client goes on waiting, or does not.
+enum Looked {
+    /// With this it is answered.
+    Found(Finished),
+    /// There was nothing.
+    Nothing,
+    /// Nobody could look.
+    Unreached,
+}
+
+async fn look(coordinator: Arc<Coordinator>, task: Task) -> Looked {
+    let finished = coordinator.run(task).await;
+    match &finished.reply {
+        reply if is_nothing(reply) => Looked::Nothing,
+        Reply::Error(text)
+            if text.starts_with(b"NOREPLICAS") || text.starts_with(b"UNAVAILABLE") =>
+        {
+            Looked::Unreached
+        }
+        _ => Looked::Found(finished),
+    }
+}
+
+/// Whether a command that may wait has found nothing.
+pub fn is_nothing(reply: &Reply) -> bool {
+    matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
+}
+
+/// What a command that has found nothing asks for from then on: `now` is the moment at which it looked first.
+pub fn from_then_on(task: Task, reply: Reply) -> Task {
+    match reply {
+        Reply::NotYet(args) => Task {
+            args: args.into_iter().collect(),
+            ..task
+        },
+        _ => task,
+    }
+}
+
+/// Has a command wait that has found nothing, until it has something or `ended` resolves; that is never looked at while
+/// something may be on its way to the client. `current` is this node's coordinator, which may become another one.
+pub async fn wait<E>(
+    current: impl Fn() -> Arc<Coordinator>,
+    task: Task,
+    ended: impl Future<Output = E>,
+) -> Result<Finished, E> {
+    let Some(waits) = task.spec.waits else {
+        return Ok(current().run(task).await);
+    };
+    let (mut ended, mut pause) = (pin!(ended), AGAIN.0);
+    loop {
+        let coordinator = current();
+        let (queues, mut places) = (
+            coordinator.queues.clone(),
+            coordinator.take_places(&task, waits),
+        );
+        // Something may have come before.
+        let mut looked = look(coordinator, task.clone()).await;
+        loop {
+            match looked {
+                Looked::Found(finished) => return Ok(finished),
+                Looked::Unreached => break,
+                Looked::Nothing => {}
+            }
+            let turn = tokio::select! {
+                biased;
+                end = &mut ended => return Err(end),
+                turn = next_turn(&current, &queues, &mut places) => turn,
+            };
+            let Some((place, key)) = turn else { break };
+            let call = Call {
+                spec: task.spec,
+                args: &task.args,
+            };
+            let args = key.map_or_else(|| task.args.clone(), |key| (waits.alone)(&call, key));
+            looked = look(
+                current(),
+                Task {
+                    args,
+                    ..task.clone()
+                },
+            )
+            .await;
+            if matches!(looked, Looked::Nothing) {
+                places.0[place].wait();
+                pause = AGAIN.0;
+            }
+        }
+        drop(places);
+        tokio::select! {
+            biased;
+            end = &mut ended => return Err(end),
+            () = sleep(pause) => pause = (pause * 2).min(AGAIN.1),
+        }
+    }
+}
+
+/// The next turn, as [`Places::turn`] says it; none as well when keys are coordinated elsewhere from now on.
+async fn next_turn(
+    current: &impl Fn() -> Arc<Coordinator>,
+    queues: &Queues,
+    places: &mut Places,
+) -> Option<(usize, Option<usize>)> {
+    loop {
+        let mut moved = pin!(queues.moved.notified());
+        moved.as_mut().enable();
+        if !current().are_right(places) {
+            return None;
+        }
+        tokio::select! {
+            biased;
+            turn = places.turn() => return turn,
+            () = moved => {}
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Lists of several partitions: the first that has an element, and moves between two.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::commands::Call;
+use crate::commands::core::waiting::Waits;
+use crate::commands::list::{End, ends_moved};
+use crate::replication::{Coordinator, Finished, Started, Task, may_have_been_done};
+use crate::resp::Reply;
+
+impl Coordinator {
+    /// Asks one key after the other, each at its coordinator, until one has something.
+    pub(super) async fn first_of(
+        self: &Arc<Self>,
+        task: &Task,
+        waits: &Waits,
+    ) -> Result<Finished, Finished> {
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let keys = (waits.keys)(&call);
+        if keys.is_empty() {
+            // Its arguments are wrong: whoever looks at them says so.
+            return Ok(
+                match self.start_in(self.region_of(task.db, b""), task.clone()) {
+                    Started::Done(finished) | Started::Committed(finished, _) => finished,
+                    Started::Later(later) => later.await,
+                },
+            );
+        }
+        let mut nothing = Finished::reply(Reply::NilArray);
+        for key in keys {
+            let found = self
+                .run_boxed(Task {
+                    args: (waits.alone)(&call, key),
+                    ..task.clone()
+                })
+                .await;
+            if !crate::replication::blocking::waiting::is_nothing(&found.reply) {
+                return Ok(found);
+            }
+            nothing = found;
+        }
+        Ok(nothing)
+    }
+
+    /// LMOVE and kin: taken here first, so that nobody else has it, then put there. If that is refused it goes back.
+    pub(super) async fn move_between(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let (from, to) = ends_moved(&call).map_err(|error| Finished::reply(error.into_reply()))?;
+        let [source, target] = [1, 2].map(|at| call.arg(at).clone());
+        // The other key must be a list as well, or nothing; unless there is nothing to move.
+        let there = self.plain(task, "LLEN", [source.clone()]).await?;
+        if there.reply == Reply::Int(0) {
+            return Ok(Reply::Nil.into());
+        }
+        self.plain(task, "LLEN", [target.clone()]).await?;
+        let taken = self
+            .plain(
+                task,
+                if from == End::Left { "LPOP" } else { "RPOP" },
+                [source.clone()],
+            )
+            .await?;
+        let Reply::Bulk(element) = taken.reply else {
+            return Ok(taken);
+        };
+        let push = |end, key, element: Bytes| {
+            self.plain(
+                task,
+                if end == End::Left { "LPUSH" } else { "RPUSH" },
+                [key, element],
+            )
+        };
+        match push(to, target, element.clone()).await {
+            Ok(put) => Ok(Finished {
+                reply: Reply::Bulk(element),
+                wrote: put.wrote,
+            }),
+            Err(unknown) if may_have_been_done(&unknown.reply) => Err(unknown),
+            Err(refused) => {
+                let back = push(from, source, element).await;
+                back.map_err(|_| {
+                    Finished::unknown("an element was taken and could be put nowhere")
+                })?;
+                Err(refused)
+            }
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Commands whose keys lie in several regions: scattered over them, run as a sequence of steps, or scanning all.
+
+pub mod element_export;
+mod lists;
+pub mod scan;
+mod scatter;
+mod sort;
+pub mod steps;

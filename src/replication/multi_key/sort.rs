@@ -1,0 +1,149 @@
+//! SORT with patterns, or between partitions: the keys that patterns name may lie anywhere. Elements are read at their
+//! coordinator, what patterns name at theirs, many at a time; what is to be stored is written by one command. Not at one
+//! moment.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::element_export;
+use crate::base::id::ActorId;
+use crate::base::kind::Kind;
+use crate::causality::expiry::Deadline;
+use crate::causality::{Dot, Position};
+use crate::commands::Call;
+use crate::commands::generic::sort::{Pattern, Sort};
+use crate::model::Image;
+use crate::model::look::Parcel;
+use crate::replication::{Coordinator, Finished, Task};
+use crate::resp::Reply;
+
+/// Keys that are asked for at once.
+const AT_ONCE: usize = 512;
+
+impl Coordinator {
+    pub(super) async fn sort(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let refused = |error: crate::commands::CommandError| Finished::reply(error.into_reply());
+        let (key, sort) = (call.arg(1), Sort::parse(&call).map_err(refused)?);
+        let kind = match self.plain(task, "TYPE", [key.clone()]).await?.reply {
+            Reply::Simple(name) => Kind::named(&name),
+            _ => None,
+        };
+        let read = self
+            .plain(task, "SORT_RO", [key.clone(), "BY".into(), "nosort".into()])
+            .await?;
+        let elements = texts(read.reply)
+            .into_iter()
+            .flatten()
+            .collect::<Vec<Bytes>>();
+        let weights = match sort.weighed_by() {
+            Some(pattern) => {
+                let keys = elements
+                    .iter()
+                    .map(|element| pattern.key_of(element))
+                    .collect();
+                Some(self.named(task, keys).await)
+            }
+            None => None,
+        };
+        let elements = sort.arrange(kind, elements, weights).map_err(refused)?;
+        let gets = || {
+            sort.gets
+                .iter()
+                .filter(|get| matches!(get, Pattern::Key { .. }))
+        };
+        let keys = elements
+            .iter()
+            .flat_map(|element| gets().map(|get| get.key_of(element)))
+            .collect();
+        let found = self.named(task, keys).await;
+        let shown = sort.show(&elements, found);
+        match &sort.store {
+            None => Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)).into()),
+            Some(target) => {
+                self.store_list(
+                    task,
+                    target,
+                    shown.into_iter().map(Option::unwrap_or_default),
+                )
+                .await
+            }
+        }
+    }
+
+    /// What is at some keys, or in fields of theirs; nothing where there is no string, or no such field.
+    async fn named(
+        self: &Arc<Self>,
+        task: &Task,
+        keys: Vec<Option<(Bytes, Option<Bytes>)>>,
+    ) -> Vec<Option<Bytes>> {
+        let mut found = Vec::with_capacity(keys.len());
+        for some in keys.chunks(AT_ONCE) {
+            let asked = some.iter().cloned().map(|named| async move {
+                let (key, field) = named?;
+                // One that holds something else is as good as absent.
+                let read = match field {
+                    None => self.plain(task, "GET", [key]).await,
+                    Some(field) => self.plain(task, "HGET", [key, field]).await,
+                };
+                if let Ok(Finished {
+                    reply: Reply::Bulk(text),
+                    ..
+                }) = read
+                {
+                    Some(text)
+                } else {
+                    None
+                }
+            });
+            found.extend(join_all(asked).await);
+        }
+        found
+    }
+
+    /// Writes a list in place of all that is there.
+    async fn store_list(
+        self: &Arc<Self>,
+        task: &Task,
+        target: &Bytes,
+        elements: impl Iterator<Item = Bytes>,
+    ) -> Result<Finished, Finished> {
+        let (mut last, mut parcels) = (None, Vec::new());
+        for (element, counter) in elements.zip(1..) {
+            // Nobody gives such dots: what is pushed later has a place of its own.
+            let position = Position::between(last.as_ref(), None, Dot::new(ActorId(0), counter));
+            let image = Image {
+                winner: (element, Deadline::Never),
+                siblings: Vec::new(),
+            };
+            parcels.push(element_export::encode(&Parcel {
+                tag: Kind::List.tag(),
+                name: position.encode(),
+                image,
+            }));
+            last = Some(position);
+        }
+        self.store_rows(task, target, parcels.into_iter()).await
+    }
+}
+
+fn texts(reply: Reply) -> Vec<Option<Bytes>> {
+    let Reply::Array(items) = reply else {
+        return Vec::new();
+    };
+    items
+        .into_iter()
+        .map(|item| {
+            if let Reply::Bulk(text) = item {
+                Some(text)
+            } else {
+                None
+            }
+        })
+        .collect()
+}

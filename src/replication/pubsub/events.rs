@@ -1,0 +1,186 @@
+//! Keyspace events, published by whoever coordinates the change: to the subscribers of all nodes, as any message is.
+//!
+//! An event is sent when the change is in this node's memory, beside its way to the other owners. A change that is
+//! withdrawn later, because another coordinator wrote beside it, has been told of all the same.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::base::id::{Db, Region};
+use crate::commands::events::{self, Classes, Event};
+use crate::commands::node::pubsub::News;
+use crate::commands::{Answer, Call};
+use crate::metrics;
+use crate::model::{Draft, Fault};
+use crate::replication::scripts::{script, transaction};
+use crate::replication::{Coordinator, Task};
+
+/// Which events are published.
+#[derive(Default)]
+pub struct Notified(AtomicU32);
+
+impl Notified {
+    /// From now on these.
+    pub fn set(&self, classes: Classes) {
+        self.0.store(classes.0, Ordering::Relaxed);
+    }
+
+    /// Those that are now.
+    pub fn classes(&self) -> Classes {
+        Classes(self.0.load(Ordering::Relaxed))
+    }
+}
+
+/// What is to be told of once a change is in memory.
+#[derive(Default)]
+pub(in crate::replication) struct Noted {
+    events: Vec<Event>,
+    news: Vec<News>,
+    /// How many keys were written that had ended and had not been taken out yet: nobody else will count them.
+    expired: usize,
+}
+
+impl Coordinator {
+    /// Runs a command over a draft; notes what a script publishes and, if events are, those that its changes are.
+    pub(in crate::replication) fn change(
+        &self,
+        call: &Call,
+        command: crate::replication::write::WriteCommand,
+        draft: &mut Draft,
+        noted: &mut Noted,
+    ) -> Answer {
+        let answer = match transaction::is(call.spec) {
+            true => {
+                let apart = |head: &Bytes| self.watched.apart(head);
+                transaction::perform(call, draft, &apart, &mut |call, command, draft| {
+                    self.change_one(call, command, draft, noted)
+                })
+            }
+            false => self.change_one(call, command, draft, noted),
+        };
+        noted.expired = draft.outlived();
+        answer
+    }
+
+    /// The same of a command that is no transaction.
+    fn change_one(
+        &self,
+        call: &Call,
+        command: crate::replication::write::WriteCommand,
+        draft: &mut Draft,
+        Noted { events, news, .. }: &mut Noted,
+    ) -> Answer {
+        let told = self.notified.classes().any();
+        let mut note = |call: &Call, draft: &Draft| {
+            if told {
+                events.extend(events::of(call, draft));
+            }
+            if self.may_note_nothing(call, draft) {
+                self.note_nothing(call, draft);
+            }
+        };
+        if script::is(call.spec) {
+            return self.run_held(call, draft, &mut note, news);
+        }
+        if !told && !self.may_note_nothing(call, draft) {
+            return command(call, draft);
+        }
+        draft.save();
+        let answer = command(call, draft);
+        if answer.is_ok() {
+            note(call, draft);
+        }
+        answer
+    }
+
+    /// Has `reap` delete what has ended of a key, or of its fields, tells the other owners of that, and subscribers.
+    pub fn reap_key(
+        &self,
+        region: Region,
+        now: u64,
+        reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
+    ) -> Result<(), Fault> {
+        let (told, mut noted) = (self.notified.classes().any(), Noted::default());
+        let reap = |draft: &mut Draft| {
+            if told {
+                draft.save();
+            }
+            reap(draft)?;
+            noted.expired = draft.outlived();
+            noted.events = events::of_reaping(draft);
+            Ok(())
+        };
+        self.replica
+            .update(region, now, reap, Some(|delta, _| self.tell(delta)))?;
+        self.tell_of(region.db, noted);
+        Ok(())
+    }
+
+    /// Counts and publishes what a change in a database has to tell of.
+    pub(in crate::replication) fn tell_of(&self, db: Db, noted: Noted) {
+        if noted.expired > 0 {
+            metrics::EXPIRED_KEYS.add(noted.expired as u64);
+        }
+        self.notify(db, noted.events);
+        noted
+            .news
+            .into_iter()
+            .for_each(|news| _ = self.publish(news));
+    }
+
+    /// Publishes events of a database.
+    pub fn notify(&self, db: Db, noted: impl IntoIterator<Item = Event>) {
+        let classes = self.notified.classes();
+        for Event { class, name, key } in noted {
+            if !classes.has(class) {
+                continue;
+            }
+            if classes.has(Classes::KEYSPACE) {
+                let channel = channel("keyspace", db, &key);
+                self.publish(News {
+                    shard: false,
+                    channel,
+                    message: name.clone(),
+                });
+            }
+            if classes.has(Classes::KEYEVENT) {
+                let channel = channel("keyevent", db, &name);
+                self.publish(News {
+                    shard: false,
+                    channel,
+                    message: key,
+                });
+            }
+        }
+    }
+
+    /// Publishes that a command has written a key, whose work was done by commands between nodes.
+    pub(in crate::replication) fn notify_own(&self, task: &Task, key: &Bytes) {
+        if self.notified.classes().any() {
+            self.notify(task.db, [events::own(task.spec, key)]);
+        }
+    }
+
+    /// Publishes one.
+    pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
+        if self.notified.classes().any() {
+            let name = Bytes::from_static(name.as_bytes());
+            self.notify(
+                db,
+                [Event {
+                    class,
+                    name,
+                    key: key.clone(),
+                }],
+            );
+        }
+    }
+}
+
+fn channel(kind: &str, db: Db, of: &[u8]) -> Bytes {
+    let mut name = BytesMut::with_capacity(kind.len() + of.len() + 10);
+    name.put_slice(format!("__{kind}@{}__:", db.0).as_bytes());
+    name.put_slice(of);
+    name.freeze()
+}

@@ -1,0 +1,4 @@
+//! Published messages and keyspace events on their way to the subscribers of all nodes.
+
+pub mod events;
+pub mod publish;

@@ -1,0 +1,564 @@
+//! Two replicas making a region equal: the one mechanism that heals everything (see rule 1 (clock join)).
+//!
+//! This side pulls: it takes the peer's clock and tree as of one moment, compares trees, fetches the rows of leaves that
+//! differ, merges them, and joins that first clock when all of them are merged. The peer pulls from here likewise. A
+//! region whose root and clock are the same on both sides costs one line of one message. Regions that differ are pulled a
+//! few side by side: most of a pull is waiting, for the other side, for disks, and for admission.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::AddAssign;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+
+use super::throttle::Work;
+use crate::base::id::{NodeId, Partition, Region};
+use crate::cluster::OUTLOOKS;
+use crate::env::{CallError, blocking};
+use crate::metrics;
+use crate::model::{Delta, Fault, RowKey};
+use crate::peer::{Request, Response};
+use crate::replica::{Comparison, LeafRows, Pinned, Pulling, Snapshot, Stretch, weigh};
+use crate::replication::{Coordinator, Hold};
+use crate::storage::tree::LEAVES_PER_BRANCH;
+
+/// Partitions whose roots are asked for in one message.
+const ROOTS_AT_ONCE: usize = 64;
+
+/// Regions that are pulled from one peer side by side: what nobody waits for leaves the other threads to those who do.
+const fn side_by_side(work: Work) -> usize {
+    match work {
+        Work::Repair => 4,
+        Work::Settling => 16,
+    }
+}
+
+/// What pulling from a peer brought.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pulled {
+    /// What came.
+    pub brought: Brought,
+    /// The peer counts in quorums: it held all that it ever acknowledged.
+    pub counted: bool,
+    /// Partitions of which everything was pulled.
+    pub partitions: Vec<Partition>,
+    /// Why it ended before it was through with the others.
+    pub ended: Option<SyncError>,
+}
+
+/// What came of a sync.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Brought {
+    /// Rows that changed here.
+    pub rows: u64,
+    /// Bytes of rows that were sent.
+    pub bytes: u64,
+}
+
+impl AddAssign for Brought {
+    fn add_assign(&mut self, more: Brought) {
+        self.rows += more.rows;
+        self.bytes += more.bytes;
+    }
+}
+
+/// Why a sync ended early. Nothing is lost: it is begun again.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SyncError {
+    /// The peer does not answer.
+    #[error("the peer does not answer")]
+    Away,
+    /// The region was dropped or rolled back on one side meanwhile.
+    #[error("the region changed its incarnation")]
+    Changed,
+    /// Not all rows had come.
+    #[error("rows were missed")]
+    Missed,
+    /// This node's rows could not be read or changed.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+impl Coordinator {
+    /// Keeps what is heard here of regions that this node does not own, until it has decided by it. It gives back what it does
+    /// not own whenever it does not take itself for the coordinator, and may be asked as one all the same.
+    pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
+        let view = self.view.load();
+        let foreign = regions
+            .iter()
+            .filter(|region| !view.owns_region(**region) && self.replica.knows(**region));
+        foreign.map(|region| self.replica.pin(*region)).collect()
+    }
+
+    /// For what is asked of whole regions: where this node coordinates but is not settled, it pulls what enough other
+    /// owners have. One that took over may lack acknowledged writes: a scan would not show them, a clear would leave them;
+    /// for that one it claims a term first. Where stand-ins count, whoever can be reached will do.
+    pub async fn catch_up(
+        self: &Arc<Self>,
+        regions: &[Region],
+        claims: bool,
+    ) -> Result<(), String> {
+        let strict = regions
+            .iter()
+            .any(|region| self.quorums.is_strict(region.db));
+        let lacking: Vec<Region> = regions
+            .iter()
+            .copied()
+            .filter(|region| !self.is_settled_in(*region))
+            .collect();
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let unsettled: BTreeSet<Partition> =
+            lacking.iter().map(|region| region.partition).collect();
+        let unsettled: Vec<Partition> = unsettled.into_iter().collect();
+        let behind = |why: &str| format!("this node has not caught up with the others: {why}");
+        let pulling = async {
+            let holds = if claims {
+                self.claim(&unsettled).await
+            } else {
+                BTreeMap::new()
+            };
+            let enough = self.pull_from_enough(&unsettled, &lacking, &holds).await;
+            (enough, holds)
+        };
+        match timeout(self.patience * 5, pulling).await {
+            Ok((true, holds)) => {
+                holds
+                    .into_iter()
+                    .for_each(|(partition, hold)| self.set_settled(partition, hold.term));
+                Ok(())
+            }
+            Ok((false, _)) if !strict => Ok(()),
+            Ok((false, _)) => Err(behind("too few replicas answered")),
+            Err(_) => Err(behind("there is too much to pull")),
+        }
+    }
+
+    /// Pulls from those who granted what is held, or else from all that sit; says whether they were enough everywhere, also of
+    /// `asked`, which this node may not own.
+    async fn pull_from_enough(
+        self: &Arc<Self>,
+        partitions: &[Partition],
+        asked: &[Region],
+        holds: &BTreeMap<Partition, Hold>,
+    ) -> bool {
+        let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
+        for partition in partitions {
+            let view = self.view.load();
+            let kinds = self
+                .kinds(&view, *partition)
+                .into_iter()
+                .map(|(region, _)| region);
+            for seat in kinds
+                .flat_map(|region| view.seats(region).to_vec())
+                .filter(|seat| seat.node != view.me)
+            {
+                peers.entry(seat.node).or_default().insert(*partition);
+            }
+        }
+        let mut heard: BTreeMap<Partition, Vec<NodeId>> = BTreeMap::new();
+        for (peer, shared) in peers {
+            let shared: Vec<Partition> = shared.into_iter().collect();
+            let pulled = self.sync_also(peer, &shared, asked, Work::Settling).await;
+            let granted = |at: &Partition| {
+                holds
+                    .get(at)
+                    .is_none_or(|hold| hold.granted.contains(&peer))
+            };
+            let counted = pulled
+                .partitions
+                .into_iter()
+                .filter(|at| pulled.counted && granted(at));
+            counted.for_each(|partition| heard.entry(partition).or_default().push(peer));
+        }
+        let of = |partition: &Partition| heard.get(partition).map_or(&[][..], Vec::as_slice);
+        let enough = |region: &Region| {
+            self.is_enough_of(
+                *region,
+                self.quorums.write_of(region.db).into(),
+                of(&region.partition),
+            )
+        };
+        let owned = |at: &Partition| !self.view.load().owns(*at) || self.is_enough(*at, of(at));
+        partitions.iter().all(owned) && asked.iter().all(enough)
+    }
+
+    /// Pulls from `peer` whatever differs in what this node holds of these partitions.
+    pub async fn sync_with(
+        self: &Arc<Self>,
+        peer: NodeId,
+        partitions: &[Partition],
+        work: Work,
+    ) -> Pulled {
+        self.sync_also(peer, partitions, &[], work).await
+    }
+
+    /// The same, and what differs in some regions that it holds for others.
+    async fn sync_also(
+        self: &Arc<Self>,
+        peer: NodeId,
+        partitions: &[Partition],
+        also: &[Region],
+        work: Work,
+    ) -> Pulled {
+        let mut pulled = Pulled {
+            brought: Brought::default(),
+            counted: true,
+            partitions: Vec::new(),
+            ended: None,
+        };
+        for chunk in partitions.chunks(ROOTS_AT_ONCE) {
+            if let Err(error) = self.sync_some(peer, chunk, also, work, &mut pulled).await {
+                pulled.ended = Some(error);
+                if pulled.ended == Some(SyncError::Away) {
+                    break;
+                }
+            }
+        }
+        pulled
+    }
+
+    async fn sync_some(
+        self: &Arc<Self>,
+        peer: NodeId,
+        partitions: &[Partition],
+        also: &[Region],
+        work: Work,
+        pulled: &mut Pulled,
+    ) -> Result<(), SyncError> {
+        let Response::Roots { regions, counted } = self
+            .ask_peer(peer, &Request::Roots(partitions.to_vec()))
+            .await?
+        else {
+            return Err(SyncError::Away);
+        };
+        pulled.counted &= counted;
+        let (mine, view) = (self.digests(partitions), self.view.load_full());
+        // What the peer has of a database that has fewer owners is none of this node's.
+        let wanted = |region: Region| {
+            self.replica.knows(region) && (view.holds(region) || also.contains(&region))
+        };
+        let differs = |(region, root, clock): &(Region, u128, u64)| {
+            wanted(*region) && mine.get(region) != Some(&(*root, *clock))
+        };
+        let differing: Vec<Region> = regions
+            .into_iter()
+            .filter(differs)
+            .map(|(region, ..)| region)
+            .collect();
+        let mut left: Vec<Partition> = differing.iter().map(|region| region.partition).collect();
+        let syncs = differing.into_iter().map(|region| async move {
+            (region.partition, self.sync_region(peer, region, work).await)
+        });
+        let mut syncs = stream::iter(syncs).buffer_unordered(side_by_side(work));
+        let mut ended = Ok(());
+        while let Some((partition, synced)) = syncs.next().await {
+            match synced {
+                Ok(brought) => {
+                    pulled.brought += brought;
+                    left.iter()
+                        .position(|at| *at == partition)
+                        .map(|place| left.swap_remove(place));
+                }
+                // Nor will it answer for the others.
+                Err(SyncError::Away) => {
+                    ended = Err(SyncError::Away);
+                    break;
+                }
+                Err(error) => ended = Err(error),
+            }
+        }
+        pulled
+            .partitions
+            .extend(partitions.iter().filter(|at| !left.contains(at)));
+        ended
+    }
+
+    /// Pulls one region.
+    pub async fn sync_region(
+        self: &Arc<Self>,
+        peer: NodeId,
+        region: Region,
+        work: Work,
+    ) -> Result<Brought, SyncError> {
+        let incarnation = self.replica.incarnation(region);
+        let theirs = match self.ask_peer(peer, &Request::Snapshot(region)).await? {
+            Response::Snapshot(snapshot) => Arc::new(snapshot),
+            _ => return Err(SyncError::Away),
+        };
+        let pulling = self.replica.begin_pull(region, &theirs);
+        let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
+        self.prove((peer, region), &theirs, &pulling, &differed)
+            .await?;
+        let ticket = loop {
+            let doubtful = pulling.take_doubtful().ok_or(SyncError::Changed)?;
+            try_join_all(
+                doubtful
+                    .iter()
+                    .map(|row| self.compare_row(peer, region, row)),
+            )
+            .await?;
+            let Response::Number(now) = self.ask_peer(peer, &Request::Incarnation(region)).await?
+            else {
+                return Err(SyncError::Away);
+            };
+            match self.replica.join(region, &theirs, incarnation, now)? {
+                Some(ticket) => break ticket,
+                None if pulling.is_doubtful() => {}
+                None => return Err(SyncError::Changed),
+            }
+        };
+        self.replica
+            .committer()
+            .wait(ticket)
+            .await
+            .map_err(|error| Fault::Store(error.to_string()))?;
+        metrics::SYNCED_REGIONS.increment();
+        metrics::repaired(metrics::Cause::Sync, changed.rows);
+        Ok(changed)
+    }
+
+    /// Sees to it that all rows have come, before anything is concluded from those that are not here. What is missing is put back.
+    /// `differed` are the leaves that were not the same when the pull began, with their hashes at the peer.
+    async fn prove(
+        &self,
+        (peer, region): (NodeId, Region),
+        theirs: &Snapshot,
+        pulling: &Pulling,
+        differed: &[(u16, u128)],
+    ) -> Result<(), SyncError> {
+        let (due, leaves) = (pulling.due(), self.replica.unlike(region, differed));
+        if due.is_empty() || leaves.is_empty() || !self.view.load().can(peer, OUTLOOKS) {
+            return Ok(());
+        }
+        let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(from) = next {
+            let request = Request::Held {
+                region,
+                leaves: leaves.clone(),
+                from: from.clone(),
+                due: due.clone(),
+            };
+            let Response::Held(held) = self.ask_peer(peer, &request).await? else {
+                return Err(SyncError::Away);
+            };
+            if held.incarnation != theirs.incarnation {
+                return Err(SyncError::Changed);
+            }
+            missing.extend(pulling.missing(&held.rows)?);
+            next = held.next;
+            if next.as_ref().is_some_and(|next| *next <= from) {
+                return Err(SyncError::Away);
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let count = missing.len();
+        self.replica.note_missed(count);
+        tracing::error!(
+            "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
+        );
+        for row in &missing {
+            let request = Request::Row {
+                region,
+                row: row.clone(),
+                dots: Vec::new(),
+            };
+            let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
+                return Err(SyncError::Away);
+            };
+            pulling.restore(row, &answer.change.new)?;
+        }
+        Err(SyncError::Missed)
+    }
+
+    /// Takes over what a peer knows of a row and this node does not.
+    pub async fn compare_row(
+        &self,
+        peer: NodeId,
+        region: Region,
+        row: &Bytes,
+    ) -> Result<(), SyncError> {
+        let dots = self.replica.cell(region, row)?.dots().collect();
+        let request = Request::Row {
+            region,
+            row: row.clone(),
+            dots,
+        };
+        let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
+            return Err(SyncError::Away);
+        };
+        self.replica.apply(
+            &Delta::of_row(region, row.clone(), answer.change),
+            self.env.now_ms(),
+            false,
+        )?;
+        Ok(())
+    }
+
+    /// Answers as well which leaves were not the same, with their hashes at the peer.
+    async fn merge_differing(
+        self: &Arc<Self>,
+        peer: NodeId,
+        region: Region,
+        theirs: &Arc<Snapshot>,
+        work: Work,
+    ) -> Result<(Brought, Vec<(u16, u128)>), SyncError> {
+        let mine = self.replica.branches(region);
+        let branches: Vec<u8> = (0..theirs.branches.len())
+            .filter(|at| mine.get(*at) != theirs.branches.get(*at))
+            .map(|at| at as u8)
+            .collect();
+        if branches.is_empty() {
+            return Ok((Brought::default(), Vec::new()));
+        }
+        let hashes = match self
+            .ask_peer(
+                peer,
+                &Request::Leaves {
+                    region,
+                    branches: branches.clone(),
+                },
+            )
+            .await?
+        {
+            Response::Leaves(hashes) => hashes,
+            _ => return Err(SyncError::Away),
+        };
+        // Rows of this side are listed from the store: what is in memory now must be there.
+        let committer = self.replica.committer();
+        committer
+            .wait(committer.last())
+            .await
+            .map_err(|error| Fault::Store(error.to_string()))?;
+        let mut differing: Vec<(u16, u128)> = Vec::new();
+        for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
+            let mine = self.replica.leaves(region, usize::from(*branch));
+            let leaves = theirs
+                .iter()
+                .enumerate()
+                .filter(|(at, hash)| mine.get(*at).unwrap_or(&0) != *hash);
+            differing.extend(leaves.map(|(at, hash)| {
+                (
+                    (usize::from(*branch) * LEAVES_PER_BRANCH + at) as u16,
+                    *hash,
+                )
+            }));
+        }
+        let leaves: Vec<u16> = differing.iter().map(|(leaf, _)| *leaf).collect();
+        let stretches = leaves
+            .iter()
+            .map(|leaf| self.replica.stretch_of_leaf(region, *leaf));
+        let brought = match self.compares_stretches(peer) {
+            true => {
+                self.merge_stretches((peer, work), region, Comparison::of(stretches), theirs)
+                    .await
+            }
+            false => {
+                self.merge_leaves((peer, work), region, &leaves, theirs)
+                    .await
+            }
+        };
+        Ok((brought?, differing))
+    }
+
+    /// Takes over what a peer has of the keys of these head rows, and whatever lies beside them: a command waits for it.
+    /// Nothing is joined.
+    pub(in crate::replication) async fn level(
+        self: &Arc<Self>,
+        peer: NodeId,
+        region: Region,
+        heads: &[Bytes],
+    ) -> Result<(), SyncError> {
+        if heads.is_empty() {
+            return Ok(());
+        }
+        let theirs = match self.ask_peer(peer, &Request::Snapshot(region)).await? {
+            Response::Snapshot(snapshot) => Arc::new(snapshot),
+            _ => return Err(SyncError::Away),
+        };
+        let committer = self.replica.committer();
+        committer
+            .wait(committer.last())
+            .await
+            .map_err(|error| Fault::Store(error.to_string()))?;
+        let changed = if self.compares_stretches(peer) {
+            let keys: BTreeSet<&Bytes> = heads.iter().collect();
+            let stretches = keys.into_iter().map(|head| Stretch {
+                from: head.clone(),
+                to: RowKey::after_key(head),
+            });
+            self.merge_stretches(
+                (peer, Work::Settling),
+                region,
+                Comparison::of(stretches),
+                &theirs,
+            )
+            .await?
+        } else {
+            let leaves: BTreeSet<u16> = heads
+                .iter()
+                .filter_map(|head| self.replica.leaf(head))
+                .collect();
+            let leaves: Vec<u16> = leaves.into_iter().collect();
+            self.merge_leaves((peer, Work::Settling), region, &leaves, &theirs)
+                .await?
+        };
+        metrics::repaired(metrics::Cause::Read, changed.rows);
+        Ok(())
+    }
+
+    /// Merges rows of a peer, ascending; those that it lacks as rows of nothing.
+    pub(super) async fn merge(
+        &self,
+        (region, work): (Region, Work),
+        rows: LeafRows,
+        theirs: &Arc<Snapshot>,
+    ) -> Result<u64, SyncError> {
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
+        let (replica, theirs) = (self.replica.clone(), theirs.clone());
+        let (count, bytes) = weigh(&rows);
+        let hands = self.admission.hands(work).await;
+        let merged = blocking(&*self.env, move || {
+            replica.merge_rows(region, &rows, theirs.known())
+        })
+        .await;
+        hands.moved(count, bytes);
+        Ok(merged.ok_or(SyncError::Away)??)
+    }
+
+    /// Roots and clock hashes of this node's regions of some partitions.
+    pub fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
+        let all = partitions
+            .iter()
+            .flat_map(|partition| self.replica.digests(self.databases, *partition));
+        all.map(|(region, root, clock)| (region, (root, clock)))
+            .collect()
+    }
+
+    /// Asks what may be asked twice: once more if the link broke meanwhile.
+    pub(super) async fn ask_peer(
+        &self,
+        peer: NodeId,
+        request: &Request,
+    ) -> Result<Response, SyncError> {
+        let asking = async {
+            match self.env.call(peer, request).await {
+                Err(CallError::NoAnswer) => self.env.call(peer, request).await,
+                answer => answer,
+            }
+        };
+        match timeout(self.patience * 5, asking).await {
+            Ok(Ok(response)) => Ok(response),
+            _ => Err(SyncError::Away),
+        }
+    }
+}

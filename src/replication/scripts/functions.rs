@@ -1,0 +1,430 @@
+//! Libraries of functions: rows of one key of the cluster's own database, which every node that is asked for a function reads
+//! and keeps. What it keeps is looked at anew when it is a second old, or when another node says that it has changed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::script::{Found, OWN_QUORUM};
+use super::transaction;
+use crate::base::glob;
+use crate::base::id::Db;
+use crate::commands::dump::BAD_FOOTER;
+use crate::commands::scripting::functions::{AboutFunctions, Policy};
+use crate::lua::functions::{Function, read_library};
+use crate::lua::{self, Overseer, Program};
+use crate::rdb::Payload;
+use crate::rdb::write::functions_payload;
+use crate::replication::{Coordinator, arguments};
+use crate::resp::{Arguments, Reply};
+
+/// The key whose fields are the libraries. No script is called so: those are named by 40 digits.
+const KEY: &[u8] = b"functions";
+/// How old what is kept may be.
+const FRESH: Duration = Duration::from_secs(1);
+/// How long a library may take to register its functions.
+const LOADING: Duration = Duration::from_millis(500);
+
+/// What begins a library in a dump.
+const OPCODE: u8 = 245;
+
+/// A library.
+pub struct Library {
+    name: Bytes,
+    program: Arc<Program>,
+    functions: Vec<Function>,
+}
+
+/// The libraries that this node has read, by name.
+type Known = BTreeMap<Bytes, Arc<Library>>;
+
+/// What a node keeps of the cluster's libraries.
+#[derive(Default)]
+pub struct Libraries(Mutex<Kept>);
+
+#[derive(Default)]
+struct Kept {
+    known: Arc<Known>,
+    /// When they were read; nothing if they have changed since.
+    read: Option<Instant>,
+    /// How often they have changed: what was read meanwhile is old.
+    changes: u64,
+}
+
+impl Libraries {
+    /// They have changed: whoever asks next reads them anew.
+    pub fn expire(&self) {
+        let mut kept = self.0.lock();
+        (kept.read, kept.changes) = (None, kept.changes + 1);
+    }
+
+    /// What was read, and the number of the change that it is of.
+    fn known(&self) -> (Arc<Known>, u64) {
+        let kept = self.0.lock();
+        (kept.known.clone(), kept.changes)
+    }
+
+    fn keep(&self, known: Arc<Known>, changes: u64) {
+        let mut kept = self.0.lock();
+        kept.read = (kept.changes == changes).then(Instant::now);
+        kept.known = known;
+    }
+
+    /// How many libraries and functions there are.
+    pub fn size(&self) -> (u64, u64) {
+        let (known, _) = self.known();
+        let functions: usize = known.values().map(|library| library.functions.len()).sum();
+        (known.len() as u64, functions as u64)
+    }
+
+    /// Whether they are to be read anew in the background: says so to one who asks.
+    fn is_due(&self) -> bool {
+        let mut kept = self.0.lock();
+        let due = kept.read.is_some_and(|read| read.elapsed() >= FRESH);
+        if due {
+            kept.read = Some(Instant::now());
+        }
+        due
+    }
+
+    /// A function, if what is kept is still so. Their names are the same in upper and lower case.
+    pub fn find(&self, name: &Bytes) -> Option<Found> {
+        let known = {
+            let kept = self.0.lock();
+            kept.read?;
+            kept.known.clone()
+        };
+        find(&known, name)
+    }
+}
+
+fn find(known: &Known, name: &Bytes) -> Option<Found> {
+    known.values().find_map(|library| {
+        let function = library
+            .functions
+            .iter()
+            .find(|function| function.name.eq_ignore_ascii_case(name))?;
+        let (program, permissions) = (library.program.clone(), function.permissions);
+        Some(Found {
+            program,
+            function: Some(function.name.clone()),
+            permissions,
+        })
+    })
+}
+
+struct Patience(Instant);
+
+impl Overseer for Patience {
+    fn must_end(&self) -> Option<&'static str> {
+        (Instant::now() > self.0).then_some("It takes too long.")
+    }
+}
+
+fn command(words: &[&[u8]]) -> Arguments {
+    arguments(words.iter().map(|word| Bytes::copy_from_slice(word)))
+}
+
+fn load(code: &Bytes) -> Result<Library, String> {
+    let (name, program) = read_library(code)?;
+    let functions = lua::load(&program, Arc::new(Patience(Instant::now() + LOADING)))?;
+    Ok(Library {
+        name,
+        program: Arc::new(program),
+        functions,
+    })
+}
+
+/// Whether a library can stand beside others: no two functions have one name.
+fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
+    let others = known.values().filter(|other| other.name != library.name);
+    let taken = others.flat_map(|other| &other.functions).find(|other| {
+        library
+            .functions
+            .iter()
+            .any(|function| function.name.eq_ignore_ascii_case(&other.name))
+    });
+    match taken {
+        Some(taken) => {
+            let name = String::from_utf8_lossy(&taken.name);
+            Err(Reply::error(format!("ERR Function {name} already exists")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn exists(library: &Library) -> Reply {
+    Reply::error(format!(
+        "ERR Library '{}' already exists",
+        String::from_utf8_lossy(&library.name)
+    ))
+}
+
+impl Coordinator {
+    /// The function of this name, if there is one.
+    pub async fn find_function(self: &Arc<Self>, name: &Bytes) -> Result<Found, Reply> {
+        find(&*self.read_libraries().await?, name)
+            .ok_or_else(|| Reply::error("ERR Function not found"))
+    }
+
+    /// The code of all libraries, by name; or why they cannot be read.
+    pub async fn library_codes(self: &Arc<Self>) -> Result<Vec<Bytes>, String> {
+        let known = self
+            .read_libraries()
+            .await
+            .map_err(|_| "too few nodes answer for the functions")?;
+        Ok(known
+            .values()
+            .map(|library| library.program.text.clone())
+            .collect())
+    }
+
+    /// Reads them anew in the background if they are old.
+    pub fn refresh_libraries(self: &Arc<Self>) {
+        if self.libraries.is_due() {
+            let this = self.clone();
+            self.env
+                .spawn(Box::pin(async move { drop(this.read_libraries().await) }));
+        }
+    }
+
+    async fn read_libraries(self: &Arc<Self>) -> Result<Arc<Known>, Reply> {
+        let (before, changes) = self.libraries.known();
+        let fields = match self.own(&[b"HGETALL", KEY]).await {
+            Reply::Map(fields) => fields,
+            Reply::Long(long) => match long.whole() {
+                Reply::Map(fields) => fields,
+                failed => return Err(failed),
+            },
+            failed => return Err(failed),
+        };
+        let mut known = Known::new();
+        for (_, code) in fields {
+            let Reply::Bulk(code) = code else { continue };
+            let same = before
+                .values()
+                .find(|library| library.program.text == code)
+                .cloned();
+            // What cannot be loaded here has been elsewhere: it is passed over, not forgotten.
+            if let Some(library) = same.or_else(|| load(&code).ok().map(Arc::new)) {
+                known.insert(library.name.clone(), library);
+            }
+        }
+        let known = Arc::new(known);
+        self.libraries.keep(known.clone(), changes);
+        Ok(known)
+    }
+
+    /// Answers what is asked about functions.
+    pub(super) async fn about_functions(self: &Arc<Self>, asked: AboutFunctions) -> Reply {
+        let known = match self.read_libraries().await {
+            Ok(known) => known,
+            Err(failed) => return failed,
+        };
+        let done = match asked {
+            AboutFunctions::Load { code, replace } => {
+                self.load_library(&known, &code, replace).await
+            }
+            AboutFunctions::Delete(name) if !known.contains_key(&name) => {
+                Err(Reply::error("ERR Library not found"))
+            }
+            AboutFunctions::Delete(name) => self
+                .change_libraries(&[command(&[b"HDEL", KEY, &name])])
+                .await
+                .map(|()| Reply::ok()),
+            AboutFunctions::Flush => self
+                .change_libraries(&[command(&[b"DEL", KEY])])
+                .await
+                .map(|()| Reply::ok()),
+            AboutFunctions::List { pattern, with_code } => {
+                Ok(list(&known, pattern.as_ref(), with_code))
+            }
+            AboutFunctions::Stats => Ok(self.function_stats(&known)),
+            AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
+            AboutFunctions::Restore { payload, policy } => {
+                self.restore(Known::clone(&known), &payload, policy).await
+            }
+        };
+        done.unwrap_or_else(|refused| refused)
+    }
+
+    async fn load_library(
+        self: &Arc<Self>,
+        known: &Known,
+        code: &Bytes,
+        replace: bool,
+    ) -> Result<Reply, Reply> {
+        let (name, _) = read_library(code).map_err(Reply::error)?;
+        if let Some(there) = known.get(&name).filter(|_| !replace) {
+            return Err(exists(there));
+        }
+        let library = load(code).map_err(Reply::error)?;
+        fits(known, &library)?;
+        self.change_libraries(&[command(&[b"HSET", KEY, &name, code])])
+            .await?;
+        Ok(Reply::Bulk(name))
+    }
+
+    /// Changes the libraries, by all of some commands or none, and has all nodes read them anew.
+    async fn change_libraries(self: &Arc<Self>, commands: &[Arguments]) -> Result<(), Reply> {
+        let change = transaction::task(Db::OWN, OWN_QUORUM, &[], commands.iter());
+        let done = Box::pin(self.run(change)).await.reply;
+        self.forget_scripts(false).await;
+        match done {
+            Reply::Array(replies) => replies
+                .into_iter()
+                .find(Reply::is_error)
+                .map_or(Ok(()), Err),
+            failed => Err(failed),
+        }
+    }
+
+    fn function_stats(&self, known: &Known) -> Reply {
+        let running = self
+            .scripts
+            .running
+            .function()
+            .map_or(Reply::Nil, |running| {
+                let called = [Bytes::from_static(b"fcall"), running.name.clone()]
+                    .into_iter()
+                    .chain(running.given.clone());
+                Reply::map([
+                    ("name", Reply::Bulk(running.name.clone())),
+                    ("command", Reply::array(called.map(Reply::Bulk))),
+                    (
+                        "duration_ms",
+                        Reply::Int(running.duration().as_millis() as i64),
+                    ),
+                ])
+            });
+        let functions: usize = known.values().map(|library| library.functions.len()).sum();
+        let lua = Reply::map([
+            ("libraries_count", Reply::Int(known.len() as i64)),
+            ("functions_count", Reply::Int(functions as i64)),
+        ]);
+        Reply::map([
+            ("running_script", running),
+            ("engines", Reply::map([("LUA", lua)])),
+        ])
+    }
+
+    async fn restore(
+        self: &Arc<Self>,
+        mut known: Known,
+        payload: &Bytes,
+        policy: Policy,
+    ) -> Result<Reply, Reply> {
+        let codes = read_dump(payload).map_err(Reply::error)?;
+        let libraries: Vec<Library> = codes
+            .iter()
+            .map(load)
+            .collect::<Result<_, _>>()
+            .map_err(Reply::error)?;
+        let mut changes = Vec::new();
+        if policy == Policy::Flush {
+            known.clear();
+            changes.push(command(&[b"DEL", KEY]));
+        }
+        for library in &libraries {
+            if policy == Policy::Append && known.contains_key(&library.name) {
+                let name = String::from_utf8_lossy(&library.name);
+                return Err(Reply::error(format!("ERR Library {name} already exists")));
+            }
+            known.remove(&library.name);
+        }
+        for library in libraries {
+            fits(&known, &library)?;
+            changes.push(command(&[
+                b"HSET",
+                KEY,
+                &library.name,
+                &library.program.text,
+            ]));
+            known.insert(library.name.clone(), Arc::new(library));
+        }
+        self.change_libraries(&changes).await.map(|()| Reply::ok())
+    }
+}
+
+fn list(known: &Known, pattern: Option<&Bytes>, with_code: bool) -> Reply {
+    let fitting = known
+        .values()
+        .filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));
+    Reply::array(fitting.map(|library| {
+        let functions = library.functions.iter().map(|function| {
+            let flags = function
+                .flags
+                .iter()
+                .map(|flag| Reply::status(flag))
+                .collect();
+            Reply::map([
+                ("name", Reply::Bulk(function.name.clone())),
+                (
+                    "description",
+                    Reply::bulk_or_nil(function.description.clone()),
+                ),
+                ("flags", Reply::Set(flags)),
+            ])
+        });
+        let shown = [
+            ("library_name", Reply::Bulk(library.name.clone())),
+            ("engine", Reply::bulk_static("LUA")),
+            ("functions", Reply::array(functions)),
+        ];
+        let code = with_code.then(|| ("library_code", Reply::Bulk(library.program.text.clone())));
+        Reply::map(shown.into_iter().chain(code))
+    }))
+}
+
+fn dump(known: &Known) -> Bytes {
+    functions_payload(known.values().map(|library| &library.program.text))
+}
+
+/// The texts in a dump.
+fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, String> {
+    const CUT: &str = "ERR failed loading the given functions payload";
+    let (body, _) = Payload::verify(payload).map_err(|_| BAD_FOOTER)?;
+    let (mut at, mut codes) = (0, Vec::new());
+    while at < body.len() {
+        if body.get(at) != Some(&OPCODE) {
+            return Err("ERR given type is not a function".into());
+        }
+        let (text, next) = crate::base::rdb::read_string(body, at + 1).ok_or(CUT)?;
+        codes.push(text);
+        at = next;
+    }
+    Ok(codes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dump_is_read_back_and_one_that_was_changed_is_refused() {
+        let code = |name: &str, more: usize| {
+            let text = format!(
+                "#!lua name={name}\nredis.register_function('{name}', function() end) --{}",
+                "x".repeat(more)
+            );
+            Bytes::from(text)
+        };
+        let codes = [code("a", 0), code("b", 100), code("c", 20_000)];
+        let known: Known = codes
+            .iter()
+            .map(|code| load(code).unwrap())
+            .map(|one| (one.name.clone(), one.into()))
+            .collect();
+        let dumped = dump(&known);
+        assert_eq!(read_dump(&dumped).unwrap(), codes);
+        for at in [0, 5, dumped.len() - 1] {
+            let mut wrong = dumped.to_vec();
+            wrong[at] ^= 1;
+            assert!(read_dump(&wrong.into()).is_err());
+        }
+    }
+}

@@ -1,0 +1,572 @@
+//! Scripts whose keys lie in one region: run over one draft, as one internal command, so whatever is true of a transaction
+//! is true of them. What other nodes are told is what a script changed, never the script.
+//!
+//! The texts of scripts are rows as any others, in a database that no client can choose: so they are on as many disks, are
+//! compared and repaired, and whoever was away gets them back. A node keeps those that it has met in memory. What came with
+//! an EVAL is kept there only, and found there by others: as in Redis it is forgotten in the end, and clients send it again.
+//!
+//! A script's keys are not known in advance. So after a failover it waits until the coordinator has pulled the whole
+//! partition, where other commands fetch only their own rows.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::unsync::Cache;
+use tokio::time::timeout;
+
+use super::running::{NOT_BUSY, Runnings};
+use crate::base::id::{Db, Region};
+use crate::base::num::parse_i64;
+use crate::commands::acl::{Context, Denial};
+use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use crate::commands::node::pubsub::{Listening, News};
+use crate::commands::scripting::single_partition::{self, Around, What};
+use crate::commands::scripting::verify::Caller;
+use crate::commands::scripting::{AboutScripts, NO_SCRIPT, Notice, Script};
+use crate::commands::{Answer, Call, Session};
+use crate::lua::{self, Overseer, Permissions, Program};
+use crate::model::Draft;
+use crate::peer::{Request, Response};
+use crate::replication::{Coordinator, Finished, Task, arguments};
+use crate::resp::Reply;
+
+/// Where the arguments of `.EVAL` say how many keys there are.
+const COUNT_AT: usize = 6;
+
+/// Commands that only nodes send: no client can name them.
+pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
+    ".EVAL",
+    "sha rights code text place numkeys [key ...] [arg ...]",
+    Group::Scripting,
+    Run::Write(eval),
+)
+.arity(-7)
+.keys(Keys::Found(keys))];
+
+/// Whether a command is a script.
+pub(in crate::replication) fn is(spec: &Spec) -> bool {
+    std::ptr::eq(spec, &INTERNAL[0])
+}
+
+/// The declaration of scripts, if that is what arguments call.
+pub(in crate::replication) fn named(args: &[Bytes]) -> Option<&'static Spec> {
+    let [spec] = &INTERNAL;
+    args.first()
+        .filter(|name| *name == spec.name && spec.allows(args.len()))
+        .map(|_| spec)
+}
+
+/// Scripts are named by so many.
+const SHA_DIGITS: usize = 40;
+
+/// Bytes of scripts that a node keeps in memory.
+const KNOWN: u64 = 64 * 1024 * 1024;
+
+/// That of the cluster's own database.
+pub(super) const OWN_QUORUM: Quorum = Quorum {
+    read: Some(2),
+    write: Some(2),
+    ..Quorum::PLAIN
+};
+
+/// The scripts that a node has met lately, and those that it runs.
+pub struct Scripts {
+    known: Mutex<Cache<Bytes, Arc<Program>, BySize>>,
+    /// Those that run.
+    pub running: Runnings,
+}
+
+/// A script, or a function, as it is to be run.
+#[derive(Clone)]
+pub struct Found {
+    /// Its text, or that of its library.
+    pub program: Arc<Program>,
+    /// The function's name, if it is one.
+    pub function: Option<Bytes>,
+    /// What it may do.
+    pub permissions: Permissions,
+}
+
+impl From<Arc<Program>> for Found {
+    fn from(program: Arc<Program>) -> Self {
+        Found {
+            permissions: program.permissions,
+            program,
+            function: None,
+        }
+    }
+}
+
+#[derive(Clone)]
+struct BySize;
+
+impl Weighter<Bytes, Arc<Program>> for BySize {
+    fn weight(&self, _: &Bytes, program: &Arc<Program>) -> u64 {
+        program.text.len() as u64 + 256
+    }
+}
+
+impl Default for Scripts {
+    fn default() -> Self {
+        Scripts {
+            known: Mutex::new(Cache::with_weighter(10_000, KNOWN, BySize)),
+            running: Runnings::default(),
+        }
+    }
+}
+
+impl Scripts {
+    fn get(&self, sha: &Bytes) -> Option<Arc<Program>> {
+        self.known.lock().get(sha).cloned()
+    }
+
+    fn keep(&self, program: Program) -> Arc<Program> {
+        let program = Arc::new(program);
+        self.known
+            .lock()
+            .insert(program.sha.clone(), program.clone());
+        program
+    }
+
+    /// How many there are, and their texts' bytes.
+    pub fn size(&self) -> (u64, u64) {
+        let known = self.known.lock();
+        (known.len() as u64, known.weight())
+    }
+
+    /// Forgets all.
+    pub fn clear(&self) {
+        self.known.lock().clear();
+    }
+}
+
+/// Nobody looks after it.
+struct Unwatched;
+
+impl Overseer for Unwatched {
+    fn must_end(&self) -> Option<&'static str> {
+        None
+    }
+}
+
+/// A script to be run in the region where `place` lies, and with it all its keys; those come with its other arguments.
+pub fn task(
+    db: Db,
+    quorum: Quorum,
+    found: &Found,
+    read_only: bool,
+    caller: Option<Bytes>,
+    place: &Bytes,
+    (keys, args): (&[Bytes], &[Bytes]),
+) -> Task {
+    let Found {
+        program, function, ..
+    } = found;
+    let number = |count: usize| Bytes::from(count.to_string());
+    let mut rights = vec![if read_only { b'r' } else { b'w' }];
+    rights.extend(function.iter().flatten());
+    let (name, rights) = (Bytes::from_static(b".EVAL"), rights.into());
+    let code = number(program.code);
+    let code = caller.map_or(code.clone(), |caller| [code, caller].join(&b' ').into());
+    let head = [
+        name,
+        program.sha.clone(),
+        rights,
+        code,
+        program.text.clone(),
+        place.clone(),
+    ];
+    let rest = [number(keys.len())]
+        .into_iter()
+        .chain(keys.iter().cloned())
+        .chain(args.iter().cloned());
+    Task::new(
+        &INTERNAL[0],
+        arguments(head.into_iter().chain(rest)),
+        db,
+        quorum,
+    )
+}
+
+/// Where the script's code begins, and its [`Session::caller`] if that lacks some right. Both are one argument so that a
+/// program without users finds no number there, and runs nothing.
+fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
+    let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
+    (parts.next().unwrap_or_default(), parts.next())
+}
+
+fn key_count(args: &[Bytes]) -> Option<usize> {
+    let count = args
+        .get(COUNT_AT)
+        .and_then(|count| usize::try_from(parse_i64(count)?).ok())?;
+    (count < args.len() - COUNT_AT).then_some(count)
+}
+
+fn keys(args: &[Bytes]) -> Vec<usize> {
+    let Some(count) = key_count(args) else {
+        return Vec::new();
+    };
+    [COUNT_AT - 1]
+        .into_iter()
+        .chain(COUNT_AT + 1..COUNT_AT + 1 + count)
+        .collect()
+}
+
+fn eval(call: &Call, draft: &mut Draft) -> Answer {
+    perform(
+        call,
+        draft,
+        Around {
+            caller: None,
+            overseer: Arc::new(Unwatched),
+            note: &mut |_, _| {},
+            publish: &mut |_| 0,
+        },
+    )
+}
+
+/// Runs a script over a draft. The second argument says whether it may write, and the name of the function if it is one.
+pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer {
+    let count = key_count(call.args).ok_or(SYNTAX)?;
+    let (code, caller) = code_and_caller(call);
+    if caller.is_some() && around.caller.is_none() {
+        return Err("NOPERM the user of this script is not known here".into());
+    }
+    let code = parse_i64(code)
+        .and_then(|code| usize::try_from(code).ok())
+        .ok_or(SYNTAX)?;
+    let (rights, function) = call.arg(2).split_first().ok_or(SYNTAX)?;
+    let program = Program {
+        sha: call.arg(1).clone(),
+        text: call.arg(4).clone(),
+        code,
+        permissions: Permissions::default(),
+    };
+    let function = (!function.is_empty()).then(|| Bytes::copy_from_slice(function));
+    let (keys, args) = call
+        .args
+        .get(COUNT_AT + 1..)
+        .unwrap_or_default()
+        .split_at(count);
+    let what = What {
+        program: &program,
+        function: function.as_ref(),
+        keys,
+        args,
+        read_only: *rights == b'r',
+    };
+    single_partition::run(&what, draft, around)
+}
+
+impl Coordinator {
+    /// Runs a script over a draft as this node's.
+    pub(in crate::replication) fn run_held(
+        &self,
+        call: &Call,
+        draft: &mut Draft,
+        note: &mut dyn FnMut(&Call, &Draft),
+        news: &mut Vec<News>,
+    ) -> Answer {
+        let mut publish = |message: News| {
+            let asked = Listening::Numbers {
+                shard: message.shard,
+                channels: vec![message.channel.clone()],
+            };
+            let count = match self.listening_here(&asked) {
+                Reply::Array(parts) => parts.last().and_then(|last| {
+                    if let Reply::Int(n) = last {
+                        Some(*n)
+                    } else {
+                        None
+                    }
+                }),
+                _ => None,
+            };
+            news.push(message);
+            count
+                .and_then(|count| usize::try_from(count).ok())
+                .unwrap_or_default()
+        };
+        let is_function = call.arg(2).len() > 1;
+        let region = Region {
+            db: draft.db(),
+            partition: self.replica.partitions().of_key(call.arg(COUNT_AT - 1)),
+        };
+        let shown = if is_function {
+            call.arg(2).slice(1..)
+        } else {
+            call.arg(1).clone()
+        };
+        let run = self.scripts.running.begin(
+            &self.env,
+            shown,
+            call.args.get(COUNT_AT..).unwrap_or_default(),
+            is_function,
+            Some(region),
+        );
+        let mut note = |call: &Call, draft: &Draft| {
+            if call.spec.flags.has(Flags::WRITE) {
+                run.0.note_write();
+            }
+            if let Some(audience) = self.audience.get() {
+                audience.watch(draft.db(), call);
+            }
+            note(call, draft);
+        };
+        let around = Around {
+            caller: None,
+            overseer: run.0.clone(),
+            note: &mut note,
+            publish: &mut publish,
+        };
+        if let Some(caller) = code_and_caller(call).1
+            && let Some(access) = self.access()
+            && let Some((session, command)) = Session::of_caller(caller, access.all_users())
+        {
+            let deny = |denial: &Denial| access.deny(&session, &command, denial, Context::Script);
+            return perform(
+                call,
+                draft,
+                Around {
+                    caller: Some(Caller {
+                        session: &session,
+                        deny: &deny,
+                    }),
+                    ..around
+                },
+            );
+        }
+        perform(call, draft, around)
+    }
+
+    /// The script that a client calls, if this node knows it; with an EVAL the script itself comes.
+    ///
+    /// # Errors
+    /// What is wrong with its first line; none at all if others must be asked for it.
+    pub fn known_script(self: &Arc<Self>, script: &Script) -> Result<Found, Option<Reply>> {
+        match script {
+            Script::Sha(sha) => self.scripts.get(sha).map(Found::from).ok_or(None),
+            Script::Text(text) => {
+                let program = Program::new(text.clone()).map_err(|why| Some(Reply::error(why)))?;
+                let known = self.scripts.get(&program.sha);
+                Ok(known
+                    .unwrap_or_else(|| self.scripts.keep(program.owned()))
+                    .into())
+            }
+            Script::Function(name) => {
+                let found = self.libraries.find(name).ok_or(None)?;
+                self.refresh_libraries();
+                Ok(found)
+            }
+        }
+    }
+
+    /// The same, and others are asked for one that this node does not know.
+    pub async fn find_script(self: &Arc<Self>, script: &Script) -> Result<Found, Reply> {
+        match self.known_script(script) {
+            Err(None) => {}
+            known => return known.map_err(|refused| refused.unwrap_or(Reply::Nil)),
+        }
+        let sha = match script {
+            Script::Function(name) => return self.find_function(name).await,
+            Script::Sha(sha) | Script::Text(sha) => sha,
+        };
+        match self.text_of(sha).await {
+            Reply::Bulk(text) => Program::new(text)
+                .map(|program| self.scripts.keep(program).into())
+                .map_err(Reply::error),
+            Reply::Nil => Err(Reply::error(NO_SCRIPT)),
+            failed => Err(failed),
+        }
+    }
+
+    /// The text of a script that was loaded, or that some node has met.
+    async fn text_of(self: &Arc<Self>, sha: &Bytes) -> Reply {
+        match self.own(&[b"GET", sha]).await {
+            Reply::Bulk(text) => Reply::Bulk(text),
+            nothing => {
+                let answers = self.notice(Notice::Find(sha.clone())).await;
+                answers
+                    .into_iter()
+                    .find(|answer| matches!(answer, Reply::Bulk(_)))
+                    .unwrap_or(nothing)
+            }
+        }
+    }
+
+    /// Runs a command on the cluster's own database.
+    pub(in crate::replication) async fn own(self: &Arc<Self>, args: &[&[u8]]) -> Reply {
+        let args = arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)));
+        let spec = match crate::commands::resolve(&args) {
+            Ok(spec) => spec,
+            Err(error) => return error.into_reply(),
+        };
+        Box::pin(self.run(Task::new(spec, args, Db::OWN, OWN_QUORUM)))
+            .await
+            .reply
+    }
+
+    /// Answers what is asked about scripts.
+    pub(in crate::replication) async fn about_scripts(
+        self: &Arc<Self>,
+        asked: AboutScripts,
+    ) -> Reply {
+        match asked {
+            AboutScripts::Load(text) => self.load_script(text).await,
+            AboutScripts::Exist(shas) => {
+                let mut known = Vec::with_capacity(shas.len());
+                for sha in &shas {
+                    let here = self.scripts.get(sha).is_some();
+                    known.push(Reply::Int(
+                        (here || matches!(self.text_of(sha).await, Reply::Bulk(_))).into(),
+                    ));
+                }
+                Reply::Array(known)
+            }
+            AboutScripts::Flush => self.flush_scripts().await,
+            AboutScripts::Kill { function } => self.end_script(function).await,
+            AboutScripts::Functions(asked) => self.about_functions(asked).await,
+        }
+    }
+
+    async fn load_script(self: &Arc<Self>, text: Bytes) -> Reply {
+        let program = match Program::new(text) {
+            Ok(program) => program.owned(),
+            Err(why) => return Reply::error(why),
+        };
+        if let Err(why) = lua::check(&program) {
+            return Reply::error(why);
+        }
+        let stored = self.own(&[b"SET", &program.sha, &program.text]).await;
+        if stored.is_error() {
+            return stored;
+        }
+        Reply::Bulk(self.scripts.keep(program).sha.clone())
+    }
+
+    async fn flush_scripts(self: &Arc<Self>) -> Reply {
+        let task = Task::new(&INTERNAL[0], arguments([]), Db::OWN, Quorum::default());
+        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None))
+            .await
+            .reply;
+        let Reply::Array(names) = listed else {
+            return listed;
+        };
+        for name in names {
+            // All others are not scripts.
+            if let Reply::Bulk(name) = name
+                && name.len() == SHA_DIGITS
+            {
+                let removed = self.own(&[b"DEL", &name]).await;
+                if removed.is_error() {
+                    return removed;
+                }
+            }
+        }
+        self.forget_scripts(true).await;
+        Reply::ok()
+    }
+
+    /// Has all nodes forget what they keep of scripts, or look at functions anew.
+    pub(super) async fn forget_scripts(self: &Arc<Self>, scripts: bool) {
+        let notice = if scripts {
+            Notice::ForgetScripts
+        } else {
+            Notice::ReadFunctions
+        };
+        self.heed(&notice);
+        self.notice(notice).await;
+    }
+
+    /// Does what another node asks about scripts.
+    pub fn heed(&self, notice: &Notice) -> Reply {
+        match notice {
+            Notice::Find(sha) => {
+                return Reply::bulk_or_nil(
+                    self.scripts.get(sha).map(|program| program.text.clone()),
+                );
+            }
+            Notice::ForgetScripts => self.scripts.clear(),
+            Notice::ReadFunctions => self.libraries.expire(),
+            Notice::End { function } => return self.scripts.running.kill(*function),
+        }
+        Reply::ok()
+    }
+
+    /// Tells all nodes that are live; what they answer.
+    async fn notice(self: &Arc<Self>, notice: Notice) -> Vec<Reply> {
+        let view = self.view.load_full();
+        let others = view
+            .nodes
+            .keys()
+            .filter(|node| **node != view.me && view.is_live(**node));
+        let request = Request::Scripts(notice);
+        let calls = others.map(|node| timeout(self.patience, self.env.call(*node, &request)));
+        let answers = join_all(calls)
+            .await
+            .into_iter()
+            .filter_map(|answer| match answer {
+                Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
+                _ => None,
+            });
+        answers.collect()
+    }
+
+    /// Ends the script that keeps others waiting, on whichever node it runs.
+    async fn end_script(self: &Arc<Self>, function: bool) -> Reply {
+        let here = self.heed(&Notice::End { function });
+        if !is_idle(&here) {
+            return here;
+        }
+        let answers = self.notice(Notice::End { function }).await;
+        answers
+            .into_iter()
+            .find(|answer| !is_idle(answer))
+            .unwrap_or(here)
+    }
+}
+
+/// Whether there was nothing to be ended.
+fn is_idle(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(text) if *text == NOT_BUSY)
+}
+
+/// Whether a script has to be run by somebody who can reach more than one region. It has done nothing.
+pub fn wants_more(finished: &Finished) -> bool {
+    matches!(&finished.reply, Reply::Error(text) if *text == single_partition::ELSEWHERE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_names_its_keys_and_what_is_none_of_ours_is_refused() {
+        let program: Found = Arc::new(Program::new("return 1".into()).unwrap()).into();
+        let (keys_of_it, args) = (["a".into(), "b".into()], ["c".into()]);
+        let task = task(
+            Db(0),
+            Quorum::default(),
+            &program,
+            false,
+            None,
+            &"a".into(),
+            (&keys_of_it, &args),
+        );
+        let named: Vec<&[u8]> = keys(&task.args)
+            .into_iter()
+            .map(|at| &task.args[at][..])
+            .collect();
+        assert_eq!(named, [b"a", b"a", b"b"]);
+        for count in ["x", "-1", "4", "9223372036854775807"] {
+            let mut args = task.args.clone();
+            args[COUNT_AT] = count.into();
+            assert!(keys(&args).is_empty(), "{count}");
+        }
+    }
+}

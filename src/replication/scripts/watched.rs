@@ -1,0 +1,98 @@
+//! Watched keys to which something was done that changed nothing.
+//!
+//! A member that is added where it is already gets another dot all the same, so that who removes it elsewhere at that moment does
+//! not take it. What a stream's groups are given is in rows of the stream. WATCH knows a key again by the dots of its rows, and would
+//! take it for changed, where Redis does not. So the coordinator keeps, of keys that were watched lately, by what their digests differ
+//! from what they would be without such writes. Where another node takes over, or the key was watched too long ago, that is forgotten,
+//! and the key has changed.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
+
+use crate::commands::events::{has_changed_nothing, may_change_nothing};
+use crate::commands::{Answer, Call};
+use crate::model::{Became, Draft, RowKey, View};
+use crate::replication::Coordinator;
+use crate::resp::Reply;
+
+/// Keys that are remembered.
+const KEPT: usize = 10_000;
+/// For how many milliseconds after the last WATCH writes look here.
+const LATELY_MS: u64 = 60_000;
+
+/// By what digests of watched keys differ from what they stand for.
+pub(in crate::replication) struct Watched {
+    /// Until when writes look here, in milliseconds since the epoch.
+    until_ms: AtomicU64,
+    /// By the keys' head rows.
+    apart: Mutex<Cache<Bytes, u128>>,
+}
+
+impl Default for Watched {
+    fn default() -> Self {
+        Watched {
+            until_ms: AtomicU64::new(0),
+            apart: Mutex::new(Cache::new(KEPT)),
+        }
+    }
+}
+
+impl Watched {
+    /// By what the digest of a key differs from the one by which it is known again.
+    pub fn apart(&self, head: &Bytes) -> u128 {
+        self.apart.lock().get(head).copied().unwrap_or(0)
+    }
+
+    fn begin(&self, head: Bytes, now: u64) {
+        self.until_ms
+            .store(now.saturating_add(LATELY_MS), Ordering::Relaxed);
+        let mut apart = self.apart.lock();
+        if apart.get(&head).is_none() {
+            apart.insert(head, 0);
+        }
+    }
+}
+
+impl Coordinator {
+    /// `.SEEN key`: by what WATCH knows a key again that this node coordinates.
+    pub(in crate::replication) fn see(&self, call: &Call, view: &mut View) -> Answer {
+        let (key, now) = (call.arg(1), view.now());
+        let (head, cell) = (RowKey::head(view.db(), key), view.cell(key)?);
+        self.watched.begin(head.clone(), now);
+        Ok(Reply::Bulk(super::transaction::fingerprint(
+            &cell,
+            now,
+            self.watched.apart(&head),
+        )))
+    }
+
+    /// Whether [`Coordinator::note_nothing`] is to be told what a command does: it may change nothing of a key that is watched.
+    pub(in crate::replication) fn may_note_nothing(&self, call: &Call, draft: &Draft) -> bool {
+        draft.now() < self.watched.until_ms.load(Ordering::Relaxed)
+            && may_change_nothing(call.spec)
+            && call.keys().any(|key| {
+                self.watched
+                    .apart
+                    .lock()
+                    .peek(&RowKey::head(draft.db(), key))
+                    .is_some()
+            })
+    }
+
+    /// Notes of which watched keys a command has written rows, since the draft was saved, and changed nothing.
+    pub(in crate::replication) fn note_nothing(&self, call: &Call, draft: &Draft) {
+        let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
+        for became in draft.changed_since().into_iter().filter(is_unchanged) {
+            let hash = |row, cell| self.replica.row_hash(row, cell);
+            let by = became.rows.iter().fold(0, |by, (row, before, after)| {
+                by ^ hash(row, before) ^ hash(row, after)
+            });
+            if let Some(mut apart) = self.watched.apart.lock().get_mut(&became.head) {
+                *apart ^= by;
+            }
+        }
+    }
+}

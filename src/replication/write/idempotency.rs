@@ -1,0 +1,258 @@
+//! Errands: writes of which it matters that they are done once, although the coordinator that they are sent to may end before
+//! it answers. Those are the writes of scripts whose keys lie in several partitions: half of such a script is worse than none.
+//!
+//! An errand has a number. Replicas remember it with the reply, for a while, as the coordinator tells it with the change. When
+//! the coordinator falls silent, the errand is sent to the next one, which asks all others: whoever has heard of it has the
+//! change and the reply. If nobody has, it is done now.
+//!
+//! ```text
+//! sent ─▶ no answer ─▶ sent again ─▶ somebody has heard of it: its reply, once enough have the change
+//!                                 └─▶ nobody has: evaluated
+//! ```
+//!
+//! What a coordinator had stored and told nobody when it ended comes to light when it returns: such an errand is done twice. No
+//! other command is sent twice, for that reason: whoever reads UNKNOWN can look before it tries again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Writing;
+use crate::base::codec::Reader;
+use crate::base::id::{NodeId, Region};
+use crate::cluster::ERRANDS;
+use crate::model::delta::Answered;
+use crate::peer::{Errand, Request, Response};
+use crate::replication::read::Asking;
+use crate::replication::{Coordinator, Finished, Task};
+use crate::resp::Reply;
+
+/// How many replies a node remembers, and how many bytes of them.
+const MOST: (usize, usize) = (65_536, 16 << 20);
+/// For how many patiences an errand is sent again, and what must be done here is told again.
+pub const PATIENCES: u32 = 5;
+/// How long to wait before it is: the next coordinator must have seen that it is one.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// A coordinator that was sent a write, and did not answer.
+pub(in crate::replication) struct Silent;
+
+/// The replies to the latest errands that this node has heard of since it began.
+pub(in crate::replication) struct Errands {
+    began: Instant,
+    remembered: Mutex<Remembered>,
+}
+
+#[derive(Default)]
+struct Remembered {
+    replies: BTreeMap<u64, Bytes>,
+    order: VecDeque<(u64, Instant)>,
+    bytes: usize,
+    /// When the last one was heard of that has been forgotten.
+    forgotten: Option<Instant>,
+}
+
+impl Errands {
+    /// None yet.
+    pub(in crate::replication) fn new() -> Errands {
+        Errands {
+            began: Instant::now(),
+            remembered: Mutex::default(),
+        }
+    }
+
+    fn note(&self, Answered { errand, reply }: &Answered) {
+        let mut remembered = self.remembered.lock();
+        if let Some(before) = remembered.replies.insert(*errand, reply.clone()) {
+            remembered.bytes -= before.len();
+        } else {
+            remembered.order.push_back((*errand, Instant::now()));
+        }
+        remembered.bytes += reply.len();
+        while remembered.order.len() > MOST.0 || remembered.bytes > MOST.1 {
+            let Some((oldest, heard)) = remembered.order.pop_front() else {
+                return;
+            };
+            remembered.forgotten = Some(heard);
+            let forgotten = remembered
+                .replies
+                .remove(&oldest)
+                .map_or(0, |reply| reply.len());
+            remembered.bytes -= forgotten;
+        }
+    }
+
+    /// Whether it would know of every errand that was heard of since then.
+    fn remember_since(&self, past: Duration) -> bool {
+        let since = self.remembered.lock().forgotten.unwrap_or(self.began);
+        since.elapsed() >= past
+    }
+
+    /// Whether it has heard of one.
+    pub(super) fn know(&self, errand: u64) -> bool {
+        self.remembered.lock().replies.contains_key(&errand)
+    }
+
+    fn reply(&self, errand: u64) -> Option<Reply> {
+        let raw = self.remembered.lock().replies.get(&errand).cloned()?;
+        Reply::read(&mut Reader::new(raw)).ok()
+    }
+}
+
+impl Coordinator {
+    /// Sends a write to its coordinator, and to the next one if that falls silent.
+    pub(in crate::replication) async fn send_errand(
+        self: Arc<Self>,
+        region: Region,
+        task: Task,
+    ) -> Finished {
+        let mut errand = task.errand.unwrap_or_else(|| Errand {
+            number: self.env.random(),
+            again: false,
+        });
+        let latest = Instant::now() + self.patience * PATIENCES;
+        loop {
+            let sent = Task {
+                errand: Some(errand),
+                ..task.clone()
+            };
+            match self.clone().send(region, sent).await {
+                Ok(finished) if !errand.again || !finished.was_not_done() => return finished,
+                _ if Instant::now() >= latest => {
+                    return Finished::unknown("no coordinator answered");
+                }
+                _ => errand.again = true,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Remembers what a change that was told says of its errand.
+    pub fn note_errand(&self, answered: Option<&Answered>) {
+        if let Some(answered) = answered {
+            self.errands.note(answered);
+        }
+    }
+
+    /// What this node knows of an errand: its reply, or nothing (`Done`). One that has just begun may have had it in an earlier
+    /// life, and one that hears of very many may have forgotten it.
+    pub fn errand(&self, number: u64) -> Response {
+        match self.errands.reply(number) {
+            Some(reply) => Response::Reply { reply, wrote: None },
+            None if !self.errands.remember_since(self.patience * PATIENCES) => Response::Uncounted,
+            None => Response::Done,
+        }
+    }
+
+    /// The reply to a write that may have been done before; none if it was not. Then, and only then, it is to be done.
+    pub(super) async fn done_before(
+        self: &Arc<Self>,
+        writing: &Writing,
+    ) -> Result<Option<Reply>, String> {
+        let Some(Errand { number, again }) = writing.task.errand else {
+            return Ok(None);
+        };
+        let mut silent = match self.errand(number) {
+            Response::Reply { reply, .. } => return Ok(Some(reply)),
+            Response::Uncounted => 1,
+            _ => 0,
+        };
+        if !again {
+            return Ok(None);
+        }
+        let (view, region) = (self.view.load_full(), writing.region);
+        let knows =
+            |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
+        let live = view.nodes.keys().copied().filter(knows);
+        let asked = live.map(|node| async move {
+            let call = self.env.call(node, &Request::Errand(number));
+            (node, timeout(self.patience / 4, call).await)
+        });
+        silent += view
+            .holders(region)
+            .iter()
+            .filter(|node| **node != view.me && !knows(node))
+            .count();
+        for (node, says) in join_all(asked).await {
+            match says {
+                Ok(Ok(Response::Reply { reply, .. })) => {
+                    let rows = self.rows_of(region, &writing.task);
+                    let candidates = [node].into_iter().collect();
+                    let asking = Asking {
+                        others: 1,
+                        candidates,
+                        patience: self.patience / 4,
+                        repairs: false,
+                    };
+                    let heard = self
+                        .hear_rows(region, &rows, &asking)
+                        .await
+                        .map_err(|fault| fault.to_string())?;
+                    return match heard.is_empty() {
+                        true => Err("who has heard of it does not answer".into()),
+                        false => Ok(Some(reply)),
+                    };
+                }
+                Ok(Ok(Response::Done)) => {}
+                _ if view.holders(region).contains(&node) => silent += 1,
+                _ => {}
+            }
+        }
+        // One is the coordinator that fell silent, unless there is only this one.
+        if silent > usize::from(view.holders(region).len() > 1) {
+            Err("too few replicas know whether it was done".into())
+        } else {
+            Ok(None)
+        }
+    }
+}
+
+/// An errand's reply, as it is told with the change.
+pub(in crate::replication) fn answered(
+    errand: Option<Errand>,
+    reply: &Reply,
+) -> Option<Box<Answered>> {
+    let mut raw = BytesMut::new();
+    errand.map(|errand| {
+        reply.put(&mut raw);
+        Box::new(Answered {
+            errand: errand.number,
+            reply: raw.freeze(),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn who_has_forgotten_an_errand_does_not_say_that_it_never_heard_of_it() {
+        let (errands, past) = (Errands::new(), Duration::from_secs(5));
+        let note = |errand| {
+            errands.note(&Answered {
+                errand,
+                reply: Bytes::from_static(b"x"),
+            })
+        };
+        assert!(
+            !errands.remember_since(past),
+            "it may have heard of some in an earlier life"
+        );
+        tokio::time::advance(past).await;
+        assert!(errands.remember_since(past));
+        (0..=MOST.0 as u64).for_each(note);
+        assert_eq!(
+            [0, 1, MOST.0 as u64].map(|errand| errands.know(errand)),
+            [false, true, true]
+        );
+        assert!(!errands.remember_since(past));
+        tokio::time::advance(past).await;
+        assert!(errands.remember_since(past));
+    }
+}

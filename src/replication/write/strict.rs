@@ -1,0 +1,415 @@
+//! Under which terms strict writes were made, and which of two values stays that did not see each other (see
+//! rule 7 (terms)).
+//!
+//! A strict write is acknowledged when W owners have it that know of no later term. Who makes one under a later term has heard
+//! enough owners since they granted it to have seen all that was acknowledged. So of two such values beside each other the one of
+//! the earlier term was acknowledged to nobody, nor can it be any more: its coordinator had been deposed. It goes, or plain reads
+//! would show it in place of the other.
+//!
+//! Nothing of this is stored. A node that may have forgotten says so, and then both stay, as siblings.
+//!
+//! A strict coordinator that finds two values, and cannot ask enough owners for their terms, asks again and finally
+//! refuses: continuing from the wrong value would lose an acknowledged APPEND.
+
+use std::cmp::max;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant, timeout};
+
+use super::fan_out::Nodes;
+use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
+use crate::causality::{Clock, Dot, RowChange, Version};
+use crate::cluster::OUTLOOKS;
+use crate::model::{Delta, Draft, Fault, RowKey};
+use crate::peer::{Request, Response};
+use crate::replica::Replica;
+use crate::replication::read::Asking;
+use crate::replication::{Coordinator, Task};
+
+/// Runs of writes that are remembered of a partition. One coordinator makes one, as long as nothing comes between.
+const REMEMBERED: usize = 64;
+
+/// For how long an attempt may ask what became of it.
+const LOOKED_FOR: Duration = Duration::from_secs(60);
+
+/// What a cluster's founder has written before anybody claimed a term was written under the earliest. It is not
+/// [`Term::NONE`], which says that nobody knows of any.
+const FOUNDERS: Term = Term {
+    number: 0,
+    node: NodeId(1),
+};
+
+/// A term as it is remembered.
+pub(super) fn remembered(term: Term) -> Term {
+    max(term, FOUNDERS)
+}
+
+/// Dots that one actor gave one after the other, in writes under one term.
+#[derive(Debug, Clone, Copy)]
+struct Run {
+    db: Db,
+    actor: ActorId,
+    first: u64,
+    last: u64,
+    term: Term,
+}
+
+/// What is remembered of a partition.
+#[derive(Debug, Default)]
+struct Remembered {
+    runs: Vec<Run>,
+    /// What may have been told of and is remembered no more.
+    forgotten: BTreeMap<Db, Clock>,
+}
+
+/// Values of a row that were removed.
+struct Removed {
+    region: Region,
+    row: Bytes,
+    dots: Vec<Dot>,
+    at: Instant,
+}
+
+/// What is to become of an attempt that is not in its row any more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Gone {
+    /// Somebody replaced it who had seen it, as far as is known.
+    Replaced,
+    /// It was removed: it has never taken effect.
+    Removed,
+    /// Whoever replaced it was removed.
+    Either,
+}
+
+/// What is known of who wrote some versions.
+pub(super) enum Told {
+    /// The latest terms under which they were written or seen.
+    Terms(Vec<Term>),
+    /// Somebody may have forgotten, or runs a program that tells nobody under which term it writes.
+    Forgotten,
+    /// Too few have answered.
+    TooFew,
+}
+
+/// Under which terms strict writes were made, as far as this node was told since it started.
+pub(in crate::replication) struct Written {
+    places: Vec<Mutex<Remembered>>,
+    removed: Mutex<Vec<Removed>>,
+}
+
+impl Written {
+    /// Nothing yet: who told a node what it holds when it starts is forgotten.
+    pub(in crate::replication) fn new(replica: &Replica) -> Written {
+        let mut places: Vec<Remembered> = Vec::new();
+        places.resize_with(replica.partitions().count().into(), Remembered::default);
+        for region in replica.regions() {
+            if let Some(place) = places.get_mut(usize::from(region.partition.0)) {
+                place.forgotten.insert(region.db, replica.clock(region));
+            }
+        }
+        Written {
+            places: places.into_iter().map(Mutex::new).collect(),
+            removed: Mutex::default(),
+        }
+    }
+
+    fn note(&self, delta: &Delta, term: Term) {
+        let Some(place) = self.places.get(usize::from(delta.region.partition.0)) else {
+            return;
+        };
+        let mut place = place.lock();
+        let new = delta.rows.iter().flat_map(|(_, change)| &change.new);
+        // What a command saw and left was seen under its term, too.
+        for dot in new
+            .map(|version| version.dot)
+            .chain(delta.kept.iter().copied())
+        {
+            place.note(delta.region.db, dot, remembered(term));
+        }
+    }
+
+    /// The latest term under which each of these was written, or seen and left, that this node was told of; [`Term::NONE`] if
+    /// it was told of none. Nothing where it may have forgotten one.
+    fn of(&self, region: Region, dots: &[Dot]) -> Option<Vec<Term>> {
+        let remembered = self.places.get(usize::from(region.partition.0))?.lock();
+        let forgotten = remembered.forgotten.get(&region.db);
+        let latest = |dot: &Dot| {
+            let holds = |run: &&Run| run.db == region.db && run.holds(*dot);
+            match remembered
+                .runs
+                .iter()
+                .filter(holds)
+                .map(|run| run.term)
+                .max()
+            {
+                None if forgotten.is_some_and(|forgotten| forgotten.contains(*dot)) => None,
+                latest => Some(latest.unwrap_or(Term::NONE)),
+            }
+        };
+        dots.iter().map(latest).collect()
+    }
+
+    fn note_removed(&self, region: Region, row: Bytes, dots: Vec<Dot>) {
+        let mut removed = self.removed.lock();
+        removed.retain(|removed| removed.at.elapsed() < LOOKED_FOR);
+        removed.push(Removed {
+            region,
+            row,
+            dots,
+            at: Instant::now(),
+        });
+    }
+
+    /// What became of an attempt that is not there any more.
+    pub(super) fn fate(&self, attempt: &Delta) -> Gone {
+        let removed = self.removed.lock();
+        let mut gone = Gone::Replaced;
+        for (row, change) in &attempt.rows {
+            let of_row = removed
+                .iter()
+                .filter(|removed| removed.region == attempt.region && removed.row == *row);
+            for removed in of_row {
+                gone = match change
+                    .new
+                    .iter()
+                    .any(|version| removed.dots.contains(&version.dot))
+                {
+                    true => return Gone::Removed,
+                    false => Gone::Either,
+                };
+            }
+        }
+        gone
+    }
+}
+
+impl Run {
+    fn holds(&self, dot: Dot) -> bool {
+        self.actor == dot.actor && (self.first..=self.last).contains(&dot.counter)
+    }
+}
+
+impl Remembered {
+    fn note(&mut self, db: Db, dot: Dot, term: Term) {
+        let continued = self
+            .runs
+            .iter_mut()
+            .rev()
+            .find(|run| (run.db, run.actor, run.term) == (db, dot.actor, term));
+        if let Some(run) = continued
+            && (run.holds(dot) || run.last + 1 == dot.counter)
+        {
+            run.last = max(run.last, dot.counter);
+            return;
+        }
+        if self.runs.len() == REMEMBERED {
+            let Run {
+                db,
+                actor,
+                first,
+                last,
+                ..
+            } = self.runs.remove(0);
+            self.forgotten
+                .entry(db)
+                .or_default()
+                .add_interval(actor, first, last);
+        }
+        self.runs.push(Run {
+            db,
+            actor: dot.actor,
+            first: dot.counter,
+            last: dot.counter,
+            term,
+        });
+    }
+}
+
+impl Coordinator {
+    /// A strict write was made under `term`, or stands under it.
+    pub fn note_written(&self, delta: &Delta, term: Term) {
+        self.written.note(delta, term);
+    }
+
+    /// Answers another node that asks under which terms these were written; nothing if this one may have forgotten.
+    pub fn written_under(&self, region: Region, dots: &[Dot]) -> Option<Vec<(Partition, Term)>> {
+        let terms = self.written.of(region, dots)?;
+        Some(
+            terms
+                .into_iter()
+                .map(|term| (region.partition, term))
+                .collect(),
+        )
+    }
+
+    /// Goes through keys that have come to have several values: nobody may write them any more, who would do it.
+    pub async fn mend_siblings(self: &Arc<Self>) {
+        for (region, row) in self.replica.take_apart() {
+            if self.view.load().coordinator(region.partition) == Some(self.view.load().me)
+                && self.may_be_deposed(region, &row)
+                && !self.mend_row(region, &row).await
+            {
+                self.replica.note_apart(region, &row);
+            }
+        }
+    }
+
+    /// Whether one of a row's values was written by a strict coordinator, as far as this node knows.
+    fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
+        let cell = self.replica.cell(region, row).unwrap_or_default();
+        let dots: Vec<Dot> = cell.values().map(|version| version.dot).collect();
+        let is_known = |dot: &Dot| {
+            self.written
+                .of(region, &[*dot])
+                .is_some_and(|terms| terms != [Term::NONE])
+        };
+        dots.len() > 1 && dots.iter().any(is_known)
+    }
+
+    /// Says whether enough others were heard.
+    async fn mend_row(self: &Arc<Self>, region: Region, row: &Bytes) -> bool {
+        let others = self.others_to_hear_of(region);
+        if self.hold(region, others, true).await.is_none() {
+            return false;
+        }
+        let Some(candidates) = self.granted(region) else {
+            return false;
+        };
+        let (rows, patience) = (std::slice::from_ref(row), self.patience / 2);
+        let asking = Asking {
+            others,
+            candidates,
+            patience,
+            repairs: false,
+        };
+        let heard = self.hear_rows(region, rows, &asking).await;
+        heard.is_ok_and(|heard| heard.len() >= others)
+            && self
+                .remove_deposed(region, rows)
+                .await
+                .is_ok_and(|decided| decided)
+    }
+
+    /// How many others must have been heard of what any client was told that it is done.
+    fn others_to_hear_of(&self, region: Region) -> usize {
+        self.others_to_hear(region, self.quorums.write_of(region.db).into())
+    }
+
+    /// The owners of a region that granted what this node holds; nothing if a later term is known.
+    fn granted(&self, region: Region) -> Option<Nodes> {
+        let (view, hold) = (self.view.load_full(), self.held(region.partition)?);
+        let mut granted = self.live_of(region.partition, &hold);
+        granted.retain(|node| view.ring.owners_of(region).contains(node));
+        Some(granted)
+    }
+
+    /// Whether a key of a command has several values: one of them may be for [`Coordinator::remove_deposed`].
+    pub(super) fn has_siblings(&self, region: Region, task: &Task) -> bool {
+        let mut keys = self.keys_of(task);
+        keys.any(|key| {
+            let cell = self
+                .replica
+                .cell(region, &RowKey::head(region.db, key))
+                .unwrap_or_default();
+            cell.values().count() > 1
+        })
+    }
+
+    /// Removes from rows what coordinators wrote who had been deposed, where it lies beside what a later one wrote. To be called
+    /// by who has just read these rows from those who granted its term. Says whether it could be decided: whoever goes on from a
+    /// value although others may tell of a later one hides what was acknowledged.
+    pub(super) async fn remove_deposed(
+        self: &Arc<Self>,
+        region: Region,
+        rows: &[Bytes],
+    ) -> Result<bool, Fault> {
+        for row in rows {
+            let cell = self.replica.cell(region, row)?;
+            let values: Vec<&Version> = cell.values().collect();
+            if values.len() < 2 {
+                continue;
+            }
+            let dots: Vec<Dot> = values.iter().map(|version| version.dot).collect();
+            let terms = match self.ask_for_terms(region, &dots).await {
+                Told::Terms(terms) => terms,
+                Told::Forgotten => continue,
+                Told::TooFew => return Ok(false),
+            };
+            let latest = terms.iter().copied().max().unwrap_or(Term::NONE);
+            tracing::trace!(%region, ?dots, ?terms, "of several values those stay that were written under {latest}");
+            let deposed = |(_, term): &(&Version, Term)| *term != Term::NONE && *term < latest;
+            let deposed = values
+                .into_iter()
+                .zip(terms)
+                .filter(deposed)
+                .map(|(version, _)| version.clone());
+            let change = RowChange {
+                new: deposed.collect(),
+                ..RowChange::default()
+            };
+            if !change.new.is_empty() {
+                let dots = change.new.iter().map(|version| version.dot).collect();
+                self.written.note_removed(region, row.clone(), dots);
+                let former = Delta::of_row(region, row.clone(), change);
+                let nothing = |_: &mut Draft| Ok::<(), Fault>(());
+                let tell = |delta, _| self.tell(delta);
+                self.replica.update_again(
+                    region,
+                    self.env.now_ms(),
+                    &former,
+                    nothing,
+                    Some(tell),
+                )?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Asks those who granted what this node holds under which terms these were written, or seen.
+    pub(super) async fn ask_for_terms(&self, region: Region, dots: &[Dot]) -> Told {
+        let view = self.view.load_full();
+        if !view
+            .holders(region)
+            .iter()
+            .all(|owner| view.can(*owner, OUTLOOKS))
+        {
+            return Told::Forgotten;
+        }
+        let Some(mut latest) = self.written_under(region, dots) else {
+            return Told::Forgotten;
+        };
+        let Some(granted) = self.granted(region) else {
+            return Told::TooFew;
+        };
+        let request = Request::Written {
+            region,
+            dots: dots.to_vec(),
+        };
+        let asked = granted
+            .iter()
+            .map(|node| timeout(self.patience / 2, self.env.call(*node, &request)));
+        let (mut heard, mut forgotten) = (0, false);
+        for answer in join_all(asked).await {
+            match answer {
+                Ok(Ok(Response::Terms(terms))) if terms.len() == latest.len() => {
+                    latest
+                        .iter_mut()
+                        .zip(terms)
+                        .for_each(|(latest, known)| *latest = max(*latest, known));
+                    heard += 1;
+                }
+                Ok(Ok(_)) => forgotten = true,
+                _ => {}
+            }
+        }
+        match heard >= self.others_to_hear_of(region) {
+            true => Told::Terms(latest.into_iter().map(|(_, term)| term).collect()),
+            false if forgotten => Told::Forgotten,
+            false => Told::TooFew,
+        }
+    }
+}

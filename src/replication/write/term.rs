@@ -1,0 +1,593 @@
+//! Terms: who coordinates a partition (see rule 7 (terms)).
+//!
+//! A coordinator claims a term at N − W other owners, then reads from those very owners, then evaluates under that term.
+//! Every write that was acknowledged before has one of them in its quorum, so it is seen by the read; every write of an
+//! earlier coordinator that reaches one of them afterwards is answered with "deposed". It must be in this order: a read
+//! before the claim would miss what was acknowledged in between.
+//!
+//! A [`Hold`] is a term with those who granted it. It serves all commands of the partition until a later term becomes
+//! known; commands that come while it is being claimed wait for it. A partition whose every row was pulled from those
+//! owners since is *settled*: its commands are evaluated at once.
+//!
+//! Only who takes itself for the coordinator may claim: every claim deposes whoever coordinates now. A node that just
+//! wants to hold what it should pulls, and claims nothing.
+//!
+//! Owners and the coordinator check the term after they apply a delta. If they checked first, a grant in between would
+//! hide the write from the read that follows the grant.
+//!
+//! Only grants of current owners count: a former owner may have dropped the partition, and waiting for it would never
+//! end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::fan_out::Nodes;
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::cluster::ClusterView;
+use crate::metrics;
+use crate::peer::{Request, Response};
+use crate::replication::Coordinator;
+use crate::replication::quorum::to_meet_all;
+use crate::ring::Ring;
+
+/// How often a claim is renewed that others were faster than.
+const TRIES: u32 = 4;
+/// What part of a command's patience those who are slow to grant may take when enough have.
+const GRACE: u32 = 8;
+/// How long to leave the way to another who claims as well; doubled with each try, and never quite the same.
+const STEP_BACK: Duration = Duration::from_millis(5);
+
+/// A term of this node, and who granted it.
+#[derive(Debug, Clone)]
+pub struct Hold {
+    /// The term.
+    pub term: Term,
+    /// The other owners that granted it.
+    pub granted: Nodes,
+    /// When those that did not were asked last, and who owned the partition then.
+    asked: Instant,
+    owners: Nodes,
+}
+
+impl Hold {
+    fn new(term: Term, granted: Nodes) -> Hold {
+        Hold {
+            term,
+            granted,
+            asked: Instant::now(),
+            owners: Nodes::new(),
+        }
+    }
+}
+
+/// By what this node coordinates a partition.
+#[derive(Default)]
+struct Place {
+    hold: Option<Hold>,
+    /// The term that is being claimed, or was: it is not claimed again while it is the latest.
+    claimed: Option<Term>,
+    settled: bool,
+    caught_up: bool,
+    /// Owners that have come up and granted nothing since: they may know a later term.
+    unheard: Nodes,
+    /// When the latest of them came up.
+    came_up: Option<Instant>,
+}
+
+/// By what this node coordinates partitions.
+pub(in crate::replication) struct Terms {
+    places: Vec<Mutex<Place>>,
+    /// Held by whoever claims for all who wait.
+    turns: Vec<tokio::sync::Mutex<()>>,
+}
+
+impl Terms {
+    /// None yet.
+    pub(in crate::replication) fn new(partitions: usize) -> Terms {
+        let places = (0..partitions).map(|_| Mutex::default()).collect();
+        Terms {
+            places,
+            turns: (0..partitions)
+                .map(|_| tokio::sync::Mutex::default())
+                .collect(),
+        }
+    }
+
+    fn with<T>(&self, partition: Partition, look: impl FnOnce(&mut Place) -> T) -> Option<T> {
+        self.places
+            .get(usize::from(partition.0))
+            .map(|place| look(&mut place.lock()))
+    }
+}
+
+/// Terms that are claimed, by whom is asked.
+type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
+
+/// What a round of claims came to.
+#[derive(Default)]
+struct Claimed {
+    granted: BTreeMap<Partition, Nodes>,
+    /// A later term was known somewhere.
+    refused: bool,
+}
+
+impl Coordinator {
+    /// Whether this node may coordinate what it owns of `partition` without asking others first.
+    pub fn is_settled(&self, partition: Partition) -> bool {
+        self.settled(partition).is_some()
+    }
+
+    /// Whether it may coordinate a region so.
+    pub fn is_settled_in(&self, region: Region) -> bool {
+        self.settled_in(&self.view.load(), region).is_some()
+    }
+
+    /// The term under which it may. Whoever owns other regions of a partition coordinates one that it does not own only until
+    /// an owner is ready, and may be rid of it at any time: it always asks.
+    pub(super) fn settled_in(&self, view: &ClusterView, region: Region) -> Option<Term> {
+        self.settled(region.partition)
+            .filter(|_| view.owns_region(region))
+    }
+
+    fn settled(&self, partition: Partition) -> Option<Term> {
+        let term = self.terms.with(partition, |place| {
+            place
+                .hold
+                .as_ref()
+                .filter(|_| place.settled)
+                .map(|hold| hold.term)
+        })??;
+        (self.replica.term(partition) == term).then_some(term)
+    }
+
+    /// Everything that those who granted `term` had of `partition` since has been pulled. Of no effect if a later term has
+    /// become known meanwhile.
+    pub fn set_settled(&self, partition: Partition, term: Term) {
+        self.terms.with(partition, |place| {
+            let hold = place
+                .hold
+                .get_or_insert_with(|| Hold::new(term, Nodes::new()));
+            place.settled |= hold.term == term;
+            place.caught_up = true;
+        });
+    }
+
+    /// From now on this node asks before it evaluates: it may have missed something.
+    pub fn unsettle(&self, partition: Partition) {
+        self.terms.with(partition, |place| place.settled = false);
+    }
+
+    /// Whether this node has pulled what enough other owners had of `partition`, since it may have missed something.
+    pub fn is_caught_up(&self, partition: Partition) -> bool {
+        self.terms
+            .with(partition, |place| place.caught_up)
+            .unwrap_or(false)
+    }
+
+    /// Says so; to say that it has not also unsettles.
+    pub fn set_caught_up(&self, partition: Partition, yes: bool) {
+        self.terms.with(partition, |place| {
+            place.caught_up = yes;
+            place.settled &= yes;
+        });
+    }
+
+    /// How many other owners of a region must grant a term, and be read from, so that every quorum of `write` replicas is
+    /// met: N − W, and one more if this node itself does not count.
+    pub fn others_to_hear(&self, region: Region, write: usize) -> usize {
+        let view = self.view.load();
+        let (owners, owns) = (view.ring.owner_count(region), view.owns_region(region));
+        let here = owns && view.counts(view.me);
+        to_meet_all(owners, write)
+            .saturating_sub(here.into())
+            .min(owners.saturating_sub(owns.into()))
+    }
+
+    /// One region of `partition` for all databases that have the same N, and one for each that has its own; with the least W
+    /// that is set there.
+    pub fn kinds(
+        &self,
+        view: &ClusterView,
+        partition: Partition,
+    ) -> SmallVec<[(Region, usize); 4]> {
+        let apart = view.ring.apart();
+        let rest = (
+            Region {
+                db: Db::OWN,
+                partition,
+            },
+            self.quorums.least_write(apart),
+        );
+        let own = apart.iter().map(|db| {
+            (
+                Region { db: *db, partition },
+                usize::from(self.quorums.write_of(*db)).max(1),
+            )
+        });
+        [rest].into_iter().chain(own).collect()
+    }
+
+    /// Whether it is enough to have heard `others` of `partition`: of every region that this node owns, N − W of its other
+    /// owners are among them.
+    pub fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
+        let view = self.view.load();
+        let mut kinds = self.kinds(&view, partition).into_iter();
+        let is_heard =
+            |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
+        view.owns(partition) && kinds.all(is_heard)
+    }
+
+    /// The same of one region.
+    pub(in crate::replication) fn is_enough_of(
+        &self,
+        region: Region,
+        write: usize,
+        others: &[NodeId],
+    ) -> bool {
+        self.owners_among(region, others) >= self.others_to_hear(region, write)
+    }
+
+    /// Claims terms of partitions that this node is about to settle as their coordinator, and answers by what it holds
+    /// them then. Those to pull from are [`Hold::granted`]; those to pull from before [`Coordinator::set_settled`] are
+    /// as many of them as [`Coordinator::is_enough`] wants.
+    pub async fn claim(self: &Arc<Self>, partitions: &[Partition]) -> BTreeMap<Partition, Hold> {
+        let wanting = |partition: &Partition| match self.held(*partition) {
+            Some(hold) => !self.is_enough(*partition, &self.live_of(*partition, &hold)),
+            None => true,
+        };
+        let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
+        self.claim_once(&wanting, |_, _| false, Duration::ZERO)
+            .await;
+        partitions
+            .iter()
+            .filter_map(|partition| Some((*partition, self.held(*partition)?)))
+            .collect()
+    }
+
+    /// A node has come up: it may have granted a later term than this one's, to itself perhaps.
+    pub fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
+        for partition in ring
+            .partitions()
+            .iter()
+            .filter(|at| ring.owners(*at).contains(&node))
+        {
+            self.terms.with(partition, |place| {
+                place.came_up = Some(Instant::now());
+                if !place.unheard.contains(&node) {
+                    place.unheard.push(node);
+                }
+            });
+        }
+    }
+
+    /// Whether somebody who came up has not been asked yet for what is held. Of whom a later term is heard only once
+    /// something is written, that write may have to be answered by "unknown".
+    pub(super) fn has_unheard(&self, partition: Partition) -> bool {
+        let came_up_since = |place: &mut Place| {
+            let asked = place.hold.as_ref().map(|hold| hold.asked);
+            !place.unheard.is_empty() && place.came_up >= asked
+        };
+        self.terms.with(partition, came_up_since).unwrap_or(false)
+    }
+
+    /// Another node coordinates these partitions from now on: it is told under which terms this one did, if it was the last. It may have come up
+    /// while they were being claimed, and would hear of them only when it writes.
+    pub fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
+        let mut own = Claims::new();
+        for (partition, next) in partitions {
+            let term = self.replica.term(partition);
+            if term.node == self.view.load().me {
+                own.entry(next).or_default().push((partition, term));
+            }
+        }
+        own.into_iter()
+            .for_each(|(next, terms)| drop(self.env.call(next, &Request::Claim(terms))));
+    }
+
+    /// Asks owners that came up since this node claimed its terms to grant them (again). One that took itself for the
+    /// coordinator while it did not see this node knows a later term, and would say so only when something has been written.
+    pub async fn settle_doubts(&self, partitions: &[Partition]) {
+        let mut doubted = Claims::new();
+        for partition in partitions {
+            let unheard = self
+                .terms
+                .with(*partition, |place| place.unheard.clone())
+                .unwrap_or_default();
+            let Some(hold) = self.held(*partition).filter(|_| !unheard.is_empty()) else {
+                continue;
+            };
+            let view = self.view.load();
+            for peer in view
+                .live_peers(*partition)
+                .into_iter()
+                .filter(|peer| unheard.contains(peer))
+            {
+                if view.counts(peer) {
+                    doubted
+                        .entry(peer)
+                        .or_default()
+                        .push((*partition, hold.term));
+                }
+            }
+        }
+        if doubted.is_empty() {
+            return;
+        }
+        let claims: BTreeSet<(Partition, Term)> = doubted.values().flatten().copied().collect();
+        let claimed = self
+            .ask_for_grants(doubted, |_| false, Duration::ZERO)
+            .await;
+        for (partition, term) in claims {
+            let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
+            self.terms
+                .with(partition, |place| place.grant(term, granted));
+        }
+    }
+
+    /// By what this node coordinates a region, claimed if need be. With fewer than `others` owners that granted it,
+    /// which only those may go on with whose quorums are not strict.
+    /// With `strict` everybody who answers soon is heard before it is claimed, see [`Coordinator::has_unheard`].
+    pub(super) async fn hold(&self, region: Region, others: usize, strict: bool) -> Option<Hold> {
+        let partition = region.partition;
+        let grace = if strict {
+            self.patience / GRACE
+        } else {
+            Duration::ZERO
+        };
+        let _turn = self.terms.turns.get(usize::from(partition.0))?.lock().await;
+        for tried in 0..TRIES {
+            if let Some(hold) = self.held(partition)
+                && !(strict && self.has_unheard(partition))
+                && (self.owners_among(region, &self.live_of(partition, &hold)) >= others
+                    || self.was_asked_for(partition, &hold))
+            {
+                return Some(hold);
+            }
+            // Also where nobody need grant it: whoever has a later term says so now, not when something has been written.
+            let enough = |_, by: &Nodes| !by.is_empty() && self.owners_among(region, by) >= others;
+            if !self.claim_once(&[partition], enough, grace).await {
+                return self.held(partition);
+            }
+            self.step_back(tried).await;
+        }
+        None
+    }
+
+    /// How many of these own a region.
+    fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
+        let view = self.view.load();
+        nodes
+            .iter()
+            .filter(|node| view.ring.owners_of(region).contains(node))
+            .count()
+    }
+
+    /// Whether those who own the partition now were asked a moment ago: to ask them again is of no use.
+    fn was_asked_for(&self, partition: Partition, hold: &Hold) -> bool {
+        hold.asked.elapsed() < self.patience
+            && hold.owners[..] == *self.view.load().ring.owners(partition)
+    }
+
+    /// Leaves the way to others for a moment.
+    pub(in crate::replication) async fn step_back(&self, tried: u32) {
+        let most = STEP_BACK.as_micros() as u64 * (1 << tried.min(6));
+        sleep(Duration::from_micros(self.env.random() % most)).await;
+    }
+
+    /// Its hold, if no later term is known.
+    pub(in crate::replication) fn held(&self, partition: Partition) -> Option<Hold> {
+        let hold = self.terms.with(partition, |place| place.hold.clone())??;
+        (self.replica.term(partition) == hold.term).then_some(hold)
+    }
+
+    /// Has the next command ask others to grant a term: of those who did too few answer.
+    pub(super) fn let_go(&self, partition: Partition, term: Term) {
+        self.terms.with(partition, |place| {
+            if place.hold.as_ref().is_some_and(|hold| hold.term == term) {
+                (place.hold, place.settled) = (None, false);
+            }
+        });
+    }
+
+    /// Whether enough other owners of a region know no later term than this one.
+    pub(super) async fn still_holds(&self, region: Region, term: Term, others: usize) -> bool {
+        self.outlived(&[(region, term, others)]).await.is_empty()
+    }
+
+    /// Those of some regions, each with a term and how many other owners must know no later one, of which they do not say so.
+    pub(in crate::replication) async fn outlived(
+        &self,
+        held: &[(Region, Term, usize)],
+    ) -> Vec<Region> {
+        let claims: BTreeSet<(Partition, Term)> = held
+            .iter()
+            .map(|(at, term, _)| (at.partition, *term))
+            .collect();
+        let claims: Vec<(Partition, Term)> = claims.into_iter().collect();
+        let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
+            self.owners_among(*region, by) >= *others
+        };
+        let enough = |at, by: &Nodes| {
+            held.iter()
+                .filter(|held| held.0.partition == at)
+                .all(|held| confirmed(held, by))
+        };
+        let claimed = self.ask_owners(&claims, enough, Duration::ZERO).await;
+        let nobody = Nodes::new();
+        let holds = |held: &&(Region, Term, usize)| {
+            let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
+            confirmed(held, by) && self.replica.term(held.0.partition) == held.1
+        };
+        held.iter()
+            .filter(|held| !holds(held))
+            .map(|(at, ..)| *at)
+            .collect()
+    }
+
+    /// Those who granted what is held of a partition, are live, and own some of it still: by another layout others do, who
+    /// know nothing of the term.
+    pub(super) fn live_of(&self, partition: Partition, hold: &Hold) -> Nodes {
+        let view = self.view.load();
+        let owns =
+            |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
+        hold.granted.iter().copied().filter(owns).collect()
+    }
+
+    /// Has more owners grant what is held, or claims the next term of what is not. Waits until those who have granted each are
+    /// `enough`, and for a `grace` more, or all have answered. Says whether somebody knew a later one.
+    async fn claim_once(
+        &self,
+        partitions: &[Partition],
+        enough: impl Fn(Partition, &Nodes) -> bool,
+        grace: Duration,
+    ) -> bool {
+        let claims: Vec<(Partition, Term)> = partitions
+            .iter()
+            .map(|at| (*at, self.to_claim(*at)))
+            .collect();
+        if claims.is_empty() {
+            return false;
+        }
+        let Ok((latest, ticket)) = self.replica.grant(&claims) else {
+            return false;
+        };
+        let (began, ring) = (Instant::now(), self.view.load().ring.clone());
+        let claimed = self.ask_owners(&claims, enough, grace).await;
+        if self.replica.committer().wait(ticket).await.is_err() {
+            return false;
+        }
+        for (partition, term) in claims {
+            let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
+            self.terms.with(partition, |place| {
+                place.grant(term, granted);
+                if let Some(hold) = &mut place.hold {
+                    (hold.asked, hold.owners) = (began, ring.owners(partition).into());
+                }
+            });
+        }
+        claimed.refused
+            || latest
+                .iter()
+                .any(|(at, term)| self.replica.term(*at) != *term)
+    }
+
+    /// The term that is held, or else the next one.
+    fn to_claim(&self, partition: Partition) -> Term {
+        let known = self.replica.term(partition);
+        if self.terms.with(partition, |place| place.claimed).flatten() == Some(known) {
+            return known;
+        }
+        metrics::TERMS_CLAIMED.increment();
+        let next = known.next(self.view.load().me);
+        self.terms
+            .with(partition, |place| place.claimed = Some(next));
+        next
+    }
+
+    async fn ask_owners(
+        &self,
+        claims: &[(Partition, Term)],
+        enough: impl Fn(Partition, &Nodes) -> bool,
+        grace: Duration,
+    ) -> Claimed {
+        let mut by_peer = Claims::new();
+        for claim in claims {
+            for peer in self.view.load().live_peers(claim.0) {
+                by_peer.entry(peer).or_default().push(*claim);
+            }
+        }
+        let nobody = Nodes::new();
+        let has_enough = |claimed: &Claimed| {
+            claims
+                .iter()
+                .all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)))
+        };
+        self.ask_for_grants(by_peer, has_enough, grace).await
+    }
+
+    /// Claims, until that is enough and for a `grace` more, or all have answered.
+    async fn ask_for_grants(
+        &self,
+        by_peer: Claims,
+        has_enough: impl Fn(&Claimed) -> bool,
+        grace: Duration,
+    ) -> Claimed {
+        let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
+        for (peer, claims) in by_peer {
+            let call = self.env.call(peer, &Request::Claim(claims.clone()));
+            asked.push(Box::pin(async move { (peer, claims, call.await) }));
+        }
+        let (mut claimed, mut deadline) = (Claimed::default(), Instant::now() + self.patience / 2);
+        let mut waits = true;
+        loop {
+            if waits && has_enough(&claimed) {
+                if grace.is_zero() {
+                    break;
+                }
+                (deadline, waits) = (deadline.min(Instant::now() + grace), false);
+            }
+            match timeout_at(deadline, asked.next()).await {
+                Ok(Some((peer, claims, Ok(Response::Terms(terms))))) => {
+                    self.take_grants(&mut claimed, peer, &claims, &terms)
+                }
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => break,
+            }
+        }
+        claimed
+    }
+
+    fn take_grants(
+        &self,
+        claimed: &mut Claimed,
+        peer: NodeId,
+        claims: &[(Partition, Term)],
+        terms: &[(Partition, Term)],
+    ) {
+        for (partition, known) in terms {
+            let Some((_, term)) = claims.iter().find(|(at, _)| at == partition) else {
+                continue;
+            };
+            if known == term {
+                claimed.granted.entry(*partition).or_default().push(peer);
+            } else if known > term {
+                claimed.refused = true;
+                self.adopt(*partition, *known);
+            }
+        }
+    }
+
+    /// Takes note of a term that somebody named.
+    pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
+        // What is not stored is heard of again.
+        let _ = self.replica.adopt(partition, term);
+    }
+}
+
+impl Place {
+    fn grant(&mut self, term: Term, by: Nodes) {
+        self.unheard.retain(|node| !by.contains(node));
+        match &mut self.hold {
+            Some(hold) if hold.term == term => {
+                by.into_iter().for_each(|node| {
+                    if !hold.granted.contains(&node) {
+                        hold.granted.push(node);
+                    }
+                });
+            }
+            Some(hold) if hold.term > term => {}
+            _ => {
+                self.hold = Some(Hold::new(term, by));
+                self.settled = false;
+            }
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! Scripts that use keys of several regions: they run where their client is, and each of their commands by itself, as those of
+//! a transaction do then: in order, each exact, together neither isolated nor all or nothing. On a node that is alone nothing
+//! comes in between on its thread.
+//!
+//! Half of such a script is worse than none. So its writes are errands ([`crate::replication::write::idempotency`]), it waits for replicas
+//! once it has written, and another node finishes it if this one ends ([`crate::replication::scripts::failover`]).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::task::block_in_place;
+
+use super::Server;
+use super::dispatch::Wrote;
+use super::scripts::Calling;
+use crate::base::id::Db;
+use crate::commands::acl::Context;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Flags, Run};
+use crate::commands::scripting::verify::{may_call, unwaited, verify};
+use crate::commands::{Call, Session, Spec, resolve};
+use crate::lua::{Called, Host};
+use crate::node::Node;
+use crate::peer::{Errand, Will};
+use crate::replication::access::Access;
+use crate::replication::pubsub::publish::Audience;
+use crate::replication::scripts::failover::Testament;
+use crate::replication::scripts::running::Running;
+use crate::replication::write::idempotency::PATIENCES;
+use crate::replication::{Finished, Started, Task};
+use crate::resp::{Arguments, Reply};
+use crate::storage::Ticket;
+
+/// Scripts that may wait for other nodes at once: each keeps a thread.
+const WAITING: usize = 12;
+/// How often a script that has written tries again what found too few replicas.
+const PAUSE: Duration = Duration::from_millis(20);
+/// How often to look for scripts that ended in the middle.
+const LOOK: Duration = Duration::from_millis(100);
+/// Most bytes of replies that an heir keeps of a script: one that needs more has none.
+const MOST_TOLD: usize = 4 << 20;
+
+/// What scripts of several regions share.
+pub struct Roaming {
+    places: Semaphore,
+    warned: AtomicBool,
+}
+
+impl Default for Roaming {
+    fn default() -> Self {
+        Roaming {
+            places: Semaphore::new(WAITING),
+            warned: AtomicBool::new(false),
+        }
+    }
+}
+
+/// What is known of a script that another node began.
+struct Begun {
+    /// See [`Will::number`].
+    number: u64,
+    /// What its commands were answered.
+    replies: VecDeque<Reply>,
+}
+
+impl Calling {
+    /// Runs it here, each command by itself.
+    pub(super) fn start_roaming(self, session: Session) -> Started {
+        if self.node.coordinator.view.load().is_alone() {
+            let (finished, ticket) = self.roam(session, None);
+            return match ticket {
+                Some(ticket) => Started::Committed(finished, ticket),
+                None => Started::Done(finished),
+            };
+        }
+        if !self.server.roaming.warned.swap(true, Ordering::Relaxed) {
+            tracing::info!(
+                "script {} uses keys of several slots: each of its commands is exact, but they are not atomic together. \
+                 Keys with a {{hash tag}} in common lie in one slot.",
+                String::from_utf8_lossy(&self.found.program.sha)
+            );
+        }
+        Started::Later(Box::pin(self.roam_among_others(session, None)))
+    }
+
+    async fn roam_among_others(self, session: Session, begun: Option<Begun>) -> Finished {
+        let server = self.server.clone();
+        let _place = server.roaming.places.acquire().await;
+        let node = self.node.clone();
+        match self.roam(session, begun) {
+            (finished, Some(ticket)) => node.coordinator.committed(finished, ticket).await,
+            (finished, None) => finished,
+        }
+    }
+
+    fn roam(self, session: Session, begun: Option<Begun>) -> (Finished, Option<Ticket>) {
+        let session = Session {
+            multi: None,
+            watched: None,
+            ..session
+        };
+        let run = self.begin();
+        let coordinator = &self.node.coordinator;
+        let has_none = begun.is_some() || coordinator.view.load().is_alone();
+        let heir = if has_none {
+            Heir::None
+        } else {
+            Heir::Unasked(session.db)
+        };
+        let mut host = Roams {
+            calling: &self,
+            running: &run.0,
+            session,
+            ticket: None,
+            wrote: None,
+            number: begun
+                .as_ref()
+                .map_or_else(|| coordinator.env.random(), |begun| begun.number),
+            doubtful: begun.is_some(),
+            last: Instant::now(),
+            replies: begun.map(|begun| begun.replies).unwrap_or_default(),
+            heir,
+            untold: BytesMut::new(),
+            told: 0,
+        };
+        let reply = self.run_with(&mut host, run.0.clone());
+        let (ticket, wrote) = (host.ticket, host.wrote);
+        (Finished { reply, wrote }, ticket)
+    }
+
+    /// What another node needs to run it.
+    fn will(&self, number: u64, db: Db, session: &Session) -> Will {
+        let mut args = self.args.to_vec();
+        if self.found.function.is_none() {
+            // Its text may be known here only.
+            args.splice(
+                ..2,
+                [Bytes::from_static(b"EVAL"), self.found.program.text.clone()],
+            );
+        }
+        Will {
+            number,
+            db,
+            quorum: self.quorum,
+            args,
+            caller: session.caller(self.command()),
+        }
+    }
+}
+
+impl Server {
+    /// Finishes scripts of other nodes that ended in the middle of them, for as long as this one runs.
+    pub async fn finish_orphans(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let node = self.node();
+            for (will, replies) in node.coordinator.take_orphans().await {
+                tracing::info!("a node ended in the middle of a script: it is finished here");
+                tokio::spawn(self.clone().finish(node.clone(), will, replies));
+            }
+        }
+    }
+
+    async fn finish(self: Arc<Self>, node: Arc<Node>, will: Will, replies: VecDeque<Reply>) {
+        let Will {
+            number,
+            db,
+            quorum,
+            args,
+            caller,
+        } = will;
+        let args: Arguments = args.into_iter().collect();
+        let Ok(spec) = resolve(&args) else { return };
+        let Run::Script(run) = spec.run else { return };
+        let Ok(called) = run(&Call { spec, args: &args }) else {
+            return;
+        };
+        let found = match node.coordinator.find_script(&called.script).await {
+            Ok(found) => found,
+            Err(error) => return tracing::warn!(?error, "a script stays unfinished"),
+        };
+        let session = match caller.map(|caller| Session::of_caller(&caller, &self.users)) {
+            None => Session::new(0, String::new(), String::new(), true),
+            Some(Some((session, _))) => session,
+            Some(None) => return,
+        };
+        let session = Session { db, ..session };
+        let calling = Calling {
+            server: self,
+            node,
+            found,
+            args,
+            called,
+            quorum,
+        };
+        let finished = calling
+            .roam_among_others(session, Some(Begun { number, replies }))
+            .await;
+        if let Reply::Error(error) = finished.reply {
+            tracing::info!(
+                "the script that was finished here failed: {}",
+                String::from_utf8_lossy(&error)
+            );
+        }
+    }
+}
+
+/// Who finishes a script if this node ends.
+enum Heir {
+    /// Nobody has been asked, since it has not written yet. It began with this database.
+    Unasked(Db),
+    /// There is none.
+    None,
+    /// It knows.
+    Told(Testament),
+}
+
+/// Has each command run as if the client had sent it.
+struct Roams<'a> {
+    calling: &'a Calling,
+    running: &'a Running,
+    session: Session,
+    ticket: Option<Ticket>,
+    wrote: Wrote,
+    /// That of its last errand, or of its will.
+    number: u64,
+    /// Another node may have done what comes next: it began the script, or took this one for gone and finished it.
+    doubtful: bool,
+    /// When the last write began.
+    last: Instant,
+    /// What is known of what its next commands were answered.
+    replies: VecDeque<Reply>,
+    heir: Heir,
+    /// Replies that the heir has not been told, encoded.
+    untold: BytesMut,
+    /// How many bytes there were of all.
+    told: usize,
+}
+
+impl Roams<'_> {
+    /// Before a write: from then on it matters that the script comes to its end.
+    fn tell_heir(&mut self) {
+        let untold = std::mem::take(&mut self.untold).freeze();
+        match &self.heir {
+            Heir::None => {}
+            Heir::Told(testament) => testament.add(untold),
+            Heir::Unasked(db) => {
+                let (will, coordinator) = (
+                    self.calling.will(self.number, *db, &self.session),
+                    &self.calling.node.coordinator,
+                );
+                let made = block_in_place(|| {
+                    Handle::current().block_on(coordinator.make_will(will, untold))
+                });
+                self.heir = made.map_or(Heir::None, Heir::Told);
+            }
+        }
+    }
+
+    /// Who stood still for long may have been taken for gone.
+    fn note_time(&mut self) {
+        let since_last = std::mem::replace(&mut self.last, Instant::now()).elapsed();
+        let long = since_last >= self.calling.node.coordinator.patience / 2;
+        self.doubtful |= long && matches!(self.heir, Heir::Told(_));
+    }
+
+    /// Keeps a reply until the heir is told.
+    fn note(&mut self, reply: &Reply) {
+        if matches!(self.heir, Heir::None) {
+            return;
+        }
+        let before = self.untold.len();
+        reply.put(&mut self.untold);
+        self.told += self.untold.len() - before;
+        if self.told > MOST_TOLD {
+            self.heir = Heir::None;
+        }
+    }
+
+    /// Half of a script is worse than one that takes longer: once it has written it tries again what was not done.
+    fn perform(&mut self, spec: &'static Spec, args: &Arguments) -> Finished {
+        let latest = Instant::now() + self.calling.node.coordinator.patience * PATIENCES;
+        loop {
+            let finished = self.perform_once(spec, args.clone());
+            let has_written = self.doubtful || self.wrote.is_some();
+            if !has_written || !finished.was_not_done() || Instant::now() >= latest {
+                return finished;
+            }
+            block_in_place(|| sleep(PAUSE));
+        }
+    }
+
+    fn perform_once(&mut self, spec: &'static Spec, args: Arguments) -> Finished {
+        let Calling {
+            server,
+            node,
+            quorum,
+            ..
+        } = self.calling;
+        let quorum = Quorum {
+            insists: true,
+            ..*quorum
+        };
+        let started = match spec.run {
+            Run::Write(_) => {
+                let has_number = self.doubtful || matches!(self.heir, Heir::Told(_));
+                let errand = has_number.then_some(Errand {
+                    number: self.number,
+                    again: self.doubtful,
+                });
+                node.coordinator.start(Task {
+                    errand,
+                    ..Task::new(spec, args, self.session.db, quorum)
+                })
+            }
+            _ => server.start_admitted(node, &mut self.session, spec, args, quorum, self.wrote),
+        };
+        match started {
+            Started::Done(finished) => finished,
+            Started::Committed(finished, ticket) => {
+                self.ticket = self.ticket.max(Some(ticket));
+                finished
+            }
+            // Others go on with what this thread has to do.
+            Started::Later(later) => block_in_place(|| {
+                Handle::current().block_on(async { later.await.gathered().await })
+            }),
+        }
+    }
+}
+
+impl Host for Roams<'_> {
+    fn call(&mut self, args: Arguments) -> Called {
+        let spec = match verify(&args, self.calling.read_only()) {
+            Ok(spec) => spec,
+            Err(refused) => return Called::Answered(refused),
+        };
+        let permitted = self
+            .session
+            .may(&Call { spec, args: &args }, self.session.db);
+        if let Some(reply) = unwaited(spec).filter(|_| permitted.is_ok()) {
+            return Called::Answered(reply);
+        }
+        let writes = spec.flags.has(Flags::WRITE);
+        if writes {
+            self.running.note_write();
+            self.note_time();
+            self.tell_heir();
+            self.number = self.number.wrapping_add(1);
+        }
+        if let Some(reply) = self.replies.pop_front() {
+            return Called::Answered(reply);
+        }
+        // A refusal is a reply like any other, so that an heir keeps in step though rights have changed.
+        if let Err(denial) = permitted {
+            let command = String::from_utf8_lossy(self.calling.command()).to_lowercase();
+            let refused = Reply::error(self.calling.server.deny(
+                &self.session,
+                &command,
+                &denial,
+                Context::Script,
+            ));
+            self.note(&refused);
+            return Called::Answered(refused);
+        }
+        self.calling
+            .server
+            .pubsub
+            .watch(self.session.db, &Call { spec, args: &args });
+        let finished = self.perform(spec, &args);
+        self.wrote = finished.wrote.or(self.wrote);
+        self.note(&finished.reply);
+        Called::Answered(finished.reply)
+    }
+
+    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+        may_call(Some(&self.session), args, self.session.db)
+    }
+}

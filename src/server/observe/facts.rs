@@ -1,0 +1,745 @@
+//! What this node knows of itself, put together for INFO, MEMORY, LATENCY and their kin.
+
+use std::collections::BTreeMap;
+
+use super::stats::{CommandStats, Stats, Sum};
+use super::system::{self, Process};
+use crate::base::id::{Db, NodeId, Region};
+use crate::cluster::view::Standing;
+use crate::commands::core::facts::{
+    ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, Facts, Histogram, KeyspaceFacts,
+    MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
+};
+use crate::commands::core::host::Host;
+use crate::commands::node::info::OWN_VERSION;
+use crate::config::Supervised;
+use crate::metrics::{self, BUCKETS_US};
+use crate::node::Node;
+use crate::replica::HintStats;
+use crate::server::Server;
+use crate::storage::Usage;
+
+/// Everything.
+pub fn of(server: &Server) -> Facts {
+    let process = Process::read();
+    let usage = server.node().replica().store().usage();
+    let keyspace = server.keyspace();
+    Facts {
+        server: server_facts(server),
+        clients: clients(server),
+        memory: memory(server, &process),
+        persistence: persistence(server, &usage),
+        stats: stats(server),
+        replication: followers(server),
+        cpu: process.cpu(),
+        commands: commands(server),
+        errors: errors(&server.stats),
+        own: own(server, &usage, &process, &keyspace),
+        keyspace,
+    }
+}
+
+fn followers(server: &Server) -> ReplicationFacts {
+    let followers = server.clients.all().into_iter().filter_map(|client| {
+        let state = client.state.lock();
+        state
+            .progress
+            .as_ref()
+            .map(|progress| progress.facts(&state.session))
+    });
+    ReplicationFacts {
+        followers: followers.collect(),
+        migrate_sockets: server.migrate_links.count(),
+    }
+}
+
+/// The cluster as its other face shows it.
+pub fn cluster(node: &Node) -> ClusterFacts {
+    let view = node.coordinator.view.load();
+    let members = view
+        .nodes
+        .values()
+        .filter(|standing| standing.member.cluster_port > 0);
+    let nodes: Vec<ClusterNode> = members
+        .map(|Standing { member, live, .. }| ClusterNode {
+            // A node's own id, filled up to the length that clients know.
+            id: format!("{:016x}{:024}", member.id.0, 0),
+            name: member.name.clone(),
+            host: member.host.clone(),
+            port: member.cluster_port,
+            peer_port: member.peer_port,
+            started_ms: member.incarnation,
+            live: *live,
+            myself: member.id == view.me,
+        })
+        .collect();
+    let ids: Vec<NodeId> = view
+        .nodes
+        .values()
+        .filter(|standing| standing.member.cluster_port > 0)
+        .map(|standing| standing.member.id)
+        .collect();
+    let place = |id: NodeId| ids.iter().position(|known| *known == id);
+    let slots = view
+        .slots
+        .ranges
+        .iter()
+        .filter_map(|range| Some((range.first, range.last, place(range.node)?)));
+    ClusterFacts {
+        slots: slots.collect(),
+        nodes,
+        hash: view.slots.hash,
+    }
+}
+
+fn server_facts(server: &Server) -> ServerFacts {
+    let path = |path: &std::path::Path| path.display().to_string();
+    ServerFacts {
+        cluster_face: false,
+        os: system::os(),
+        supervised: supervised(server.settings.config().supervised),
+        process_id: std::process::id(),
+        run_id: server.run_id.clone(),
+        tcp_port: server
+            .settings
+            .config()
+            .port
+            .or(server.settings.config().tls.port)
+            .unwrap_or(0),
+        now_us: server.now_us(),
+        uptime_s: server.started.elapsed().as_secs(),
+        executable: std::env::current_exe()
+            .map(|exe| path(&exe))
+            .unwrap_or_default(),
+        config_file: server.settings.file().map(path).unwrap_or_default(),
+    }
+}
+
+/// In the words of Redis. Upstart is never told anything.
+fn supervised(by: Supervised) -> &'static str {
+    match by {
+        Supervised::Systemd => "systemd",
+        Supervised::Auto => "unknown",
+        Supervised::No | Supervised::Upstart => "no",
+    }
+}
+
+fn clients(server: &Server) -> ClientsFacts {
+    let all = server.clients();
+    let most = |size: fn(&crate::commands::core::facts::ClientFacts) -> u64| {
+        all.iter().map(size).max().unwrap_or(0)
+    };
+    ClientsFacts {
+        connected: server.clients.len() as u64,
+        max: server.settings.config().maxclients.into(),
+        blocked: all.iter().filter(|client| client.blocked).count() as u64,
+        awaited_keys: server.node().coordinator.queues.key_counts(),
+        max_input_buffer: most(|client| client.query_buffer),
+        max_output_buffer: most(|client| client.output_buffer_peak),
+    }
+}
+
+fn memory(server: &Server, process: &Process) -> MemoryFacts {
+    let facts = system::allocator();
+    let (peak, startup) = {
+        let mut samples = server.samples.lock();
+        (samples.note_memory(facts.used), samples.startup)
+    };
+    let total_system = system::total_memory();
+    // Where the machine does not say what it has, what is taken is the least that it has.
+    let limit = server
+        .settings
+        .config()
+        .maxmemory
+        .unwrap_or(total_system.max(facts.used).max(1));
+    let coordinator = server.node().coordinator.clone();
+    let ((scripts, script_bytes), (libraries, functions)) =
+        (coordinator.scripts.size(), coordinator.libraries.size());
+    MemoryFacts {
+        scripts,
+        script_bytes,
+        libraries,
+        functions,
+        peak,
+        startup,
+        rss: process.resident,
+        total_system,
+        limit,
+        clients: server
+            .clients()
+            .iter()
+            .map(|client| client.total_memory)
+            .sum(),
+        dataset: server.node().replica().cache_bytes(),
+        ..facts
+    }
+}
+
+fn persistence(server: &Server, usage: &Usage) -> PersistenceFacts {
+    let committer = server.node().replica().committer().clone();
+    PersistenceFacts {
+        loading: server.is_starting(),
+        unsynced_changes: committer.last().0.saturating_sub(committer.synced().0),
+        last_sync_s: server.synced_s(server.samples.lock().synced_s),
+        writable: server.node().replica().check_healthy().is_ok(),
+        disk_bytes: usage.disk_bytes,
+        buffered_bytes: committer.bytes_pending() as u64,
+        delayed_syncs: 0,
+    }
+}
+
+fn stats(server: &Server) -> StatsFacts {
+    let stats = &server.stats;
+    let [channels, patterns, shards] = server.pubsub.counts();
+    let (commands_per_s, input_per_s, output_per_s) = {
+        let samples = server.samples.lock();
+        (
+            samples.commands_per_s,
+            samples.input_per_s,
+            samples.output_per_s,
+        )
+    };
+    StatsFacts {
+        channels,
+        patterns,
+        shards,
+        connections: stats.total(|all| &all.connections),
+        access_denied: crate::metrics::ACCESS_DENIED.all().collect(),
+        rejected_connections: stats.total(|all| &all.rejected_connections),
+        commands: stats.total_calls(),
+        commands_per_s,
+        net_input_bytes: stats.total(|all| &all.input_bytes),
+        net_output_bytes: stats.total(|all| &all.output_bytes),
+        peer_input_bytes: metrics::PEER_INPUT_BYTES.get(),
+        peer_output_bytes: metrics::PEER_OUTPUT_BYTES.get(),
+        input_kbps: input_per_s / 1024.0,
+        output_kbps: output_per_s / 1024.0,
+        expired_keys: metrics::EXPIRED_KEYS.get(),
+        keyspace_hits: stats.total(|all| &all.hits),
+        keyspace_misses: stats.total(|all| &all.misses),
+        error_replies: errors(stats).into_iter().map(|(_, count)| count).sum(),
+        reads: stats.total(|all| &all.reads),
+        writes: stats.total(|all| &all.writes),
+    }
+}
+
+fn errors(stats: &Stats) -> Vec<(String, u64)> {
+    let sorted: BTreeMap<String, u64> = stats
+        .errors
+        .iter()
+        .map(|entry| (entry.key().clone(), *entry.value()))
+        .collect();
+    sorted.into_iter().collect()
+}
+
+fn commands(server: &Server) -> Vec<CommandFacts> {
+    let config = server.settings.config();
+    let asked = Some(config.latency_percentiles.as_str()).filter(|_| config.latency_tracking);
+    let called = server
+        .stats
+        .commands()
+        .filter(|(_, stats)| stats.calls.get() + stats.rejected.get() > 0);
+    let mut facts: Vec<CommandFacts> = called
+        .map(|(spec, stats)| CommandFacts {
+            name: spec.full_name(),
+            calls: stats.calls.get(),
+            usec: stats.usec.get(),
+            rejected: stats.rejected.get(),
+            failed: stats.failed.get(),
+            percentiles: asked.and_then(|asked| percentiles(&stats, asked)),
+        })
+        .collect();
+    facts.sort_by(|a, b| a.name.cmp(&b.name));
+    facts
+}
+
+/// How long calls took, per command that was called, in the order of their names. Calls beyond the last bound are in the
+/// sum of calls only.
+pub fn histograms(stats: &Stats) -> Vec<Histogram> {
+    let called = stats.commands().filter(|(_, stats)| stats.calls.get() > 0);
+    let mut all: Vec<Histogram> = called
+        .map(|(spec, stats)| Histogram {
+            command: spec.full_name(),
+            calls: stats.calls.get(),
+            cumulative: grown(cumulative(&stats)),
+        })
+        .collect();
+    all.sort_by(|a, b| a.command.cmp(&b.command));
+    all
+}
+
+/// Bounds in microseconds, each with the calls that took at most that long.
+pub fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
+    let counts = stats.buckets.iter().map(Sum::get).scan(0u64, |sum, count| {
+        *sum = sum.saturating_add(count);
+        Some(*sum)
+    });
+    BUCKETS_US.into_iter().zip(counts)
+}
+
+/// Only where the count grows.
+fn grown(cumulative: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
+    let mut before = 0;
+    cumulative
+        .filter(|(_, count)| std::mem::replace(&mut before, *count) < *count)
+        .collect()
+}
+
+/// Upper bounds of the buckets in which the percentiles `asked` for lie: never less than the truth, up to the last bound.
+fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> {
+    let calls: u64 = stats.buckets.iter().map(Sum::get).sum();
+    if calls == 0 {
+        return None;
+    }
+    let bounds: Vec<(u64, u64)> = cumulative(stats).collect();
+    let last = BUCKETS_US.last().copied().unwrap_or_default();
+    let usec = |percent: f64| {
+        let rank = ((calls as f64 * percent / 100.0).ceil() as u64).max(1);
+        bounds
+            .iter()
+            .find(|(_, count)| *count >= rank)
+            .map_or(last, |(bound, _)| *bound) as f64
+    };
+    Some(
+        asked
+            .split_whitespace()
+            .filter_map(|part| Some((part.to_owned(), usec(part.parse().ok()?))))
+            .collect(),
+    )
+}
+
+/// This store's own section.
+fn own(
+    server: &Server,
+    usage: &Usage,
+    process: &Process,
+    keyspace: &[KeyspaceFacts],
+) -> Vec<(&'static str, String)> {
+    let mut facts = identity(server);
+    facts.extend(place(server));
+    facts.push((
+        "keys_with_siblings",
+        keyspace
+            .iter()
+            .map(|db| db.siblings)
+            .sum::<u64>()
+            .to_string(),
+    ));
+    facts.extend(disk(server, usage, process));
+    facts.extend(replication());
+    facts.extend(health(server));
+    facts.extend(background(server));
+    facts
+}
+
+fn identity(server: &Server) -> Vec<(&'static str, String)> {
+    let config = server.settings.config();
+    let member = server.node().member();
+    let text =
+        |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
+    vec![
+        ("redynamo_version", OWN_VERSION.to_owned()),
+        ("node_id", server.node().me.to_string()),
+        ("node_name", text(|member| member.name)),
+        ("zone", text(|member| member.zone)),
+        ("actor_id", server.node().replica().actor().to_string()),
+        ("cluster_id", server.node().membership().cluster.to_string()),
+        ("cluster_name", config.cluster_name.clone()),
+        (
+            "certificate_seconds_left",
+            server
+                .tls
+                .expires()
+                .map(|at| (at.cast_signed() - system::wall().as_secs().cast_signed()).to_string())
+                .unwrap_or_default(),
+        ),
+    ]
+}
+
+fn place(server: &Server) -> Vec<(&'static str, String)> {
+    let census = Census::of(server);
+    let layout = server.node().coordinator.view.load().ring.clone();
+    let (left, eta) = server.to_take_over();
+    vec![
+        ("transfer_partitions_left", left.to_string()),
+        (
+            "transfer_eta_seconds",
+            eta.unwrap_or_default().as_secs().to_string(),
+        ),
+        (
+            "ready",
+            u8::from(server.node().is_ready() && !server.is_starting()).to_string(),
+        ),
+        (
+            "writes_refused",
+            server
+                .node()
+                .replica()
+                .check_healthy()
+                .err()
+                .map_or(String::new(), |why| why.to_string()),
+        ),
+        ("nodes", census.nodes.to_string()),
+        ("nodes_live", census.live.to_string()),
+        ("lonely", u8::from(server.node().is_lonely()).to_string()),
+        (
+            "layout_disputes",
+            server.node().disputed().len().to_string(),
+        ),
+        ("replicas", layout.layout().replicas().all().to_string()),
+        ("database_replicas", layout.layout().replicas().own_text()),
+        ("partitions", layout.partitions().count().to_string()),
+        ("partitions_owned", census.owned.to_string()),
+        ("partitions_coordinated", census.coordinated.to_string()),
+        ("partitions_unsettled", census.unsettled.to_string()),
+        ("layout_version", layout.layout().version().to_string()),
+        ("layout_hash", format!("{:032x}", layout.hash())),
+    ]
+}
+
+fn disk(server: &Server, usage: &Usage, process: &Process) -> Vec<(&'static str, String)> {
+    let replica = server.node().replica().clone();
+    let (totals, room) = (replica.committer().totals(), server.disk.lock().clone());
+    let numbers = [
+        ("open_files", process.open_fds),
+        ("open_files_limit", process.max_fds),
+        ("disk_free_bytes", room.free),
+        ("disk_size_bytes", room.size),
+        ("disk_free_limit_bytes", room.least),
+        ("storage_disk_bytes", usage.disk_bytes),
+        ("storage_journal_bytes", usage.journal_bytes),
+        ("storage_memtable_bytes", usage.memtable_bytes),
+        ("storage_tables", usage.tables),
+        ("storage_compactions_running", usage.compactions_running),
+        ("storage_cache_bytes", usage.cache_bytes),
+        ("row_cache_bytes", replica.cache_bytes()),
+        ("row_cache_misses", replica.cache_misses()),
+        ("commit_batches", totals.batches),
+        ("commit_rows", totals.changes),
+        ("commit_syncs", totals.syncs),
+        (
+            "commit_pending_bytes",
+            replica.committer().bytes_pending() as u64,
+        ),
+        ("store_recoveries", metrics::STORE_RECOVERIES.get()),
+    ];
+    numbers
+        .into_iter()
+        .map(|(name, value)| (name, value.to_string()))
+        .collect()
+}
+
+fn replication() -> Vec<(&'static str, String)> {
+    let counts = [
+        ("forwards", &metrics::FORWARDS),
+        ("second_hops", &metrics::SECOND_HOPS),
+        ("read_quorum_failures", &metrics::READ_QUORUM_FAILURES),
+        ("write_quorum_failures", &metrics::WRITE_QUORUM_FAILURES),
+        ("unknown_outcomes", &metrics::UNKNOWN_OUTCOMES),
+        ("gaps", &metrics::GAPS),
+        ("overloads", &metrics::OVERLOADS),
+        ("terms_claimed", &metrics::TERMS_CLAIMED),
+        ("terms_lost", &metrics::DEPOSALS),
+        ("conflicts", &metrics::CONFLICTS),
+        ("hints_sent", &metrics::HINTS_SENT),
+        ("hints_skipped", &metrics::HINTS_SKIPPED),
+        ("hedged_reads", &metrics::HEDGED_READS),
+        ("hedges_won", &metrics::HEDGES_WON),
+        ("synced_regions", &metrics::SYNCED_REGIONS),
+        ("hints_delivered", &metrics::HINTS_DELIVERED),
+        ("transferred_rows", &metrics::TRANSFERRED_ROWS),
+        ("regions_given_back", &metrics::REGIONS_GIVEN_BACK),
+    ];
+    let names = [
+        "repaired_by_read",
+        "repaired_by_sync",
+        "repaired_by_hint",
+        "repaired_by_gap",
+    ];
+    let repaired = names
+        .into_iter()
+        .zip(metrics::REPAIRED_ROWS.all())
+        .map(|(name, (_, count))| (name, count.to_string()));
+    let siblings: u64 = metrics::SIBLINGS_MADE.all().map(|(_, count)| count).sum();
+    let counts = counts
+        .into_iter()
+        .map(|(name, count)| (name, count.get().to_string()));
+    counts
+        .chain([("siblings_made", siblings.to_string())])
+        .chain(repaired)
+        .collect()
+}
+
+/// What an operator looks at first: what is owed to others, and whether this node is well.
+fn health(server: &Server) -> Vec<(&'static str, String)> {
+    let (node, stats) = (&server.node(), server.node().replica().hint_stats());
+    let sum = |of: fn(&HintStats) -> u64| stats.values().map(of).sum::<u64>().to_string();
+    let status = node.sync_status();
+    let flag = |yes: bool| u8::from(yes).to_string();
+    let oldest = stats
+        .values()
+        .map(|stats| stats.oldest_ms)
+        .filter(|ms| *ms > 0)
+        .min();
+    let age = oldest.map_or(0, |ms| server.now_ms().saturating_sub(ms) / 1000);
+    vec![
+        ("counted", flag(node.health().counted)),
+        ("amnesiac", flag(node.replica().is_amnesiac())),
+        ("alone", flag(node.is_lonely())),
+        ("hints", sum(|stats| stats.count)),
+        ("hint_bytes", sum(|stats| stats.bytes)),
+        ("hints_oldest_seconds", age.to_string()),
+        (
+            "oldest_unverified_seconds",
+            status
+                .oldest
+                .map_or(0, |pair| pair.age.as_secs())
+                .to_string(),
+        ),
+        ("sync_overdue", status.overdue.to_string()),
+        (
+            "sync_never",
+            node.sync_pairs()
+                .iter()
+                .filter(|pair| !pair.once)
+                .count()
+                .to_string(),
+        ),
+    ]
+}
+
+fn background(server: &Server) -> Vec<(&'static str, String)> {
+    let slice = server.node().coordinator.admission.slice();
+    let micros =
+        |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
+    vec![
+        ("background_bytes_per_second", slice.bytes_per_s.to_string()),
+        ("background_reason", slice.reason.name().to_owned()),
+        ("foreground_p99_us", micros(slice.foreground)),
+        ("foreground_calm_p99_us", micros(slice.calm)),
+        ("foreground_limit_us", micros(slice.limit)),
+        (
+            "background_waited_ms",
+            server
+                .node()
+                .coordinator
+                .admission
+                .throttled()
+                .as_millis()
+                .to_string(),
+        ),
+    ]
+}
+
+/// Nodes and partitions as this node sees them now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Census {
+    /// Members.
+    pub nodes: u64,
+    /// Those that answer, this one included.
+    pub live: u64,
+    /// Partitions that this node owns.
+    pub owned: u64,
+    /// Those that it coordinates.
+    pub coordinated: u64,
+    /// Of these, those that it may not coordinate on its own word yet.
+    pub unsettled: u64,
+    /// Partitions owned of which another owner is away or does not count.
+    pub short: u64,
+    /// Of these, those with fewer owners now than the largest W needs that a database is set to.
+    pub without_quorum: u64,
+}
+
+impl Census {
+    /// Counts them.
+    pub fn of(server: &Server) -> Census {
+        let coordinator = server.node().coordinator.clone();
+        let view = coordinator.view.load_full();
+        let partitions = || view.ring.partitions().iter();
+        let coordinated =
+            || partitions().filter(|partition| view.coordinator(*partition) == Some(view.me));
+        let owned = || partitions().filter(|partition| view.owns(*partition));
+        let with_fewer_than = |least: &dyn Fn(Db) -> usize| {
+            let lacks = |region: Region| {
+                let owners = view.ring.owners_of(region);
+                let counting = owners.iter().filter(|owner| view.counts(**owner)).count();
+                owners.contains(&view.me) && counting < least(region.db).min(owners.len())
+            };
+            let databases = || (0..coordinator.databases).map(|db| Db(db as u8));
+            let fewer =
+                owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
+            fewer.count() as u64
+        };
+        Census {
+            nodes: view.nodes.len() as u64,
+            live: view.nodes.values().filter(|standing| standing.live).count() as u64,
+            owned: owned().count() as u64,
+            coordinated: coordinated().count() as u64,
+            unsettled: coordinated()
+                .filter(|partition| !coordinator.is_settled(*partition))
+                .count() as u64,
+            short: with_fewer_than(&|_| usize::MAX),
+            without_quorum: with_fewer_than(&|db| coordinator.quorums.write_of(db).into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::find;
+    use crate::commands::node::info::render;
+    use crate::server::testing::{run, server, server_among};
+    use std::time::Duration;
+
+    fn info(server: &Server) -> BTreeMap<String, String> {
+        let text = render(&of(server), &["everything".to_owned()]);
+        let pairs = text
+            .split("\r\n")
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
+        pairs
+            .map(|line| {
+                line.split_once(':')
+                    .unwrap_or_else(|| panic!("{line:?} is no pair"))
+            })
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect()
+    }
+
+    #[test]
+    fn info_is_pairs_and_tells_what_was_done() {
+        let server = server();
+        for command in [
+            "set a 1",
+            "set b 2 ex 100",
+            "get a",
+            "get missing",
+            "mget a b missing",
+            "set",
+            "foo",
+        ] {
+            run(&server, command);
+        }
+        let info = info(&server);
+        let is = |name: &str, value: &str| {
+            assert_eq!(info.get(name).map(String::as_str), Some(value), "{name}")
+        };
+        let ttl = info.get("db0").and_then(|db| {
+            db.strip_prefix("keys=2,expires=1,avg_ttl=")?
+                .parse::<u64>()
+                .ok()
+        });
+        assert!(
+            ttl.is_some_and(|ms| (50_000..=100_000).contains(&ms)),
+            "{:?}",
+            info.get("db0")
+        );
+        is("keyspace_hits", "3");
+        is("keyspace_misses", "2");
+        is("total_commands_processed", "5");
+        is("total_error_replies", "2");
+        is("errorstat_ERR", "count=2");
+        is(
+            "cmdstat_set",
+            "calls=2,usec=120,usec_per_call=60.00,rejected_calls=1,failed_calls=0",
+        );
+        is(
+            "latency_percentiles_usec_get",
+            "p50=100.000,p99=100.000,p99.9=100.000",
+        );
+        is("redynamo_version", OWN_VERSION);
+        is("node_name", "node-1");
+        is("partitions_owned", "16");
+        is("ready", "1");
+        is("loading", "0");
+        is("process_supervised", "no");
+        is("rdb_changes_since_last_save", "2");
+    }
+
+    #[test]
+    fn latencies_are_shown_as_configured() {
+        let server = server();
+        run(&server, "set a 1");
+        let shown = || info(&server).remove("latency_percentiles_usec_set");
+        server
+            .settings
+            .set(&[("latency-tracking-info-percentiles", "0.0 100.0")])
+            .unwrap();
+        assert_eq!(shown().as_deref(), Some("p0=100.000,p100=100.000"));
+        server
+            .settings
+            .set(&[("latency-tracking-info-percentiles", "")])
+            .unwrap();
+        assert_eq!(shown().as_deref(), Some(""));
+        assert_eq!(server.histograms().len(), 1);
+        server.settings.set(&[("latency-tracking", "no")]).unwrap();
+        assert_eq!((shown(), server.histograms().len()), (None, 0));
+    }
+
+    #[test]
+    fn keys_with_siblings_are_counted_over_all_databases() {
+        let server = server();
+        let shown = || info(&server).remove("keys_with_siblings");
+        for command in ["set k a", "set other b"] {
+            run(&server, command);
+        }
+        assert_eq!(shown().as_deref(), Some("0"));
+        run(&server, "dynamo put k - b");
+        assert_eq!(shown().as_deref(), Some("1"));
+    }
+
+    #[test]
+    fn memory_has_a_limit_a_peak_and_a_size() {
+        let server = server();
+        let memory = of(&server).memory;
+        assert!(memory.used > 0 && memory.peak >= memory.used && memory.limit > 0);
+        server.settings.set(&[("maxmemory", "1gb")]).unwrap();
+        assert_eq!(of(&server).memory.limit, 1 << 30);
+    }
+
+    #[test]
+    fn a_node_with_a_silent_peer_says_so() {
+        let info = info(&server_among(2, "").0);
+        let of = |name: &str| info.get(name).cloned().unwrap_or_default();
+        assert_eq!(
+            (of("nodes"), of("nodes_live"), of("ready")),
+            ("2".into(), "1".into(), "0".into())
+        );
+        assert_eq!(
+            (of("partitions_unsettled"), of("partitions_coordinated")),
+            ("16".into(), "16".into())
+        );
+    }
+
+    #[test]
+    fn a_run_id_is_40_hex_digits_of_its_own() {
+        let (one, other) = (server(), server());
+        assert!(one.run_id.len() == 40 && one.run_id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        assert_ne!(one.run_id, other.run_id);
+    }
+
+    #[test]
+    fn percentiles_are_the_bounds_that_so_many_calls_stay_under() {
+        let stats = Stats::new();
+        let get = find(b"get").unwrap();
+        for (micros, calls) in [(20, 90), (300, 9), (u64::MAX, 1)] {
+            (0..calls).for_each(|_| stats.ran(get, Duration::from_micros(micros), false));
+        }
+        let (_, of_get) = stats
+            .commands()
+            .find(|(spec, _)| spec.full_name() == "get")
+            .unwrap();
+        let shown = percentiles(&of_get, "0 50 99 99.9").unwrap();
+        assert_eq!(
+            shown.iter().map(|(_, usec)| *usec).collect::<Vec<_>>(),
+            [25.0, 25.0, 400.0, 6_553_600.0]
+        );
+        let histogram = histograms(&stats).pop().unwrap();
+        assert_eq!((histogram.command.as_str(), histogram.calls), ("get", 100));
+        assert_eq!(
+            histogram.cumulative,
+            [(25, 90), (400, 99)],
+            "what is above every bound is in the calls alone"
+        );
+    }
+}

@@ -1,0 +1,177 @@
+//! What redis_exporter would show of this node: INFO's own facts, under its names.
+
+use crate::base::id::Db;
+use crate::commands::core::facts::{CommandFacts, Facts};
+use crate::commands::node::info::REDIS_VERSION;
+use crate::metrics::Page;
+use crate::metrics::redis as r;
+use crate::ring::slot::SLOTS;
+use crate::server::Server;
+
+/// Puts all of it on the page.
+pub fn show(server: &Server, page: &mut Page) {
+    let facts = super::super::facts::of(server);
+    identity(server, &facts, page);
+    clients(&facts, page);
+    commands(&facts, page);
+    memory(&facts, page);
+    keyspace(server, &facts, page);
+    persistence(&facts, page);
+    cluster(server, page);
+    page.whole(&r::SLOWLOG_LENGTH, &[], server.slow.len() as u64);
+}
+
+fn identity(server: &Server, facts: &Facts, page: &mut Page) {
+    let mode = if server.settings.config().cluster_port.is_some() {
+        "cluster"
+    } else {
+        "standalone"
+    };
+    let (os, port) = (facts.server.os.as_str(), facts.server.tcp_port.to_string());
+    page.whole(&r::UP, &[], 1);
+    page.whole(
+        &r::INSTANCE_INFO,
+        &["master", REDIS_VERSION, mode, os, "noeviction", &port],
+        1,
+    );
+    page.whole(&r::UPTIME, &[], facts.server.uptime_s);
+    page.whole(
+        &r::START_TIME,
+        &[],
+        (facts.server.now_us / 1_000_000).saturating_sub(facts.server.uptime_s),
+    );
+    page.whole(&r::CONNECTED_SLAVES, &[], 0);
+}
+
+fn clients(Facts { clients, stats, .. }: &Facts, page: &mut Page) {
+    page.whole(&r::CONNECTED_CLIENTS, &[], clients.connected);
+    page.whole(&r::BLOCKED_CLIENTS, &[], clients.blocked);
+    page.whole(&r::MAXCLIENTS, &[], clients.max);
+    page.count(&r::CONNECTIONS, &[], stats.connections);
+    page.count(&r::REJECTED_CONNECTIONS, &[], stats.rejected_connections);
+    page.count(&r::NET_INPUT, &[], stats.net_input_bytes);
+    page.count(&r::NET_OUTPUT, &[], stats.net_output_bytes);
+}
+
+fn commands(
+    Facts {
+        commands, stats, ..
+    }: &Facts,
+    page: &mut Page,
+) {
+    page.count(&r::COMMANDS_PROCESSED, &[], stats.commands);
+    page.count(&r::KEYSPACE_HITS, &[], stats.keyspace_hits);
+    page.count(&r::KEYSPACE_MISSES, &[], stats.keyspace_misses);
+    for CommandFacts {
+        name,
+        calls,
+        failed,
+        rejected,
+        ..
+    } in commands
+    {
+        page.count(&r::COMMANDS, &[name], *calls);
+        page.count(&r::COMMANDS_FAILED, &[name], *failed);
+        page.count(&r::COMMANDS_REJECTED, &[name], *rejected);
+    }
+    let took = commands
+        .iter()
+        .map(|command| ([command.name.as_str()], command.usec as f64 / 1e6));
+    page.fractions_by(&r::COMMANDS_DURATION, took);
+}
+
+fn memory(Facts { memory, .. }: &Facts, page: &mut Page) {
+    page.whole(&r::MEMORY_USED, &[], memory.used);
+    page.whole(&r::MEMORY_RSS, &[], memory.rss);
+    page.whole(&r::MEMORY_PEAK, &[], memory.peak);
+    page.whole(&r::MEMORY_MAX, &[], memory.limit);
+    page.whole(&r::MEMORY_SYSTEM, &[], memory.total_system);
+    page.gauge(
+        &r::FRAGMENTATION,
+        &[],
+        memory.rss as f64 / memory.used.max(1) as f64,
+    );
+}
+
+/// The first database is always there, as in the exporter. Dashboards add up what all nodes say, so each counts its own.
+fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut Page) {
+    let mut keyspace = server.coordinated_keyspace();
+    keyspace.entry(Db(0)).or_default();
+    for (db, tally) in keyspace {
+        let db = format!("db{}", db.0);
+        page.whole(&r::DB_KEYS, &[&db], tally.keys);
+        page.whole(&r::DB_KEYS_EXPIRING, &[&db], tally.expiring);
+    }
+    page.count(&r::EXPIRED_KEYS, &[], stats.expired_keys);
+    page.count(&r::EVICTED_KEYS, &[], 0);
+}
+
+fn persistence(Facts { persistence, .. }: &Facts, page: &mut Page) {
+    page.whole(&r::LAST_SAVE, &[], persistence.last_sync_s);
+    page.whole(&r::LAST_SAVE_STATUS, &[], persistence.writable.into());
+}
+
+/// Slots as any node serves them, whichever face its clients use.
+fn cluster(server: &Server, page: &mut Page) {
+    let view = server.node().coordinator.view.load_full();
+    let partitions = view.ring.partitions();
+    let covered = partitions
+        .iter()
+        .filter(|partition| view.coordinator(*partition).is_some())
+        .count() as u64;
+    let (all, slots) = (u64::from(partitions.count()), u64::from(SLOTS));
+    page.whole(
+        &r::CLUSTER_ENABLED,
+        &[],
+        server.settings.config().cluster_port.is_some().into(),
+    );
+    page.whole(&r::CLUSTER_STATE, &[], (covered == all).into());
+    page.whole(&r::CLUSTER_SLOTS_OK, &[], slots * covered / all.max(1));
+    page.whole(&r::CLUSTER_SLOTS_PFAIL, &[], 0);
+    page.whole(
+        &r::CLUSTER_SLOTS_FAIL,
+        &[],
+        slots * (all - covered) / all.max(1),
+    );
+    page.whole(&r::CLUSTER_KNOWN_NODES, &[], view.nodes.len() as u64);
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::metrics::redis::FAMILIES;
+    use crate::server::testing::{run, server};
+
+    #[test]
+    fn what_dashboards_for_redis_ask_for_is_there_unless_it_is_not_wanted() {
+        let server = server();
+        for command in ["set k 1 ex 100", "get k", "get none", "lcs"] {
+            run(&server, command);
+        }
+        let page = server.metrics();
+        for metric in FAMILIES {
+            let shown = |line: &str| {
+                line.strip_prefix(metric.name)
+                    .is_some_and(|rest| rest.starts_with(['{', ' ']))
+            };
+            assert!(page.lines().any(shown), "{} has no value", metric.name);
+        }
+        for line in [
+            "redis_commands_total{cmd=\"get\"} 2",
+            "redis_db_keys{db=\"db0\"} 1",
+            "redis_db_keys_expiring{db=\"db0\"} 1",
+            "redis_keyspace_hits_total 1",
+            "redis_cluster_slots_ok 16384",
+        ] {
+            assert!(page.lines().any(|shown| shown == line), "{line} in\n{page}");
+        }
+        assert!(
+            !page.lines().any(|line| line == "redis_memory_max_bytes 0"),
+            "dashboards divide by it"
+        );
+        server
+            .settings
+            .set(&[("metrics-redis-compat", "no")])
+            .unwrap();
+        assert!(!server.metrics().contains("redis_up"));
+    }
+}

@@ -1,0 +1,110 @@
+//! MONITOR: commands as they come, shown to whoever watches this node.
+//!
+//! A line leaves just before its command is run, EXEC's behind those that it runs; one of a script leaves where the script runs. What administrators do is not shown, as
+//! in Redis, and no secrets are. Nobody watching costs a command one load.
+
+use std::fmt::Write;
+
+use bytes::Bytes;
+
+use super::{slow, system};
+use crate::base::id::Db;
+use crate::commands::core::host::Host;
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::Flags;
+use crate::commands::{Call, Spec};
+use crate::server::Server;
+
+impl Server {
+    /// Shows monitors a command that a client has `db` for.
+    pub(in crate::server) fn show(
+        &self,
+        session: &Session,
+        db: Db,
+        spec: &'static Spec,
+        args: &[Bytes],
+    ) {
+        // Only scripts are flagged SKIP_MONITOR, and are shown all the same: Redis does that where it runs them.
+        if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
+            return;
+        }
+        let from = if session.addr.is_empty() {
+            "unknown"
+        } else {
+            &session.addr
+        };
+        self.pubsub.show(&line(self.now_us(), db, from, spec, args));
+    }
+}
+
+/// The line of a command that a script has had done.
+pub(in crate::server) fn line_of_script(db: Db, call: &Call) -> Bytes {
+    let now_us = u64::try_from(system::wall().as_micros()).unwrap_or(u64::MAX);
+    line(now_us, db, "lua", call.spec, call.args)
+}
+
+/// `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.
+fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) -> Bytes {
+    let secret = slow::secrets(spec, args);
+    let mut line = format!(
+        "{}.{:06} [{} {from}]",
+        now_us / 1_000_000,
+        now_us % 1_000_000,
+        db.0
+    );
+    for (at, arg) in args.iter().enumerate() {
+        line.push(' ');
+        match secret(at) {
+            true => quote(&slow::REDACTED, &mut line),
+            false => quote(arg, &mut line),
+        }
+    }
+    line.into()
+}
+
+/// In double quotes; what is not printable ASCII as an escape.
+fn quote(arg: &[u8], line: &mut String) {
+    line.push('"');
+    for &byte in arg {
+        match byte {
+            b'"' | b'\\' => line.extend(['\\', char::from(byte)]),
+            b'\n' => line.push_str("\\n"),
+            b'\r' => line.push_str("\\r"),
+            b'\t' => line.push_str("\\t"),
+            0x07 => line.push_str("\\a"),
+            0x08 => line.push_str("\\b"),
+            b' '..=b'~' => line.push(char::from(byte)),
+            // Writing to a String cannot fail.
+            _ => drop(write!(line, "\\x{byte:02x}")),
+        }
+    }
+    line.push('"');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::find;
+
+    #[test]
+    fn a_line_is_that_of_redis() {
+        let args = ["set", "k", "a\"\\\n\r\t\u{7}\u{8}\u{1}ä"].map(Bytes::from);
+        assert_eq!(
+            line(
+                1_339_518_083_000_412,
+                Db(3),
+                "127.0.0.1:60866",
+                find(b"set").unwrap(),
+                &args
+            ),
+            r#"1339518083.000412 [3 127.0.0.1:60866] "set" "k" "a\"\\\n\r\t\a\b\x01\xc3\xa4""#
+        );
+    }
+
+    #[test]
+    fn secrets_are_not_shown() {
+        let args = ["auth", "me", "hush"].map(Bytes::from);
+        let line = line(0, Db(0), "c:1", find(b"auth").unwrap(), &args);
+        assert_eq!(line, r#"0.000000 [0 c:1] "auth" "(redacted)" "(redacted)""#);
+    }
+}

@@ -1,0 +1,335 @@
+//! Traces for an OpenTelemetry collector: of one command in many, what became of it, a span for each node that took part
+//! (OTLP over HTTP, as JSON).
+//!
+//! The steps are those that `DYNAMO.TRACE` shows, so that a command is followed in one way only, and where nobody follows it
+//! this costs nothing. The protocol's own crates would bring an HTTP client, a gRPC server and protobuf for one document.
+//!
+//! Deliberately absent: keys and values; TLS (a collector stands beside its node); keeping what a collector does not take.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use crate::commands::core::facts::TracedStep;
+use crate::commands::node::info::OWN_VERSION;
+use crate::config::Config;
+use crate::server::Server;
+
+/// Between two letters to the collector, and how long one may take.
+const EVERY: Duration = Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Commands that wait for the next letter; more are left out.
+const MOST: usize = 1_000;
+/// Of an answer nothing but its first line is looked at.
+const ANSWER_BYTES: u64 = 1_024;
+/// What OTLP calls a span that serves a request, and an outcome that is an error.
+const KIND_SERVER: u8 = 2;
+const STATUS_ERROR: u8 = 2;
+
+/// Commands that were followed, on their way to the collector.
+#[derive(Debug, Default)]
+pub struct Spans {
+    /// One command in so many is followed; 0: none.
+    one_in: AtomicU64,
+    commands: AtomicU64,
+    waiting: Mutex<Vec<Followed>>,
+}
+
+/// A command that was followed to its end.
+#[derive(Debug)]
+pub struct Followed {
+    /// The command's name.
+    pub name: String,
+    /// When it was over, since the epoch.
+    pub ended: Duration,
+    /// How long it took.
+    pub took: Duration,
+    /// Its reply was an error.
+    pub failed: bool,
+    /// What became of it.
+    pub steps: Vec<TracedStep>,
+}
+
+impl Spans {
+    /// Follows as many commands as `config` says.
+    pub fn new(config: &Config) -> Spans {
+        let spans = Spans::default();
+        spans.configure(config);
+        spans
+    }
+
+    /// Takes over how many are followed.
+    pub fn configure(&self, config: &Config) {
+        let one_in = if config.trace_collector.is_some() {
+            config.trace_one_in
+        } else {
+            0
+        };
+        self.one_in.store(one_in, Ordering::Relaxed);
+    }
+
+    /// Whether the next command is to be followed.
+    pub fn draw(&self) -> bool {
+        let one_in = self.one_in.load(Ordering::Relaxed);
+        one_in > 0
+            && self
+                .commands
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(one_in)
+    }
+
+    /// Takes a command for the next letter.
+    pub fn take(&self, followed: Followed) {
+        let mut waiting = self.waiting.lock();
+        if waiting.len() < MOST {
+            waiting.push(followed);
+        }
+    }
+}
+
+impl Server {
+    /// Sends what was followed, for as long as the process lives. That a collector does not answer is said once.
+    pub async fn export_spans(self: Arc<Self>, collector: String) {
+        let mut well = true;
+        loop {
+            sleep(EVERY).await;
+            let followed = std::mem::take(&mut *self.spans.waiting.lock());
+            if followed.is_empty() {
+                continue;
+            }
+            let name = self
+                .node()
+                .member()
+                .map(|member| member.name)
+                .unwrap_or_default();
+            let letter = letter(&followed, &name);
+            let sent = timeout(PATIENCE, post(&collector, &letter.to_string())).await;
+            let sent = sent.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
+            if let Err(error) = &sent
+                && well
+            {
+                tracing::info!(
+                    "The collector of traces at {collector} does not take them: {error}"
+                );
+            }
+            well = sent.is_ok();
+        }
+    }
+}
+
+async fn post(collector: &str, body: &str) -> io::Result<()> {
+    let mut stream = TcpStream::connect(collector).await?;
+    let head = format!(
+        "POST /v1/traces HTTP/1.1\r\nHost: {collector}\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+        body.len()
+    );
+    stream.write_all(head.as_bytes()).await?;
+    stream.write_all(body.as_bytes()).await?;
+    let mut answer = Vec::new();
+    stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
+    let line = String::from_utf8_lossy(&answer)
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_owned();
+    match line.split(' ').nth(1) {
+        Some(status) if status.starts_with('2') => Ok(()),
+        _ => Err(io::Error::other(format!("it answers '{line}'"))),
+    }
+}
+
+/// What is sent: spans by the node that they describe.
+fn letter(all: &[Followed], here: &str) -> Value {
+    let mut by_node: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    for (at, followed) in all.iter().enumerate() {
+        for (node, span) in spans_of(followed, here, at) {
+            by_node.entry(node).or_default().push(span);
+        }
+    }
+    let nodes = by_node.into_iter().map(|(node, spans)| {
+        let said = [
+            said("service.name", "redynamo"),
+            said("service.instance.id", &node),
+        ];
+        json!({
+            "resource": {"attributes": said},
+            "scopeSpans": [{"scope": {"name": "redynamo", "version": OWN_VERSION}, "spans": spans}],
+        })
+    });
+    json!({"resourceSpans": nodes.collect::<Vec<_>>()})
+}
+
+/// The span of the node that the client talked to, and below it one for each other node that did something.
+fn spans_of(followed: &Followed, here: &str, at: usize) -> Vec<(String, Value)> {
+    let (ended, began) = (followed.ended, followed.ended.saturating_sub(followed.took));
+    let nanos = |us: u64| (began + Duration::from_micros(us)).as_nanos().to_string();
+    let took_us = u64::try_from(followed.took.as_micros()).unwrap_or(u64::MAX);
+    let mut steps: BTreeMap<&str, Vec<&TracedStep>> = BTreeMap::from([(here, Vec::new())]);
+    followed
+        .steps
+        .iter()
+        .for_each(|step| steps.entry(&step.node).or_default().push(step));
+    let (trace, root) = (id::<16>(ended, at), id::<8>(ended, at));
+    let span = |(node, steps): (&str, Vec<&TracedStep>)| {
+        let mine = node == here;
+        let last = steps.last().map_or(0, |step| step.at_us);
+        let (first, last) = if mine {
+            (0, took_us)
+        } else {
+            (steps.first().map_or(0, |step| step.at_us), last)
+        };
+        let events: Vec<Value> = steps
+            .iter()
+            .map(|step| json!({"timeUnixNano": nanos(step.at_us), "name": step.what}))
+            .collect();
+        let span = json!({
+            "traceId": trace,
+            "spanId": if mine { root.clone() } else { id::<8>(ended, at) },
+            "parentSpanId": if mine { "" } else { &root },
+            "name": followed.name,
+            "kind": KIND_SERVER,
+            "startTimeUnixNano": nanos(first),
+            "endTimeUnixNano": nanos(last.max(first)),
+            "events": events,
+            "status": if followed.failed { json!({"code": STATUS_ERROR}) } else { json!({}) },
+        });
+        (node.to_owned(), span)
+    };
+    steps.into_iter().map(span).collect()
+}
+
+fn said(key: &str, value: &str) -> Value {
+    json!({"key": key, "value": {"stringValue": value}})
+}
+
+/// A random id in hex; without chance one of the time and the place in the letter.
+fn id<const BYTES: usize>(now: Duration, at: usize) -> String {
+    let mut bytes = [0; BYTES];
+    if getrandom::fill(&mut bytes).is_err() {
+        let mark = (now.as_nanos() as u64)
+            .wrapping_add(at as u64)
+            .to_be_bytes();
+        bytes
+            .iter_mut()
+            .zip(mark)
+            .for_each(|(byte, mark)| *byte = mark);
+    }
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::testing::server;
+    use tokio::net::TcpListener;
+
+    fn followed() -> Followed {
+        let step = |at_us, node: &str, what: &str| TracedStep {
+            at_us,
+            node: node.into(),
+            what: what.into(),
+        };
+        let steps = vec![
+            step(5, "a", "sends it on to b"),
+            step(20, "b", "has evaluated it"),
+            step(90, "b", "c has it"),
+        ];
+        let (ended, took) = (Duration::from_secs(1), Duration::from_micros(120));
+        Followed {
+            name: "SET".into(),
+            ended,
+            took,
+            failed: false,
+            steps,
+        }
+    }
+
+    #[test]
+    fn every_node_that_took_part_has_a_span_below_that_of_the_first() {
+        let letter = letter(&[followed()], "a");
+        let span = |node: usize| &letter["resourceSpans"][node]["scopeSpans"][0]["spans"][0];
+        let (here, there) = (span(0), span(1));
+        assert_eq!(
+            letter["resourceSpans"][1]["resource"]["attributes"][1],
+            said("service.instance.id", "b")
+        );
+        assert_eq!(
+            (&here["name"], &here["parentSpanId"]),
+            (&json!("SET"), &json!(""))
+        );
+        assert_eq!(
+            (&there["traceId"], &there["parentSpanId"]),
+            (&here["traceId"], &here["spanId"])
+        );
+        assert_eq!(
+            (&here["startTimeUnixNano"], &here["endTimeUnixNano"]),
+            (&json!("999880000"), &json!("1000000000"))
+        );
+        assert_eq!(
+            (&there["startTimeUnixNano"], &there["endTimeUnixNano"]),
+            (&json!("999900000"), &json!("999970000"))
+        );
+        assert_eq!(
+            there["events"][0],
+            json!({"timeUnixNano": "999900000", "name": "has evaluated it"})
+        );
+        assert_eq!(here["traceId"].as_str().map(str::len), Some(32));
+    }
+
+    #[test]
+    fn one_in_so_many_is_followed_and_none_without_a_collector() {
+        let settings = crate::config::Sources::default().load().unwrap();
+        assert!(!Spans::new(&settings.config()).draw());
+        let flags = ["--trace-collector", "127.0.0.1:1", "--trace-one-in", "10"]
+            .map(str::to_owned)
+            .to_vec();
+        let settings = crate::config::Sources {
+            flags,
+            ..Default::default()
+        }
+        .load()
+        .unwrap();
+        let spans = Spans::new(&settings.config());
+        assert_eq!((0..100).filter(|_| spans.draw()).count(), 10);
+        (0..2 * MOST).for_each(|_| spans.take(followed()));
+        assert_eq!(spans.waiting.lock().len(), MOST);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_collector_gets_them_in_one_document() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (server, address) = (server(), listener.local_addr().unwrap().to_string());
+        (0..3).for_each(|_| server.spans.take(followed()));
+        tokio::spawn(server.export_spans(address));
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut request = Vec::new();
+        while !request.ends_with(b"}]}]}") {
+            assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
+        }
+        let request = String::from_utf8(request).unwrap();
+        assert!(
+            request.starts_with("POST /v1/traces HTTP/1.1\r\n"),
+            "{request}"
+        );
+        let (_, body) = request.split_once("\r\n\r\n").unwrap();
+        let body: Value = body.parse().unwrap();
+        assert_eq!(
+            body["resourceSpans"][0]["scopeSpans"][0]["spans"]
+                .as_array()
+                .map(Vec::len),
+            Some(3)
+        );
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+            .await
+            .unwrap();
+    }
+}

@@ -1,0 +1,159 @@
+//! Spikes: what took at least `latency-monitor-threshold`, by the kind of thing it was, as LATENCY shows it.
+//!
+//! As in Redis the largest of a second stands for it, and the latest 160 of each event are kept.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::system;
+use crate::commands::Spec;
+use crate::commands::core::facts::LatencyEvent;
+use crate::commands::core::spec::Flags;
+
+/// Samples that are kept of an event.
+const KEPT: usize = 160;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Spikes {
+    /// In milliseconds; 0: nothing is noted.
+    threshold: AtomicU64,
+    events: Mutex<BTreeMap<&'static str, Event>>,
+}
+
+#[derive(Debug, Default)]
+struct Event {
+    /// When, in seconds since the epoch, and how long, in milliseconds; latest last.
+    samples: VecDeque<(u64, u64)>,
+    max_ms: u64,
+}
+
+impl Spikes {
+    /// Notes what takes at least so long from now on, in milliseconds; 0: nothing.
+    pub fn set_threshold(&self, ms: u64) {
+        self.threshold.store(ms, Ordering::Relaxed);
+    }
+
+    /// A command took so long. What waits because it was asked to tells nothing.
+    pub fn ran(&self, spec: &Spec, took: Duration) {
+        if !spec.flags.has(Flags::BLOCKING) {
+            self.note(
+                if spec.flags.has(Flags::FAST) {
+                    "fast-command"
+                } else {
+                    "command"
+                },
+                took,
+            );
+        }
+    }
+
+    /// Something took so long.
+    pub fn note(&self, event: &'static str, took: Duration) {
+        let (ms, threshold) = (
+            took.as_millis() as u64,
+            self.threshold.load(Ordering::Relaxed),
+        );
+        if threshold > 0 && ms >= threshold {
+            self.keep(event, system::wall().as_secs(), ms);
+        }
+    }
+
+    fn keep(&self, event: &'static str, now: u64, ms: u64) {
+        let mut events = self.events.lock();
+        let event = events.entry(event).or_default();
+        event.max_ms = event.max_ms.max(ms);
+        match event.samples.back_mut() {
+            Some((at, longest)) if *at == now => *longest = ms.max(*longest),
+            _ => event.samples.push_back((now, ms)),
+        }
+        if event.samples.len() > KEPT {
+            event.samples.pop_front();
+        }
+    }
+
+    /// Every event that there was, in the order of their names.
+    pub fn events(&self) -> Vec<LatencyEvent> {
+        let events = self.events.lock();
+        let shown = |(name, event): (&&'static str, &Event)| LatencyEvent {
+            name,
+            samples: event.samples.iter().copied().collect(),
+            max_ms: event.max_ms,
+        };
+        events.iter().map(shown).collect()
+    }
+
+    /// Forgets these events, or all if none is named; answers how many there were.
+    pub fn reset(&self, names: &[Bytes]) -> usize {
+        let mut events = self.events.lock();
+        let before = events.len();
+        events.retain(|name, _| {
+            !names.is_empty()
+                && !names
+                    .iter()
+                    .any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
+        });
+        before - events.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::find;
+
+    #[test]
+    fn nothing_is_noted_below_the_threshold_or_without_one() {
+        let spikes = Spikes::default();
+        spikes.note("command", Duration::from_secs(9));
+        spikes.set_threshold(100);
+        spikes.note("command", Duration::from_millis(99));
+        assert!(spikes.events().is_empty());
+        spikes.ran(find(b"keys").unwrap(), Duration::from_millis(100));
+        spikes.ran(find(b"get").unwrap(), Duration::from_millis(100));
+        spikes.ran(find(b"wait").unwrap(), Duration::from_secs(1));
+        assert_eq!(
+            spikes
+                .events()
+                .iter()
+                .map(|event| event.name)
+                .collect::<Vec<_>>(),
+            ["command", "fast-command"]
+        );
+    }
+
+    #[test]
+    fn the_largest_of_a_second_stands_for_it_and_old_ones_go() {
+        let spikes = Spikes::default();
+        for (at, ms) in [(1, 900), (2, 5), (2, 7), (2, 6)] {
+            spikes.keep("command", at, ms);
+        }
+        assert_eq!(spikes.events()[0].samples, [(1, 900), (2, 7)]);
+        (3..200).for_each(|at| spikes.keep("command", at, 1));
+        let event = spikes.events().remove(0);
+        assert_eq!(
+            (event.samples.len(), event.samples[0].0, event.max_ms),
+            (160, 40, 900)
+        );
+    }
+
+    #[test]
+    fn a_reset_forgets_what_it_names_or_everything() {
+        let spikes = Spikes::default();
+        ["a", "b", "c"]
+            .into_iter()
+            .for_each(|event| spikes.keep(event, 1, 1));
+        assert_eq!(
+            (
+                spikes.reset(&["B".into(), "x".into()]),
+                spikes.events().len()
+            ),
+            (1, 2)
+        );
+        assert_eq!((spikes.reset(&[]), spikes.events().len()), (2, 0));
+    }
+}

@@ -1,0 +1,267 @@
+//! What was done, counted where it happens: per command calls, time and failures; bytes and connections.
+//!
+//! Plain atomics, one for each thread that counts, found by the address of the command's declaration; INFO, LATENCY and
+//! /metrics add them up.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::base::lanes::Lanes;
+use crate::commands::core::spec::{Across, Combine, Run};
+use crate::commands::{Spec, everything, place};
+use crate::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
+use crate::resp::Reply;
+
+/// Codes of errors that are told apart everywhere. Scripts may make up others.
+const CODES: &str = "BUSY BUSYGROUP BUSYKEY CROSSSLOT DENIED ERR EXECABORT INVALIDOBJ LOADING MISCONF MOVED NOAUTH \
+    NOGROUP NOPERM NOPROTO NOREPLICAS NOSCRIPT NOTBUSY OOM READONLY TRYAGAIN UNAVAILABLE UNBLOCKED \
+    UNKILLABLE UNKNOWN WRONGPASS WRONGTYPE";
+/// Stands for all others.
+const OTHER: &str = "other";
+/// Codes that INFO tells apart, as Redis does whatever they are, and how long one may be.
+const MOST_CODES: usize = 128;
+const CODE_BYTES: usize = 64;
+
+/// A number that only grows until it is reset.
+#[derive(Debug, Default)]
+pub struct Sum(AtomicU64);
+
+impl Sum {
+    /// Adds `n`.
+    pub fn add(&self, n: u64) {
+        if COUNTS_ANYTHING {
+            self.0.fetch_add(n, Ordering::Relaxed);
+        }
+    }
+
+    /// The sum so far.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Back to 0.
+    pub fn reset(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+}
+
+/// One command's share.
+#[derive(Debug, Default)]
+pub struct CommandStats {
+    /// Calls that ran.
+    pub calls: Sum,
+    /// Time they took, in microseconds.
+    pub usec: Sum,
+    /// Calls that ran and answered an error.
+    pub failed: Sum,
+    /// Calls that were refused before they ran.
+    pub rejected: Sum,
+    /// Calls by how long they took: up to each of [`BUCKETS_US`], then those above.
+    pub buckets: [Sum; BUCKETS_US.len() + 1],
+}
+
+/// Everything that a server counts.
+#[derive(Debug)]
+pub struct Stats {
+    specs: Vec<&'static Spec>,
+    counts: Lanes<Counts>,
+    /// Error replies, by their code; beyond so many codes those that are not ours under one.
+    pub errors: dashmap::DashMap<String, u64>,
+}
+
+/// What one thread has counted.
+#[derive(Debug)]
+pub struct Counts {
+    commands: Box<[CommandStats]>,
+    /// Connections accepted.
+    pub connections: Sum,
+    /// Connections refused.
+    pub rejected_connections: Sum,
+    /// Bytes read from clients.
+    pub input_bytes: Sum,
+    /// Bytes written to clients.
+    pub output_bytes: Sum,
+    /// Reads from clients' sockets.
+    pub reads: Sum,
+    /// Writes to clients' sockets.
+    pub writes: Sum,
+    /// Keys that a command asked for and found.
+    pub hits: Sum,
+    /// Keys that a command asked for and did not find.
+    pub misses: Sum,
+    /// Requests that named no command.
+    pub unknown_commands: Sum,
+}
+
+impl Default for Counts {
+    fn default() -> Self {
+        Counts {
+            commands: everything().map(|_| CommandStats::default()).collect(),
+            connections: Sum::default(),
+            rejected_connections: Sum::default(),
+            input_bytes: Sum::default(),
+            output_bytes: Sum::default(),
+            reads: Sum::default(),
+            writes: Sum::default(),
+            hits: Sum::default(),
+            misses: Sum::default(),
+            unknown_commands: Sum::default(),
+        }
+    }
+}
+
+impl CommandStats {
+    fn sums(&self) -> impl Iterator<Item = &Sum> {
+        [&self.calls, &self.usec, &self.failed, &self.rejected]
+            .into_iter()
+            .chain(&self.buckets)
+    }
+}
+
+impl Stats {
+    /// Nothing counted yet.
+    #[expect(
+        clippy::new_without_default,
+        reason = "it is built from the command tables, which is worth saying"
+    )]
+    pub fn new() -> Self {
+        let specs: Vec<&'static Spec> = everything().collect();
+        Stats {
+            specs,
+            counts: Lanes::default(),
+            errors: dashmap::DashMap::new(),
+        }
+    }
+
+    /// Where this thread counts.
+    pub fn here(&self) -> &Counts {
+        self.counts.mine()
+    }
+
+    /// What all threads have counted of something.
+    pub fn total(&self, what: impl Fn(&Counts) -> &Sum) -> u64 {
+        self.counts.all().map(|counts| what(counts).get()).sum()
+    }
+
+    fn of(&self, spec: &'static Spec) -> Option<&CommandStats> {
+        self.here().commands.get(place(spec)?)
+    }
+
+    /// Counts a call that ran.
+    pub fn ran(&self, spec: &'static Spec, took: Duration, failed: bool) {
+        let Some(stats) = self.of(spec).filter(|_| COUNTS_ANYTHING) else {
+            return;
+        };
+        let micros = took.as_micros() as u64;
+        stats.calls.add(1);
+        stats.usec.add(micros);
+        stats.failed.add(failed.into());
+        stats.buckets[bucket_of(micros)].add(1);
+    }
+
+    /// Counts the keys that a read found, as far as its reply tells: values there and not there. What answers a number
+    /// (EXISTS, STRLEN) tells nothing.
+    pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
+        if !matches!(spec.run, Run::Read(_)) {
+            return;
+        }
+        let counts = self.here();
+        match reply {
+            Reply::Bulk(_) => counts.hits.add(1),
+            Reply::Nil => counts.misses.add(1),
+            Reply::Array(values) if spec.across == Across::Split(Combine::Interleave) => {
+                let misses = values.iter().filter(|value| **value == Reply::Nil).count() as u64;
+                counts.misses.add(misses);
+                counts.hits.add(values.len() as u64 - misses);
+            }
+            _ => {}
+        }
+    }
+
+    /// Counts a call that was refused before it ran.
+    pub fn rejected(&self, spec: &'static Spec) {
+        if let Some(stats) = self.of(spec) {
+            stats.rejected.add(1);
+        }
+    }
+
+    /// Counts an error reply by its code: the first word.
+    pub fn error(&self, text: &[u8]) {
+        let code = text.split(|byte| *byte == b' ').next().unwrap_or_default();
+        let code = str::from_utf8(code)
+            .ok()
+            .filter(|code| code.len() <= CODE_BYTES)
+            .unwrap_or(OTHER);
+        let is_ours = CODES.split(' ').any(|ours| ours == code);
+        let is_told_apart =
+            is_ours || self.errors.contains_key(code) || self.errors.len() < MOST_CODES;
+        *self
+            .errors
+            .entry(if is_told_apart { code } else { OTHER }.to_owned())
+            .or_default() += 1;
+    }
+
+    /// The same by codes that no client can make up.
+    pub fn known_errors(&self) -> BTreeMap<&'static str, u64> {
+        let mut known = BTreeMap::new();
+        for error in &self.errors {
+            let code = CODES
+                .split(' ')
+                .find(|code| code == error.key())
+                .unwrap_or(OTHER);
+            *known.entry(code).or_default() += *error.value();
+        }
+        known
+    }
+
+    /// Every command with what is counted of it.
+    pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, CommandStats)> {
+        self.specs.iter().enumerate().map(|(at, spec)| {
+            let all = CommandStats::default();
+            for stats in self
+                .counts
+                .all()
+                .filter_map(|counts| counts.commands.get(at))
+            {
+                all.sums()
+                    .zip(stats.sums())
+                    .for_each(|(sum, more)| sum.add(more.get()));
+            }
+            (*spec, all)
+        })
+    }
+
+    /// Calls of all commands that ran.
+    pub fn total_calls(&self) -> u64 {
+        self.counts
+            .all()
+            .flat_map(|counts| &counts.commands)
+            .map(|stats| stats.calls.get())
+            .sum()
+    }
+
+    /// Starts again (CONFIG RESETSTAT).
+    pub fn reset(&self) {
+        for counts in self.counts.all() {
+            counts
+                .commands
+                .iter()
+                .flat_map(CommandStats::sums)
+                .for_each(Sum::reset);
+            let sums = [
+                &counts.connections,
+                &counts.rejected_connections,
+                &counts.input_bytes,
+                &counts.output_bytes,
+                &counts.reads,
+                &counts.writes,
+                &counts.hits,
+                &counts.misses,
+                &counts.unknown_commands,
+            ];
+            sums.into_iter().for_each(Sum::reset);
+        }
+        self.errors.clear();
+    }
+}

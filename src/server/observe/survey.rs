@@ -1,0 +1,216 @@
+//! A whole cluster at a moment, as its nodes describe themselves and each other: what `redynamo status`, `top` and `doctor`
+//! show, and `DYNAMO.STATUS`. The command line asks every node as a client, a node asks the others as a peer.
+
+pub mod doctor;
+pub mod status;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use crate::commands::core::host::Host;
+use crate::commands::node::info::render;
+use crate::node::{Describes, Node as OwnNode};
+use crate::replication::Started;
+use crate::resp::Reply;
+use crate::resp::parts::{field, int, items, text};
+use crate::server::Server;
+
+/// A cluster at a moment.
+#[derive(Debug, Clone)]
+pub struct Survey {
+    /// When it was asked.
+    pub at: Instant,
+    /// Every member, by its name.
+    pub nodes: Vec<Node>,
+}
+
+/// A member: as the node that was asked first knows it, and as it says itself.
+#[derive(Debug, Clone)]
+pub struct Node {
+    /// Its name.
+    pub name: String,
+    /// `host:port` for clients.
+    pub address: String,
+    /// `host:port` for clients with TLS; empty if it has no port of its own for them.
+    pub tls_address: String,
+    /// What fails together with it.
+    pub zone: String,
+    /// Its share of the data against those of others.
+    pub weight: i64,
+    /// Partitions that it owns.
+    pub owned: i64,
+    /// What the node that was asked first believes of it: `live`, `suspect`, `cut`, `dead`, `away`.
+    pub opinion: String,
+    /// Its own word, or why there is none.
+    pub own: Result<Own, String>,
+}
+
+/// What a node says of itself.
+#[derive(Debug, Clone, Default)]
+pub struct Own {
+    /// Every line of INFO.
+    pub info: BTreeMap<String, String>,
+    /// Its settings.
+    pub settings: BTreeMap<String, String>,
+    /// The others, as it sees them.
+    pub peers: Vec<Peer>,
+    /// Keys that its clients use most, with commands a second.
+    pub hot_keys: Vec<(String, f64)>,
+}
+
+/// A node as another one sees it.
+#[derive(Debug, Clone, Default)]
+pub struct Peer {
+    /// Its name.
+    pub name: String,
+    /// It answers.
+    pub live: bool,
+    /// By how many milliseconds its clock is ahead.
+    pub ahead_ms: Option<i64>,
+}
+
+impl Survey {
+    /// Those that answered, with what they said.
+    pub fn answered(&self) -> impl Iterator<Item = (&Node, &Own)> {
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((node, node.own.as_ref().ok()?)))
+    }
+}
+
+impl Node {
+    /// A member as `DYNAMO.NODES` tells of it. What it says itself is to be asked.
+    pub fn of(reply: &Reply) -> Node {
+        let said = |name| text(field(reply, name));
+        let number = |name| int(field(reply, name)).unwrap_or(0);
+        let opinion = if said("myself") == "true" {
+            "live".to_owned()
+        } else {
+            said("opinion")
+        };
+        Node {
+            name: said("name"),
+            address: said("address"),
+            tls_address: said("tls-address"),
+            zone: said("zone"),
+            weight: number("weight"),
+            owned: number("owned"),
+            opinion,
+            own: Ok(Own::default()),
+        }
+    }
+}
+
+impl Own {
+    /// What a node answers to `INFO everything`, `CONFIG GET` and `DYNAMO.NODES`.
+    pub fn of(info: &Reply, settings: &Reply, members: &Reply) -> Own {
+        let pair = |line: &str| {
+            line.split_once(':')
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        };
+        let settings = match settings {
+            Reply::Map(pairs) => pairs
+                .iter()
+                .map(|(name, value)| (text(name), text(value)))
+                .collect(),
+            _ => BTreeMap::new(),
+        };
+        let others = items(members)
+            .iter()
+            .filter(|node| text(field(node, "myself")) != "true");
+        let peers = others.map(|node| Peer {
+            name: text(field(node, "name")),
+            live: text(field(node, "live")) == "true",
+            ahead_ms: int(field(node, "clock-ahead-ms")),
+        });
+        let info = text(info).lines().filter_map(pair).collect();
+        Own {
+            info,
+            settings,
+            peers: peers.collect(),
+            hot_keys: Vec::new(),
+        }
+    }
+
+    /// A line of INFO; empty if there is none.
+    pub fn text(&self, name: &str) -> &str {
+        self.info.get(name).map_or("", String::as_str)
+    }
+
+    /// A number in INFO; 0 if there is none.
+    pub fn number(&self, name: &str) -> f64 {
+        self.text(name).parse().unwrap_or(0.0)
+    }
+
+    /// Whether INFO says 1.
+    pub fn is(&self, name: &str) -> bool {
+        self.text(name) == "1"
+    }
+}
+
+/// The three answers of which [`Own::of`] is made. Of its settings a node tells others only what doctors compare.
+impl Describes for Server {
+    fn describe(&self) -> Reply {
+        let compared: Vec<Bytes> = doctor::ALIKE
+            .iter()
+            .map(|name| Bytes::from_static(name.as_bytes()))
+            .collect();
+        let settings = self
+            .config_get(&compared)
+            .into_iter()
+            .map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)));
+        let info = render(&self.facts(), &["everything".to_owned()]);
+        Reply::Array(vec![
+            Reply::bulk(info),
+            Reply::Map(settings.collect()),
+            self.nodes(),
+        ])
+    }
+}
+
+impl Server {
+    /// Has a node describe itself to others in this server's words, and go by this server's users.
+    pub(in crate::server) fn speak_for(self: &Arc<Self>, node: &OwnNode) {
+        let this: Arc<dyn Describes> = self.clone();
+        node.set_description(Arc::downgrade(&this));
+        node.coordinator.set_access(Arc::<Server>::downgrade(self));
+    }
+
+    /// The screen of `redynamo status`, line by line.
+    pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<OwnNode>) -> Started {
+        let (server, node) = (self.clone(), node.clone());
+        Started::Later(Box::pin(async move {
+            let survey = server.survey(&node).await;
+            let shown = status::text(&survey);
+            let lines = shown.lines().filter(|line| !line.is_empty());
+            Reply::array(lines.map(|line| Reply::bulk(line.to_owned()))).into()
+        }))
+    }
+
+    async fn survey(&self, node: &OwnNode) -> Survey {
+        let at = Instant::now();
+        let mut said = node.descriptions().await;
+        let members = self.nodes();
+        let mut nodes: Vec<Node> = items(&members)
+            .iter()
+            .map(|member| {
+                let own = said
+                    .remove(&text(field(member, "id")))
+                    .unwrap_or_else(|| Err("it has just come".into()));
+                let own = own.map(|own| match items(&own) {
+                    [info, settings, members] => Own::of(info, settings, members),
+                    _ => Own::default(),
+                });
+                Node {
+                    own,
+                    ..Node::of(member)
+                }
+            })
+            .collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        Survey { at, nodes }
+    }
+}

@@ -1,0 +1,262 @@
+//! What gates the service does not wait for what does not: a coordinator that takes over settles soon, however many
+//! partitions it has to compare, and however slowly repairs go on.
+
+use std::time::Duration;
+
+use redynamo::base::id::{Db, Partition, Region};
+use redynamo::causality::expiry::Deadline;
+use redynamo::model::{Delta, Fault, Ttl};
+use redynamo::node::Wish;
+use redynamo::replication::repair::throttle::Rules;
+use redynamo::resp::Reply;
+use redynamo::sim::World;
+use redynamo::sim::net::Cut;
+use redynamo::sim::world::Crash;
+use tokio::time::{Instant, sleep};
+
+use super::ranked::{Cluster, SLOPPY};
+use super::scenarios::{config, send, started};
+use super::simulate;
+
+/// Writes rows of a kilobyte at a node, about four into every partition, telling nobody.
+fn put_everywhere(world: &World, at: usize) {
+    let (node, env) = world.node(at).unwrap();
+    for key in (0..u64::from(world.config.partitions.count()) * 4).map(|n| format!("key:{n}")) {
+        let region = Region {
+            db: Db(0),
+            partition: world.config.partitions.of_key(key.as_bytes()),
+        };
+        let set = node.replica().update(
+            region,
+            redynamo::env::Env::now_ms(&*env),
+            |draft| {
+                draft.set(
+                    key.as_bytes(),
+                    vec![b'v'; 1000].into(),
+                    Ttl::Set(Deadline::Never),
+                )
+            },
+            None::<fn(Delta, bool)>,
+        );
+        let set: Result<_, Fault> = set;
+        set.unwrap();
+    }
+}
+
+/// Partitions that a node coordinates.
+fn coordinated(world: &World, at: usize) -> Vec<Partition> {
+    let (node, _) = world.node(at).unwrap();
+    let view = node.coordinator.view.load();
+    view.ring
+        .partitions()
+        .iter()
+        .filter(|partition| view.coordinator(*partition) == Some(node.me))
+        .collect()
+}
+
+/// Commands pay a round trip until the catch-up ends, so it must not wait for the throttle of repairs.
+#[test]
+fn who_takes_over_settles_in_many_partitions_side_by_side_whatever_is_left_to_repairs() {
+    simulate(async {
+        let mut config = config(3, 3, 1024);
+        config.options.sync_interval = Duration::from_secs(3600);
+        let world = started(config, 1).await;
+        let slow = Rules {
+            limit: Some(Duration::from_nanos(1)),
+            floor: 1,
+            throttle: true,
+            ..Rules::default()
+        };
+        (0..3).for_each(|at| {
+            world
+                .node(at)
+                .unwrap()
+                .0
+                .coordinator
+                .admission
+                .set_rules(slow)
+        });
+        [1, 2].iter().for_each(|at| put_everywhere(&world, *at));
+        let before = [1, 2].map(|at| coordinated(&world, at));
+        let began = Instant::now();
+        world.crash(0, Crash::Kill);
+        let is_settled = |at: usize| {
+            let (mine, (node, _)) = (coordinated(&world, at), world.node(at).unwrap());
+            mine.len() > before[at - 1].len()
+                && mine
+                    .iter()
+                    .all(|partition| node.coordinator.is_settled(*partition))
+        };
+        while !(is_settled(1) && is_settled(2)) {
+            assert!(began.elapsed() < Duration::from_secs(300), "not settled");
+            sleep(Duration::from_millis(1)).await;
+        }
+        let taken: usize = [1, 2]
+            .iter()
+            .map(|at| coordinated(&world, *at).len() - before[at - 1].len())
+            .sum();
+        println!(
+            "{taken} partitions, all different, were settled {:?} after their coordinator's end",
+            began.elapsed()
+        );
+        assert!(
+            taken > 300 && began.elapsed() < Duration::from_secs(5),
+            "{taken}, {:?}",
+            began.elapsed()
+        );
+        let rows = |at: usize, partition| {
+            world
+                .node(at)
+                .unwrap()
+                .0
+                .replica()
+                .tally(Region {
+                    db: Db(0),
+                    partition,
+                })
+                .keys
+        };
+        let whole = |partition: &Partition| rows(1, *partition) == rows(2, *partition);
+        assert!(
+            coordinated(&world, 1)
+                .iter()
+                .filter(|at| !before[0].contains(at))
+                .any(whole),
+            "what they lacked was pulled"
+        );
+        world.end();
+    });
+}
+
+/// W must be capped at the number of owners, or N − W + 1 comes to no owner at all.
+#[test]
+fn who_coordinates_for_the_only_owner_hears_it_whatever_w_is() {
+    simulate(async {
+        let mut config = config(2, 1, 8);
+        config.options.write_quorum = 2;
+        let world = started(config, 1).await;
+        for partition in world.config.partitions.iter() {
+            let owner = world.owners(partition)[0];
+            let hears = |at: usize| {
+                world.node(at).unwrap().0.coordinator.others_to_hear(
+                    Region {
+                        db: Db(0),
+                        partition,
+                    },
+                    2,
+                )
+            };
+            assert_eq!((hears(owner), hears(1 - owner)), (0, 1), "{partition:?}");
+        }
+        world.end();
+    });
+}
+
+/// Starts a node that nobody reaches, and then everybody does: it must count in quorums only then.
+async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
+    let others = (0..world.len()).filter(|other| *other != at);
+    let ways: Vec<(usize, usize)> = others
+        .flat_map(|other| [(at, other), (other, at)])
+        .collect();
+    ways.iter()
+        .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
+    world.start(at);
+    let counts = || {
+        world
+            .node(at)
+            .unwrap()
+            .0
+            .coordinator
+            .view
+            .load()
+            .counts(world.id(at))
+    };
+    sleep(Duration::from_secs(30)).await;
+    assert!(!counts(), "it has heard nobody");
+    ways.iter()
+        .for_each(|(from, to)| world.set_cut(*from, *to, None));
+    let began = Instant::now();
+    while !counts() {
+        assert!(
+            began.elapsed() < Duration::from_secs(300),
+            "it has heard everybody"
+        );
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// W must be capped at the number of owners, or the empty node would count without hearing from any.
+#[test]
+fn an_emptied_node_counts_only_when_it_has_heard_the_other_owner_whatever_w_is() {
+    simulate(async {
+        let mut config = config(2, 2, 8);
+        config.options.write_quorum = 3;
+        let world = started(config, 1).await;
+        assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+        world.crash(1, Crash::Wipe);
+        starts_and_counts_only_when_it_hears_others(&world, 1).await;
+        world.end();
+    });
+}
+
+/// Its disk says that it owns nothing: so it would have nothing to hear.
+#[test]
+fn a_node_whose_disk_is_older_than_the_layout_counts_only_when_it_has_been_told_what_it_owns() {
+    simulate(async {
+        let world = started(config(3, 2, 8), 1).await;
+        assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+        for weight in [0, 1] {
+            let wish = Wish::Join {
+                node: world.id(2),
+                weight: Some(weight),
+                zone: None,
+            };
+            world.node(0).unwrap().0.wish(&wish, true).unwrap();
+            world.rests(Duration::from_secs(60)).await.unwrap();
+            if weight == 0 {
+                world.remember_disk(2);
+            }
+        }
+        world.crash(2, Crash::RollBack { with_mark: false });
+        starts_and_counts_only_when_it_hears_others(&world, 2).await;
+        world.end();
+    });
+}
+
+/// What a stand-in took for the one that was removed nobody else has.
+#[test]
+fn an_emptied_node_whose_other_owners_were_removed_counts_only_when_it_has_heard_all_members() {
+    simulate(async {
+        let cluster = Cluster::of(config(4, 2, 1), 1).await;
+        let (world, [emptied, removed, stand_in, witness]) = (&cluster.world, [0, 1, 2, 3]);
+        cluster.kill(removed);
+        assert_eq!(
+            cluster.insist(emptied, SLOPPY, "SET k v").await,
+            Reply::ok()
+        );
+        [emptied, witness]
+            .into_iter()
+            .for_each(|other| cluster.part(other, stand_in, Some(Cut::Refuse)));
+        let removal = Wish::Remove(world.id(cluster.order[removed]));
+        while cluster.node(witness).wish(&removal, true).is_err() {
+            sleep(Duration::from_millis(10)).await;
+        }
+        world.crash(cluster.order[emptied], Crash::Wipe);
+        cluster.revive(emptied);
+        let id = world.id(cluster.order[emptied]);
+        let counts = || cluster.node(emptied).coordinator.view.load().counts(id);
+        sleep(Duration::from_secs(30)).await;
+        assert!(!counts(), "it has not heard who has it");
+        [emptied, witness]
+            .into_iter()
+            .for_each(|other| cluster.part(other, stand_in, None));
+        while !counts() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(
+            cluster.ask(emptied, SLOPPY, "GET k").await,
+            Reply::bulk("v")
+        );
+        world.end();
+    });
+}
