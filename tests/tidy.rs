@@ -443,13 +443,13 @@ fn files_say_what_they_are_for_and_are_no_longer_than_one_can_read() {
 
 #[test]
 fn metrics_are_named_as_prometheus_wants_and_explained() {
-    use redynamo::metrics::Kind;
+    use redynamo::metrics::MetricKind;
     for metric in redynamo::metrics::declared() {
         let known = ["redynamo_", "process_"]
             .iter()
             .any(|prefix| metric.name.starts_with(prefix));
         assert!(known, "{}", metric.name);
-        let counts = matches!(metric.kind, Kind::Counter | Kind::Fractions);
+        let counts = matches!(metric.kind, MetricKind::Counter | MetricKind::Fractions);
         assert_eq!(
             counts,
             metric.name.ends_with("_total"),

@@ -24,7 +24,7 @@ pub struct Tag(u8);
 
 /// What a row is to its collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum RowRole {
     /// The head of the key.
     Head,
     /// One of the elements that are counted.
@@ -112,12 +112,12 @@ impl Tag {
     }
 
     /// What it is there.
-    pub fn role(self) -> Role {
+    pub fn role(self) -> RowRole {
         match self {
-            Tag::HEAD => Role::Head,
-            Tag::STREAM_SIDE => Role::Side,
-            Tag(byte) if byte & INDEX != 0 => Role::Index,
-            _ => Role::Element,
+            Tag::HEAD => RowRole::Head,
+            Tag::STREAM_SIDE => RowRole::Side,
+            Tag(byte) if byte & INDEX != 0 => RowRole::Index,
+            _ => RowRole::Element,
         }
     }
 }
@@ -151,11 +151,11 @@ mod tests {
     #[test]
     fn a_tag_says_whose_row_it_is_and_what_it_is_there() {
         let roles = |byte| Tag::of(byte).map(|tag| (tag.kind().unwrap(), tag.role()));
-        assert_eq!(roles(0), Some((Kind::Text, Role::Head)));
-        assert_eq!(roles(2), Some((Kind::Set, Role::Element)));
-        assert_eq!(roles(6), Some((Kind::Stream, Role::Side)));
-        assert_eq!(roles(0x83), Some((Kind::Zset, Role::Index)));
-        assert_eq!(roles(0x85), Some((Kind::Stream, Role::Index)));
+        assert_eq!(roles(0), Some((Kind::Text, RowRole::Head)));
+        assert_eq!(roles(2), Some((Kind::Set, RowRole::Element)));
+        assert_eq!(roles(6), Some((Kind::Stream, RowRole::Side)));
+        assert_eq!(roles(0x83), Some((Kind::Zset, RowRole::Index)));
+        assert_eq!(roles(0x85), Some((Kind::Stream, RowRole::Index)));
         assert_eq!((roles(7), roles(0x82), roles(0xff)), (None, None, None));
     }
 }

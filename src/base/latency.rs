@@ -1,5 +1,5 @@
 //! How long things take, counted cheaply: buckets an eighth of an octave wide, so that a quantile is right to within a
-//! tenth, from a microsecond to a minute. [`Latencies`] is filled by many threads; a [`Window`] forgets what is old.
+//! tenth, from a microsecond to a minute. [`Latencies`] is filled by many threads; a [`DecayingWindow`] forgets what is old.
 
 use std::iter::Sum;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -50,8 +50,8 @@ impl Latencies {
     }
 
     /// Takes what has been counted since the last time.
-    pub fn take(&self) -> Counts {
-        let mut counts = Counts::default();
+    pub fn take(&self) -> BucketCounts {
+        let mut counts = BucketCounts::default();
         for (bucket, count) in self
             .0
             .iter()
@@ -66,12 +66,12 @@ impl Latencies {
 
 /// How many times fell into which bucket; only those that are not 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct BucketCounts {
     buckets: Vec<(usize, u32)>,
     total: u64,
 }
 
-impl Counts {
+impl BucketCounts {
     fn add(&mut self, bucket: usize, count: u32) {
         self.buckets.push((bucket, count));
         self.total += u64::from(count);
@@ -83,9 +83,9 @@ impl Counts {
     }
 }
 
-impl Sum for Counts {
-    fn sum<I: Iterator<Item = Counts>>(all: I) -> Self {
-        let mut sum = Counts::default();
+impl Sum for BucketCounts {
+    fn sum<I: Iterator<Item = BucketCounts>>(all: I) -> Self {
+        let mut sum = BucketCounts::default();
         for counts in all {
             for (bucket, count) in counts.buckets {
                 sum.add(bucket, count);
@@ -95,7 +95,7 @@ impl Sum for Counts {
     }
 }
 
-impl FromIterator<Duration> for Counts {
+impl FromIterator<Duration> for BucketCounts {
     fn from_iter<I: IntoIterator<Item = Duration>>(all: I) -> Self {
         let latencies = Latencies::default();
         all.into_iter().for_each(|took| latencies.note(took));
@@ -105,21 +105,21 @@ impl FromIterator<Duration> for Counts {
 
 /// Times that weigh less the older they are.
 #[derive(Debug, Clone)]
-pub struct Window {
+pub struct DecayingWindow {
     weights: Box<[f32; BUCKETS]>,
     total: f32,
 }
 
-impl Default for Window {
+impl Default for DecayingWindow {
     fn default() -> Self {
-        Window {
+        DecayingWindow {
             weights: Box::new([0.0; BUCKETS]),
             total: 0.0,
         }
     }
 }
 
-impl Window {
+impl DecayingWindow {
     /// Adds one time.
     pub fn note(&mut self, took: Duration) {
         self.weights[bucket_of(took)] += 1.0;
@@ -127,7 +127,7 @@ impl Window {
     }
 
     /// Adds many.
-    pub fn add(&mut self, counts: &Counts) {
+    pub fn add(&mut self, counts: &BucketCounts) {
         for (bucket, count) in &counts.buckets {
             self.weights[*bucket] += *count as f32;
         }
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_quantile_is_the_time_that_so_many_did_not_exceed() {
-        let mut window = Window::default();
+        let mut window = DecayingWindow::default();
         assert_eq!(window.quantile(0.99), None);
         window.add(&(1..=1000).map(micros).collect());
         let near = |part: f32, us: u64| {
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn what_is_old_counts_for_less() {
-        let mut window = Window::default();
+        let mut window = DecayingWindow::default();
         window.add(&std::iter::repeat_n(micros(100), 1000).collect());
         for _ in 0..20 {
             window.fade(0.5);
@@ -222,6 +222,6 @@ mod tests {
         let latencies = Latencies::default();
         (0..5).for_each(|_| latencies.note(micros(7)));
         assert_eq!(latencies.take().total(), 5);
-        assert_eq!(latencies.take(), Counts::default());
+        assert_eq!(latencies.take(), BucketCounts::default());
     }
 }

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::clock::{Clock, Known};
 use super::dot::{Dot, put_dots, read_dots};
 use super::hlc::Stamp;
-use super::key_summary::Local;
+use super::key_summary::KeySummary;
 use super::payload::Payload;
 use crate::base::codec::{Decoded, Reader, put_varint};
 
@@ -57,7 +57,7 @@ pub fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cell {
     versions: SmallVec<[Version; 1]>,
-    local: Option<Box<Local>>,
+    local: Option<Box<KeySummary>>,
 }
 
 /// What one command, or one repair, changes in a row.
@@ -139,12 +139,12 @@ impl Cell {
     }
 
     /// What is known here of the key's collections, if this is a head row.
-    pub fn local(&self) -> Option<&Local> {
+    pub fn local(&self) -> Option<&KeySummary> {
         self.local.as_deref()
     }
 
     /// The same versions with other local facts.
-    pub fn with_local(&self, local: Local) -> Cell {
+    pub fn with_local(&self, local: KeySummary) -> Cell {
         let mut cell = Cell {
             versions: self.versions.clone(),
             local: None,
@@ -154,7 +154,7 @@ impl Cell {
     }
 
     /// Replaces that; nothing is as good as none.
-    pub fn set_local(&mut self, local: Option<Box<Local>>) {
+    pub fn set_local(&mut self, local: Option<Box<KeySummary>>) {
         self.local = local.filter(|local| !local.is_empty());
     }
 
@@ -331,7 +331,7 @@ impl Cell {
     pub fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
         let mut cell = Cell::read(reader)?;
         if reader.remaining() > 0 {
-            cell.local = Some(Box::new(Local::read(reader)?));
+            cell.local = Some(Box::new(KeySummary::read(reader)?));
         }
         Ok(cell)
     }
@@ -353,7 +353,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::payload::tests::{any_dot, any_payload};
-    use super::super::payload::{Run, Value};
+    use super::super::payload::{CounterShare, Value};
     use super::*;
     use crate::base::id::ActorId;
 
@@ -570,7 +570,7 @@ mod tests {
     fn one_dot_is_one_version_whatever_comes_under_its_name() {
         let mut cell = cell([1]);
         cell.insert(Version {
-            payload: Payload::Run(Run::of(None, 1)),
+            payload: Payload::Run(CounterShare::of(None, 1)),
             ..version(1)
         });
         assert_eq!(cell.versions(), [version(1)]);

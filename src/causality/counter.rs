@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::cell::Version;
 use super::dot::Dot;
-use super::payload::{Payload, Run};
+use super::payload::{CounterShare, Payload};
 use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
 
 /// Sums of runs that a version replaced: run → counter of the dot that had the sum, and the sum. Runs are named by the
@@ -95,7 +95,7 @@ impl Seen {
 }
 
 /// The run that a version belongs to, if it is one of a run.
-pub fn run_of(version: &Version) -> Option<(Dot, &Run)> {
+pub fn run_of(version: &Version) -> Option<(Dot, &CounterShare)> {
     match &version.payload {
         Payload::Run(run) => Some((run.first.unwrap_or(version.dot), run)),
         _ => None,
@@ -116,7 +116,7 @@ pub fn seen_in(version: &Version) -> Option<&Seen> {
 pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone) -> Seen {
     let mut seen = seen_over(versions.clone());
     for version in versions {
-        if let Some((run, Run { sum, .. })) = run_of(version) {
+        if let Some((run, CounterShare { sum, .. })) = run_of(version) {
             seen.note(run, version.dot.counter, *sum);
         }
     }
@@ -151,7 +151,7 @@ pub fn counted<'a>(
 ) -> impl Iterator<Item = (i128, Option<i128>)> {
     let mut live: SmallVec<[(Dot, u64, i128); 4]> = SmallVec::new();
     for version in runs {
-        let Some((run, Run { sum, .. })) = run_of(version) else {
+        let Some((run, CounterShare { sum, .. })) = run_of(version) else {
             continue;
         };
         match live.iter_mut().find(|(name, ..)| *name == run) {
@@ -193,7 +193,10 @@ mod tests {
     }
 
     fn run(counter: u64, first: Option<u64>, sum: i128) -> Version {
-        version(dot(counter), Payload::Run(Run::of(first.map(dot), sum)))
+        version(
+            dot(counter),
+            Payload::Run(CounterShare::of(first.map(dot), sum)),
+        )
     }
 
     fn seen(runs: &[(u64, u64, i128)]) -> Seen {

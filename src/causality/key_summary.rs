@@ -19,9 +19,9 @@ use crate::base::kind::Kind;
 
 /// What a replica knows of a key's collections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Local {
+pub struct KeySummary {
     /// Of each kind of which there are rows, ascending by kind.
-    pub parts: SmallVec<[Part; 1]>,
+    pub parts: SmallVec<[KindSummary; 1]>,
     /// Versions that a clearing of the key superseded may still be stored: those that this contains.
     pub hidden: Option<Clock>,
     /// This replica has ended collections in which others had counted, and keeps what it has seen of that.
@@ -32,7 +32,7 @@ pub struct Local {
 
 /// What there is of one kind under a key. Rows hidden by a clear are not there; those hidden by a deadline are.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct KindSummary {
     /// Of which kind.
     pub kind: Kind,
     /// Rows, whatever they say.
@@ -71,21 +71,21 @@ pub struct Bounds {
 const HIDDEN: u8 = 1;
 const REMEMBERS: u8 = 2;
 
-impl Local {
+impl KeySummary {
     /// What there is of `kind`.
-    pub fn part(&self, kind: Kind) -> Option<&Part> {
+    pub fn part(&self, kind: Kind) -> Option<&KindSummary> {
         self.parts.iter().find(|part| part.kind == kind)
     }
 
     /// The same, made if there is nothing yet.
-    pub fn part_mut(&mut self, kind: Kind) -> &mut Part {
+    pub fn part_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self
             .parts
             .iter()
             .position(|part| part.kind >= kind)
             .unwrap_or(self.parts.len());
         if self.parts.get(at).is_none_or(|part| part.kind != kind) {
-            self.parts.insert(at, Part::new(kind));
+            self.parts.insert(at, KindSummary::new(kind));
         }
         &mut self.parts[at]
     }
@@ -114,8 +114,8 @@ impl Local {
         self.parts.iter().for_each(|part| part.put(out));
     }
 
-    /// Reads what [`Local::put`] wrote.
-    pub fn read(reader: &mut Reader) -> Decoded<Local> {
+    /// Reads what [`KeySummary::put`] wrote.
+    pub fn read(reader: &mut Reader) -> Decoded<KeySummary> {
         let under = reader.varint()?;
         let is = reader.u8()?;
         let hidden = if is & HIDDEN == 0 {
@@ -124,9 +124,9 @@ impl Local {
             Some(Clock::read(reader)?)
         };
         let parts = (0..reader.count()?)
-            .map(|_| Part::read(reader))
+            .map(|_| KindSummary::read(reader))
             .collect::<Decoded<_>>()?;
-        Ok(Local {
+        Ok(KeySummary {
             parts,
             hidden,
             remembers: is & REMEMBERS != 0,
@@ -135,10 +135,10 @@ impl Local {
     }
 }
 
-impl Part {
+impl KindSummary {
     /// Nothing of `kind`.
-    pub fn new(kind: Kind) -> Part {
-        Part {
+    pub fn new(kind: Kind) -> KindSummary {
+        KindSummary {
             kind,
             rows: 0,
             count: 0,
@@ -238,9 +238,9 @@ impl Part {
         }
     }
 
-    fn read(reader: &mut Reader) -> Decoded<Part> {
+    fn read(reader: &mut Reader) -> Decoded<KindSummary> {
         let kind = Kind::of_number(reader.u8()?).ok_or(DecodeError::Unknown("kind"))?;
-        let mut part = Part::new(kind);
+        let mut part = KindSummary::new(kind);
         part.rows = reader.varint()?;
         part.count = reader.varint()?;
         part.side = reader.varint()?;
@@ -280,7 +280,7 @@ mod tests {
 
     use super::*;
 
-    fn any_part() -> impl Strategy<Value = Part> {
+    fn any_part() -> impl Strategy<Value = KindSummary> {
         let numbers = proptest::array::uniform6(0u64..1 << 40);
         let dots = proptest::collection::vec((0u64..9, 0u64..99), 0..3);
         (
@@ -298,7 +298,7 @@ mod tests {
                     } else {
                         Kind::List
                     };
-                    let mut part = Part {
+                    let mut part = KindSummary {
                         rows,
                         count,
                         side,
@@ -307,7 +307,7 @@ mod tests {
                         next_end,
                         latest,
                         digest,
-                        ..Part::new(kind)
+                        ..KindSummary::new(kind)
                     };
                     dots.into_iter().for_each(|(actor, counter)| {
                         part.note(Dot::new(ActorId(actor), counter), 0)
@@ -322,23 +322,23 @@ mod tests {
         #[test]
         fn local_facts_survive_their_encoding(part in any_part(), hidden: bool, under: u64) {
             let hidden = hidden.then(|| [Dot::new(ActorId(1), 2)].into_iter().collect());
-            let local = Local { parts: [part].into_iter().collect(), hidden, remembers: under % 2 == 1, under };
+            let local = KeySummary { parts: [part].into_iter().collect(), hidden, remembers: under % 2 == 1, under };
             let mut out = Vec::new();
             local.put(&mut out);
             let mut reader = Reader::new(out.into());
-            prop_assert_eq!(Local::read(&mut reader), Ok(local));
+            prop_assert_eq!(KeySummary::read(&mut reader), Ok(local));
             prop_assert_eq!(reader.finish(), Ok(()));
         }
 
         #[test]
         fn any_bytes_decode_to_local_facts_or_an_error(raw: Vec<u8>) {
-            let _ = Local::read(&mut Reader::new(raw.into()));
+            let _ = KeySummary::read(&mut Reader::new(raw.into()));
         }
     }
 
     #[test]
     fn parts_stand_in_the_order_of_their_kinds() {
-        let mut local = Local::default();
+        let mut local = KeySummary::default();
         for kind in [Kind::Set, Kind::Stream, Kind::Hash, Kind::Set] {
             local.part_mut(kind).rows += 1;
         }

@@ -27,6 +27,6 @@ pub use cell::{Cell, RowAnswer, RowChange, Version};
 pub use clock::{Clock, Known};
 pub use dot::Dot;
 pub use hlc::{Hlc, Moment, Stamp};
-pub use key_summary::{Local, Part};
-pub use payload::{Expiry, Payload, Run, Value};
+pub use key_summary::{KeySummary, KindSummary};
+pub use payload::{CounterShare, Expiry, Payload, Value};
 pub use position::Position;

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 use super::clock::Clock;
 use super::counter::Seen;
 use super::dot::{Dot, put_dots, read_dots};
-use super::score::Reached;
+use super::score::ScoreReached;
 use crate::base::codec::{
     DecodeError, Decoded, Reader, put_bytes, put_i128, put_signed, put_varint,
 };
@@ -19,7 +19,7 @@ pub enum Payload {
     /// A string's bytes.
     Value(Value),
     /// One actor's part of a counter.
-    Run(Run),
+    Run(CounterShare),
     /// What remains of a deleted counter: the sums its deletion had seen (see rule 3 (counters)).
     Void(Seen),
     /// A deadline, or the word "none", that binds to what it names (see rule 10 (expiry)).
@@ -67,19 +67,19 @@ impl Value {
 
 /// A run: what one actor has added since the run began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Run {
+pub struct CounterShare {
     /// The run's name: the dot of its first increment; none when it is this one.
     pub first: Option<Dot>,
     /// What it has added so far. Wide, so that no order of merging can overflow it. Of a score: the bits of a double.
     pub sum: i128,
     /// Of a score: what it has come to.
-    pub reached: Option<Reached>,
+    pub reached: Option<ScoreReached>,
 }
 
-impl Run {
+impl CounterShare {
     /// A run of integers.
     pub fn of(first: Option<Dot>, sum: i128) -> Self {
-        Run {
+        CounterShare {
             first,
             sum,
             reached: None,
@@ -139,16 +139,19 @@ impl Payload {
                 generation: read_optional_dot(reader)?,
                 seen: Seen::read(reader)?,
             }),
-            RUN_FIRST => Payload::Run(Run::of(None, reader.signed()?.into())),
-            RUN => Payload::Run(Run::of(Some(Dot::read(reader)?), reader.signed()?.into())),
-            RUN_WIDE => Payload::Run(Run::of(read_optional_dot(reader)?, reader.i128()?)),
+            RUN_FIRST => Payload::Run(CounterShare::of(None, reader.signed()?.into())),
+            RUN => Payload::Run(CounterShare::of(
+                Some(Dot::read(reader)?),
+                reader.signed()?.into(),
+            )),
+            RUN_WIDE => Payload::Run(CounterShare::of(read_optional_dot(reader)?, reader.i128()?)),
             RUN_OF_SCORE => {
                 let (first, sum) = (read_optional_dot(reader)?, reader.u64()?.into());
-                let reached = Some(Reached {
+                let reached = Some(ScoreReached {
                     score: reader.u64()?,
                     beside: reader.u64()?,
                 });
-                Payload::Run(Run {
+                Payload::Run(CounterShare {
                     first,
                     sum,
                     reached,
@@ -176,8 +179,8 @@ fn put_value(value: &Value, out: &mut impl BufMut) {
     }
 }
 
-fn put_run(run: &Run, out: &mut impl BufMut) {
-    if let Some(Reached { score, beside }) = run.reached {
+fn put_run(run: &CounterShare, out: &mut impl BufMut) {
+    if let Some(ScoreReached { score, beside }) = run.reached {
         out.put_u8(RUN_OF_SCORE);
         put_optional_dot(run.first, out);
         [run.sum as u64, score, beside]
@@ -261,15 +264,15 @@ pub(crate) mod tests {
                     seen
                 })),
             (proptest::option::of(any_dot()), any::<i128>())
-                .prop_map(|(first, sum)| Payload::Run(Run::of(first, sum))),
+                .prop_map(|(first, sum)| Payload::Run(CounterShare::of(first, sum))),
             (proptest::option::of(any_dot()), any::<i64>())
-                .prop_map(|(first, sum)| Payload::Run(Run::of(first, sum.into()))),
+                .prop_map(|(first, sum)| Payload::Run(CounterShare::of(first, sum.into()))),
             (proptest::option::of(any_dot()), any::<[u64; 3]>()).prop_map(
                 |(first, [sum, score, beside])| {
-                    Payload::Run(Run {
+                    Payload::Run(CounterShare {
                         first,
                         sum: sum.into(),
-                        reached: Some(Reached { score, beside }),
+                        reached: Some(ScoreReached { score, beside }),
                     })
                 }
             ),

@@ -15,7 +15,7 @@ use super::dot::Dot;
 
 /// What a member's score had come to when its run was last extended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reached {
+pub struct ScoreReached {
     /// The score: the bits of a double.
     pub score: u64,
     /// The hash of the dots that were in the row beside the run: see [`beside`].
@@ -66,13 +66,13 @@ pub fn add(score: f64, more: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::payload::{Payload, Run, Value};
+    use super::super::payload::{CounterShare, Payload, Value};
     use super::super::{Cell, Stamp};
     use super::*;
     use crate::base::id::ActorId;
 
-    fn run(actor: u64, counter: u64, sum: f64, reached: Reached) -> Version {
-        let run = Run {
+    fn run(actor: u64, counter: u64, sum: f64, reached: ScoreReached) -> Version {
+        let run = CounterShare {
             first: None,
             sum: sum.to_bits().into(),
             reached: Some(reached),
@@ -92,7 +92,7 @@ mod tests {
             stamp: Stamp::default(),
             payload: base,
         }]);
-        let reached = |score: f64| Reached {
+        let reached = |score: f64| ScoreReached {
             score: score.to_bits(),
             beside: beside(row.versions(), None),
         };

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::client::{Client, field, items, text};
-use super::survey::{Entrance, Node, connect};
+use super::client::{NodeClient, field, items, text};
+use super::survey::{Entrance, SurveyedNode, connect};
 use crate::resp::Reply;
 
 /// How often to ask whether a node is through.
@@ -36,13 +36,13 @@ impl Report {
 /// Has all nodes write the backup `name` at the same time.
 pub(super) async fn make(
     entrance: &Entrance,
-    client: &mut Client,
+    client: &mut NodeClient,
     name: &str,
 ) -> io::Result<Report> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let begun = items(&members)
         .iter()
-        .map(Node::of)
+        .map(SurveyedNode::of)
         .map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
     let rows =
         join_all(begun.map(|(begun, node)| async move { row(node, wait(begun, name).await) }))
@@ -51,7 +51,7 @@ pub(super) async fn make(
 }
 
 /// The backups that the node of `client` sees.
-pub(super) async fn list(client: &mut Client) -> io::Result<Reply> {
+pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     client.ask(&["DYNAMO.BACKUPS", "REFRESH"])?;
     let listing = poll(client, "DYNAMO.BACKUPS").await?;
     match field(&listing, "error") {
@@ -64,7 +64,7 @@ pub(super) async fn list(client: &mut Client) -> io::Result<Reply> {
 /// files of it. `options` are those of `DYNAMO.RESTORE`.
 pub(super) async fn restore(
     entrance: &Entrance,
-    client: &mut Client,
+    client: &mut NodeClient,
     name: &str,
     options: &[&str],
 ) -> io::Result<Report> {
@@ -74,7 +74,7 @@ pub(super) async fn restore(
         .iter()
         .filter(|member| !shared || *field(member, "myself") == Reply::Bool(true));
     let mut rows = Vec::new();
-    for node in asked.map(Node::of) {
+    for node in asked.map(SurveyedNode::of) {
         let status = wait(
             begin(
                 entrance,
@@ -106,13 +106,13 @@ pub(super) async fn restore(
     Ok(Report::new(rows, "not all of it was taken in"))
 }
 
-fn begin(entrance: &Entrance, node: &Node, words: &[&str]) -> io::Result<Client> {
+fn begin(entrance: &Entrance, node: &SurveyedNode, words: &[&str]) -> io::Result<NodeClient> {
     let mut client = connect(&entrance.at(node))?;
     client.ask(words).map(|_| client)
 }
 
 /// Waits until a node has finished its work on the backup `name`, and returns its status.
-async fn wait(begun: io::Result<Client>, name: &str) -> io::Result<Reply> {
+async fn wait(begun: io::Result<NodeClient>, name: &str) -> io::Result<Reply> {
     let status = poll(&mut begun?, "DYNAMO.BACKUP").await?;
     if text(field(&status, "name")) != name {
         return Err(io::Error::other(
@@ -122,7 +122,7 @@ async fn wait(begun: io::Result<Client>, name: &str) -> io::Result<Reply> {
     Ok(status)
 }
 
-async fn poll(client: &mut Client, command: &str) -> io::Result<Reply> {
+async fn poll(client: &mut NodeClient, command: &str) -> io::Result<Reply> {
     loop {
         let status = client.ask(&[command])?;
         if text(field(&status, "running")) != "true" {

@@ -60,15 +60,15 @@ pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
 }
 
 /// A connection to a node.
-pub struct Client {
+pub struct NodeClient {
     stream: BufReader<Box<dyn Duplex>>,
     patience: Duration,
 }
 
-impl Client {
+impl NodeClient {
     /// Connects and logs in; nothing may take longer than `patience`.
-    pub fn connect(entrance: &Entrance, patience: Duration) -> io::Result<Client> {
-        let mut client = Client {
+    pub fn connect(entrance: &Entrance, patience: Duration) -> io::Result<NodeClient> {
+        let mut client = NodeClient {
             stream: BufReader::new(open(entrance, patience)?),
             patience,
         };

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use clap::Command;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::client::Client;
+use super::client::NodeClient;
 use super::survey::Entrance;
 use super::{Refusal, help, raw_words, take_value};
 use crate::base::crc64;
 use crate::commands::node::follow::ANY_VERSION;
-use crate::rdb::write::Version;
-use crate::replication::export::Summary;
+use crate::rdb::write::RdbVersion;
+use crate::replication::export::ExportSummary;
 use crate::server::observe::survey::status::bytes;
 
 /// How long the node may be silent: it may have to read a very large collection.
@@ -29,14 +29,14 @@ FILE is - for the standard output. The file gets the oldest version of RDB that 
 
 /// What was asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Export {
+pub struct ExportOptions {
     path: PathBuf,
-    version: Option<Version>,
+    version: Option<RdbVersion>,
 }
 
 /// Why there is no file.
 #[derive(Debug, thiserror::Error)]
-pub enum ExportError {
+pub enum ExportFileError {
     /// The node at this address is not there, or refuses.
     #[error("Cannot export from {0}: {1}")]
     Node(String, io::Error),
@@ -59,17 +59,17 @@ pub(super) fn subcommand() -> Command {
         .arg(raw_words())
 }
 
-impl Export {
+impl ExportOptions {
     /// Takes its own words out; what is left are settings.
-    pub(super) fn take(words: &mut Vec<String>) -> Result<Export, Refusal> {
+    pub(super) fn take(words: &mut Vec<String>) -> Result<ExportOptions, Refusal> {
         let parse = |word: String| {
             let unknown = || {
                 Refusal::Other(format!(
                     "redynamo export: --rdb-version is {}",
-                    Version::NAMES
+                    RdbVersion::NAMES
                 ))
             };
-            Version::named(word.as_bytes()).ok_or_else(unknown)
+            RdbVersion::named(word.as_bytes()).ok_or_else(unknown)
         };
         let version = take_value(words, "--rdb-version").map(parse).transpose()?;
         if words.first().is_none_or(|word| word.starts_with("--")) {
@@ -77,19 +77,19 @@ impl Export {
                 "redynamo export: the file comes first, or - for the standard output".into(),
             ));
         }
-        Ok(Export {
+        Ok(ExportOptions {
             path: words.remove(0).into(),
             version,
         })
     }
 
     /// Writes the file, and a summary to the standard error.
-    pub fn run(&self, entrance: &Entrance) -> Result<(), ExportError> {
+    pub fn run(&self, entrance: &Entrance) -> Result<(), ExportFileError> {
         let began = Instant::now();
         let mut output = Output::open(&self.path).map_err(|error| self.unwritable(error))?;
         let (summary, snapshot) = self
             .ask(entrance)
-            .map_err(|error| ExportError::Node(entrance.address.clone(), error))?;
+            .map_err(|error| ExportFileError::Node(entrance.address.clone(), error))?;
         let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
         let bar = ProgressBar::new(summary.bytes)
             .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -100,13 +100,15 @@ impl Export {
         Ok(())
     }
 
-    fn ask(&self, entrance: &Entrance) -> io::Result<(Summary, impl BufRead)> {
-        let mut client = Client::connect(entrance, PATIENCE)?;
-        let version = self.version.map_or(ANY_VERSION.to_owned(), Version::name);
+    fn ask(&self, entrance: &Entrance) -> io::Result<(ExportSummary, impl BufRead)> {
+        let mut client = NodeClient::connect(entrance, PATIENCE)?;
+        let version = self
+            .version
+            .map_or(ANY_VERSION.to_owned(), RdbVersion::name);
         client.ask(&["REPLCONF", "export", &version])?;
         let (reply, snapshot) = client.sync()?;
         Ok((
-            Summary::from_reply(&reply)
+            ExportSummary::from_reply(&reply)
                 .ok_or_else(|| io::Error::other("this is no answer of a node"))?,
             snapshot,
         ))
@@ -117,7 +119,7 @@ impl Export {
         mut snapshot: impl Read,
         length: u64,
         file: &mut File,
-    ) -> Result<(), ExportError> {
+    ) -> Result<(), ExportFileError> {
         const PART_BYTES: u64 = 64 << 10;
         let mut part = Vec::new();
         let mut checksum = 0;
@@ -126,7 +128,7 @@ impl Export {
             part.resize(left.min(PART_BYTES) as usize, 0);
             snapshot
                 .read_exact(&mut part)
-                .map_err(|error| ExportError::Broken(error.kind()))?;
+                .map_err(|error| ExportFileError::Broken(error.kind()))?;
             checksum = crc64::extend(checksum, &part);
             file.write_all(&part)
                 .map_err(|error| self.unwritable(error))?;
@@ -136,17 +138,17 @@ impl Export {
         if checksum == 0 {
             Ok(())
         } else {
-            Err(ExportError::Damaged)
+            Err(ExportFileError::Damaged)
         }
     }
 
-    fn unwritable(&self, error: io::Error) -> ExportError {
-        ExportError::File(self.path.clone(), error)
+    fn unwritable(&self, error: io::Error) -> ExportFileError {
+        ExportFileError::File(self.path.clone(), error)
     }
 }
 
-fn report(summary: &Summary, took: Duration) {
-    let Summary {
+fn report(summary: &ExportSummary, took: Duration) {
+    let ExportSummary {
         version,
         keys,
         with_siblings,

@@ -62,11 +62,11 @@ pub enum Invocation {
     /// Wait until a node is ready, up to so long.
     Wait(survey::Entrance, Duration),
     /// Show a cluster, beginning at one of its nodes.
-    Show(View, survey::Entrance),
+    Show(SurveyView, survey::Entrance),
     /// Copy a Redis or a file into a cluster.
     Import(import::Import, survey::Entrance),
     /// Write a cluster's data as an RDB file.
-    Export(export::Export, survey::Entrance),
+    Export(export::ExportOptions, survey::Entrance),
     /// Print a text.
     Explain(String),
     /// Have a cluster changed, or one thing of it shown.
@@ -75,7 +75,7 @@ pub enum Invocation {
 
 /// How a cluster is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum View {
+pub enum SurveyView {
     /// On one screen.
     Status,
     /// The same for programs.
@@ -223,16 +223,16 @@ pub fn read(
                 .find(|(name, _)| name == PASSWORD_VARIABLE);
             let password = password.map(|(_, password)| password.clone());
             let export = (name == "export")
-                .then(|| export::Export::take(&mut flags))
+                .then(|| export::ExportOptions::take(&mut flags))
                 .transpose()?;
             let order = orders::is_one(name).then(|| orders::Order::take(name, &mut flags));
             let count = flags.len();
             flags.retain(|word| name != "status" || word != "--json");
             let view = match name {
-                "status" if flags.len() < count => View::Json,
-                "status" => View::Status,
-                "top" => View::Top,
-                _ => View::Doctor,
+                "status" if flags.len() < count => SurveyView::Json,
+                "status" => SurveyView::Status,
+                "top" => SurveyView::Top,
+                _ => SurveyView::Doctor,
             };
             let settings = Sources {
                 environment: around.environment,
@@ -369,7 +369,7 @@ fn directives(matches: &ArgMatches) -> Vec<String> {
 }
 
 /// Shows a cluster. The exit code is 1 if something is bad, or nobody answers.
-pub fn show(view: View, entrance: &survey::Entrance) -> ExitCode {
+pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -390,8 +390,8 @@ pub fn show(view: View, entrance: &survey::Entrance) -> ExitCode {
 }
 
 /// Whether nothing is bad.
-async fn look(view: View, entrance: &survey::Entrance) -> std::io::Result<bool> {
-    if view == View::Top {
+async fn look(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<bool> {
+    if view == SurveyView::Top {
         if !std::io::stdout().is_terminal() {
             return Err(std::io::Error::other(
                 "'redynamo top' draws on a terminal; 'redynamo status' prints it once",
@@ -402,8 +402,8 @@ async fn look(view: View, entrance: &survey::Entrance) -> std::io::Result<bool> 
     let survey = survey::Survey::make(entrance).await?;
     let findings = doctor::findings(&survey);
     let text = match view {
-        View::Doctor => doctor::text(&findings),
-        View::Json => format!("{:#}\n", status::to_json(&survey)),
+        SurveyView::Doctor => doctor::text(&findings),
+        SurveyView::Json => format!("{:#}\n", status::to_json(&survey)),
         _ => status::text(&survey),
     };
     // Whoever reads no further has seen enough.
@@ -630,11 +630,11 @@ mod tests {
         };
         assert_eq!(address, "127.0.0.1:7000");
         for (words, expected) in [
-            (&["status"][..], View::Status),
-            (&["status", "--port", "7000", "--json"], View::Json),
-            (&["status", "-p", "7000", "-a", "hush"], View::Status),
-            (&["top", "--port", "7000"], View::Top),
-            (&["doctor", "--requirepass", "hush"], View::Doctor),
+            (&["status"][..], SurveyView::Status),
+            (&["status", "--port", "7000", "--json"], SurveyView::Json),
+            (&["status", "-p", "7000", "-a", "hush"], SurveyView::Status),
+            (&["top", "--port", "7000"], SurveyView::Top),
+            (&["doctor", "--requirepass", "hush"], SurveyView::Doctor),
         ] {
             let Ok(Invocation::Show(view, entrance)) = run(words) else {
                 panic!("{words:?}")

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
 use super::backup;
-use super::client::{Client, field, int, items, text};
+use super::client::{NodeClient, field, int, items, text};
 use super::raw_words;
 use super::survey::{Entrance, connect};
 use crate::resp::Reply;
@@ -161,7 +161,7 @@ impl Order {
         }
     }
 
-    async fn give(&self, client: &mut Client, entrance: &Entrance) -> io::Result<bool> {
+    async fn give(&self, client: &mut NodeClient, entrance: &Entrance) -> io::Result<bool> {
         let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         match words[..] {
             ["transfers"] if !self.json => {
@@ -224,7 +224,12 @@ impl Order {
     ///
     /// # Errors
     /// Another one that was begun elsewhere at the same time has won: only then is it known.
-    async fn change(&self, client: &mut Client, plan: &[&str], begin: &[&str]) -> io::Result<bool> {
+    async fn change(
+        &self,
+        client: &mut NodeClient,
+        plan: &[&str],
+        begin: &[&str],
+    ) -> io::Result<bool> {
         let plan = client.ask(plan)?;
         self.show(&plan);
         if !self.yes && !agrees()? {
@@ -244,7 +249,7 @@ impl Order {
     }
 
     /// Begins a change, or stages it and has it come next while another one is on its way.
-    async fn begin(&self, client: &mut Client, change: &[&str]) -> io::Result<()> {
+    async fn begin(&self, client: &mut NodeClient, change: &[&str]) -> io::Result<()> {
         let mut words = change;
         while let Err(error) = client.ask(words) {
             if !error.to_string().contains("is on its way") {
@@ -283,7 +288,7 @@ impl Order {
     }
 
     /// Waits until a change is over, and tells people how it gets on. On a terminal that is one line.
-    async fn follow(&self, client: &mut Client) -> io::Result<()> {
+    async fn follow(&self, client: &mut NodeClient) -> io::Result<()> {
         let (live, mut last) = (io::stderr().is_terminal(), String::new());
         loop {
             let transfers = client.ask(&["DYNAMO.TRANSFERS"])?;
@@ -303,7 +308,7 @@ impl Order {
     }
 }
 
-fn ask(client: &mut Client, words: &[&str]) -> io::Result<Reply> {
+fn ask(client: &mut NodeClient, words: &[&str]) -> io::Result<Reply> {
     let name = format!("DYNAMO.{}", words[0]);
     client.ask(&[&[name.as_str()][..], &words[1..]].concat())
 }

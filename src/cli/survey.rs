@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
 
-use super::client::{Client, items, text};
+use super::client::{NodeClient, items, text};
 use crate::config::Config;
 use crate::resp::Reply;
-pub use crate::server::observe::survey::{Node, Own, Survey};
+pub use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
 
 /// How long a node may take for an answer.
@@ -51,7 +51,7 @@ impl Entrance {
     }
 
     /// The way into another node of the cluster.
-    pub fn at(&self, node: &Node) -> Entrance {
+    pub fn at(&self, node: &SurveyedNode) -> Entrance {
         let address = if self.tls.is_some() && !node.tls_address.is_empty() {
             &node.tls_address
         } else {
@@ -72,14 +72,14 @@ impl Survey {
     pub async fn make(entrance: &Entrance) -> io::Result<Survey> {
         let (at, first) = (Instant::now(), entrance.clone());
         let members = spawn_blocking(move || connect(&first)?.ask(&["DYNAMO.NODES"])).await??;
-        let asked = items(&members).iter().map(Node::of).map(|node| {
+        let asked = items(&members).iter().map(SurveyedNode::of).map(|node| {
             let entrance = entrance.at(&node);
             async move {
                 let own = spawn_blocking(move || ask(&entrance))
                     .await
                     .map_err(io::Error::other)
                     .flatten();
-                Node {
+                SurveyedNode {
                     own: own.map_err(|error| error.to_string()),
                     ..node
                 }
@@ -91,8 +91,8 @@ impl Survey {
     }
 }
 
-pub(super) fn connect(entrance: &Entrance) -> io::Result<Client> {
-    let client = Client::connect(entrance, PATIENCE);
+pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
+    let client = NodeClient::connect(entrance, PATIENCE);
     client.map_err(|error| {
         let refuses = if error.kind() == io::ErrorKind::PermissionDenied {
             "refuses"
@@ -107,7 +107,7 @@ pub(super) fn connect(entrance: &Entrance) -> io::Result<Client> {
 }
 
 fn ask(entrance: &Entrance) -> io::Result<Own> {
-    let mut client = Client::connect(entrance, PATIENCE)?;
+    let mut client = NodeClient::connect(entrance, PATIENCE)?;
     let info = client.ask(&["INFO", "everything"])?;
     let (settings, members) = (
         client.ask(&["CONFIG", "GET", SETTINGS])?,

@@ -11,7 +11,7 @@
 //! settled     the new owners         the new
 //! ```
 //!
-//! A member says how far it has come once nothing is under way any more that it began earlier ([`Step`]). New owners pull
+//! A member says how far it has come once nothing is under way any more that it began earlier ([`LayoutStep`]). New owners pull
 //! when all members are joint: nobody writes past them then, so what they have after that stays whole. A partition flips
 //! as soon as its new owners say that they hold it; the change is over when all members have flipped everything, and then
 //! the old owners give back what they have, as stand-ins do.
@@ -40,7 +40,7 @@ use crate::ring::Layout;
 
 /// How far a member has come, with nothing under way that it began before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Step {
+pub enum LayoutStep {
     /// Its writes reach a quorum of the old owners and one of the new.
     Joint = 1,
     /// It reads from the new owners, everywhere.
@@ -49,11 +49,11 @@ pub enum Step {
 
 /// What a member has said of itself: how many removals of members it knew of, and its step. What it says knowing of more
 /// counts, even if it has to go back by it.
-type Said = (u64, Step);
+type Said = (u64, LayoutStep);
 
 /// A layout on its way.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct LayoutChange {
     /// The layout that is to be.
     pub next: Arc<Layout>,
     said: BTreeMap<NodeId, Said>,
@@ -74,7 +74,7 @@ pub struct Present {
 pub struct Course {
     /// The layout on its way out.
     pub settled: Arc<Layout>,
-    /// What will be in force: [`Change::next`], but for regions that would have nobody left ([`crate::ring::replacements`]).
+    /// What will be in force: [`LayoutChange::next`], but for regions that would have nobody left ([`crate::ring::replacements`]).
     pub next: Arc<Layout>,
     /// Partitions that get other owners.
     pub changing: Vec<Partition>,
@@ -84,7 +84,7 @@ pub struct Course {
 
 impl Course {
     /// Of the partitions that get other owners, those that have not yet.
-    pub fn left<'a>(&'a self, change: &'a Change) -> impl Iterator<Item = Partition> + 'a {
+    pub fn left<'a>(&'a self, change: &'a LayoutChange) -> impl Iterator<Item = Partition> + 'a {
         self.changing
             .iter()
             .copied()
@@ -92,10 +92,10 @@ impl Course {
     }
 }
 
-impl Change {
+impl LayoutChange {
     /// A change that nobody has heard of yet.
-    pub fn to(next: Layout) -> Change {
-        Change {
+    pub fn to(next: Layout) -> LayoutChange {
+        LayoutChange {
             next: Arc::new(next),
             said: BTreeMap::new(),
             holds: BTreeMap::new(),
@@ -116,7 +116,7 @@ impl Change {
     }
 
     /// Says how far a member has come; whether that was news.
-    pub fn say(&mut self, member: NodeId, step: Step, removed: u64) -> bool {
+    pub fn say(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
         let said = self.said.get(&member).copied();
         let now = said.max(Some((removed, step)));
         self.said.extend(now.map(|now| (member, now)));
@@ -126,7 +126,7 @@ impl Change {
     /// Members that have not come as far as `step`, or have not heard of all removals.
     pub fn behind<'a>(
         &'a self,
-        step: Step,
+        step: LayoutStep,
         present: &'a Present,
     ) -> impl Iterator<Item = NodeId> + 'a {
         let has = move |id: &&NodeId| {
@@ -182,7 +182,7 @@ impl Change {
     }
 
     /// Takes over what somebody else knows of a change of the same layout. The greater hash wins.
-    pub fn merge(&mut self, other: &Change) {
+    pub fn merge(&mut self, other: &LayoutChange) {
         if self.next != other.next {
             if other.next.hash() > self.next.hash() {
                 *self = other.clone();
@@ -217,14 +217,14 @@ impl Change {
         put_partitions(out, &self.flipped);
     }
 
-    /// Reads what [`Change::put`] wrote.
-    pub fn read(reader: &mut Reader) -> Decoded<Change> {
+    /// Reads what [`LayoutChange::put`] wrote.
+    pub fn read(reader: &mut Reader) -> Decoded<LayoutChange> {
         let next = Layout::decode(&reader.bytes()?)?;
         let said = (0..reader.count()?).map(|_| {
             let member = NodeId(reader.u64()?);
             let step = match reader.u8()? {
-                1 => Step::Joint,
-                2 => Step::Flipped,
+                1 => LayoutStep::Joint,
+                2 => LayoutStep::Flipped,
                 _ => return Err(DecodeError::Unknown("step of a change")),
             };
             Ok((member, (reader.varint()?, step)))
@@ -237,7 +237,7 @@ impl Change {
             ))
         });
         let holds = holds.collect::<Decoded<_>>()?;
-        Ok(Change {
+        Ok(LayoutChange {
             next: Arc::new(next),
             said,
             holds,

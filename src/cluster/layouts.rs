@@ -2,14 +2,14 @@
 //! the members themselves.
 //!
 //! A cluster that holds no data yet has the layout that its members make, a pure function of their set. From the moment
-//! when that would give data to other nodes it is *settled*, and changes only by a [`Change`].
+//! when that would give data to other nodes it is *settled*, and changes only by a [`LayoutChange`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::BufMut;
 
-use super::change::{Change, Course, Present, Step};
+use super::change::{Course, LayoutChange, LayoutStep, Present};
 use super::member::{Member, MemberState, Membership};
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition};
@@ -21,7 +21,7 @@ pub struct Layouts {
     /// The one in force; none while the members make it.
     settled: Option<Arc<Layout>>,
     /// The one that follows, while it is on its way.
-    change: Option<Change>,
+    change: Option<LayoutChange>,
     /// What was wished for a member, by the latest decision about it.
     wishes: BTreeMap<NodeId, Wish>,
     /// The same for N.
@@ -36,14 +36,14 @@ struct Wish {
     /// Grows with every decision about this member.
     decision: u64,
     /// None: no place.
-    place: Option<Place>,
+    place: Option<Placement>,
     /// It is to go when it has none.
     leaves: bool,
 }
 
 /// A member's place in a layout.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct Placement {
     /// Its part of the data, relative to the others'; 0: it owns nothing.
     pub weight: u32,
     /// What it may fail together with.
@@ -86,7 +86,7 @@ impl Layouts {
         }
         // A change that does not follow what is in force is over, or was beaten.
         let settled = self.settled.as_ref().map(|layout| layout.hash());
-        let follows = |change: &Change| Some(change.next.parent()) == settled;
+        let follows = |change: &LayoutChange| Some(change.next.parent()) == settled;
         self.change = self.change.take().filter(follows);
         if let Some(theirs) = other.change.as_ref().filter(|theirs| follows(theirs)) {
             self.change
@@ -107,7 +107,7 @@ impl Layouts {
     }
 
     /// The change on its way.
-    pub fn change(&self) -> Option<&Change> {
+    pub fn change(&self) -> Option<&LayoutChange> {
         self.change.as_ref()
     }
 
@@ -145,7 +145,7 @@ impl Layouts {
             out.put_u64(id.0);
             put_varint(out, *decision);
             out.put_u8(u8::from(place.is_some()) | u8::from(*leaves) << 1);
-            if let Some(Place { weight, zone }) = place {
+            if let Some(Placement { weight, zone }) = place {
                 put_varint(out, (*weight).into());
                 put_bytes(out, zone.as_bytes());
             }
@@ -172,7 +172,7 @@ impl Layouts {
             Some(Arc::new(Layout::decode(&settled)?))
         };
         let change = if reader.u8()? != 0 {
-            Some(Change::read(reader)?)
+            Some(LayoutChange::read(reader)?)
         } else {
             None
         };
@@ -181,7 +181,7 @@ impl Layouts {
             let bits = reader.u8()?;
             let place = match bits & 1 {
                 0 => None,
-                _ => Some(Place {
+                _ => Some(Placement {
                     weight: u32::try_from(reader.varint()?).unwrap_or(u32::MAX),
                     zone: reader.text()?,
                 }),
@@ -240,7 +240,7 @@ impl Membership {
     }
 
     /// The change on its way, and how those go through it who are left.
-    fn course(&self) -> Option<(&Change, Course)> {
+    fn course(&self) -> Option<(&LayoutChange, Course)> {
         let next = self.next()?;
         let settled = self.settled();
         let changing = settled.changes_to(&next).collect();
@@ -324,19 +324,19 @@ impl Membership {
             return false;
         };
         let (present, mut news) = (&course.present, false);
-        let has_flipped = |change: &Change| course.left(change).next().is_none();
+        let has_flipped = |change: &LayoutChange| course.left(change).next().is_none();
         if drained {
             let step = if has_flipped(change) {
-                Step::Flipped
+                LayoutStep::Flipped
             } else {
-                Step::Joint
+                LayoutStep::Joint
             };
             news |= change.say(me, step, present.removed);
         }
-        if change.behind(Step::Joint, present).next().is_none() {
+        if change.behind(LayoutStep::Joint, present).next().is_none() {
             news |= change.flip(&course);
         }
-        if has_flipped(change) && change.behind(Step::Flipped, present).next().is_none() {
+        if has_flipped(change) && change.behind(LayoutStep::Flipped, present).next().is_none() {
             self.layouts.settled = Some(course.next);
             self.layouts.change = None;
             return true;
@@ -347,7 +347,10 @@ impl Membership {
     /// Whether new owners pull: all members write to them as well.
     pub fn is_joint(&self) -> bool {
         self.course().is_some_and(|(change, course)| {
-            change.behind(Step::Joint, &course.present).next().is_none()
+            change
+                .behind(LayoutStep::Joint, &course.present)
+                .next()
+                .is_none()
         })
     }
 
@@ -358,7 +361,7 @@ impl Membership {
             return BTreeMap::new();
         };
         let present = &course.present;
-        if change.behind(Step::Joint, present).next().is_some() {
+        if change.behind(LayoutStep::Joint, present).next().is_some() {
             return BTreeMap::new();
         }
         let lacks = |at: &Partition| {
@@ -387,7 +390,7 @@ impl Membership {
     }
 
     /// Wishes a place for a member, or none.
-    pub fn wish(&mut self, id: NodeId, place: Option<Place>) {
+    pub fn wish(&mut self, id: NodeId, place: Option<Placement>) {
         self.decide(id, place, false);
     }
 
@@ -396,7 +399,7 @@ impl Membership {
         self.decide(id, None, true);
     }
 
-    fn decide(&mut self, id: NodeId, place: Option<Place>, leaves: bool) {
+    fn decide(&mut self, id: NodeId, place: Option<Placement>, leaves: bool) {
         let decision = self
             .layouts
             .wishes
@@ -457,13 +460,13 @@ impl Membership {
             return BTreeSet::new();
         };
         let present = &course.present;
-        let behind: BTreeSet<NodeId> = change.behind(Step::Joint, present).collect();
+        let behind: BTreeSet<NodeId> = change.behind(LayoutStep::Joint, present).collect();
         if !behind.is_empty() {
             return behind;
         }
         let left: Vec<Partition> = course.left(change).collect();
         if left.is_empty() {
-            return change.behind(Step::Flipped, present).collect();
+            return change.behind(LayoutStep::Flipped, present).collect();
         }
         let lacks = |at: &Partition, owner: &NodeId| {
             present.lives.contains_key(owner) && !change.is_held(*owner, *at, present)
@@ -531,16 +534,16 @@ impl Membership {
     }
 
     /// The place that a member has by the latest decision; none if it has none.
-    pub fn place_of(&self, id: NodeId) -> Option<Place> {
+    pub fn place_of(&self, id: NodeId) -> Option<Placement> {
         let latest = self.latest();
-        latest.member(id).map(|member| Place {
+        latest.member(id).map(|member| Placement {
             weight: member.weight,
             zone: member.zone.clone(),
         })
     }
 
     /// The place that was wished for a member; else that which it has.
-    pub fn wished_place(&self, id: NodeId) -> Option<Place> {
+    pub fn wished_place(&self, id: NodeId) -> Option<Placement> {
         match self.layouts.wishes.get(&id) {
             Some(wish) => wish.place.clone(),
             None => self.place_of(id),
@@ -581,7 +584,7 @@ impl Membership {
                 true => self.wished_place(member.id),
                 false => self.place_of(member.id),
             };
-            place.map(|Place { weight, zone }| LayoutMember {
+            place.map(|Placement { weight, zone }| LayoutMember {
                 id: member.id,
                 weight,
                 zone,
@@ -625,7 +628,7 @@ impl Membership {
         }
         let settled = self.settled();
         self.layouts.settled = Some(settled);
-        let change = Change::to(next);
+        let change = LayoutChange::to(next);
         let next = change.next.clone();
         self.layouts.change = Some(change);
         Ok(next)

@@ -11,9 +11,9 @@ pub mod outlook;
 pub mod slots;
 pub mod view;
 
-pub use change::{Change, Step};
+pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
-pub use layouts::{InForce, Layouts, Place, Subject};
+pub use layouts::{InForce, Layouts, Placement, Subject};
 pub use member::{
     DESCRIBES, Digest, ERRANDS, EXPORTS, FEATURES, Member, MemberState, Membership, NAMED_ENDS,
     NAMED_PARTS, OUTLOOKS, OWN_REPLICAS, STRETCHES, TOLD_OF_PASSED, USERS, ZONES,

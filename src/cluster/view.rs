@@ -35,12 +35,12 @@ pub struct Seat {
     /// Whether it counts in quorums.
     pub counted: bool,
     /// What it is to the owners in force, and to the others that writes must reach while owners change.
-    pub sides: [Side; 2],
+    pub sides: [QuorumRole; 2],
 }
 
 /// What a seat is to a set of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum QuorumRole {
     /// It is none of them, nor sits for one.
     Neither,
     /// It sits for one of them.
@@ -54,9 +54,9 @@ impl Seat {
     fn of_owner(node: NodeId, counted: bool, sides: [&[NodeId]; 2]) -> Seat {
         let is_in = |owners: &[NodeId]| {
             if owners.contains(&node) {
-                Side::Owner
+                QuorumRole::Owner
             } else {
-                Side::Neither
+                QuorumRole::Neither
             }
         };
         Seat {
@@ -71,10 +71,10 @@ impl Seat {
     pub fn taken_by(&self, node: NodeId) -> Seat {
         let owner = self.stands_in_for.unwrap_or(self.node);
         let sides = self.sides.map(|side| {
-            if side == Side::Neither {
+            if side == QuorumRole::Neither {
                 side
             } else {
-                Side::StandIn
+                QuorumRole::StandIn
             }
         });
         Seat {
@@ -87,8 +87,8 @@ impl Seat {
 
     /// Whether it counts among the owners in force (0), or the others (1); with `strict` only as one of them.
     pub fn counts(&self, side: usize, strict: bool) -> bool {
-        let side = self.sides.get(side).copied().unwrap_or(Side::Neither);
-        self.counted && (side == Side::Owner || (side == Side::StandIn && !strict))
+        let side = self.sides.get(side).copied().unwrap_or(QuorumRole::Neither);
+        self.counted && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
     }
 }
 
@@ -112,14 +112,14 @@ impl Seats {
                 seat.sides
                     .iter()
                     .zip(vacant.sides)
-                    .any(|(side, other)| *side == Side::Neither && other == Side::Owner)
+                    .any(|(side, other)| *side == QuorumRole::Neither && other == QuorumRole::Owner)
             };
             let Some(seat) = free.by_ref().find(&mut lacks) else {
                 return;
             };
             for (side, other) in seat.sides.iter_mut().zip(vacant.sides) {
-                if *side == Side::Neither && other == Side::Owner {
-                    *side = Side::StandIn;
+                if *side == QuorumRole::Neither && other == QuorumRole::Owner {
+                    *side = QuorumRole::StandIn;
                 }
             }
         }
@@ -373,7 +373,7 @@ impl ClusterView {
             node: *node,
             stands_in_for: None,
             counted: true,
-            sides: [Side::StandIn; 2],
+            sides: [QuorumRole::StandIn; 2],
         };
         seats.iter().copied().chain(others.map(seat)).collect()
     }

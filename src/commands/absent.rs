@@ -111,7 +111,7 @@ fn rows(title: &str, reasons: &'static [(&str, &str)]) -> String {
 mod tests {
     use super::*;
     use crate::commands::core::session::Face;
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
     use crate::commands::{by_full_name, everything};
     use crate::resp::Reply;
 
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn what_is_said_to_be_refused_is() {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         replica.session.face = Face::Cluster;
         for (name, _) in REFUSED {
             let spec =

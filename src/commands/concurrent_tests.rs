@@ -1,6 +1,6 @@
 //! What concurrent commands on collections come to, as `docs/concurrent.md` says: on both sides, in both orders.
 
-use super::harness::Replica;
+use super::harness::TestReplica;
 use crate::resp::Reply;
 
 /// What both sides know, what each does, what is asked afterwards and answered.
@@ -443,7 +443,7 @@ const H_ALONE: &str = "name h consumers 0 pending 0 last-delivered-id 0-0 entrie
 fn both_sides_come_to_what_the_document_says_whoever_was_first() {
     for (before, one, other, asked, expected) in CASES {
         for (mine, theirs) in [(one, other), (other, one)] {
-            let mut sides = [Replica::new(1), Replica::new(2)];
+            let mut sides = [TestReplica::new(1), TestReplica::new(2)];
             for line in *before {
                 assert!(!sides[0].run(line).is_error(), "{line}");
             }
@@ -464,7 +464,7 @@ fn both_sides_come_to_what_the_document_says_whoever_was_first() {
     }
 }
 
-fn exchange([one, other]: &mut [Replica; 2]) {
+fn exchange([one, other]: &mut [TestReplica; 2]) {
     one.tell(other);
     other.tell(one);
 }
@@ -498,7 +498,7 @@ fn an_increment_counts_once_however_the_other_side_has_ended_what_it_was_added_t
         &["DEL h", COUNTERS, "DEL h"],
         &["DEL h", "SET h v", "DEL h"],
     ] {
-        let mut sides = [Replica::new(1), Replica::new(2)];
+        let mut sides = [TestReplica::new(1), TestReplica::new(2)];
         sides[0].run("HINCRBY h f 5");
         sides[0].run(COUNTERS);
         exchange(&mut sides);
@@ -518,7 +518,7 @@ fn an_increment_counts_once_however_the_other_side_has_ended_what_it_was_added_t
 fn a_group_is_given_what_came_from_the_other_side_behind_what_it_had() {
     const READ: &str = "XREADGROUP GROUP g c STREAMS s >";
     for other_reads in [false, true] {
-        let mut sides = [Replica::new(1), Replica::new(2)];
+        let mut sides = [TestReplica::new(1), TestReplica::new(2)];
         for line in ["XADD s 1-0 f a", "XGROUP CREATE s g 0"] {
             sides[0].run(line);
         }
@@ -551,7 +551,7 @@ fn a_group_is_given_what_came_from_the_other_side_behind_what_it_had() {
 
 #[test]
 fn two_entries_of_one_id_are_both_read_and_go_together() {
-    let mut sides = [Replica::new(1), Replica::new(2)];
+    let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("XADD s 1-0 f a");
     sides[1].run("XADD s 1-0 f b");
     exchange(&mut sides);
@@ -576,7 +576,7 @@ fn what_both_sides_put_into_a_list_has_one_order_and_stays_together() {
         ("LPUSH l c b", "LPUSH l e d"),
         ("LINSERT l AFTER a b", "LINSERT l AFTER a d"),
     ] {
-        let mut sides = [Replica::new(1), Replica::new(2)];
+        let mut sides = [TestReplica::new(1), TestReplica::new(2)];
         sides[0].run("RPUSH l a z");
         exchange(&mut sides);
         sides[0].run(one);
@@ -603,7 +603,7 @@ fn what_both_sides_put_into_a_list_has_one_order_and_stays_together() {
 
 #[test]
 fn siblings_of_a_field_are_shown_and_resolved_by_their_context() {
-    let mut sides = [Replica::new(1), Replica::new(2)];
+    let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("HSET h f one");
     sides[1].run("HSET h f two");
     exchange(&mut sides);
@@ -645,7 +645,7 @@ fn siblings_of_a_field_are_shown_and_resolved_by_their_context() {
     assert!(fields.iter().any(|(name, _)| shown(name) == "collections"));
     let context = shown(&fields[0].1);
     sides[0].run("HSET h later 1");
-    sides[0].tell(&mut { Replica::new(3) });
+    sides[0].tell(&mut { TestReplica::new(3) });
     assert_eq!(
         shown(&sides[1].run(&format!("DYNAMO.DEL h {context}"))),
         "0"
@@ -672,7 +672,7 @@ fn field(reply: &Reply, name: &str) -> Reply {
 
 #[test]
 fn siblings_of_an_element_of_a_list_are_shown_and_resolved_by_its_index() {
-    let mut sides = [Replica::new(1), Replica::new(2)];
+    let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("RPUSH l a b c");
     exchange(&mut sides);
     sides[0].run("LSET l 1 one");
@@ -723,7 +723,7 @@ fn of_two_kinds_under_one_key_either_can_be_kept() {
         ("set", "GET k", "v"),
         ("string", "SMEMBERS k", "1 2 3 4 5 6 7 8"),
     ] {
-        let mut sides = [Replica::new(1), Replica::new(2)];
+        let mut sides = [TestReplica::new(1), TestReplica::new(2)];
         sides[0].run("SET k v");
         sides[1].run("SADD k 1 2 3 4 5 6 7 8");
         exchange(&mut sides);
@@ -765,7 +765,7 @@ fn of_two_kinds_under_one_key_either_can_be_kept() {
 
 #[test]
 fn what_was_added_since_a_kind_was_seen_stays_when_it_is_deleted() {
-    let mut sides = [Replica::new(1), Replica::new(2)];
+    let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("SET k v");
     sides[1].run("SADD k a b");
     exchange(&mut sides);
@@ -783,7 +783,7 @@ fn what_was_added_since_a_kind_was_seen_stays_when_it_is_deleted() {
 
 #[test]
 fn two_scores_of_a_member_are_siblings_one_answers_everywhere_and_a_context_resolves_them() {
-    let mut sides = [Replica::new(1), Replica::new(2)];
+    let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("ZADD z 1.5 a 2 b");
     sides[1].run("ZADD z 3 a");
     exchange(&mut sides);
@@ -823,7 +823,7 @@ fn two_scores_of_a_member_are_siblings_one_answers_everywhere_and_a_context_reso
 /// 0.1 + 0.2 + 0.3 is another double than 0.1 + (0.2 + 0.3).
 #[test]
 fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_whoever_coordinates() {
-    let mut sides = [Replica::new(1), Replica::new(2)];
+    let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     let (mut score, mut at) = (0.1f64, 0);
     sides[0].run("ZADD z 0.1 a");
     for by in [0.2, 0.3, 0.7, -0.1, 1e-9, 0.3, 0.1] {
@@ -844,7 +844,7 @@ fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_whoever_coor
 
 #[test]
 fn an_expired_collection_is_gone_at_once_and_what_is_written_then_stays() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     for line in [
         "SADD s a b",
         "PEXPIREAT s 1000100",

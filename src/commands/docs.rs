@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::acl::categories;
 use super::all;
 use super::core::spec::{Across, Combine, Flags, Keys, Spec};
-use super::core::syntax::{Argument, Kind, parse};
+use super::core::syntax::{Argument, ArgumentKind, parse};
 use crate::resp::Reply;
 
 /// All commands, without subcommands, in the order of their names.
@@ -100,7 +100,7 @@ fn docs(spec: &'static Spec) -> Reply {
         let mut keys = 0;
         let arguments = arguments.into_iter().map(|one| {
             let at = if spec.access.len() > 1 { keys } else { 0 };
-            keys += i64::from(one.kind == Kind::Key);
+            keys += i64::from(one.kind == ArgumentKind::Key);
             argument(one, at)
         });
         pairs.push(("arguments", Reply::array(arguments)));
@@ -119,11 +119,11 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
         ("name", Reply::bulk(argument.name.clone())),
         ("type", Reply::bulk_static(argument.kind.name())),
     ];
-    let parts = matches!(argument.kind, Kind::OneOf | Kind::Block);
+    let parts = matches!(argument.kind, ArgumentKind::OneOf | ArgumentKind::Block);
     if !parts {
         pairs.push(("display_text", Reply::bulk(argument.name)));
     }
-    if argument.kind == Kind::Key {
+    if argument.kind == ArgumentKind::Key {
         pairs.push(("key_spec_index", Reply::Int(key_spec)));
     }
     if let Some(token) = argument.token {

@@ -13,11 +13,11 @@ use crate::base::glob;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::base::rng::Rng;
-use crate::model::look::{Held, PAGE, Span};
+use crate::model::look::{HeldKind, PAGE, Span};
 pub use crate::model::name::name_of;
 use crate::model::name::{self, HASH_BYTES};
 use crate::model::{Element, Fault, Look, View};
-use crate::resp::{Long, Reply, Shape};
+use crate::resp::{Long, Reply, ReplyShape};
 
 /// The member or field that an element is.
 pub fn member_of(element: &Element) -> Bytes {
@@ -32,8 +32,8 @@ pub const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 pub fn all<const N: usize>(
     view: &mut View,
     key: &[u8],
-    held: Option<Held>,
-    shape: Shape,
+    held: Option<HeldKind>,
+    shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
     let (now, mut items) = (view.now(), Vec::new());
@@ -64,9 +64,9 @@ pub fn all<const N: usize>(
 pub fn scrolled<const N: usize>(
     view: &mut View,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     (from, count): (&[u8], u64),
-    shape: Shape,
+    shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
     let (now, span) = (view.now(), Span { from, to: None });
@@ -99,7 +99,7 @@ pub enum Draw {
 pub fn draw(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     draw: Draw,
 ) -> Result<Vec<Element>, Fault> {
     let mut rng = Rng::new(look.chance());
@@ -140,7 +140,7 @@ pub fn draw(
 fn draw_one(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     rng: &mut Rng,
 ) -> Result<Option<Element>, Fault> {
     /// Gaps between hashes differ in length; of so many in a row each is as likely as the next.
@@ -164,7 +164,7 @@ const PATIENCE: usize = 64;
 fn follow(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     from: &[u8],
     enough: usize,
     found: &mut Vec<Element>,
@@ -194,7 +194,7 @@ fn follow(
 fn sample(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     count: u64,
     rng: &mut Rng,
 ) -> Result<Vec<Element>, Fault> {
@@ -353,7 +353,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
 
     #[test]
     fn a_name_gives_its_member_back_and_its_cursor_is_a_positive_number() {
@@ -370,7 +370,7 @@ mod tests {
     /// A hundred members are a table to Redis if they are long, a thousand whatever they are.
     #[test]
     fn a_table_is_scanned_as_many_elements_at_a_time_as_count_says_and_each_comes_once() {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         let kinds = [
             ("SADD k M", "SSCAN", 1),
             ("HSET k M value", "HSCAN", 2),
@@ -413,7 +413,7 @@ mod tests {
     /// What a deletion hides is swept up later: it must not make some members likelier than others meanwhile.
     #[test]
     fn each_member_is_as_likely_as_the_next_also_where_many_were_deleted_before() {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         let former: Vec<String> = (0..100).map(|number| format!("former-{number}")).collect();
         replica.run(&format!("SADD s {}", former.join(" ")));
         replica.run("DEL s");

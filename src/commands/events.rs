@@ -332,11 +332,11 @@ fn own_event(spec: &Spec) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
 
     /// Names of the events of a line on top of what others made of `k`, as far as they are about that key.
     fn events(before: &[&str], line: &str) -> Vec<Bytes> {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         before.iter().for_each(|line| drop(replica.run(line)));
         replica.now += 10;
         replica

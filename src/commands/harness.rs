@@ -12,7 +12,7 @@ use redynamo::causality::context::{ContextKey, Sealer};
 use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
 use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
 use redynamo::commands::core::session::Face;
-use redynamo::commands::core::spec::{ClusterCall, Run};
+use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
 use redynamo::commands::scripting::verify::{forbidden, may_call, verify};
@@ -171,11 +171,11 @@ impl lua::Overseer for Nobody {
 
 /// A script's commands, each by itself.
 struct Plain<'a> {
-    replica: &'a mut Replica,
+    replica: &'a mut TestReplica,
     read_only: bool,
 }
 
-impl lua::Host for Plain<'_> {
+impl lua::ScriptHost for Plain<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         Called::Answered(match verify(&args, self.read_only) {
             Ok(_) => self.replica.call(&args),
@@ -192,7 +192,7 @@ impl lua::Host for Plain<'_> {
 pub type News = (Db, Bytes, RowChange);
 
 /// A replica of everything.
-pub struct Replica {
+pub struct TestReplica {
     /// Who gives its dots.
     pub actor: ActorId,
     /// Wall time in milliseconds.
@@ -209,10 +209,10 @@ pub struct Replica {
     scripts: BTreeMap<Bytes, Program>,
 }
 
-impl Replica {
+impl TestReplica {
     /// An empty replica.
-    pub fn new(actor: u64) -> Replica {
-        Replica {
+    pub fn new(actor: u64) -> TestReplica {
+        TestReplica {
             actor: ActorId(actor),
             now: 1_000_000,
             session: Session::new(1, String::new(), String::new(), true),
@@ -242,7 +242,7 @@ impl Replica {
     pub fn events_of(&mut self, line: &str) -> Vec<Event> {
         let args = inline::split(line.as_bytes()).expect("balanced quotes");
         let spec = resolve(&args).expect("a command");
-        let Run::Write(run) = spec.run else {
+        let Handler::Write(run) = spec.run else {
             return Vec::new();
         };
         let call = Call { spec, args: &args };
@@ -255,7 +255,7 @@ impl Replica {
     }
 
     /// Tells `other` all that changed here since the last time.
-    pub fn tell(&mut self, other: &mut Replica) {
+    pub fn tell(&mut self, other: &mut TestReplica) {
         other.hear(&self.news());
     }
 
@@ -290,8 +290,8 @@ impl Replica {
         let call = Call { spec, args };
         match spec.run {
             _ if spec.strays.is_some_and(|strays| strays(&call)) => self.sort(&call),
-            Run::Read(run) => self.view(self.session.db, |view| run(&call, view)),
-            Run::Write(run) => {
+            Handler::Read(run) => self.view(self.session.db, |view| run(&call, view)),
+            Handler::Write(run) => {
                 let reply = self.edit(self.session.db, |draft| run(&call, draft))?;
                 // Nobody else is there to bring something: its time passes.
                 let waits = spec.waits.filter(|_| self.session.multi.is_none());
@@ -303,15 +303,15 @@ impl Replica {
                     reply
                 })
             }
-            Run::Cluster(run) => self.sweep(run(&call, &self.session)?),
-            Run::Prefix(run) => {
+            Handler::Cluster(run) => self.sweep(run(&call, &self.session)?),
+            Handler::Prefix(run) => {
                 let (_, at) = run(&call)?;
                 self.answer(&args[at..])
             }
-            Run::Script(run) => self.script(run(&call)?, args),
-            Run::Session(run) => run(&call, &mut self.session, &self.host),
-            Run::Node(run) => run(&call, &self.session, &self.host),
-            Run::Container => {
+            Handler::Script(run) => self.script(run(&call)?, args),
+            Handler::Session(run) => run(&call, &mut self.session, &self.host),
+            Handler::Node(run) => run(&call, &self.session, &self.host),
+            Handler::Container => {
                 unreachable!("a container without a subcommand has a wrong number of arguments")
             }
         }
@@ -473,7 +473,7 @@ impl Replica {
         }
         let read_only = called.read_only || program.permissions.no_writes;
         let (session, end) = (self.session.clone(), called.keys.end);
-        let run = lua::Run {
+        let run = lua::ScriptInput {
             program: &program,
             function: None,
             keys: &args[called.keys],

@@ -4,12 +4,12 @@ use super::Answer;
 use super::core::call::Call;
 use super::core::host::Host;
 use super::core::session::Session;
-use super::core::spec::{Flags, Group, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Spec};
 use crate::resp::Reply;
 
 /// The `HELP` of a container that came with version `since` of Redis.
 pub const fn spec(container: &'static str, group: Group, since: &'static str) -> Spec {
-    Spec::new("HELP", "", group, Run::Node(help))
+    Spec::new("HELP", "", group, Handler::Node(help))
         .of(container)
         .doc("Lists the subcommands.", since, "O(1)")
         .arity(2)

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::harness::{News, Replica};
+use super::harness::{News, TestReplica};
 use crate::resp::Reply;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -96,7 +96,7 @@ struct Done {
 }
 
 struct World {
-    sides: Vec<(Replica, BTreeSet<usize>)>,
+    sides: Vec<(TestReplica, BTreeSet<usize>)>,
     history: Vec<Done>,
 }
 
@@ -104,7 +104,7 @@ impl World {
     /// All sides have the same elements.
     fn new(family: &Family) -> World {
         let sides = (1..=SIDES)
-            .map(|actor| (Replica::new(actor as u64), BTreeSet::new()))
+            .map(|actor| (TestReplica::new(actor as u64), BTreeSet::new()))
             .collect();
         let mut world = World {
             sides,
@@ -204,7 +204,7 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
         .map(|at| all[at])
         .collect();
     let ways: [Vec<&[News]>; 3] = [lacks, all.clone(), all.iter().rev().copied().collect()];
-    let mut ends: Vec<Replica> = Vec::new();
+    let mut ends: Vec<TestReplica> = Vec::new();
     let allowed: Vec<BTreeSet<i32>> = (0..ELEMENTS)
         .map(|element| world.allowed(element))
         .collect();
@@ -213,7 +213,7 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
         .into_iter()
         .map(|(replica, _)| replica)
         .take(2)
-        .chain([Replica::new(9)]);
+        .chain([TestReplica::new(9)]);
     for way in ways {
         let mut side = sides.next().expect("as many sides as ways");
         way.into_iter().for_each(|news| side.hear(news));

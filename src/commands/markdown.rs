@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::core::spec::{Group, Keys, Run, Spec};
+use super::core::spec::{Group, Handler, Keys, Spec};
 use super::docs::commands;
 
 /// The whole document. A test compares it with the one that is checked in.
@@ -54,7 +54,7 @@ const GROUPS: [Group; 17] = [
 
 /// A command's row; a container's subcommands each have theirs in the place of its own.
 fn rows(spec: &Spec) -> impl Iterator<Item = String> {
-    let own = (!matches!(spec.run, Run::Container)).then(|| row(spec));
+    let own = (!matches!(spec.run, Handler::Container)).then(|| row(spec));
     own.into_iter().chain(
         spec.children
             .iter()
@@ -114,7 +114,7 @@ mod tests {
             .copied()
             .flat_map(|spec| std::iter::once(spec).chain(spec.children));
         for spec in
-            callable.filter(|spec| !matches!(spec.run, Run::Container) && spec.name != "HELP")
+            callable.filter(|spec| !matches!(spec.run, Handler::Container) && spec.name != "HELP")
         {
             let name = [spec.container, spec.name].join(" ");
             assert!(

@@ -10,7 +10,7 @@ use super::elements::member_of;
 use super::zset::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Element, Fault, Look, order};
 
 /// Most elements of a set or hash that Redis may keep in one piece.
@@ -24,7 +24,7 @@ const LONGEST: usize = 64;
 pub fn encoding(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
 ) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
     let (most, table) = match held.kind {
         Kind::Zset => (MOST_SORTED, "skiplist"),
@@ -72,7 +72,7 @@ fn integer(element: &Element) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
     use crate::resp::Reply;
 
     fn words(reply: Reply) -> Vec<String> {
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn fields_of_a_small_hash_stand_as_they_were_put_whoever_wrote_them() {
-        let (mut one, mut other) = (Replica::new(2), Replica::new(1));
+        let (mut one, mut other) = (TestReplica::new(2), TestReplica::new(1));
         one.run("HSET h zeta 1 alpha 2 mid 3");
         one.run("HINCRBY h zeta 1");
         one.run("HINCRBY h n 1");
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn integers_of_a_small_set_stand_in_their_own_order() {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         replica.run("SADD s 30 -5 200 1");
         assert_eq!(words(replica.run("SMEMBERS s")), ["-5", "1", "30", "200"]);
         replica.run("SADD s word");

@@ -14,8 +14,8 @@ use redynamo::commands::core::facts::{
 };
 use redynamo::commands::core::host::{Host, Pause};
 use redynamo::commands::core::session::{Session, Subscription};
-use redynamo::commands::core::spec::Run;
-use redynamo::commands::dynamo::operate::Asked;
+use redynamo::commands::core::spec::Handler;
+use redynamo::commands::dynamo::operate::OperatorRequest;
 use redynamo::commands::node::connection::WRONG_PASSWORD;
 use redynamo::commands::node::pubsub::News;
 use redynamo::commands::{Answer, Call, CommandError, resolve};
@@ -45,7 +45,7 @@ pub struct FakeHost {
     pub stopping: AtomicBool,
     pub resets: AtomicUsize,
     pub syncs: AtomicUsize,
-    pub asked: Mutex<Option<Asked>>,
+    pub asked: Mutex<Option<OperatorRequest>>,
     pub refuses: AtomicBool,
     pub debug: &'static str,
     pub monitor: Mutex<Option<u64>>,
@@ -194,7 +194,7 @@ impl Host for FakeHost {
     fn allocator_report(&self) -> Option<String> {
         None
     }
-    fn operate(&self, asked: &Asked) -> Result<Reply, String> {
+    fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         if self.refuses.load(Relaxed) {
             return Err("ERR not here".into());
         }
@@ -273,8 +273,8 @@ impl Bench {
         self.session.admits(spec)?;
         let call = Call { spec, args };
         match spec.run {
-            Run::Session(run) => run(&call, &mut self.session, &self.host),
-            Run::Node(run) => run(&call, &self.session, &self.host),
+            Handler::Session(run) => run(&call, &mut self.session, &self.host),
+            Handler::Node(run) => run(&call, &self.session, &self.host),
             _ => panic!("{} does not run on a connection or node", spec.full_name()),
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::core::spec::{Across, Flags, Keys, Run};
-use super::core::syntax::{Argument, Kind, parse};
-use super::harness::Replica;
+use super::core::spec::{Across, Flags, Handler, Keys};
+use super::core::syntax::{Argument, ArgumentKind, parse};
+use super::harness::TestReplica;
 use super::*;
 use crate::resp::Reply;
 
@@ -33,27 +33,27 @@ fn shown(reply: &Reply) -> String {
 }
 
 #[track_caller]
-fn check(replica: &mut Replica, line: &str, expected: &str) {
+fn check(replica: &mut TestReplica, line: &str, expected: &str) {
     assert_eq!(shown(&replica.run(line)), expected, "{line}");
 }
 
 /// Lines that one replica is given one after the other, and what it answers.
 #[track_caller]
 pub(super) fn check_all(script: &[(&str, &str)]) {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     script
         .iter()
         .for_each(|(line, expected)| check(&mut replica, line, expected));
 }
 
 /// Two replicas that have heard of each other's writes.
-fn pair() -> (Replica, Replica) {
-    (Replica::new(1), Replica::new(2))
+fn pair() -> (TestReplica, TestReplica) {
+    (TestReplica::new(1), TestReplica::new(2))
 }
 
 /// Both tell each other what they have not; then both must hold the same versions of `key`.
 #[track_caller]
-fn meet(one: &mut Replica, other: &mut Replica, key: &str) {
+fn meet(one: &mut TestReplica, other: &mut TestReplica, key: &str) {
     one.tell(other);
     other.tell(one);
     assert_eq!(one.cell(key), other.cell(key));
@@ -80,7 +80,7 @@ fn field_of<'a>(reply: &'a Reply, field: &str) -> Option<&'a Reply> {
         .map(|(_, value)| value)
 }
 
-fn context(replica: &mut Replica, key: &str) -> String {
+fn context(replica: &mut TestReplica, key: &str) -> String {
     shown(field_of(&replica.run(&format!("DYNAMO GET {key}")), "context").expect("a context"))
 }
 
@@ -106,7 +106,7 @@ fn a_counter_continues_a_value_and_a_value_replaces_a_counter() {
 
 #[test]
 fn an_error_changes_nothing() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     check(&mut replica, "SET k word", "OK");
     let before = (replica.cell("k"), replica.clock());
     for line in [
@@ -141,7 +141,7 @@ fn a_deadline_that_has_passed_deletes() {
 
 #[test]
 fn what_has_expired_is_absent_to_every_command() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     for line in [
         "GET k",
         "GETDEL k",
@@ -155,7 +155,7 @@ fn what_has_expired_is_absent_to_every_command() {
     ] {
         check(&mut replica, "SET k 5 PX 100", "OK");
         replica.now += 101;
-        let absent = Replica::new(2).run(line);
+        let absent = TestReplica::new(2).run(line);
         assert_eq!(replica.run(line), absent, "{line}");
         check(&mut replica, "DBSIZE", "(0)");
     }
@@ -186,7 +186,7 @@ fn concurrent_sets_become_siblings_and_one_set_with_their_context_replaces_them(
 
 #[test]
 fn a_put_without_context_adds_a_sibling_and_a_delete_takes_only_what_was_seen() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     replica.run("SET k a");
     let seen = context(&mut replica, "k");
     check(&mut replica, "DYNAMO PUT k - b EX 10", "OK");
@@ -209,7 +209,7 @@ fn a_put_without_context_adds_a_sibling_and_a_delete_takes_only_what_was_seen() 
 
 #[test]
 fn a_context_of_another_key_or_none_of_ours_is_refused() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     replica.run("MSET k a l b");
     let foreign = context(&mut replica, "l");
     check(
@@ -232,7 +232,7 @@ fn a_context_of_another_key_or_none_of_ours_is_refused() {
 
 #[test]
 fn a_client_may_not_leave_more_siblings_than_the_limit() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     for _ in 0..crate::base::limits::MAX_SIBLINGS {
         check(&mut replica, "DYNAMO PUT k - v", "OK");
     }
@@ -293,7 +293,7 @@ fn a_delete_takes_what_it_saw_and_no_more() {
 
 #[test]
 fn a_deleted_string_leaves_nothing() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     replica.run("SET k v");
     replica.run("DEL k");
     assert!(replica.cell("k").is_empty());
@@ -345,7 +345,7 @@ fn of_two_deadlines_the_longer_wins_and_persist_beats_both() {
 
 #[test]
 fn a_renamed_key_takes_its_siblings_and_deadlines_along() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     replica.run("SET k a EX 10");
     replica.run("DYNAMO PUT k - b");
     check(&mut replica, "RENAME k l", "OK");
@@ -357,7 +357,7 @@ fn a_renamed_key_takes_its_siblings_and_deadlines_along() {
 
 #[test]
 fn dynamo_get_shows_counter_runs_and_an_absent_key_has_a_context_too() {
-    let mut replica = Replica::new(7);
+    let mut replica = TestReplica::new(7);
     replica.run("SET k 1");
     replica.run("INCRBY k 4");
     let reply = replica.run("DYNAMO GET k");
@@ -466,7 +466,7 @@ fn names_are_upper_case_and_unique() {
             container.name
         );
         assert!(
-            !matches!(container.run, Run::Container) || !container.children.is_empty(),
+            !matches!(container.run, Handler::Container) || !container.children.is_empty(),
             "{}",
             container.name
         );
@@ -503,12 +503,12 @@ fn extent(argument: &Argument) -> (usize, bool) {
     let parts: Vec<(usize, bool)> = argument.arguments.iter().map(extent).collect();
     let least = parts.iter().map(|(least, _)| *least);
     let (words, open) = match argument.kind {
-        Kind::OneOf => (
+        ArgumentKind::OneOf => (
             least.clone().min().unwrap_or(0).max(1),
             least.clone().max() > least.min(),
         ),
-        Kind::Block => (least.sum(), false),
-        Kind::PureToken => (0, false),
+        ArgumentKind::Block => (least.sum(), false),
+        ArgumentKind::PureToken => (0, false),
         _ => (1, false),
     };
     let open =
@@ -573,8 +573,8 @@ fn flags_agree_with_how_a_command_runs() {
         );
         assert!(!(writes && reads), "{}", spec.full_name());
         match spec.run {
-            Run::Read(_) => assert!(reads, "{}", spec.full_name()),
-            Run::Write(_) => assert!(writes, "{}", spec.full_name()),
+            Handler::Read(_) => assert!(reads, "{}", spec.full_name()),
+            Handler::Write(_) => assert!(writes, "{}", spec.full_name()),
             _ => {}
         }
     }

@@ -12,29 +12,29 @@ use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::host::Host;
 use super::core::session::Session;
-use super::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::base::id::Db;
 use crate::resp::Reply;
 
 /// The table.
 pub static TABLE: &[Spec] = &[
-    Spec::new("DISCARD", "", Group::Transactions, Run::Session(discard))
+    Spec::new("DISCARD", "", Group::Transactions, Handler::Session(discard))
         .doc("Gives up a transaction.", "2.0.0", "O(N), when N is the number of queued commands")
         .flags(CHEAP),
-    Spec::new("EXEC", "", Group::Transactions, Run::Session(exec))
+    Spec::new("EXEC", "", Group::Transactions, Handler::Session(exec))
         .doc(
             "Runs the commands of a transaction: isolated and all or nothing if their keys lie in one slot.",
             "1.2.0",
             "Depends on commands in the transaction",
         )
         .flags(ALWAYS.and(Flags::SKIP_SLOWLOG)),
-    Spec::new("MULTI", "", Group::Transactions, Run::Session(multi))
+    Spec::new("MULTI", "", Group::Transactions, Handler::Session(multi))
         .doc("Begins a transaction: commands are queued until EXEC.", "1.2.0", "O(1)")
         .flags(CHEAP),
-    Spec::new("UNWATCH", "", Group::Transactions, Run::Session(unwatch))
+    Spec::new("UNWATCH", "", Group::Transactions, Handler::Session(unwatch))
         .doc("Forgets the keys that are watched.", "2.2.0", "O(1)")
         .flags(CHEAP),
-    Spec::new("WATCH", "key [key ...]", Group::Transactions, Run::Cluster(watch))
+    Spec::new("WATCH", "key [key ...]", Group::Transactions, Handler::Cluster(watch))
         .doc("Lets the next EXEC do nothing if one of the keys has changed by then.", "2.2.0", "O(1) for every key.")
         .arity(-2)
         .flags(CHEAP)

@@ -27,7 +27,7 @@ pub fn render() -> String {
         // Writing to a string cannot fail.
         let _ = write!(text, "\n\n#### {}\n", group.title);
         for directive in group.rows.iter().filter(|directive| !directive.hidden) {
-            let live = if directive.change == super::Change::Live {
+            let live = if directive.change == super::Mutability::Live {
                 " *"
             } else {
                 ""

@@ -3,11 +3,11 @@
 //! Defaults are those of Redis 8.8 and Valkey 9.1.
 
 use super::redis::hidden;
-use super::table::{Change::Fixed, Change::Live, Directive, bytes, int};
-use super::value::Kind;
+use super::table::{Directive, Mutability::Fixed, Mutability::Live, bytes, int};
+use super::value::SettingKind;
 
 const LONG: i128 = i64::MAX as i128;
-const PORT: Kind = int(0, 65535);
+const PORT: SettingKind = int(0, 65535);
 
 /// Directives that are accepted and do nothing, by name.
 pub(super) const IGNORED: &[Directive] = &[
@@ -16,14 +16,19 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("array-slice-size", int(0, LONG), "4096", Live),
     hidden("array-sparse-kmax", int(0, LONG), "10", Live),
     hidden("array-sparse-kmin", int(0, LONG), "5", Live),
-    hidden("availability-zone", Kind::Text, "", Live),
-    hidden("cluster-announce-client-ipv4", Kind::Text, "", Live),
-    hidden("cluster-announce-client-ipv6", Kind::Text, "", Live),
+    hidden("availability-zone", SettingKind::Text, "", Live),
+    hidden("cluster-announce-client-ipv4", SettingKind::Text, "", Live),
+    hidden("cluster-announce-client-ipv6", SettingKind::Text, "", Live),
     hidden("cluster-announce-client-port", PORT, "0", Live),
     hidden("cluster-announce-client-tls-port", PORT, "0", Live),
     hidden("cluster-blacklist-ttl", int(0, LONG), "60", Live),
     hidden("cluster-compatibility-sample-ratio", int(0, 100), "0", Live),
-    hidden("cluster-config-save-behavior", Kind::Text, "sync", Live),
+    hidden(
+        "cluster-config-save-behavior",
+        SettingKind::Text,
+        "sync",
+        Live,
+    ),
     hidden("cluster-databases", int(1, LONG), "1", Fixed),
     hidden(
         "cluster-manual-failover-timeout",
@@ -49,7 +54,7 @@ pub(super) const IGNORED: &[Directive] = &[
         "10000",
         Live,
     ),
-    hidden("cluster-slot-stats-enabled", Kind::Text, "no", Live),
+    hidden("cluster-slot-stats-enabled", SettingKind::Text, "no", Live),
     hidden("commandlog-large-reply-max-len", int(0, LONG), "128", Live),
     hidden(
         "commandlog-large-request-max-len",
@@ -69,26 +74,36 @@ pub(super) const IGNORED: &[Directive] = &[
         "1048576",
         Live,
     ),
-    hidden("dual-channel-replication-enabled", Kind::Bool, "no", Live),
+    hidden(
+        "dual-channel-replication-enabled",
+        SettingKind::Bool,
+        "no",
+        Live,
+    ),
     hidden("events-per-io-thread", int(0, LONG), "2", Live),
-    hidden("extended-redis-compatibility", Kind::Bool, "no", Live),
-    hidden("hash-seed", Kind::Text, "", Fixed),
-    hidden("hide-user-data-from-log", Kind::Bool, "yes", Live),
-    hidden("import-mode", Kind::Bool, "no", Live),
-    hidden("key-memory-histograms", Kind::Bool, "no", Live),
-    hidden("log-timestamp-format", Kind::Text, "legacy", Live),
+    hidden(
+        "extended-redis-compatibility",
+        SettingKind::Bool,
+        "no",
+        Live,
+    ),
+    hidden("hash-seed", SettingKind::Text, "", Fixed),
+    hidden("hide-user-data-from-log", SettingKind::Bool, "yes", Live),
+    hidden("import-mode", SettingKind::Bool, "no", Live),
+    hidden("key-memory-histograms", SettingKind::Bool, "no", Live),
+    hidden("log-timestamp-format", SettingKind::Text, "legacy", Live),
     hidden("lookahead", int(0, LONG), "16", Live),
     hidden("max-new-connections-per-cycle", int(1, 1000), "10", Live),
     hidden("max-new-tls-connections-per-cycle", int(1, 1000), "1", Live),
-    hidden("mptcp", Kind::Bool, "no", Fixed),
+    hidden("mptcp", SettingKind::Bool, "no", Fixed),
     hidden("prefetch-batch-max-size", int(0, 128), "16", Live),
-    hidden("rdb-version-check", Kind::Text, "strict", Live),
-    hidden("rdma-bind", Kind::Text, "", Fixed),
+    hidden("rdb-version-check", SettingKind::Text, "strict", Live),
+    hidden("rdma-bind", SettingKind::Text, "", Fixed),
     hidden("rdma-completion-vector", int(-1, LONG), "-1", Fixed),
     hidden("rdma-port", PORT, "0", Fixed),
     hidden("rdma-rx-size", bytes(0, LONG), "1048576", Fixed),
-    hidden("repl-mptcp", Kind::Bool, "no", Live),
-    hidden("repl-rdb-channel", Kind::Bool, "no", Live),
+    hidden("repl-mptcp", SettingKind::Bool, "no", Live),
+    hidden("repl-rdb-channel", SettingKind::Bool, "no", Live),
     hidden("replica-full-sync-buffer-limit", bytes(0, LONG), "0", Live),
     hidden(
         "slot-migration-max-failover-repl-bytes",
@@ -102,10 +117,10 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("stream-idmp-maxsize", int(0, LONG), "100", Live),
     hidden("tcp-keepalive-probes", int(1, LONG), "3", Live),
     hidden("tls-auto-reload-interval", int(0, LONG), "0", Live),
-    hidden("unixsocketgroup", Kind::Text, "", Fixed),
+    hidden("unixsocketgroup", SettingKind::Text, "", Fixed),
     hidden(
         "vset-force-single-threaded-execution",
-        Kind::Bool,
+        SettingKind::Bool,
         "no",
         Live,
     ),

@@ -2,7 +2,7 @@
 //! `CONFIG SET`. One name everywhere: `port` in a file, `--port` as a flag, `REDYNAMO_PORT` in the environment.
 //!
 //! The path of a value: [`source`] collects statements from file, environment and flags in that order; each statement
-//! finds its row in the [`table`]; the row's [`Kind`] reads the words and gives the canonical text that `CONFIG GET`
+//! finds its row in the [`table`]; the row's [`SettingKind`] reads the words and gives the canonical text that `CONFIG GET`
 //! prints; [`Config::from_values`] makes the typed snapshot that the program reads; [`Settings`] holds both and swaps
 //! them whole, so that a reader never sees half of a change.
 //!
@@ -35,13 +35,13 @@ pub use schedule::Schedule;
 pub use settings::Settings;
 pub use source::{Sources, without};
 pub use statement::decode;
-pub use table::{Change, Directive, Meaning, find};
+pub use table::{Directive, Meaning, Mutability, find};
 pub use tls::{KeyFiles, Requirement, TlsConfig};
 pub use typed::Config;
 pub use types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised,
 };
-pub use value::Kind;
+pub use value::SettingKind;
 
 /// The version of Redis whose commands, replies and settings are spoken here: what `INFO` calls `redis_version`.
 pub const REDIS_VERSION: &str = "7.2.4";

@@ -9,9 +9,9 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
 use super::source::refusal;
-use super::table::{self, Change, Directive, Meaning};
+use super::table::{self, Directive, Meaning, Mutability};
 use super::typed::{Config, Values};
-use super::value::Kind;
+use super::value::SettingKind;
 use super::{rewrite, statement, users};
 use crate::base::glob;
 use crate::commands::acl::Declared;
@@ -219,7 +219,7 @@ impl Settings {
 fn shown(values: &Values, directive: &Directive) -> String {
     let text = values.text(directive);
     match directive.kind {
-        Kind::Path => directive
+        SettingKind::Path => directive
             .kind
             .read(&[text.to_owned()], "")
             .unwrap_or_else(|_| text.to_owned()),
@@ -245,7 +245,7 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     let mut refused = None;
     for (name, (_, value)) in names.iter().zip(pairs) {
         let directive = table::find(name).ok_or_else(|| unknown(name))?;
-        if (directive.change == Change::Fixed || directive.concealed)
+        if (directive.change == Mutability::Fixed || directive.concealed)
             && shown(values, directive).as_bytes() == value.as_ref()
         {
             continue;
@@ -257,9 +257,9 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
         // Two names of one setting are not noticed: the later value stands, as in Redis.
         let twice = resolved.iter().any(|(_, known, _)| *known == used);
         let why = match directive.change {
-            Change::Fixed => Some("can't set immutable config"),
-            Change::Protected => Some("can't set protected config"),
-            Change::Live => twice.then_some("duplicate parameter"),
+            Mutability::Fixed => Some("can't set immutable config"),
+            Mutability::Protected => Some("can't set protected config"),
+            Mutability::Live => twice.then_some("duplicate parameter"),
         };
         if let (None, Some(why)) = (&refused, why) {
             refused = Some(failed(name, why));

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::value;
 
-/// Reads the words of one statement; see [`super::Kind::Words`].
-pub type Reader = fn(&[String], &str) -> Result<String, String>;
+/// Reads the words of one statement; see [`super::SettingKind::Words`].
+pub type WordsParser = fn(&[String], &str) -> Result<String, String>;
 
 /// Most addresses that one `bind` may name, as in Redis.
 const MAX_BIND_ADDRESSES: usize = 16;
@@ -284,7 +284,7 @@ fn with_port(address: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn run(read: Reader, line: &str, previous: &str) -> Result<String, String> {
+    fn run(read: WordsParser, line: &str, previous: &str) -> Result<String, String> {
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         read(&words, previous)
     }

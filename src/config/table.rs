@@ -5,8 +5,8 @@ use super::later;
 use super::redis;
 use super::schedule;
 use super::special;
-use super::value::Kind;
-use Change::{Fixed, Live, Protected};
+use super::value::SettingKind;
+use Mutability::{Fixed, Live, Protected};
 
 /// One setting.
 #[derive(Clone, Copy, Debug)]
@@ -16,11 +16,11 @@ pub struct Directive {
     /// A second name that Redis knows it by.
     pub alias: Option<&'static str>,
     /// What its value is.
-    pub kind: Kind,
+    pub kind: SettingKind,
     /// The canonical text of its default.
     pub default: &'static str,
     /// Whether `CONFIG SET` may change it.
-    pub change: Change,
+    pub change: Mutability,
     /// What it means here.
     pub meaning: Meaning,
     /// One line for people; the reason of refusal for a refused one.
@@ -33,7 +33,7 @@ pub struct Directive {
 
 /// Whether `CONFIG SET` may change a setting of a running node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum Mutability {
     /// Yes.
     Live,
     /// No: it takes a restart.
@@ -55,7 +55,7 @@ pub enum Meaning {
 
 /// Settings that belong together.
 #[derive(Debug)]
-pub struct Group {
+pub struct SettingGroup {
     /// Its heading.
     pub title: &'static str,
     /// Its settings.
@@ -125,16 +125,21 @@ pub fn find(name: &str) -> Option<&'static Directive> {
 }
 
 /// A whole number from `min` to `max`.
-pub(super) const fn int(min: i128, max: i128) -> Kind {
-    Kind::Int { min, max }
+pub(super) const fn int(min: i128, max: i128) -> SettingKind {
+    SettingKind::Int { min, max }
 }
 
 /// Bytes from `min` to `max`.
-pub(super) const fn bytes(min: i128, max: i128) -> Kind {
-    Kind::Bytes { min, max }
+pub(super) const fn bytes(min: i128, max: i128) -> SettingKind {
+    SettingKind::Bytes { min, max }
 }
 
-const fn ours(name: &'static str, kind: Kind, default: &'static str, change: Change) -> Directive {
+const fn ours(
+    name: &'static str,
+    kind: SettingKind,
+    default: &'static str,
+    change: Mutability,
+) -> Directive {
     Directive {
         name,
         alias: None,
@@ -152,7 +157,7 @@ const INT: i128 = i32::MAX as i128;
 const LONG: i128 = i64::MAX as i128;
 const MEBIBYTE: i128 = 1024 * 1024;
 const OUTPUT_LIMITS: &str = "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60";
-const PORT: Kind = int(0, 65535);
+const PORT: SettingKind = int(0, 65535);
 
 pub(super) const FSYNC: &[&str] = &["everysec", "always", "no"];
 pub(super) const LOG_FORMAT: &[&str] = &["plain", "json", "legacy", "logfmt"];
@@ -160,62 +165,62 @@ pub(super) const LOG_LEVEL: &[&str] = &["debug", "verbose", "notice", "warning",
 pub(super) const SUPERVISED: &[&str] = &["upstart", "systemd", "auto", "no"];
 
 /// The settings that mean something here.
-pub static GROUPS: &[Group] = &[
-    Group {
+pub static GROUPS: &[SettingGroup] = &[
+    SettingGroup {
         title: "Network",
         rows: NETWORK,
     },
-    Group {
+    SettingGroup {
         title: "Cluster",
         rows: CLUSTER,
     },
-    Group {
+    SettingGroup {
         title: "Quorums",
         rows: QUORUMS,
     },
-    Group {
+    SettingGroup {
         title: "Data",
         rows: DATA,
     },
-    Group {
+    SettingGroup {
         title: "Backups",
         rows: BACKUPS,
     },
-    Group {
+    SettingGroup {
         title: "Background work",
         rows: BACKGROUND,
     },
-    Group {
+    SettingGroup {
         title: "Clients",
         rows: CLIENTS,
     },
-    Group {
+    SettingGroup {
         title: "Security",
         rows: SECURITY,
     },
-    Group {
+    SettingGroup {
         title: "TLS",
         rows: TLS,
     },
-    Group {
+    SettingGroup {
         title: "Log and process",
         rows: PROCESS,
     },
 ];
 
 const NETWORK: &[Directive] = &[
-    ours("bind", Kind::Words(special::bind), "127.0.0.1 -::1", Fixed)
+    ours("bind", SettingKind::Words(special::bind), "127.0.0.1 -::1", Fixed)
         .doc("Addresses for clients; with '-' in front it may be missing on this machine. '*' and '::*' are all."),
     ours("port", PORT, "6379", Fixed).doc("Port for clients: this face is a standalone Redis of any size."),
     ours("cluster-port", PORT, "0", Fixed).doc("Port for cluster clients: this face is a Redis Cluster. 0: none."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
-    ours("peer-bind", Kind::Words(special::bind), "", Fixed)
+    ours("peer-bind", SettingKind::Words(special::bind), "", Fixed)
         .doc("Addresses for other nodes. Empty: as bind if there is a cluster-secret, else loopback only."),
-    ours("admin-port", Kind::PortOrOff, "0", Fixed)
+    ours("admin-port", SettingKind::PortOrOff, "0", Fixed)
         .doc("HTTP port for /metrics, /health and /ready, on the addresses of bind. 0: port + 20000 if that is free. off: none."),
-    ours("metrics-redis-compat", Kind::Bool, "yes", Live)
+    ours("metrics-redis-compat", SettingKind::Bool, "yes", Live)
         .doc("Show at /metrics also what redis_exporter shows, for dashboards and alerts that were made for Redis."),
-    ours("cluster-announce-ip", Kind::Text, "", Fixed)
+    ours("cluster-announce-ip", SettingKind::Text, "", Fixed)
         .doc("Address that other nodes and cluster clients are told to use. Empty: the one they see."),
     ours("cluster-announce-port", PORT, "0", Fixed).doc(
         "Port that cluster clients are told to use, where a container or a proxy has another one. 0: cluster-port.",
@@ -228,25 +233,25 @@ const NETWORK: &[Directive] = &[
 ];
 
 const CLUSTER: &[Directive] = &[
-    ours("join", Kind::Words(special::join), "", Fixed)
+    ours("join", SettingKind::Words(special::join), "", Fixed)
         .doc(
         "A node of the cluster to join, host:peer-port (default 16379). May be repeated; tried for ever. A node whose own \
          address comes first founds the cluster if no other answers.",
     ),
-    ours("join-staged", Kind::Bool, "no", Fixed)
+    ours("join-staged", SettingKind::Bool, "no", Fixed)
         .doc("A node that joins a cluster with data owns some of it only when DYNAMO LAYOUT COMMIT says so."),
-    ours("node-name", Kind::Text, "", Fixed)
+    ours("node-name", SettingKind::Text, "", Fixed)
         .doc("What this node is called in logs and listings. Empty: hostname-port."),
-    ours("cluster-name", Kind::Text, "redynamo", Fixed)
+    ours("cluster-name", SettingKind::Text, "redynamo", Fixed)
         .doc("Name of the cluster: nodes of another name are turned away."),
-    ours("cluster-secret", Kind::Text, "", Live).concealed()
+    ours("cluster-secret", SettingKind::Text, "", Live).concealed()
         .doc("What nodes prove to each other that they know. Needed as soon as a node is not on loopback."),
-    ours("cluster-secret-file", Kind::Text, "", Live).doc("File that holds cluster-secret. It is read whenever this is set."),
-    ours("cluster-secret-alternate", Kind::Text, "", Live)
+    ours("cluster-secret-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret. It is read whenever this is set."),
+    ours("cluster-secret-alternate", SettingKind::Text, "", Live)
         .concealed()
         .doc("A second secret that other nodes may have, while cluster-secret is being changed. Empty: none."),
-    ours("cluster-secret-alternate-file", Kind::Text, "", Live).doc("File that holds cluster-secret-alternate."),
-    ours("zone", Kind::Text, "default", Fixed)
+    ours("cluster-secret-alternate-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret-alternate."),
+    ours("zone", SettingKind::Text, "default", Fixed)
         .doc("What fails together with this node (a rack, a data centre): replicas are spread over zones."),
     ours("weight", int(1, 10_000), "1", Fixed)
         .doc("Share of the data that this node takes, against the weights of the others."),
@@ -271,18 +276,18 @@ const QUORUMS: &[Directive] = &[
         "Zones in which nodes must have a write before it is acknowledged, if a client asks for no other number; no more than \
          the key's own nodes stand in.",
     ),
-    ours("database-quorum", Kind::Words(special::database_quorums), "", Live)
+    ours("database-quorum", SettingKind::Words(special::database_quorums), "", Live)
         .doc("A database with an R and W of its own: number, R, W. May be repeated. Empty: no database has. No more nodes are \
              asked than own its keys."),
-    ours("strict-databases", Kind::Words(special::strict_databases), "", Live).doc(
+    ours("strict-databases", SettingKind::Words(special::strict_databases), "", Live).doc(
         "Databases in which only a key's owners count for R and W, and no stand-ins: numbers, or all. Then locks and \
          counters stay exact while nodes come and go, and writes fail where fewer than W owners are reachable.",
     ),
 ];
 
 const DATA: &[Directive] = &[
-    ours("dir", Kind::Path, "data", Protected).doc("Directory of this node's data; made if missing. One node each."),
-    ours("appendfsync", Kind::Choice(FSYNC), "everysec", Live).doc(
+    ours("dir", SettingKind::Path, "data", Protected).doc("Directory of this node's data; made if missing. One node each."),
+    ours("appendfsync", SettingKind::Choice(FSYNC), "everysec", Live).doc(
         "When writes are forced to disk: always (before they are acknowledged), everysec, no (as the system likes).",
     ),
     ours("disk-free-min", bytes(0, LONG), "67108864", Live).doc(
@@ -297,32 +302,32 @@ const DATA: &[Directive] = &[
 ];
 
 const BACKUPS: &[Directive] = &[
-    ours("backup-location", Kind::Text, "", Fixed)
+    ours("backup-location", SettingKind::Text, "", Fixed)
         .doc("s3://BUCKET/PREFIX, or a directory that all nodes share. Empty: backups/ in each node's own dir."),
-    ours("backup-schedule", Kind::Words(schedule::words), "", Live)
+    ours("backup-schedule", SettingKind::Words(schedule::words), "", Live)
         .doc("When to make backups: a cron expression in UTC, such as 0 3 * * * or @hourly. Empty: never."),
     ours("backup-keep", int(0, INT), "7", Live)
         .doc("Complete scheduled backups to keep; older scheduled ones are removed. 0: keep all."),
-    ours("backup-s3-endpoint", Kind::Text, "", Fixed)
+    ours("backup-s3-endpoint", SettingKind::Text, "", Fixed)
         .doc("URL of the S3 service. Empty: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's for the region."),
-    ours("backup-s3-region", Kind::Text, "", Fixed)
+    ours("backup-s3-region", SettingKind::Text, "", Fixed)
         .doc("Region of the bucket. Empty: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1."),
-    ours("backup-s3-url-style", Kind::Choice(&["auto", "path", "virtual"]), "auto", Fixed)
+    ours("backup-s3-url-style", SettingKind::Choice(&["auto", "path", "virtual"]), "auto", Fixed)
         .doc("Where the bucket's name goes: path, or virtual for the host name. auto: path if an endpoint is given."),
-    ours("backup-s3-access-key", Kind::Text, "", Live)
+    ours("backup-s3-access-key", SettingKind::Text, "", Live)
         .concealed()
         .doc("Id of the access key. Empty: AWS_ACCESS_KEY_ID, with AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."),
-    ours("backup-s3-secret-key", Kind::Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
-    ours("backup-s3-secret-key-file", Kind::Text, "", Live).doc("File that holds backup-s3-secret-key."),
-    ours("backup-s3-session-token", Kind::Text, "", Live).concealed().doc("Token of temporary credentials."),
-    ours("backup-s3-ca-cert-file", Kind::Text, "", Fixed)
+    ours("backup-s3-secret-key", SettingKind::Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
+    ours("backup-s3-secret-key-file", SettingKind::Text, "", Live).doc("File that holds backup-s3-secret-key."),
+    ours("backup-s3-session-token", SettingKind::Text, "", Live).concealed().doc("Token of temporary credentials."),
+    ours("backup-s3-ca-cert-file", SettingKind::Text, "", Fixed)
         .doc("Certificate authorities to trust for the S3 service. Empty: AWS_CA_BUNDLE, or those of the system."),
     ours("backup-s3-part-size", bytes(5 * MEBIBYTE, 1024 * MEBIBYTE), "16777216", Live)
         .doc("Size of the parts of an upload. One is held in memory, and a node's file can have 10,000."),
 ];
 
 const BACKGROUND: &[Directive] = &[
-    ours("background-throttle", Kind::Bool, "yes", Live)
+    ours("background-throttle", SettingKind::Bool, "yes", Live)
         .doc("Hold back background work (syncs, hints, clean-ups) while clients' commands are slow."),
     ours("background-limit-ms", int(0, 600_000), "0", Live).doc(
         "Milliseconds that 99 of 100 commands should not exceed. 0: twice what they take without background work, or three times \
@@ -341,9 +346,9 @@ const CLIENTS: &[Directive] = &[
     ours("proto-max-bulk-len", bytes(MEBIBYTE, LONG), "536870912", Live).doc("Longest argument of a request."),
     ours("client-query-buffer-limit", bytes(MEBIBYTE, LONG), "1073741824", Live)
         .doc("Most bytes of requests that may wait for one client."),
-    ours("client-output-buffer-limit", Kind::Words(special::output_limits), OUTPUT_LIMITS, Live)
+    ours("client-output-buffer-limit", SettingKind::Words(special::output_limits), OUTPUT_LIMITS, Live)
         .doc("Most bytes of replies that may wait for a client, by class: hard, soft, seconds above soft."),
-    ours("notify-keyspace-events", Kind::Words(special::keyspace_events), "", Live)
+    ours("notify-keyspace-events", SettingKind::Words(special::keyspace_events), "", Live)
         .doc("Which changes of keys are published to subscribers, as letters. Set it alike on all nodes."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it. Set it alike on all nodes."),
@@ -357,10 +362,10 @@ const CLIENTS: &[Directive] = &[
     ours("slowlog-log-slower-than", int(-1, LONG), "10000", Live)
         .alias("commandlog-execution-slower-than")
         .doc("Microseconds from which a command is kept in the slow log. 0: every command. -1: none."),
-    ours("slowlog-trace", Kind::Bool, "no", Live).doc(
+    ours("slowlog-trace", SettingKind::Bool, "no", Live).doc(
         "Keep with each slow command what became of it, step by step, for DYNAMO.SLOW. Costs every command a little.",
     ),
-    ours("trace-collector", Kind::Text, "", Fixed)
+    ours("trace-collector", SettingKind::Text, "", Fixed)
         .doc("host:port of an OpenTelemetry collector that takes OTLP over HTTP, usually 127.0.0.1:4318. Empty: none."),
     ours("trace-one-in", int(0, LONG), "1000", Live).doc("The collector gets one command in so many. 0: none."),
     ours("slowlog-max-len", int(0, LONG), "128", Live)
@@ -368,31 +373,31 @@ const CLIENTS: &[Directive] = &[
         .doc("How many commands the slow log keeps."),
     ours("latency-monitor-threshold", int(0, LONG), "0", Live)
         .doc("Milliseconds from which LATENCY keeps what took long. 0: nothing."),
-    ours("latency-tracking", Kind::Bool, "yes", Live)
+    ours("latency-tracking", SettingKind::Bool, "yes", Live)
         .doc("Show in INFO latencystats and LATENCY HISTOGRAM how long the calls of each command took."),
-    ours("latency-tracking-info-percentiles", Kind::Words(special::percentiles), "50 99 99.9", Live)
+    ours("latency-tracking-info-percentiles", SettingKind::Words(special::percentiles), "50 99 99.9", Live)
         .doc("Which percentiles INFO latencystats shows. Empty: none."),
 ];
 
 const SECURITY: &[Directive] = &[
-    ours("protected-mode", Kind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
-    ours("requirepass", Kind::Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
-    ours("requirepass-file", Kind::Text, "", Live).doc("File that holds requirepass. It is read whenever this is set."),
-    ours("aclfile", Kind::Text, "", Fixed)
+    ours("protected-mode", SettingKind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
+    ours("requirepass", SettingKind::Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
+    ours("requirepass-file", SettingKind::Text, "", Live).doc("File that holds requirepass. It is read whenever this is set."),
+    ours("aclfile", SettingKind::Text, "", Fixed)
         .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
-    ours("acl-pubsub-default", Kind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
+    ours("acl-pubsub-default", SettingKind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
         .doc("Which channels a new user may use: allchannels, or none (resetchannels)."),
     ours("acllog-max-len", int(0, LONG), "128", Live).doc("How many entries ACL LOG keeps."),
     ours("login-timeout", int(0, INT), "60", Live)
         .doc("Seconds after which a client that must log in, and has not, is disconnected. 0: never."),
     ours("maxclients-unauthenticated", int(1, INT), "1000", Live)
         .doc("Clients that may be connected for more than a second without having logged in; of more the oldest go."),
-    ours("enable-debug-command", Kind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
+    ours("enable-debug-command", SettingKind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
         .doc("Who may use DEBUG: nobody (no), clients of this machine (local), everybody (yes)."),
 ];
 
-const REQUIREMENT: Kind = Kind::Choice(&["no", "yes", "optional"]);
-const PORT_TLS: Kind = Kind::Choice(&["auto", "no", "yes", "optional"]);
+const REQUIREMENT: SettingKind = SettingKind::Choice(&["no", "yes", "optional"]);
+const PORT_TLS: SettingKind = SettingKind::Choice(&["auto", "no", "yes", "optional"]);
 
 const TLS: &[Directive] = &[
     ours("tls-port", PORT, "0", Fixed)
@@ -404,31 +409,31 @@ const TLS: &[Directive] = &[
         .doc("TLS on cluster-port. auto: yes with tls-port and 'port 0', else no. optional: as each client likes."),
     ours("admin-port-tls", PORT_TLS, "auto", Live)
         .doc("HTTPS on admin-port, with the values of cluster-port-tls. Certificates of clients are not asked for."),
-    ours("tls-cert-file", Kind::Text, "", Live)
+    ours("tls-cert-file", SettingKind::Text, "", Live)
         .doc("This node's certificate and its chain, in PEM. All files for TLS are read again when they change."),
-    ours("tls-key-file", Kind::Text, "", Live).doc("The key of tls-cert-file, in PEM."),
-    ours("tls-key-file-pass", Kind::Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
-    ours("tls-key-file-pass-file", Kind::Text, "", Live).doc("File that holds tls-key-file-pass."),
-    ours("tls-client-cert-file", Kind::Text, "", Live)
+    ours("tls-key-file", SettingKind::Text, "", Live).doc("The key of tls-cert-file, in PEM."),
+    ours("tls-key-file-pass", SettingKind::Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
+    ours("tls-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-key-file-pass."),
+    ours("tls-client-cert-file", SettingKind::Text, "", Live)
         .doc("The certificate that this node shows when it dials another. Empty: tls-cert-file."),
-    ours("tls-client-key-file", Kind::Text, "", Live).doc("The key of tls-client-cert-file."),
-    ours("tls-client-key-file-pass", Kind::Text, "", Live)
+    ours("tls-client-key-file", SettingKind::Text, "", Live).doc("The key of tls-client-cert-file."),
+    ours("tls-client-key-file-pass", SettingKind::Text, "", Live)
         .concealed()
         .doc("Password of tls-client-key-file, if that is encrypted."),
-    ours("tls-client-key-file-pass-file", Kind::Text, "", Live).doc("File that holds tls-client-key-file-pass."),
-    ours("tls-ca-cert-file", Kind::Text, "", Live).doc("Authorities whose certificates clients and nodes may show."),
-    ours("tls-ca-cert-dir", Kind::Text, "", Live).doc("A directory of such authorities, after 'openssl rehash'."),
+    ours("tls-client-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-client-key-file-pass."),
+    ours("tls-ca-cert-file", SettingKind::Text, "", Live).doc("Authorities whose certificates clients and nodes may show."),
+    ours("tls-ca-cert-dir", SettingKind::Text, "", Live).doc("A directory of such authorities, after 'openssl rehash'."),
     ours("tls-auth-clients", REQUIREMENT, "yes", Live)
         .doc("Whether clients show a certificate: yes, no, optional (one that is shown must be good)."),
-    ours("tls-auth-clients-user", Kind::Choice(&["CN", "off"]), "off", Live)
+    ours("tls-auth-clients-user", SettingKind::Choice(&["CN", "off"]), "off", Live)
         .doc("CN: a client is logged in as the user that its certificate's common name names."),
-    ours("tls-protocols", Kind::Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
-    ours("tls-ciphersuites", Kind::Text, "", Live).doc("Suites of TLS 1.3, as OpenSSL lists them. Empty: all."),
-    ours("tls-ciphers", Kind::Text, "", Live)
+    ours("tls-protocols", SettingKind::Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
+    ours("tls-ciphersuites", SettingKind::Text, "", Live).doc("Suites of TLS 1.3, as OpenSSL lists them. Empty: all."),
+    ours("tls-ciphers", SettingKind::Text, "", Live)
         .doc("Suites of TLS 1.2, as OpenSSL lists them; those with ECDHE and GCM or ChaCha20 exist. Empty: all."),
-    ours("tls-prefer-server-ciphers", Kind::Bool, "no", Live)
+    ours("tls-prefer-server-ciphers", SettingKind::Bool, "no", Live)
         .doc("Choose a suite by this node's order, not by the client's."),
-    ours("tls-session-caching", Kind::Bool, "yes", Live)
+    ours("tls-session-caching", SettingKind::Bool, "yes", Live)
         .doc("Let clients resume a session, which saves most of a handshake."),
     ours("tls-session-cache-size", int(0, INT), "20480", Live)
         .doc("How many sessions are kept, up to a million. 0: that many."),
@@ -436,22 +441,22 @@ const TLS: &[Directive] = &[
 ];
 
 const PROCESS: &[Directive] = &[
-    ours("loglevel", Kind::Choice(LOG_LEVEL), "notice", Live)
+    ours("loglevel", SettingKind::Choice(LOG_LEVEL), "notice", Live)
         .doc("How much is logged: debug, verbose, notice, warning, nothing."),
-    ours("logfile", Kind::Text, "", Fixed)
+    ours("logfile", SettingKind::Text, "", Fixed)
         .doc("File to log to, opened for each line so that it can be rotated. A relative path starts at dir, if that is set. Empty: standard output."),
-    ours("log-format", Kind::Choice(LOG_FORMAT), "plain", Fixed)
+    ours("log-format", SettingKind::Choice(LOG_FORMAT), "plain", Fixed)
         .doc("plain, or legacy: lines as Redis writes them. json: one object a line. logfmt: as Valkey has it."),
-    ours("pidfile", Kind::Text, "", Fixed)
+    ours("pidfile", SettingKind::Text, "", Fixed)
         .doc("File that holds the process id while the node runs. A relative path starts at dir, if that is set. Empty: none."),
-    ours("daemonize", Kind::Bool, "no", Fixed)
+    ours("daemonize", SettingKind::Bool, "no", Fixed)
         .doc("Run in the background. The command that starts the node ends when it is ready. Not under systemd."),
-    ours("supervised", Kind::Choice(SUPERVISED), "no", Fixed)
+    ours("supervised", SettingKind::Choice(SUPERVISED), "no", Fixed)
         .doc("Who is told that the node is ready: systemd, or auto to find out from the environment."),
     ours("io-threads", int(0, 128), "0", Fixed).doc(
         "Threads that serve clients and peers. 0: one for every two cores; more make commands wait for each other.",
     ),
-    ours("exit-with-stdin", Kind::Bool, "no", Fixed)
+    ours("exit-with-stdin", SettingKind::Bool, "no", Fixed)
         .doc("Stop when the standard input closes: whoever started this node is gone.")
         .hidden(),
 ];

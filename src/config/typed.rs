@@ -12,7 +12,7 @@ use super::tls::TlsConfig;
 use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
-use super::value::Kind;
+use super::value::SettingKind;
 
 /// The peer port of a node whose `port` is Redis' 6379.
 pub(super) const DEFAULT_PEER_PORT: u16 = 6379 + PEER_PORT_OFFSET;
@@ -591,7 +591,7 @@ fn host_of(address: &str) -> &str {
 
 /// The default is relative until somebody asks for it.
 fn directory(values: &Values) -> Result<PathBuf, Unfit> {
-    let text = Kind::Path.read(&[values.owned("dir")], "");
+    let text = SettingKind::Path.read(&[values.owned("dir")], "");
     text.map(PathBuf::from)
         .map_err(|why| Unfit::new("dir", why))
 }

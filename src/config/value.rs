@@ -1,12 +1,12 @@
 //! Kinds of values: how words become the canonical text of a setting, and what is said when they do not.
 //! Texts of errors are those of Redis 7.2, which client test-suites compare.
 
-use super::special::Reader;
+use super::special::WordsParser;
 use crate::base::num;
 
 /// What a setting's value is.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
+pub enum SettingKind {
     /// `yes` or `no`.
     Bool,
     /// A whole number, both bounds included.
@@ -41,13 +41,13 @@ pub enum Kind {
     /// A path, kept absolute so that it means the same wherever it is read.
     Path,
     /// A list with a reader of its own.
-    Words(Reader),
+    Words(WordsParser),
 }
 
-impl Kind {
+impl SettingKind {
     /// Whether one statement may have several words after the name.
     pub fn takes_many(&self) -> bool {
-        matches!(self, Kind::Flags(_) | Kind::Words(_))
+        matches!(self, SettingKind::Flags(_) | SettingKind::Words(_))
     }
 
     /// The canonical text of `words`, as `CONFIG GET` prints it. `previous` is the setting's text until now: some lists
@@ -59,28 +59,28 @@ impl Kind {
             _ => return Err("wrong number of arguments".to_owned()),
         };
         match self {
-            Kind::Bool => read_bool(word),
-            Kind::Int { min, max } => within(integer(word)?, *min, *max),
-            Kind::Octal { max } => read_octal(word, *max),
-            Kind::Bytes { min, max } => within(
+            SettingKind::Bool => read_bool(word),
+            SettingKind::Int { min, max } => within(integer(word)?, *min, *max),
+            SettingKind::Octal { max } => read_octal(word, *max),
+            SettingKind::Bytes { min, max } => within(
                 bytes(word).ok_or("argument must be a memory value")?,
                 *min,
                 *max,
             ),
-            Kind::BytesOrPercent => read_bytes_or_percent(word),
-            Kind::PortOrOff if word.eq_ignore_ascii_case("off") => Ok("off".to_owned()),
-            Kind::PortOrOff => within(integer(word)?, 0, 65535),
-            Kind::Choice(names) => choose(names, word),
-            Kind::Flags(names) => read_flags(names, words),
-            Kind::Text => Ok(word.to_owned()),
-            Kind::Path => read_path(word),
-            Kind::Words(read) => read(words, previous),
+            SettingKind::BytesOrPercent => read_bytes_or_percent(word),
+            SettingKind::PortOrOff if word.eq_ignore_ascii_case("off") => Ok("off".to_owned()),
+            SettingKind::PortOrOff => within(integer(word)?, 0, 65535),
+            SettingKind::Choice(names) => choose(names, word),
+            SettingKind::Flags(names) => read_flags(names, words),
+            SettingKind::Text => Ok(word.to_owned()),
+            SettingKind::Path => read_path(word),
+            SettingKind::Words(read) => read(words, previous),
         }
     }
 
     /// The text as people write it: bytes with the largest unit that divides them, else as it is.
     pub fn readable(&self, text: &str) -> String {
-        let Kind::Bytes { .. } = self else {
+        let SettingKind::Bytes { .. } = self else {
             return text.to_owned();
         };
         match text.parse::<u64>() {
@@ -208,13 +208,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn read(kind: Kind, word: &str) -> Result<String, String> {
+    fn read(kind: SettingKind, word: &str) -> Result<String, String> {
         kind.read(&[word.to_owned()], "")
     }
 
     #[test]
     fn bytes_take_the_units_of_redis() {
-        let kind = Kind::Bytes {
+        let kind = SettingKind::Bytes {
             min: 0,
             max: u64::MAX.into(),
         };
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn numbers_out_of_bounds_name_the_bounds() {
-        let kind = Kind::Int { min: 1, max: 65535 };
+        let kind = SettingKind::Int { min: 1, max: 65535 };
         assert_eq!(read(kind, "65535").as_deref(), Ok("65535"));
         for word in ["0", "-1", "65536"] {
             assert_eq!(
@@ -264,20 +264,20 @@ mod tests {
 
     #[test]
     fn words_of_a_choice_are_taken_in_any_case_and_kept_in_theirs() {
-        let kind = Kind::Choice(&["everysec", "always", "no"]);
+        let kind = SettingKind::Choice(&["everysec", "always", "no"]);
         assert_eq!(read(kind, "Always").as_deref(), Ok("always"));
         let error = "argument(s) must be one of the following: everysec, always, no";
         assert_eq!(read(kind, "sometimes"), Err(error.to_owned()));
-        assert_eq!(read(Kind::Bool, "YES").as_deref(), Ok("yes"));
+        assert_eq!(read(SettingKind::Bool, "YES").as_deref(), Ok("yes"));
         assert_eq!(
-            read(Kind::Bool, "1"),
+            read(SettingKind::Bool, "1"),
             Err("argument must be 'yes' or 'no'".to_owned())
         );
     }
 
     #[test]
     fn flags_octals_and_percents_read_as_in_redis() {
-        let flags = Kind::Flags(&["default", "save", "nosave", "now", "force"]);
+        let flags = SettingKind::Flags(&["default", "save", "nosave", "now", "force"]);
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(
             flags.read(&words("force Now"), "").as_deref(),
@@ -286,26 +286,29 @@ mod tests {
         assert_eq!(flags.read(&words("default"), "").as_deref(), Ok("default"));
         assert!(flags.read(&words("save nosave"), "").is_err());
         assert_eq!(
-            read(Kind::Octal { max: 0o777 }, "0700").as_deref(),
+            read(SettingKind::Octal { max: 0o777 }, "0700").as_deref(),
             Ok("700")
         );
         let error = "argument must be between 0 and 777 inclusive";
         assert_eq!(
-            read(Kind::Octal { max: 0o777 }, "1000"),
+            read(SettingKind::Octal { max: 0o777 }, "1000"),
             Err(error.to_owned())
         );
-        assert_eq!(read(Kind::BytesOrPercent, "5%").as_deref(), Ok("5%"));
-        assert_eq!(read(Kind::BytesOrPercent, "1kb").as_deref(), Ok("1024"));
-        assert!(read(Kind::BytesOrPercent, "101%").is_err());
-        assert!(read(Kind::BytesOrPercent, "-5%").is_err());
+        assert_eq!(read(SettingKind::BytesOrPercent, "5%").as_deref(), Ok("5%"));
+        assert_eq!(
+            read(SettingKind::BytesOrPercent, "1kb").as_deref(),
+            Ok("1024")
+        );
+        assert!(read(SettingKind::BytesOrPercent, "101%").is_err());
+        assert!(read(SettingKind::BytesOrPercent, "-5%").is_err());
     }
 
     #[test]
     fn a_port_may_be_off_where_that_means_something() {
-        assert_eq!(read(Kind::PortOrOff, "OFF").as_deref(), Ok("off"));
-        assert_eq!(read(Kind::PortOrOff, "9121").as_deref(), Ok("9121"));
+        assert_eq!(read(SettingKind::PortOrOff, "OFF").as_deref(), Ok("off"));
+        assert_eq!(read(SettingKind::PortOrOff, "9121").as_deref(), Ok("9121"));
         assert_eq!(
-            read(Kind::PortOrOff, "65536"),
+            read(SettingKind::PortOrOff, "65536"),
             Err("argument must be between 0 and 65535 inclusive".to_owned())
         );
     }
@@ -313,7 +316,7 @@ mod tests {
     proptest! {
         #[test]
         fn readable_bytes_read_back_as_themselves(bytes in any::<u64>(), shift in 0u32..40) {
-            let kind = Kind::Bytes { min: 0, max: u64::MAX.into() };
+            let kind = SettingKind::Bytes { min: 0, max: u64::MAX.into() };
             let text = (bytes >> shift << shift).to_string();
             prop_assert_eq!(read(kind, &kind.readable(&text)), Ok(text));
         }

@@ -13,7 +13,10 @@ use super::functions::read_functions;
 use super::json::Json;
 use super::random::Random;
 use super::values::{arguments, from_reply, most_taken, number, strings, to_reply};
-use super::{Called, Host, Overseer, Program, REDIS_VERSION, Raised, Run, bits, msgpack, structs};
+use super::{
+    Called, Overseer, Program, REDIS_VERSION, Raised, ScriptHost, ScriptInput, bits, msgpack,
+    structs,
+};
 use crate::base::sha1::sha1_hex;
 use crate::resp::{Protocol, Reply};
 
@@ -39,7 +42,7 @@ thread_local! {
 }
 
 /// Runs a script to its end and answers what its client is told.
-pub fn run(run: &Run, host: &mut dyn Host) -> Reply {
+pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
     with_engine(|engine| engine.run(run, host))
 }
 
@@ -243,7 +246,7 @@ impl Engine {
     }
 
     /// What is called: a script, or the function of a library.
-    fn called(&mut self, run: &Run) -> Result<Function, String> {
+    fn called(&mut self, run: &ScriptInput) -> Result<Function, String> {
         match (
             self.made(run.program, run.function.is_some())?,
             run.function,
@@ -260,7 +263,7 @@ impl Engine {
         }
     }
 
-    fn run(&mut self, run: &Run, host: &mut dyn Host) -> Reply {
+    fn run(&mut self, run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
         *self.watch.overseer.borrow_mut() = Some(run.overseer.clone());
         let body = match self.called(run) {
             Ok(body) => body,
@@ -285,7 +288,12 @@ impl Engine {
         }
     }
 
-    fn launch(&self, body: &Function, run: &Run, host: &mut dyn Host) -> mlua::Result<Reply> {
+    fn launch(
+        &self,
+        body: &Function,
+        run: &ScriptInput,
+        host: &mut dyn ScriptHost,
+    ) -> mlua::Result<Reply> {
         let (lua, watch) = (&self.lua, &self.watch);
         // Each value that is made under a limit costs a protected call. The limit is for what scripts make.
         lua.set_memory_limit(0)?;
@@ -324,7 +332,7 @@ impl Engine {
     fn call(
         &self,
         lua: &Lua,
-        host: &mut dyn Host,
+        host: &mut dyn ScriptHost,
         mut args: MultiValue,
     ) -> mlua::Result<Option<Value>> {
         let refused = |text: &'static str| {
@@ -413,7 +421,7 @@ fn arm(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<()> {
 }
 
 /// What a client is told of a script that failed: what it said, and where.
-fn error_text(value: &Value, run: &Run) -> Bytes {
+fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
     let text = |table: &Table, name: &str| match table.raw_get(name) {
         Ok(Value::String(text)) => text.as_bytes().to_vec(),
         Ok(Value::Integer(whole)) => whole.to_string().into_bytes(),
@@ -440,7 +448,7 @@ fn error_text(value: &Value, run: &Run) -> Bytes {
 }
 
 /// What a script is called by: a function by its name.
-fn name<'r>(run: &'r Run) -> std::borrow::Cow<'r, str> {
+fn name<'r>(run: &'r ScriptInput) -> std::borrow::Cow<'r, str> {
     String::from_utf8_lossy(run.function.unwrap_or(&run.program.sha))
 }
 

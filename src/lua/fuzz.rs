@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Called, Host, Overseer, Program, Run, run};
+use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
 use crate::base::rng::Rng;
 use crate::resp::{Arguments, Reply};
 
@@ -131,9 +131,9 @@ while true do
   pcall(functions[drawn[1] % #functions + 1], unpack(given, 1, #drawn - 1))
 end";
 
-struct Patience(Instant);
+struct RunTimeout(Instant);
 
-impl Overseer for Patience {
+impl Overseer for RunTimeout {
     fn must_end(&self) -> Option<&'static str> {
         (self.0.elapsed() > PATIENCE).then_some("It hangs.")
     }
@@ -147,7 +147,7 @@ struct Inputs {
     last: Reply,
 }
 
-impl Host for Inputs {
+impl ScriptHost for Inputs {
     fn call(&mut self, args: Arguments) -> Called {
         if args.len() != 1 || args[0] != "next" {
             return Called::Answered(Reply::array(args.into_iter().map(Reply::Bulk)));
@@ -214,8 +214,8 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
         };
         loop {
             let left = inputs.left;
-            let overseer = Arc::new(Patience(Instant::now()));
-            let run_of = Run {
+            let overseer = Arc::new(RunTimeout(Instant::now()));
+            let run_of = ScriptInput {
                 program: &program,
                 function: None,
                 keys: &[],
@@ -251,7 +251,7 @@ fn functions_take_whatever_comes() {
     let program = Program::new(SEEN.into()).unwrap();
     let functions = [Bytes::from_static(FUNCTIONS.as_bytes())];
     let look = || {
-        let overseer = Arc::new(Patience(Instant::now()));
+        let overseer = Arc::new(RunTimeout(Instant::now()));
         let mut nobody = Inputs {
             rng: Rng::new(0),
             left: 0,
@@ -259,7 +259,7 @@ fn functions_take_whatever_comes() {
             last: Reply::Nil,
         };
         run(
-            &Run {
+            &ScriptInput {
                 program: &program,
                 function: None,
                 keys: &[],

@@ -1,6 +1,6 @@
 //! Scripts in Lua 5.1, as Redis runs them: an interpreter with Redis' libraries and nothing of the system.
 //!
-//! What a script does to keys is its [`Host`]'s business: this room knows replies and arguments, neither commands nor rows.
+//! What a script does to keys is its [`ScriptHost`]'s business: this room knows replies and arguments, neither commands nor rows.
 //! `prelude.lua` builds what a script sees. Each thread that runs scripts has an interpreter of its own, which keeps what it
 //! has compiled; one in which a script was ended, or left something behind, is thrown away.
 //!
@@ -33,7 +33,7 @@ pub const REDIS_VERSION: (&str, u32) = ("7.2.4", 0x0007_0204);
 const MAX_TEXT: usize = 512 * 1024 * 1024;
 
 /// Whoever runs a script: what its commands do.
-pub trait Host {
+pub trait ScriptHost {
     /// Runs a command.
     fn call(&mut self, args: Arguments) -> Called;
 
@@ -56,7 +56,7 @@ pub trait Overseer: Send + Sync {
 }
 
 /// What is to be run, and on what.
-pub struct Run<'a> {
+pub struct ScriptInput<'a> {
     /// The script, or the library of a function.
     pub program: &'a Program,
     /// The function's name, if it is one.

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 
-use super::{Called, Host, Overseer, Program, Run, run};
+use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
 use crate::resp::{Arguments, Reply};
 
 /// Answers with the command's arguments, or with an error.
 struct Echo;
 
-impl Host for Echo {
+impl ScriptHost for Echo {
     fn call(&mut self, args: Arguments) -> Called {
         match &args[0][..] {
             b"end" => Called::Ended,
@@ -45,7 +45,7 @@ fn answer_within(looks: u32, text: &str) -> Reply {
     let (keys, args) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("b")]);
     let overseer = Arc::new(After(AtomicU32::new(looks)));
     run(
-        &Run {
+        &ScriptInput {
             program: &program,
             function: None,
             keys: &keys,

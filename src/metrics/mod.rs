@@ -2,7 +2,7 @@
 //! `_bytes` are the only ones, `_total` marks counters, `_info` what is always 1.
 //!
 //! What is counted on the way of a request is a plain atomic here ([`COUNTS`], [`SPLITS`], [`TIMES`]); everything else
-//! ([`FAMILIES`]) is looked up when somebody asks. Both come together on a [`Page`], made anew for each scrape, so that a request never pays for a
+//! ([`FAMILIES`]) is looked up when somebody asks. Both come together on a [`MetricsPage`], made anew for each scrape, so that a request never pays for a
 //! registry and no series outlives what it describes.
 //!
 //! Deliberately absent: labels whose values clients or their number choose (keys, clients, addresses).
@@ -14,7 +14,7 @@ mod times;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use page::{Page, Timings};
+pub use page::{MetricsPage, Timings};
 pub use times::{BUCKETS_US, Times, bucket_of};
 
 /// Whether anything is counted on the way of a request; not only where the cost of that is measured.
@@ -22,7 +22,7 @@ pub const COUNTS_ANYTHING: bool = !cfg!(feature = "unmeasured");
 
 /// How a metric behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum MetricKind {
     /// It only grows, until it is reset.
     Counter,
     /// The same, with fractions.
@@ -39,7 +39,7 @@ pub struct Metric {
     /// As Prometheus knows it.
     pub name: &'static str,
     /// How it behaves.
-    pub kind: Kind,
+    pub kind: MetricKind,
     /// Names of its labels.
     pub labels: &'static [&'static str],
     /// One sentence.
@@ -58,7 +58,7 @@ impl Count {
         Count {
             metric: Metric {
                 name,
-                kind: Kind::Counter,
+                kind: MetricKind::Counter,
                 labels: &[],
                 help,
             },
@@ -118,7 +118,7 @@ impl Split {
         );
         let metric = Metric {
             name,
-            kind: Kind::Counter,
+            kind: MetricKind::Counter,
             labels,
             help,
         };
@@ -251,7 +251,7 @@ macro_rules! times {
 macro_rules! families {
     ($($name:ident: $kind:ident = $text:literal $labels:expr, $help:literal;)*) => {
         $(#[doc = $help] pub static $name: Metric =
-            Metric { name: $text, kind: Kind::$kind, labels: &$labels, help: $help };)*
+            Metric { name: $text, kind: MetricKind::$kind, labels: &$labels, help: $help };)*
 
         /// Everything that is looked up when somebody asks.
         pub static FAMILIES: &[&Metric] = &[$(&$name),*];
@@ -446,7 +446,7 @@ mod tests {
                     .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_'),
                 "{name}"
             );
-            let counts = matches!(kind, Kind::Counter | Kind::Fractions);
+            let counts = matches!(kind, MetricKind::Counter | MetricKind::Fractions);
             assert_eq!(
                 name.ends_with("_total"),
                 counts,
@@ -472,7 +472,7 @@ mod tests {
             let is_duration = name.contains("_seconds") && !is_gauge;
             assert_eq!(
                 is_duration,
-                matches!(kind, Kind::Histogram | Kind::Fractions),
+                matches!(kind, MetricKind::Histogram | MetricKind::Fractions),
                 "{name}"
             );
         }

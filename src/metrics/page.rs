@@ -10,10 +10,10 @@ use std::fmt::Write;
 use metrics::{Key, KeyName, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 
-use super::{Kind, Metric, declared, redis};
+use super::{Metric, MetricKind, declared, redis};
 
 /// A page that is being written.
-pub struct Page {
+pub struct MetricsPage {
     recorder: PrometheusRecorder,
     /// What the exporter cannot write.
     rest: String,
@@ -30,19 +30,19 @@ pub struct Timings {
     pub sum: f64,
 }
 
-impl Page {
+impl MetricsPage {
     /// An empty page that knows every declaration.
-    pub fn new() -> Page {
+    pub fn new() -> MetricsPage {
         let recorder = PrometheusBuilder::new().build_recorder();
         for metric in declared().chain(redis::FAMILIES.iter().copied()) {
             let name = KeyName::from_const_str(metric.name);
             match metric.kind {
-                Kind::Counter => recorder.describe_counter(name, None, metric.help.into()),
-                Kind::Gauge => recorder.describe_gauge(name, None, metric.help.into()),
-                Kind::Fractions | Kind::Histogram => {}
+                MetricKind::Counter => recorder.describe_counter(name, None, metric.help.into()),
+                MetricKind::Gauge => recorder.describe_gauge(name, None, metric.help.into()),
+                MetricKind::Fractions | MetricKind::Histogram => {}
             }
         }
-        Page {
+        MetricsPage {
             recorder,
             rest: String::new(),
         }
@@ -50,7 +50,7 @@ impl Page {
 
     /// Writes a counter; `labels` in the order in which they are declared.
     pub fn count(&mut self, metric: &Metric, labels: &[&str], value: u64) {
-        debug_assert_eq!(metric.kind, Kind::Counter, "{}", metric.name);
+        debug_assert_eq!(metric.kind, MetricKind::Counter, "{}", metric.name);
         self.recorder
             .register_counter(&key(metric, labels), &ABOUT)
             .absolute(value);
@@ -58,7 +58,7 @@ impl Page {
 
     /// Writes a gauge.
     pub fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
-        debug_assert_eq!(metric.kind, Kind::Gauge, "{}", metric.name);
+        debug_assert_eq!(metric.kind, MetricKind::Gauge, "{}", metric.name);
         self.recorder
             .register_gauge(&key(metric, labels), &ABOUT)
             .set(value.into());
@@ -80,7 +80,7 @@ impl Page {
         metric: &Metric,
         all: impl IntoIterator<Item = (L, f64)>,
     ) {
-        debug_assert_eq!(metric.kind, Kind::Fractions, "{}", metric.name);
+        debug_assert_eq!(metric.kind, MetricKind::Fractions, "{}", metric.name);
         self.head(metric, "counter");
         for (labels, value) in all {
             self.line(format_args!(
@@ -97,7 +97,7 @@ impl Page {
         metric: &Metric,
         all: impl IntoIterator<Item = (L, Timings)>,
     ) {
-        debug_assert_eq!(metric.kind, Kind::Histogram, "{}", metric.name);
+        debug_assert_eq!(metric.kind, MetricKind::Histogram, "{}", metric.name);
         self.head(metric, "histogram");
         let name = metric.name;
         for (
@@ -147,9 +147,9 @@ impl Page {
     }
 }
 
-impl Default for Page {
+impl Default for MetricsPage {
     fn default() -> Self {
-        Page::new()
+        MetricsPage::new()
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_page_shows_what_was_written_on_it_and_nothing_of_another() {
-        let mut page = Page::new();
+        let mut page = MetricsPage::new();
         page.count(&COMMANDS, &["get", "ok"], 3);
         page.count(&COMMANDS, &["a\"b", "ok"], 1);
         page.whole(&KEYS, &["0"], 7);
@@ -217,12 +217,12 @@ mod tests {
         ] {
             assert!(text.lines().any(|shown| shown == line), "{line} in\n{text}");
         }
-        assert_eq!(Page::new().render().trim(), "");
+        assert_eq!(MetricsPage::new().render().trim(), "");
     }
 
     #[test]
     fn a_histogram_has_buckets_sum_and_count_for_each_class() {
-        let mut page = Page::new();
+        let mut page = MetricsPage::new();
         let timings = Timings {
             cumulative: vec![(0.000025, 1), (0.5, 4)],
             count: 6,

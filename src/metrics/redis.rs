@@ -1,7 +1,7 @@
 //! Metrics by the names that redis_exporter gives them, so that dashboards and alerts made for Redis fill by themselves.
 //! Names, units and labels are theirs and follow none of our rules. `metrics-redis-compat no` leaves them out.
 
-use super::{Kind, Metric, families};
+use super::{Metric, MetricKind, families};
 
 families! {
     UP: Gauge = "redis_up" [], "1 if the node answers.";

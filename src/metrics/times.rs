@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::{COUNTS_ANYTHING, Kind, Metric, Timings};
+use super::{COUNTS_ANYTHING, Metric, MetricKind, Timings};
 
 /// Upper bounds of the buckets, in microseconds; what is above the last counts without a bound.
 pub const BUCKETS_US: [u64; 16] = [
@@ -58,7 +58,7 @@ impl Times {
         );
         let metric = Metric {
             name,
-            kind: Kind::Histogram,
+            kind: MetricKind::Histogram,
             labels,
             help,
         };

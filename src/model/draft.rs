@@ -21,14 +21,16 @@ use super::delta::Delta;
 use super::image::Image;
 use super::look::Look;
 use super::row::RowKey;
-use super::view::{Fault, Heads, UNBORN, Usage};
+use super::view::{Fault, Heads, KeyUsage, UNBORN};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextError, Sealer};
 use crate::causality::counter::{Seen, run_of, seen_by_replacing, seen_in, seen_over};
 use crate::causality::expiry::{self, Deadline};
-use crate::causality::{Cell, Dot, Expiry, Moment, Payload, RowChange, Run, Stamp, Value, Version};
+use crate::causality::{
+    Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Value, Version,
+};
 use crate::ring::partition::Partitions;
 pub use savepoint::Became;
 use savepoint::Savepoint;
@@ -253,7 +255,7 @@ impl<'a> Draft<'a> {
             self.db(),
             key,
             self.now(),
-            Usage {
+            KeyUsage {
                 last_ms,
                 frequency,
                 backdated: true,
@@ -688,7 +690,7 @@ impl Edit<'_> {
     fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
         let Some(visible) = self.visible() else {
             self.clear_out();
-            self.write(Payload::Run(Run::of(None, by.into())));
+            self.write(Payload::Run(CounterShare::of(None, by.into())));
             return Ok(by);
         };
         let current = visible.integer().ok_or(IncrError::NotAnInteger)?;
@@ -873,7 +875,10 @@ impl Edit<'_> {
         let (first, sum) = self.take_run().unzip();
         self.write_until(
             until,
-            Payload::Run(Run::of(first, sum.unwrap_or(0).saturating_add(by.into()))),
+            Payload::Run(CounterShare::of(
+                first,
+                sum.unwrap_or(0).saturating_add(by.into()),
+            )),
         );
     }
 

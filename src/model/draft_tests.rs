@@ -228,7 +228,10 @@ fn an_actor_extends_its_own_run_and_begins_one_after_it_forgot() {
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 2), Ok(2)));
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 3), Ok(5)));
     let first = Dot::new(ActorId(1), 1);
-    assert_eq!(rows.payloads("k"), [Payload::Run(Run::of(Some(first), 5))]);
+    assert_eq!(
+        rows.payloads("k"),
+        [Payload::Run(CounterShare::of(Some(first), 5))]
+    );
     rows.forgot = rows.counter;
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 1), Ok(6)));
     assert_eq!(rows.payloads("k").len(), 2);

@@ -9,11 +9,11 @@ use smallvec::SmallVec;
 use super::image::Image;
 use super::order;
 use super::row::RowKey;
-use super::view::{Fault, Scroll, View};
+use super::view::{CellScroll, Fault, View};
 use super::visible::Visible;
-use crate::base::kind::{Kind, Role, Tag};
+use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::expiry::{Deadline, of_whole};
-use crate::causality::{Cell, Part, Payload, Version};
+use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// Rows of a page where nobody says how many: enough that most collections are one page.
 pub const PAGE: usize = 256;
@@ -23,18 +23,18 @@ pub const NEAR: u64 = 32;
 
 /// What a key holds at a moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holds {
+pub struct KeyContents {
     /// A string or counter.
     pub text: bool,
     /// Collections, ascending by kind.
-    pub parts: SmallVec<[Held; 1]>,
+    pub parts: SmallVec<[HeldKind; 1]>,
     /// When the collections end.
     pub ends: Deadline,
 }
 
 /// What a key holds of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldKind {
     /// Which kind.
     pub kind: Kind,
     /// How many elements.
@@ -43,7 +43,7 @@ pub struct Held {
     pub hidden_until: Option<u64>,
 }
 
-impl Holds {
+impl KeyContents {
     /// The kind that answers plain commands: of several the greatest. None when the key is absent.
     pub fn kind(&self) -> Option<Kind> {
         self.parts
@@ -53,7 +53,7 @@ impl Holds {
     }
 
     /// What there is of `kind`.
-    pub fn part(&self, kind: Kind) -> Option<Held> {
+    pub fn part(&self, kind: Kind) -> Option<HeldKind> {
         self.parts.iter().copied().find(|held| held.kind == kind)
     }
 }
@@ -62,7 +62,7 @@ impl Holds {
 /// they are reaped.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = of_whole(head.versions()).ms().filter(|ms| *ms < now);
-    let there = |part: &&Part| part.is_there() && past.is_none_or(|past| part.latest > past);
+    let there = |part: &&KindSummary| part.is_there() && past.is_none_or(|past| part.latest > past);
     let last = head
         .local()
         .and_then(|local| local.parts.iter().rfind(there));
@@ -155,19 +155,19 @@ pub struct Parcel {
 }
 
 /// What is known of each kind.
-pub type Parts = SmallVec<[Part; 1]>;
+pub type Parts = SmallVec<[KindSummary; 1]>;
 
 /// What a key's head row tells.
-pub struct Known {
+pub struct HeadFacts {
     /// The row.
     pub head: Arc<Cell>,
     /// What is known of the key's collections, where a draft has changed them: else it is what the row's local facts say.
     pub changed: Option<Parts>,
 }
 
-impl Known {
+impl HeadFacts {
     /// What is known of the key's collections, all deadlines aside.
-    pub fn parts(&self) -> &[Part] {
+    pub fn parts(&self) -> &[KindSummary] {
         let stored = || self.head.local().map_or(&[][..], |local| &local.parts);
         self.changed.as_deref().unwrap_or_else(stored)
     }
@@ -211,10 +211,10 @@ pub trait Look {
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// A key's head row, and what is known of its collections.
-    fn known(&mut self, key: &[u8]) -> Result<Known, Fault>;
+    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault>;
 
     /// What is known of the key's part of `kind`.
-    fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<Part>, Fault> {
+    fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
         Ok(self
             .known(key)?
             .parts()
@@ -224,7 +224,7 @@ pub trait Look {
     }
 
     /// What `key` holds.
-    fn holds(&mut self, key: &[u8]) -> Result<Holds, Fault> {
+    fn holds(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
         let (known, now) = (self.known(key)?, self.now());
         let text = Visible::of(known.head.versions(), now).is_some();
         let ends = of_whole(known.head.versions());
@@ -233,7 +233,7 @@ pub trait Look {
         for part in known.parts() {
             parts.extend(self.held(key, part, past)?);
         }
-        Ok(Holds {
+        Ok(KeyContents {
             text,
             ends: if parts.is_empty() {
                 Deadline::Never
@@ -245,13 +245,18 @@ pub trait Look {
     }
 
     /// What is to be seen of a part whose deadline has passed at `past`, if it has.
-    fn held(&mut self, key: &[u8], part: &Part, past: Option<u64>) -> Result<Option<Held>, Fault> {
+    fn held(
+        &mut self,
+        key: &[u8],
+        part: &KindSummary,
+        past: Option<u64>,
+    ) -> Result<Option<HeldKind>, Fault> {
         let (kind, now) = (part.kind, self.now());
         let hidden_until = past.filter(|past| part.latest > *past);
         if !part.is_there() || (past.is_some() && hidden_until.is_none()) {
             return Ok(None);
         }
-        let held = Held {
+        let held = HeldKind {
             kind,
             count: part.count,
             hidden_until,
@@ -273,7 +278,7 @@ pub trait Look {
                 count
             }
         };
-        Ok((count > 0 || part.side > 0).then_some(Held { count, ..held }))
+        Ok((count > 0 || part.side > 0).then_some(HeldKind { count, ..held }))
     }
 
     /// Names of elements that had ends of their own, which have passed, and that are not reaped yet; at most so many.
@@ -306,7 +311,7 @@ pub trait Look {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] when plain commands find another kind there.
-    fn open(&mut self, key: &[u8], kind: Kind) -> Result<Option<Held>, Fault> {
+    fn open(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
         let holds = self.holds(key)?;
         match holds.kind() {
             None => Ok(None),
@@ -316,7 +321,12 @@ pub trait Look {
     }
 
     /// An element of what was opened, if it is there.
-    fn element(&mut self, key: &[u8], held: Held, name: &[u8]) -> Result<Option<Element>, Fault> {
+    fn element(
+        &mut self,
+        key: &[u8],
+        held: HeldKind,
+        name: &[u8],
+    ) -> Result<Option<Element>, Fault> {
         self.beside(key, held, held.kind.tag(), name)
     }
 
@@ -324,7 +334,7 @@ pub trait Look {
     fn beside(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
@@ -340,7 +350,7 @@ pub trait Look {
     fn page(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
@@ -351,7 +361,7 @@ pub trait Look {
     fn page_of(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
         limit: usize,
@@ -372,7 +382,7 @@ pub trait Look {
     fn page_back(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
@@ -383,7 +393,7 @@ pub trait Look {
     fn page_back_of(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
         limit: usize,
@@ -400,7 +410,12 @@ pub trait Look {
     }
 
     /// The first element of what was opened, or the last, if it is known without reading any: else a page tells.
-    fn outermost(&mut self, key: &[u8], held: Held, last: bool) -> Result<Option<Element>, Fault> {
+    fn outermost(
+        &mut self,
+        key: &[u8],
+        held: HeldKind,
+        last: bool,
+    ) -> Result<Option<Element>, Fault> {
         let (kin, now) = (
             RowKey::element(&self.head_row(key), held.kind.tag(), b""),
             self.now(),
@@ -415,7 +430,7 @@ pub trait Look {
     }
 
     /// How many rows of `tag` stand before `name`, be it there or not, of what was opened.
-    fn rank(&mut self, key: &[u8], held: Held, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
+    fn rank(&mut self, key: &[u8], held: HeldKind, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
         if held.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
         }
@@ -440,7 +455,7 @@ pub trait Look {
     fn at_rank(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
@@ -485,7 +500,7 @@ pub trait Look {
     }
 
     /// How many rows of `tag` lie in a span of what was opened.
-    fn count_in(&mut self, key: &[u8], held: Held, tag: Tag, span: Span) -> Result<u64, Fault> {
+    fn count_in(&mut self, key: &[u8], held: HeldKind, tag: Tag, span: Span) -> Result<u64, Fault> {
         let before = if span.from.is_empty() {
             0
         } else {
@@ -512,7 +527,7 @@ pub trait Look {
             let (tag, name) = RowKey::split(&row)?;
             let held = holds
                 .part(tag.kind()?)
-                .filter(|_| tag.role() != Role::Index)?;
+                .filter(|_| tag.role() != RowRole::Index)?;
             let image = Image::of(&*seen(cell, held, now)?, now)?;
             Some(Parcel {
                 tag,
@@ -527,7 +542,7 @@ pub trait Look {
     fn each<E: From<Fault>>(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         mut each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut from = Some(Bytes::new());
@@ -552,7 +567,7 @@ pub trait Look {
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
 /// What is to be seen of an element's cell; none if nothing is.
-pub fn seen(mut cell: Arc<Cell>, held: Held, now: u64) -> Option<Arc<Cell>> {
+pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
             .versions()
@@ -571,7 +586,7 @@ impl View<'_> {
     pub fn scroll(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
@@ -584,7 +599,7 @@ impl View<'_> {
     pub fn scroll_back(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
@@ -596,8 +611,8 @@ impl View<'_> {
 
 /// What is to be seen of rows.
 fn elements(
-    rows: Scroll,
-    held: Held,
+    rows: CellScroll,
+    held: HeldKind,
     now: u64,
 ) -> impl Iterator<Item = Result<Element, Fault>> + Send {
     rows.filter_map(move |row| match row {
@@ -650,8 +665,8 @@ impl Look for View<'_> {
         self.heads().at_rank(kin, rank)
     }
 
-    fn known(&mut self, key: &[u8]) -> Result<Known, Fault> {
-        Ok(Known {
+    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+        Ok(HeadFacts {
             head: self.row(&self.head_row(key))?,
             changed: None,
         })

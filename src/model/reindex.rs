@@ -8,9 +8,9 @@ use bytes::Bytes;
 
 use super::look::PAGE;
 use super::row::RowKey;
-use super::summarize::{Touched, index_of, indexed_by, without};
+use super::summarize::{TouchedRow, index_of, indexed_by, without};
 use super::view::{Fault, Heads};
-use crate::base::kind::{Role, Tag};
+use crate::base::kind::{RowRole, Tag};
 use crate::causality::{Cell, Clock};
 
 /// Rows as they are to be; an empty one is to go.
@@ -22,7 +22,7 @@ pub fn of_key(
     heads: &mut impl Heads,
     head: &Bytes,
     clear: Option<&Clock>,
-    touched: &[Touched],
+    touched: &[TouchedRow],
 ) -> Result<Rows, Fault> {
     let mut anew = Vec::new();
     let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
@@ -46,7 +46,7 @@ pub fn of_key(
 
 /// The same of one row; nothing of one that is right, or no index row.
 pub fn of_row(heads: &mut impl Heads, row: &Bytes, clear: Option<&Clock>) -> Result<Rows, Fault> {
-    let is_index = RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index);
+    let is_index = RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
     let Some(head) = RowKey::head_of(row).filter(|_| is_index) else {
         return Ok(Vec::new());
     };

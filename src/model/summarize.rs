@@ -13,14 +13,14 @@ use super::name::{HASH_BYTES, name_of};
 use super::row::RowKey;
 use super::score::{SCORE_BYTES, place_of};
 use super::visible::Visible;
-use crate::base::kind::{Kind, Role, Tag};
+use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::counter::{Seen, run_of, seen_in};
-use crate::causality::key_summary::{Local, Part};
+use crate::causality::key_summary::{KeySummary, KindSummary};
 use crate::causality::{Cell, Clock, Dot, Payload, Value, Version};
 
 /// A row of a collection that changes: as it was and as it will be, without what its head hid before the change.
 #[derive(Debug, Clone)]
-pub struct Touched {
+pub struct TouchedRow {
     /// What it is.
     pub tag: Tag,
     /// Its encoded key.
@@ -37,10 +37,10 @@ pub struct Touched {
 pub fn settle(
     before: &Cell,
     after: &Cell,
-    touched: &[Touched],
+    touched: &[TouchedRow],
     clock: &Clock,
     hash: impl Fn(&[u8], &Cell) -> u128,
-) -> Option<Local> {
+) -> Option<KeySummary> {
     let mut local = before.local().cloned().unwrap_or_default();
     let fresh: Vec<&Clock> = fresh_clears(before, after).collect();
     for clear in &fresh {
@@ -56,7 +56,7 @@ pub fn settle(
             local.hidden.get_or_insert_default().join(clear);
         }
     }
-    for Touched {
+    for TouchedRow {
         tag,
         row,
         before,
@@ -75,15 +75,15 @@ pub fn settle(
 
 /// The local facts of a key whose head row was `before` and will be `after`, its other rows not counted yet: see
 /// [`count_row`].
-pub fn recount(before: &Cell, after: &Cell) -> Local {
+pub fn recount(before: &Cell, after: &Cell) -> KeySummary {
     let (hidden, remembers) = before
         .local()
         .map(|local| (local.hidden.clone(), local.remembers))
         .unwrap_or_default();
-    let mut local = Local {
+    let mut local = KeySummary {
         hidden,
         remembers,
-        ..Local::default()
+        ..KeySummary::default()
     };
     for clear in fresh_clears(before, after) {
         local.hidden.get_or_insert_default().join(clear);
@@ -92,10 +92,15 @@ pub fn recount(before: &Cell, after: &Cell) -> Local {
 }
 
 /// Counts one of a key's other rows, without what is hidden of it.
-pub fn count_row(local: &mut Local, row: &[u8], cell: &Cell, hash: impl Fn(&[u8], &Cell) -> u128) {
+pub fn count_row(
+    local: &mut KeySummary,
+    row: &[u8],
+    cell: &Cell,
+    hash: impl Fn(&[u8], &Cell) -> u128,
+) {
     let tag = RowKey::split(row)
         .map(|(tag, _)| tag)
-        .filter(|tag| tag.role() != Role::Index && !cell.is_empty());
+        .filter(|tag| tag.role() != RowRole::Index && !cell.is_empty());
     let Some((tag, kind)) = tag.and_then(|tag| Some((tag, tag.kind()?))) else {
         return;
     };
@@ -131,7 +136,7 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
         _ => return None,
     };
     let visible = Visible::of(cell.versions(), 0)?;
-    let (_, name) = RowKey::split(row).filter(|_| tag.role() != Role::Index)?;
+    let (_, name) = RowKey::split(row).filter(|_| tag.role() != RowRole::Index)?;
     let name = match index {
         Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
         Tag::STREAM_PENDING => by_owner(name, &visible.winner()?.1.data)?,
@@ -219,8 +224,8 @@ impl Adds {
         let visible = Visible::of(cell.versions(), 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
         Adds {
-            count: there(Role::Element),
-            side: there(Role::Side),
+            count: there(RowRole::Element),
+            side: there(RowRole::Side),
             runs: cell
                 .versions()
                 .iter()
@@ -232,7 +237,7 @@ impl Adds {
 }
 
 /// What a row's change makes of its part, but for the digest.
-pub(super) fn move_row(part: &mut Part, tag: Tag, name: &[u8], before: &Cell, after: &Cell) {
+pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &Cell, after: &Cell) {
     let moved = |count: u64, old: u64, new: u64| (count + new).saturating_sub(old);
     let (old, new) = (Adds::of(tag, before), Adds::of(tag, after));
     part.rows = moved(

@@ -45,7 +45,7 @@ pub enum Fault {
 pub const UNBORN: &str = "somebody names a change of this node that its disk does not have";
 
 /// Rows in order, read when they are asked for.
-pub type Scroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
+pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
 
 /// Where rows come from. A row that is not there is an empty cell.
 pub trait Heads {
@@ -91,7 +91,7 @@ pub trait Heads {
     }
 
     /// All rows of `[from, to)` as they are now, of one key and likewise, whatever is written while they are read.
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<Scroll, Fault> {
+    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let (mut rows, mut next) = (Vec::new(), Some(from.clone()));
         while let Some(first) = next {
             let (page, rest) = self.range(&first, to, PAGE)?;
@@ -102,7 +102,7 @@ pub trait Heads {
     }
 
     /// The same from the end: descending.
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<Scroll, Fault> {
+    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let (mut rows, mut next) = (Vec::new(), Some(to.clone()));
         while let Some(end) = next {
             let (page, rest) = self.range_back(from, &end, PAGE)?;
@@ -126,17 +126,17 @@ pub trait Heads {
     }
 
     /// When and how often a key was used, as far as that is known.
-    fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> Usage {
-        Usage::default()
+    fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> KeyUsage {
+        KeyUsage::default()
     }
 
     /// Sets when a key was last used or how often, whichever is tracked.
-    fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: Usage) {}
+    fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
 }
 
 /// How a key was used lately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
+pub struct KeyUsage {
     /// When it was last used, in milliseconds since the epoch, rounded down to seconds.
     pub last_ms: Option<u64>,
     /// Redis' logarithmic counter, if frequencies are counted.
@@ -200,7 +200,7 @@ impl<'a> View<'a> {
     }
 
     /// When and how often `key` was used.
-    pub fn usage(&self, key: &[u8]) -> Usage {
+    pub fn usage(&self, key: &[u8]) -> KeyUsage {
         self.heads.usage(self.db, key, self.moment.now)
     }
 

@@ -15,7 +15,7 @@ use super::backup::read_frame;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
-use crate::commands::acl::Record;
+use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
@@ -28,7 +28,7 @@ use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
 use crate::replication::{Started, Task};
 use crate::storage::Ticket;
-use crate::storage::backup::Place;
+use crate::storage::backup::FramePosition;
 
 /// With so many rows, some tens of milliseconds, a change is applied beside what else there is to do.
 const MANY_ROWS: usize = 10_000;
@@ -312,7 +312,7 @@ impl Node {
     }
 
     /// Takes in a peer's users; answers with all of this node's if they are still others than `theirs`.
-    fn exchange_users(self: &Arc<Self>, records: &[Record], theirs: Option<u128>) -> Answer {
+    fn exchange_users(self: &Arc<Self>, records: &[UserRecord], theirs: Option<u128>) -> Answer {
         let Some(access) = self.coordinator.access() else {
             return now(Response::Refused("no users here".into()));
         };
@@ -591,7 +591,12 @@ impl Node {
         .boxed()
     }
 
-    fn frame_of_backup(self: &Arc<Self>, name: String, number: u32, place: Place) -> Answer {
+    fn frame_of_backup(
+        self: &Arc<Self>,
+        name: String,
+        number: u32,
+        place: FramePosition,
+    ) -> Answer {
         if !names_backup(name.as_bytes()) {
             return now(Response::Refused("that is no backup's name".into()));
         }

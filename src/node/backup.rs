@@ -30,7 +30,7 @@ use super::Node;
 use crate::config::BackupConfig;
 use crate::env::blocking;
 use crate::storage::backup::catalog::DATA;
-use crate::storage::backup::{BackupReader, Place};
+use crate::storage::backup::{BackupReader, FramePosition};
 use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
@@ -75,7 +75,7 @@ pub struct LastBackup {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupStatus {
     /// What, and whether it goes on.
-    pub stage: Stage,
+    pub stage: BackupStage,
     /// Which backup.
     pub name: String,
     /// When it began and ended, in milliseconds since the Unix epoch.
@@ -99,13 +99,13 @@ impl BackupStatus {
     }
 
     pub(super) fn is_restoring(&self) -> bool {
-        self.is_running() && self.stage != Stage::Writing
+        self.is_running() && self.stage != BackupStage::Writing
     }
 }
 
 /// How far it is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Stage {
+pub enum BackupStage {
     /// Nothing was ever asked for.
     #[default]
     None,
@@ -121,16 +121,16 @@ pub enum Stage {
     Restored,
 }
 
-impl Stage {
+impl BackupStage {
     /// As it is shown.
     pub fn name(self) -> &'static str {
         match self {
-            Stage::None => "none",
-            Stage::Writing => "writing",
-            Stage::Written => "written",
-            Stage::Reading => "reading",
-            Stage::Spreading => "spreading",
-            Stage::Restored => "restored",
+            BackupStage::None => "none",
+            BackupStage::Writing => "writing",
+            BackupStage::Written => "written",
+            BackupStage::Reading => "reading",
+            BackupStage::Spreading => "spreading",
+            BackupStage::Restored => "restored",
         }
     }
 }
@@ -195,7 +195,7 @@ impl Node {
             );
         }
         let owned = name.to_owned();
-        self.begin(name, Stage::Writing, move |node| async move {
+        self.begin(name, BackupStage::Writing, move |node| async move {
             let site = Site {
                 location: node.location(&config, reserve).await?,
                 name: owned,
@@ -214,7 +214,7 @@ impl Node {
     fn begin<F>(
         self: &Arc<Self>,
         name: &str,
-        stage: Stage,
+        stage: BackupStage,
         work: impl FnOnce(Arc<Node>) -> F + Send + 'static,
     ) -> Result<(), String>
     where
@@ -239,12 +239,12 @@ impl Node {
             let done = work(node.clone()).await;
             let mut status = node.backup.lock();
             status.ended_ms = node.env.now_ms().max(1);
-            if stage == Stage::Writing {
+            if stage == BackupStage::Writing {
                 node.note_backup(done.is_ok().then_some(status.began_ms));
             }
             match done {
-                Ok(()) if stage == Stage::Writing => status.stage = Stage::Written,
-                Ok(()) => status.stage = Stage::Restored,
+                Ok(()) if stage == BackupStage::Writing => status.stage = BackupStage::Written,
+                Ok(()) => status.stage = BackupStage::Restored,
                 Err(error) => {
                     tracing::warn!(backup = status.name, %error, "a backup ended early");
                     status.error = Some(error);
@@ -286,8 +286,8 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
 pub(super) fn read_frame(
     directory: &Path,
     number: u32,
-    place: Place,
-) -> io::Result<Option<(Bytes, Place)>> {
+    place: FramePosition,
+) -> io::Result<Option<(Bytes, FramePosition)>> {
     let files = files_of(directory).or_else(|error| match error.kind() {
         io::ErrorKind::NotFound => Ok(Vec::new()),
         _ => Err(error),

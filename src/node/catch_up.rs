@@ -23,7 +23,7 @@ use super::Node;
 use crate::base::id::{ActorId, NodeId, Partition, Region};
 use crate::env::blocking;
 use crate::replica::Intake;
-use crate::replication::Hold;
+use crate::replication::GrantedTerm;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::repair::sync::SyncError;
 use crate::replication::repair::throttle::Work;
@@ -173,7 +173,7 @@ impl Node {
     async fn pull_all(
         self: &Arc<Self>,
         partitions: &[Partition],
-        holds: &BTreeMap<Partition, Hold>,
+        holds: &BTreeMap<Partition, GrantedTerm>,
         work: Work,
         recollection: &mut Recollection,
     ) {
@@ -218,14 +218,14 @@ impl Node {
     }
 
     /// Whether others have to be heard of a partition, whoever was before.
-    fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, Hold>) -> bool {
+    fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
         holds.contains_key(&partition) || !self.coordinator.is_caught_up(partition)
     }
 
     fn settle_heard(
         &self,
         heard: &BTreeMap<Partition, Vec<NodeId>>,
-        holds: &BTreeMap<Partition, Hold>,
+        holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in heard {
             if self.coordinator.is_enough(*partition, others) {

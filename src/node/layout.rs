@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Node;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::view::Era;
-use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Place, Subject};
+use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Placement, Subject};
 use crate::metrics;
 use crate::replication::repair::sync::Brought;
 use crate::replication::repair::throttle::Work;
@@ -212,7 +212,7 @@ impl Node {
         if own.state == MemberState::Up && !has_place && !membership.has_wish(self.me) {
             membership.wish(
                 self.me,
-                Some(Place {
+                Some(Placement {
                     weight: own.weight,
                     zone: own.zone,
                 }),
@@ -472,7 +472,7 @@ impl Node {
                     place.weight
                 };
                 let (weight, zone) = (weight.unwrap_or(usual), zone.clone().unwrap_or(place.zone));
-                next.wish(*node, Some(Place { weight, zone }));
+                next.wish(*node, Some(Placement { weight, zone }));
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Zone { node, zone } => {
@@ -480,7 +480,7 @@ impl Node {
                 let place = next.wished_place(*node).unwrap_or(own);
                 next.wish(
                     *node,
-                    Some(Place {
+                    Some(Placement {
                         zone: zone.clone(),
                         ..place
                     }),
@@ -592,13 +592,13 @@ fn log_proposal(next: &Layout) {
 }
 
 /// The place that a member names itself.
-fn own_place(members: &Membership, node: NodeId) -> Result<Place, String> {
+fn own_place(members: &Membership, node: NodeId) -> Result<Placement, String> {
     let member = members
         .members
         .get(&node)
         .filter(|member| member.is_present())
         .ok_or("no such member")?;
-    Ok(Place {
+    Ok(Placement {
         weight: member.weight,
         zone: member.zone.clone(),
     })

@@ -187,15 +187,15 @@ impl Node {
     ///
     /// # Errors
     /// Why it was refused, in one line.
-    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Entry, String> {
+    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, String> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
             if let Some(why) = self.displaced(&member, &newcomer).await {
-                return Ok(Entry::Dismissed(why));
+                return Ok(Reception::Dismissed(why));
             }
             next.members.insert(newcomer.id, newcomer);
             self.learn(&next);
-            return Ok(Entry::Known(member.incarnation));
+            return Ok(Reception::Known(member.incarnation));
         }
         let may_hold_data = self.may_hold_data().await;
         next = self.membership();
@@ -203,7 +203,7 @@ impl Node {
             let (id, life) = (other.id, other.incarnation);
             if id == newcomer.id {
                 // Others have told of it meanwhile.
-                return Ok(Entry::Known(life));
+                return Ok(Reception::Known(life));
             }
             let taken = format!("the name {} is taken by node {id}", newcomer.name);
             // One that has just started does not know who is there.
@@ -211,7 +211,7 @@ impl Node {
             let free =
                 id != self.me && joining && knows && !self.is_reached_by_anyone(id, u64::MAX).await;
             return if free {
-                Ok(Entry::Known(life))
+                Ok(Reception::Known(life))
             } else {
                 Err(taken)
             };
@@ -222,7 +222,7 @@ impl Node {
         }
         next.members.insert(newcomer.id, newcomer);
         self.learn(&next);
-        Ok(Entry::New)
+        Ok(Reception::New)
     }
 
     /// Why whoever comes under the id of a member cannot be it, if so: it was removed, or it lives elsewhere.
@@ -294,19 +294,19 @@ impl Node {
             let ids = || membership.present().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {
-                    Seen {
+                    PeerStatus {
                         live: true,
                         health: detector.health(id),
                         via: None,
                     }
                 } else {
-                    Seen {
+                    PeerStatus {
                         via: detector.way_to(id, now, ids()),
-                        ..Seen::default()
+                        ..PeerStatus::default()
                     }
                 }
             };
-            let own = Seen {
+            let own = PeerStatus {
                 live: true,
                 health: own,
                 via: None,
@@ -319,7 +319,7 @@ impl Node {
             let Standing {
                 live, health, via, ..
             } = *standing;
-            opinion.get(&standing.member.id) == Some(&Seen { live, health, via })
+            opinion.get(&standing.member.id) == Some(&PeerStatus { live, health, via })
         };
         if !members_changed && old.nodes.values().all(same) {
             return;
@@ -447,7 +447,7 @@ impl Node {
 
 /// How a node that dials is met.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Entry {
+pub enum Reception {
     /// It is a member from now on.
     New,
     /// It was one before, under this incarnation; or it is to take the place of the member of its name, which had it.
@@ -472,7 +472,7 @@ fn era_of(membership: &Membership, old: &ClusterView) -> Arc<Era> {
 
 /// How another node looks from here: see [`Standing`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Seen {
+pub struct PeerStatus {
     live: bool,
     health: Health,
     via: Option<NodeId>,
@@ -483,11 +483,11 @@ pub fn standings(
     membership: &Membership,
     me: NodeId,
     own: Health,
-    others: impl Fn(NodeId) -> Seen,
+    others: impl Fn(NodeId) -> PeerStatus,
 ) -> BTreeMap<NodeId, Standing> {
     let standing = |member: &Member| {
         let seen = if member.id == me {
-            Seen {
+            PeerStatus {
                 live: true,
                 health: own,
                 via: None,
@@ -495,7 +495,7 @@ pub fn standings(
         } else {
             others(member.id)
         };
-        let Seen { live, health, via } = seen;
+        let PeerStatus { live, health, via } = seen;
         (
             member.id,
             Standing {

@@ -22,11 +22,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::{BackupStatus, LastBackup, Listing, Stage};
+pub use self::backup::{BackupStage, BackupStatus, LastBackup, Listing};
 pub use self::current::CurrentNode;
 pub use self::describe::Describes;
 pub use self::layout::{Transfer, Wish};
-pub use self::membership::{Entry, MEMBERSHIP_KEY};
+pub use self::membership::{MEMBERSHIP_KEY, Reception};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -161,7 +161,7 @@ impl Node {
         let view = ClusterView::new(
             me,
             era,
-            membership::standings(&membership, me, own, |_| membership::Seen::default()),
+            membership::standings(&membership, me, own, |_| membership::PeerStatus::default()),
         );
         let quorums = Quorums::new(options.databases, options.read_quorum, options.write_quorum);
         quorums.set(

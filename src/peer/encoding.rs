@@ -22,11 +22,11 @@ use crate::causality::cell::{Cell, RowAnswer, RowChange};
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
-use crate::commands::acl::Record;
+use crate::commands::acl::UserRecord;
 use crate::model::delta::{put_region, read_region};
 use crate::replica::{Difference, LeafHashes, Tally};
 use crate::resp::Reply;
-use crate::storage::backup::Place;
+use crate::storage::backup::FramePosition;
 
 impl Request {
     /// Appends number and content, for a peer that can do `features`.
@@ -365,7 +365,7 @@ impl Request {
             33 => Request::Listening(read_listening(reader)?),
             38 => Request::Scripts(read_notice(reader)?),
             48 => Request::Users {
-                records: read_all(reader, Record::read)?,
+                records: read_all(reader, UserRecord::read)?,
                 digest: read_option(reader, Reader::u128)?,
             },
             49 => Request::Feed {
@@ -574,7 +574,7 @@ impl Response {
             }
             4 => Response::Done,
             26 => Response::Users {
-                records: read_all(reader, Record::read)?,
+                records: read_all(reader, UserRecord::read)?,
                 digest: reader.u128()?,
             },
             5 => Response::Refused(reader.text()?),
@@ -653,13 +653,13 @@ impl Response {
     }
 }
 
-fn put_place(out: &mut BytesMut, place: &Place) {
+fn put_place(out: &mut BytesMut, place: &FramePosition) {
     out.put_u64(place.at);
     out.put_u64(place.frames);
 }
 
-fn read_place(reader: &mut Reader) -> Decoded<Place> {
-    Ok(Place {
+fn read_place(reader: &mut Reader) -> Decoded<FramePosition> {
+    Ok(FramePosition {
         at: reader.u64()?,
         frames: reader.u64()?,
     })

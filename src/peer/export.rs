@@ -5,7 +5,7 @@ use bytes::{BufMut, BytesMut};
 use super::parts::{put_all, read_all};
 use crate::base::codec::{DecodeError, Decoded, Reader};
 use crate::base::id::Partition;
-use crate::rdb::write::Version;
+use crate::rdb::write::RdbVersion;
 
 /// What a feed is to deliver.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub struct FeedPlan {
     /// Of which partitions.
     pub partitions: Vec<Partition>,
     /// In which version of RDB; none for the oldest that holds each value.
-    pub version: Option<Version>,
+    pub version: Option<RdbVersion>,
     /// Whether the keys that are there.
     pub snapshot: bool,
     /// Whether the changes after that.
@@ -75,7 +75,7 @@ impl FeedStep {
                 version: match reader.u8()? {
                     0 => None,
                     number => Some(
-                        Version::from_number(number.into())
+                        RdbVersion::from_number(number.into())
                             .ok_or(DecodeError::Invalid("RDB version"))?,
                     ),
                 },

@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ClusterId;
 use crate::cluster::{Member, Membership};
-use crate::commands::acl::Record;
+use crate::commands::acl::UserRecord;
 
 /// Raised when nodes can no longer talk to those of the version before the last: to their neighbours they can, both ways, as
 /// far as both have the same features.
@@ -39,7 +39,7 @@ pub type Proof = [u8; 32];
 
 /// What a handshake consists of.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum HandshakeStep {
     /// Who dials.
     Hello(Hello),
     /// The acceptor's proof, and what the dialler's is to be over.
@@ -52,7 +52,7 @@ pub enum Step {
     /// The dialler's proof.
     Proof(Proof),
     /// One of the users, for a node that joins and can keep them. All come before the welcome.
-    User(Record),
+    User(UserRecord),
     /// The link is trusted.
     Welcome {
         /// These are the members.
@@ -96,7 +96,7 @@ impl LinkSecret {
 
     /// The proof of one side over what was said: the hello as it was sent, since a later program may say more in it than this
     /// one understands.
-    pub fn proof(&self, side: Side, hello: &[u8], nonce: &[u8; NONCE_BYTES]) -> Proof {
+    pub fn proof(&self, side: Prover, hello: &[u8], nonce: &[u8; NONCE_BYTES]) -> Proof {
         let said = [&[side as u8][..], nonce, hello].concat();
         *blake3::keyed_hash(self.0.as_bytes(), &said).as_bytes()
     }
@@ -105,7 +105,7 @@ impl LinkSecret {
     pub fn accepts(
         &self,
         proof: &Proof,
-        side: Side,
+        side: Prover,
         hello: &[u8],
         nonce: &[u8; NONCE_BYTES],
     ) -> bool {
@@ -116,18 +116,18 @@ impl LinkSecret {
 /// Whose proof it is: so that none can be played back at its maker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Side {
+pub enum Prover {
     /// Who dialled.
     Dialler = 1,
     /// Who accepted.
     Acceptor = 2,
 }
 
-impl Step {
+impl HandshakeStep {
     /// Appends the step.
     pub fn put(&self, out: &mut BytesMut) {
         match self {
-            Step::Hello(hello) => {
+            HandshakeStep::Hello(hello) => {
                 out.put_u8(1);
                 out.put_u32(MAGIC);
                 out.put_u16(hello.version);
@@ -136,37 +136,37 @@ impl Step {
                 hello.member.put_with(hello.seeks.as_bytes(), out);
                 out.put_slice(&hello.nonce);
             }
-            Step::Challenge { nonce, proof } => {
+            HandshakeStep::Challenge { nonce, proof } => {
                 out.put_u8(2);
                 out.put_slice(nonce);
                 out.put_slice(proof);
             }
-            Step::Proof(proof) => {
+            HandshakeStep::Proof(proof) => {
                 out.put_u8(3);
                 out.put_slice(proof);
             }
-            Step::Welcome { membership, former } => {
+            HandshakeStep::Welcome { membership, former } => {
                 out.put_u8(4);
                 put_varint(out, former.map_or(0, |former| former.saturating_add(1)));
                 membership.put(out);
             }
-            Step::User(record) => {
+            HandshakeStep::User(record) => {
                 out.put_u8(7);
                 out.put_slice(&record.encode());
             }
-            Step::Dismissed(why) => {
+            HandshakeStep::Dismissed(why) => {
                 out.put_u8(6);
                 put_bytes(out, why.as_bytes());
             }
-            Step::Refused(why) => {
+            HandshakeStep::Refused(why) => {
                 out.put_u8(5);
                 put_bytes(out, why.as_bytes());
             }
         }
     }
 
-    /// Reads what [`Step::put`] wrote.
-    pub fn read(body: Bytes) -> Decoded<Step> {
+    /// Reads what [`HandshakeStep::put`] wrote.
+    pub fn read(body: Bytes) -> Decoded<HandshakeStep> {
         let mut reader = Reader::new(body);
         let reader = &mut reader;
         let step = match reader.u8()? {
@@ -178,7 +178,7 @@ impl Step {
                 let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
                 let (member, seeks) = Member::read_with(reader)?;
                 let seeks = String::from_utf8_lossy(&seeks).into_owned();
-                Step::Hello(Hello {
+                HandshakeStep::Hello(Hello {
                     version,
                     cluster_name,
                     cluster,
@@ -187,21 +187,21 @@ impl Step {
                     nonce: array(reader)?,
                 })
             }
-            2 => Step::Challenge {
+            2 => HandshakeStep::Challenge {
                 nonce: array(reader)?,
                 proof: array(reader)?,
             },
-            3 => Step::Proof(array(reader)?),
+            3 => HandshakeStep::Proof(array(reader)?),
             4 => {
                 let former = reader.varint()?.checked_sub(1);
-                Step::Welcome {
+                HandshakeStep::Welcome {
                     former,
                     membership: Membership::read(reader)?,
                 }
             }
-            5 => Step::Refused(reader.text()?),
-            6 => Step::Dismissed(reader.text()?),
-            7 => Step::User(Record::read(reader)?),
+            5 => HandshakeStep::Refused(reader.text()?),
+            6 => HandshakeStep::Dismissed(reader.text()?),
+            7 => HandshakeStep::User(UserRecord::read(reader)?),
             _ => return Err(DecodeError::Unknown("handshake step")),
         };
         if reader.remaining() == 0 {
@@ -299,42 +299,42 @@ mod tests {
     #[test]
     fn steps_survive_their_encoding() {
         for step in [
-            Step::Hello(hello()),
-            Step::Hello(Hello {
+            HandshakeStep::Hello(hello()),
+            HandshakeStep::Hello(Hello {
                 seeks: String::new(),
                 ..hello()
             }),
-            Step::Challenge {
+            HandshakeStep::Challenge {
                 nonce: [1; 16],
                 proof: [2; 32],
             },
-            Step::Proof([5; 32]),
-            Step::Refused("no".into()),
-            Step::Dismissed("gone".into()),
-            Step::Welcome {
+            HandshakeStep::Proof([5; 32]),
+            HandshakeStep::Refused("no".into()),
+            HandshakeStep::Dismissed("gone".into()),
+            HandshakeStep::Welcome {
                 membership: membership(),
                 former: None,
             },
-            Step::Welcome {
+            HandshakeStep::Welcome {
                 membership: membership(),
                 former: Some(0),
             },
         ] {
             let mut out = BytesMut::new();
             step.put(&mut out);
-            assert_eq!(Step::read(out.freeze()), Ok(step));
+            assert_eq!(HandshakeStep::read(out.freeze()), Ok(step));
         }
     }
 
     #[test]
     fn a_proof_holds_for_one_side_one_nonce_one_hello_and_one_secret() {
         let (ours, theirs) = (LinkSecret::derive(b"s"), LinkSecret::derive(b"t"));
-        let proof = ours.proof(Side::Dialler, b"hello", &[1; 16]);
-        assert!(ours.accepts(&proof, Side::Dialler, b"hello", &[1; 16]));
-        assert!(!ours.accepts(&proof, Side::Acceptor, b"hello", &[1; 16]));
-        assert!(!ours.accepts(&proof, Side::Dialler, b"hello", &[2; 16]));
-        assert!(!ours.accepts(&proof, Side::Dialler, b"hullo", &[1; 16]));
-        assert!(!theirs.accepts(&proof, Side::Dialler, b"hello", &[1; 16]));
+        let proof = ours.proof(Prover::Dialler, b"hello", &[1; 16]);
+        assert!(ours.accepts(&proof, Prover::Dialler, b"hello", &[1; 16]));
+        assert!(!ours.accepts(&proof, Prover::Acceptor, b"hello", &[1; 16]));
+        assert!(!ours.accepts(&proof, Prover::Dialler, b"hello", &[2; 16]));
+        assert!(!ours.accepts(&proof, Prover::Dialler, b"hullo", &[1; 16]));
+        assert!(!theirs.accepts(&proof, Prover::Dialler, b"hello", &[1; 16]));
     }
 
     #[test]

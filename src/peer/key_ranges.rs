@@ -9,7 +9,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::Cell;
 use crate::causality::dot::{put_dots, read_dots};
-use crate::replica::{Described, Found, Held, Reached, Said, Stretch};
+use crate::replica::{Described, HeldVersions, PageEnd, RangeContents, RangeFindings, Stretch};
 
 pub(super) fn put_described(out: &mut BytesMut, stretches: &[Described]) {
     let mut last = Bytes::new();
@@ -18,11 +18,11 @@ pub(super) fn put_described(out: &mut BytesMut, stretches: &[Described]) {
         put_name(out, &stretch.from, &stretch.to);
         last = stretch.to.clone();
         match said {
-            Said::Rows(hashes) => {
+            RangeContents::Rows(hashes) => {
                 out.put_u8(0);
                 put_all(out, hashes, |out, hash| out.put_u128(*hash));
             }
-            Said::Digest(rows, digest) => {
+            RangeContents::Digest(rows, digest) => {
                 out.put_u8(1);
                 put_varint(out, *rows);
                 out.put_u128(*digest);
@@ -38,8 +38,8 @@ pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
         let to = read_name(reader, &from)?;
         last = to.clone();
         let said = match reader.u8()? {
-            0 => Said::Rows(read_all(reader, Reader::u128)?),
-            1 => Said::Digest(reader.varint()?, reader.u128()?),
+            0 => RangeContents::Rows(read_all(reader, Reader::u128)?),
+            1 => RangeContents::Digest(reader.varint()?, reader.u128()?),
             _ => return Err(DecodeError::Unknown("stretch")),
         };
         Ok(Described {
@@ -73,7 +73,7 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
 }
 
 /// Without the stretch that the page ended in: see [`super::Response`].
-pub(super) fn put_found(out: &mut BytesMut, found: &Found) {
+pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
     put_all(out, &found.rows, |out, (row, cell)| {
         put_bytes(out, row);
         cell.put(out);
@@ -87,17 +87,17 @@ pub(super) fn put_found(out: &mut BytesMut, found: &Found) {
     out.put_u64(found.incarnation);
 }
 
-pub(super) fn read_found(reader: &mut Reader) -> Decoded<Found> {
+pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
     let place = |reader: &mut Reader| {
         u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
     };
-    Ok(Found {
+    Ok(RangeFindings {
         rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
         lacking: read_all(reader, place)?,
         apart: read_all(reader, place)?,
         empty: read_all(reader, place)?,
         reached: read_option(reader, |reader| {
-            Ok(Reached {
+            Ok(PageEnd {
                 stretch: None,
                 row: reader.bytes()?,
             })
@@ -106,7 +106,7 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<Found> {
     })
 }
 
-pub(super) fn put_held(out: &mut BytesMut, held: &Held) {
+pub(super) fn put_held(out: &mut BytesMut, held: &HeldVersions) {
     let mut last = Bytes::new();
     put_all(out, &held.rows, |out, (row, dots)| {
         put_name(out, &last, row);
@@ -117,13 +117,13 @@ pub(super) fn put_held(out: &mut BytesMut, held: &Held) {
     out.put_u64(held.incarnation);
 }
 
-pub(super) fn read_held(reader: &mut Reader) -> Decoded<Held> {
+pub(super) fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
     let mut last = Bytes::new();
     let rows = read_all(reader, |reader| {
         last = read_name(reader, &last)?;
         Ok((last.clone(), read_dots(reader)?))
     })?;
-    Ok(Held {
+    Ok(HeldVersions {
         rows,
         next: read_option(reader, Reader::bytes)?,
         incarnation: reader.u64()?,
@@ -138,8 +138,8 @@ mod tests {
 
     fn described() -> impl Strategy<Value = Described> {
         let said = prop_oneof![
-            prop::collection::vec(any::<u128>(), 0..4).prop_map(Said::Rows),
-            any::<(u64, u128)>().prop_map(|(rows, digest)| Said::Digest(rows, digest)),
+            prop::collection::vec(any::<u128>(), 0..4).prop_map(RangeContents::Rows),
+            any::<(u64, u128)>().prop_map(|(rows, digest)| RangeContents::Digest(rows, digest)),
         ];
         let name = || prop::collection::vec(0u8..3, 0..6).prop_map(Bytes::from);
         (name(), name(), said).prop_map(|(from, to, said)| Described {
@@ -176,7 +176,7 @@ mod tests {
         };
         let said = |at| Described {
             stretch: stretch(at),
-            said: Said::Digest(1, 2),
+            said: RangeContents::Digest(1, 2),
         };
         let mut wire = BytesMut::new();
         put_described(&mut wire, &[said(0), said(1)]);

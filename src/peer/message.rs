@@ -13,14 +13,16 @@ use crate::base::kind::Kind;
 use crate::causality::cell::RowAnswer;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, Outlook};
-use crate::commands::acl::Record;
+use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
 use crate::model::Delta;
-use crate::replica::{Described, Difference, Found, Held, LeafHashes, Snapshot, Tally};
-use crate::resp::{Reply, Shape};
-use crate::storage::backup::Place;
+use crate::replica::{
+    Described, Difference, HeldVersions, LeafHashes, RangeFindings, Snapshot, Tally,
+};
+use crate::resp::{Reply, ReplyShape};
+use crate::storage::backup::FramePosition;
 
 /// What one node asks of another.
 #[derive(Debug, Clone)]
@@ -144,7 +146,7 @@ pub enum Request {
         /// Which file of it, from 0 on.
         number: u32,
         /// Where a frame begins.
-        place: Place,
+        place: FramePosition,
     },
     /// Which of these versions live in these leaves of a region, and where?
     Held {
@@ -214,7 +216,7 @@ pub enum Request {
     /// Take in these users.
     Users {
         /// Some of mine, or all.
-        records: Vec<Record>,
+        records: Vec<UserRecord>,
         /// My digest, if you are to answer with all of yours where your own is another.
         digest: Option<u128>,
     },
@@ -246,12 +248,12 @@ pub enum Response {
     /// The reply is long: it is kept, and its elements are to be asked for by this number.
     Long {
         /// What they make up.
-        shape: Shape,
+        shape: ReplyShape,
         /// Its number.
         number: u64,
     },
     /// The same of several, each under its name: name, what its elements make up, and its number.
-    Named(Vec<(Reply, Shape, u64)>),
+    Named(Vec<(Reply, ReplyShape, u64)>),
     /// Elements of a long reply.
     Part {
         /// How many were left, these included.
@@ -287,11 +289,11 @@ pub enum Response {
     /// Leaf hashes, in the order of the branches asked for.
     Leaves(Vec<u128>),
     /// What differs in some stretches, and where to go on.
-    Compared(Found),
+    Compared(RangeFindings),
     /// What lives of some versions.
-    Held(Held),
+    Held(HeldVersions),
     /// A frame of a backup, and where the next one begins; none behind the last, and of a file that is not there.
-    Backup(Option<(Bytes, Place)>),
+    Backup(Option<(Bytes, FramePosition)>),
     /// Rows, and where to go on.
     LeafRows(Difference),
     /// A number.
@@ -308,7 +310,7 @@ pub enum Response {
     /// What I know of users now.
     Users {
         /// All of them, if they were asked for.
-        records: Vec<Record>,
+        records: Vec<UserRecord>,
         /// The digest of all.
         digest: u128,
     },

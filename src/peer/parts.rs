@@ -11,7 +11,7 @@ use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::model::Delta;
 use crate::model::delta::Answered;
 use crate::replica::Snapshot;
-use crate::resp::Shape;
+use crate::resp::ReplyShape;
 
 pub(super) fn put_all<T>(out: &mut BytesMut, items: &[T], mut put: impl FnMut(&mut BytesMut, &T)) {
     put_varint(out, items.len() as u64);
@@ -56,14 +56,14 @@ pub(super) fn read_kind(number: u8) -> Decoded<Kind> {
     Kind::of_number(number).ok_or(DecodeError::Unknown("kind"))
 }
 
-pub(super) fn read_shape(reader: &mut Reader) -> Decoded<Shape> {
+pub(super) fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
     let number = reader.u8()?;
     let shapes = [
-        Shape::Array,
-        Shape::Set,
-        Shape::Map,
-        Shape::Pairs,
-        Shape::Named,
+        ReplyShape::Array,
+        ReplyShape::Set,
+        ReplyShape::Map,
+        ReplyShape::Pairs,
+        ReplyShape::Named,
     ];
     shapes
         .into_iter()

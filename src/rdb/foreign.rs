@@ -2,11 +2,11 @@
 
 use std::io::Read;
 
-use super::Error;
+use super::RdbError;
 use super::input::Input;
 
 /// Skips a module's id and data, and returns the name of its type.
-pub(super) fn skip_module(input: &mut Input<impl Read>) -> Result<String, Error> {
+pub(super) fn skip_module(input: &mut Input<impl Read>) -> Result<String, RdbError> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // Nine letters of six bits, then ten bits of version.
     let id = input.length()?;
@@ -17,7 +17,7 @@ pub(super) fn skip_module(input: &mut Input<impl Read>) -> Result<String, Error>
 }
 
 /// Skips what modules have attached to the next key.
-pub(super) fn skip_key_metadata(input: &mut Input<impl Read>) -> Result<(), Error> {
+pub(super) fn skip_key_metadata(input: &mut Input<impl Read>) -> Result<(), RdbError> {
     for _ in 0..input.length()? {
         let _class = input.array::<4>()?;
         skip_tagged(input)?;
@@ -26,7 +26,7 @@ pub(super) fn skip_key_metadata(input: &mut Input<impl Read>) -> Result<(), Erro
 }
 
 /// Modules tag each thing they write with its type, so that it can be skipped without them.
-fn skip_tagged(input: &mut Input<impl Read>) -> Result<(), Error> {
+fn skip_tagged(input: &mut Input<impl Read>) -> Result<(), RdbError> {
     loop {
         match input.length()? {
             0 => return Ok(()),
@@ -34,13 +34,13 @@ fn skip_tagged(input: &mut Input<impl Read>) -> Result<(), Error> {
             3 => drop(input.array::<4>()?),
             4 => drop(input.array::<8>()?),
             5 => input.skip_string()?,
-            _ => return Err(Error::Damaged("module data")),
+            _ => return Err(RdbError::Damaged("module data")),
         }
     }
 }
 
 /// Skips a sparse array of Redis 8.8.
-pub(super) fn skip_array(input: &mut Input<impl Read>) -> Result<(), Error> {
+pub(super) fn skip_array(input: &mut Input<impl Read>) -> Result<(), RdbError> {
     let count = input.length()?;
     let has_cursor = input.length()? == 1;
     input.skip_lengths(has_cursor.into())?;
@@ -49,7 +49,7 @@ pub(super) fn skip_array(input: &mut Input<impl Read>) -> Result<(), Error> {
         match input.length()? {
             0 | 3 => input.skip_string()?,
             1 | 2 => drop(input.array::<8>()?),
-            _ => return Err(Error::Damaged("array")),
+            _ => return Err(RdbError::Damaged("array")),
         }
     }
     Ok(())

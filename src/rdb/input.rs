@@ -4,7 +4,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
-use super::{Error, lzf};
+use super::{RdbError, lzf};
 use crate::base::crc64;
 
 /// Most bytes allocated on the word of a length alone.
@@ -55,17 +55,17 @@ impl<R: Read> Input<R> {
         }
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let mut bytes = [0; N];
         self.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8, Error> {
+    pub(super) fn byte(&mut self) -> Result<u8, RdbError> {
         Ok(self.array::<1>()?[0])
     }
 
-    pub(super) fn bytes(&mut self, count: u64) -> Result<Vec<u8>, Error> {
+    pub(super) fn bytes(&mut self, count: u64) -> Result<Vec<u8>, RdbError> {
         let mut bytes = vec![0; count.min(TRUSTED) as usize];
         self.read_exact(&mut bytes)?;
         if count > TRUSTED {
@@ -74,35 +74,35 @@ impl<R: Read> Input<R> {
         if bytes.len() as u64 == count {
             Ok(bytes)
         } else {
-            Err(Error::Truncated)
+            Err(RdbError::Truncated)
         }
     }
 
     /// Unix milliseconds; a negative time stands for none.
-    pub(super) fn time(&mut self) -> Result<Option<u64>, Error> {
+    pub(super) fn time(&mut self) -> Result<Option<u64>, RdbError> {
         Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
     }
 
-    pub(super) fn length(&mut self) -> Result<u64, Error> {
+    pub(super) fn length(&mut self) -> Result<u64, RdbError> {
         let first = self.byte()?;
         self.length_from(first)
     }
 
-    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<(), Error> {
+    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<(), RdbError> {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
 
-    fn length_from(&mut self, first: u8) -> Result<u64, Error> {
+    fn length_from(&mut self, first: u8) -> Result<u64, RdbError> {
         match first {
             0..0x40 => Ok(first.into()),
             0x40..0x80 => Ok(u64::from(first & 63) << 8 | u64::from(self.byte()?)),
             0x80 => Ok(u32::from_be_bytes(self.array()?).into()),
             0x81 => Ok(u64::from_be_bytes(self.array()?)),
-            _ => Err(Error::Damaged("length")),
+            _ => Err(RdbError::Damaged("length")),
         }
     }
 
-    pub(super) fn begin_string(&mut self) -> Result<Text, Error> {
+    pub(super) fn begin_string(&mut self) -> Result<Text, RdbError> {
         let number = match self.byte()? {
             0xC0 => decimal(i8::from_le_bytes(self.array()?).into()),
             0xC1 => decimal(i16::from_le_bytes(self.array()?).into()),
@@ -128,10 +128,10 @@ impl<R: Read> Input<R> {
     }
 
     /// The next part of `text`, of about `most` bytes or what is left.
-    pub(super) fn part(&mut self, text: &mut Text, most: u64) -> Result<Bytes, Error> {
+    pub(super) fn part(&mut self, text: &mut Text, most: u64) -> Result<Bytes, RdbError> {
         let wanted = text.left.min(most);
         if wanted > self.longest {
-            return Err(Error::Damaged("length"));
+            return Err(RdbError::Damaged("length"));
         }
         let part = match &mut text.form {
             Form::Plain => self.bytes(wanted)?.into(),
@@ -142,12 +142,12 @@ impl<R: Read> Input<R> {
         Ok(part)
     }
 
-    pub(super) fn string(&mut self) -> Result<Bytes, Error> {
+    pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
         let mut text = self.begin_string()?;
         self.part(&mut text, u64::MAX)
     }
 
-    pub(super) fn skip_string(&mut self) -> Result<(), Error> {
+    pub(super) fn skip_string(&mut self) -> Result<(), RdbError> {
         let mut text = self.begin_string()?;
         while text.left > 0 {
             self.part(&mut text, TRUSTED)?;

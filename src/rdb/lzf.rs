@@ -2,12 +2,12 @@
 
 use std::io::Read;
 
-use super::Error;
+use super::RdbError;
 
 /// How far back a reference can point.
 const WINDOW: usize = 8192;
 
-const DAMAGED: Error = Error::Damaged("compressed string");
+const DAMAGED: RdbError = RdbError::Damaged("compressed string");
 
 /// A compressed string that is being read.
 pub(super) struct Decoder {
@@ -31,7 +31,7 @@ impl Decoder {
         input: &mut impl Read,
         wanted: u64,
         left: u64,
-    ) -> Result<Vec<u8>, Error> {
+    ) -> Result<Vec<u8>, RdbError> {
         let mut out = std::mem::take(&mut self.window);
         let start = out.len();
         while ((out.len() - start) as u64) < wanted {
@@ -49,7 +49,7 @@ impl Decoder {
     }
 
     /// Appends one run of literals or one back reference.
-    fn step(&mut self, input: &mut impl Read, out: &mut Vec<u8>) -> Result<(), Error> {
+    fn step(&mut self, input: &mut impl Read, out: &mut Vec<u8>) -> Result<(), RdbError> {
         let (control, end) = (self.byte(input)?, out.len());
         if control < 32 {
             out.resize(end + control + 1, 0);
@@ -70,13 +70,13 @@ impl Decoder {
         Ok(())
     }
 
-    fn byte(&mut self, input: &mut impl Read) -> Result<usize, Error> {
+    fn byte(&mut self, input: &mut impl Read) -> Result<usize, RdbError> {
         let mut byte = [0];
         self.fill(input, &mut byte)?;
         Ok(byte[0].into())
     }
 
-    fn fill(&mut self, input: &mut impl Read, bytes: &mut [u8]) -> Result<(), Error> {
+    fn fill(&mut self, input: &mut impl Read, bytes: &mut [u8]) -> Result<(), RdbError> {
         self.packed = self.packed.checked_sub(bytes.len() as u64).ok_or(DAMAGED)?;
         Ok(input.read_exact(bytes)?)
     }

@@ -1,6 +1,6 @@
 //! Redis' RDB format: snapshots, and the payloads of `DUMP`.
 //!
-//! [`Reader`] streams a snapshot key by key and each value item by item; [`Payload`] does so for one dumped value.
+//! [`SnapshotReader`] streams a snapshot key by key and each value item by item; [`DumpPayload`] does so for one dumped value.
 //!
 //! The reader is our own because neither published crate reads what current servers write. `rdb` 0.4 builds each value
 //! in memory, drops the expiry of hash fields and refuses the files of Redis 8.8 and Valkey 9. `librdb` 0.2 refuses those
@@ -21,14 +21,14 @@ use std::io;
 
 use bytes::Bytes;
 
-pub use payload::Payload;
-pub use reader::{Key, Reader, Record, is_snapshot};
+pub use payload::DumpPayload;
+pub use reader::{SnapshotKey, SnapshotReader, SnapshotRecord, is_snapshot};
 
 use crate::base::kind::Kind;
 
 /// Why a snapshot or payload cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum RdbError {
     /// The input ends too early.
     #[error("it is truncated")]
     Truncated,
@@ -49,12 +49,12 @@ pub enum Error {
     Io(io::Error),
 }
 
-impl From<io::Error> for Error {
-    fn from(error: io::Error) -> Error {
+impl From<io::Error> for RdbError {
+    fn from(error: io::Error) -> RdbError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            Error::Truncated
+            RdbError::Truncated
         } else {
-            Error::Io(error)
+            RdbError::Io(error)
         }
     }
 }
@@ -69,11 +69,11 @@ enum Dialect {
 impl Dialect {
     /// All types of Redis 8.8 (RDB 14) and Valkey 9.1 (RDB 80) are known. The versions after those are accepted for the
     /// sake of the types that they share with them.
-    fn of(version: u16) -> Result<Dialect, Error> {
+    fn of(version: u16) -> Result<Dialect, RdbError> {
         match version {
             0..=17 => Ok(Dialect::Redis),
             80..=81 => Ok(Dialect::Valkey),
-            _ => Err(Error::Version(version)),
+            _ => Err(RdbError::Version(version)),
         }
     }
 }
@@ -108,7 +108,7 @@ impl fmt::Display for StreamId {
 /// `Consumer` followed by its `Pending` entries. Empty collections and repeated members are passed on as they are.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
-    /// A string. A [`Payload`] yields it whole, a [`Reader`] yields a long one in consecutive parts.
+    /// A string. A [`DumpPayload`] yields it whole, a [`SnapshotReader`] yields a long one in consecutive parts.
     Text(Bytes),
     /// An element of a list, from head to tail, or a member of a set.
     Element(Bytes),

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes};
 
-use super::Error;
+use super::RdbError;
 use super::input::decimal;
 use crate::base::num::parse_i64;
 
@@ -17,8 +17,8 @@ pub(super) enum Encoding {
 }
 
 impl Encoding {
-    fn damaged(self) -> Error {
-        Error::Damaged(match self {
+    fn damaged(self) -> RdbError {
+        RdbError::Damaged(match self {
             Encoding::Listpack => "listpack",
             Encoding::Ziplist => "ziplist",
             Encoding::Intset => "intset",
@@ -40,7 +40,7 @@ pub(super) struct Packed {
 }
 
 impl Packed {
-    pub(super) fn open(encoding: Encoding, bytes: Bytes) -> Result<Packed, Error> {
+    pub(super) fn open(encoding: Encoding, bytes: Bytes) -> Result<Packed, RdbError> {
         let mut packed = Packed {
             encoding,
             rest: bytes,
@@ -53,14 +53,14 @@ impl Packed {
     }
 
     /// Whether another element follows.
-    pub(super) fn has_more(&self) -> Result<bool, Error> {
+    pub(super) fn has_more(&self) -> Result<bool, RdbError> {
         if self.rest.is_empty() && self.announced.is_some_and(|count| count != self.taken) {
             return Err(self.encoding.damaged());
         }
         Ok(!self.rest.is_empty())
     }
 
-    pub(super) fn element(&mut self) -> Result<Bytes, Error> {
+    pub(super) fn element(&mut self) -> Result<Bytes, RdbError> {
         let element = match self.encoding {
             Encoding::Listpack => self.listpack_element(),
             Encoding::Ziplist => self.ziplist_element(),
@@ -71,11 +71,11 @@ impl Packed {
         element.ok_or(self.encoding.damaged())
     }
 
-    pub(super) fn integer(&mut self) -> Result<i64, Error> {
+    pub(super) fn integer(&mut self) -> Result<i64, RdbError> {
         parse_i64(&self.element()?).ok_or(self.encoding.damaged())
     }
 
-    pub(super) fn natural(&mut self) -> Result<u64, Error> {
+    pub(super) fn natural(&mut self) -> Result<u64, RdbError> {
         u64::try_from(self.integer()?).map_err(|_| self.encoding.damaged())
     }
 

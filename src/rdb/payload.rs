@@ -3,36 +3,36 @@
 use super::input::Input;
 use super::reader::KEY_METADATA;
 use super::value::Value;
-use super::{Dialect, Error, Item, Type, foreign};
+use super::{Dialect, Item, RdbError, Type, foreign};
 use crate::base::crc64::crc64;
 use crate::base::limits::MAX_STRING_BYTES;
 
 /// A dumped value that is being read.
-pub struct Payload<'a> {
+pub struct DumpPayload<'a> {
     /// Its type.
     pub kind: Type,
     input: Input<&'a [u8]>,
     value: Value,
 }
 
-impl<'a> Payload<'a> {
+impl<'a> DumpPayload<'a> {
     /// Checks version and checksum, and returns the bytes before them with the version.
-    /// Fails with [`Error::Version`] or [`Error::Checksum`] only.
-    pub fn verify(payload: &[u8]) -> Result<(&[u8], u16), Error> {
-        let (summed, sum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
-        let (body, version) = summed.split_last_chunk().ok_or(Error::Checksum)?;
+    /// Fails with [`RdbError::Version`] or [`RdbError::Checksum`] only.
+    pub fn verify(payload: &[u8]) -> Result<(&[u8], u16), RdbError> {
+        let (summed, sum) = payload.split_last_chunk().ok_or(RdbError::Checksum)?;
+        let (body, version) = summed.split_last_chunk().ok_or(RdbError::Checksum)?;
         let version = u16::from_le_bytes(*version);
         Dialect::of(version)?;
         if crc64(summed) == u64::from_le_bytes(*sum) {
             Ok((body, version))
         } else {
-            Err(Error::Checksum)
+            Err(RdbError::Checksum)
         }
     }
 
     /// Verifies a payload and reads its type. Bytes after the value are ignored, as Redis ignores them.
-    pub fn open(payload: &'a [u8]) -> Result<Payload<'a>, Error> {
-        let (body, version) = Payload::verify(payload)?;
+    pub fn open(payload: &'a [u8]) -> Result<DumpPayload<'a>, RdbError> {
+        let (body, version) = DumpPayload::verify(payload)?;
         let dialect = Dialect::of(version)?;
         let mut input = Input::new(body, MAX_STRING_BYTES.max(body.len()) as u64);
         let mut code = input.byte()?;
@@ -41,11 +41,11 @@ impl<'a> Payload<'a> {
             code = input.byte()?;
         }
         let (kind, value) = Value::begin(&mut input, code, dialect)?;
-        Ok(Payload { kind, input, value })
+        Ok(DumpPayload { kind, input, value })
     }
 
     /// The value's next item.
-    pub fn next_item(&mut self) -> Result<Option<Item>, Error> {
+    pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.value.next(&mut self.input, u64::MAX)
     }
 }

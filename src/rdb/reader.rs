@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::value::Value;
-use super::{Dialect, Error, Item, Type, foreign};
+use super::{Dialect, Item, RdbError, Type, foreign};
 
 pub(super) const KEY_METADATA: u8 = 243;
 /// Valkey's use of the same number.
@@ -33,7 +33,7 @@ pub fn is_snapshot(start: &[u8]) -> bool {
 
 /// A key of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Key {
+pub struct SnapshotKey {
     /// Its database.
     pub db: u64,
     /// Its name.
@@ -46,9 +46,9 @@ pub struct Key {
 
 /// What a snapshot holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Record {
-    /// A key, whose value [`Reader::next_item`] yields.
-    Key(Key),
+pub enum SnapshotRecord {
+    /// A key, whose value [`SnapshotReader::next_item`] yields.
+    Key(SnapshotKey),
     /// The code of a function library.
     Library(Bytes),
     /// The name and value of a fact about the snapshot, such as `redis-ver`.
@@ -58,7 +58,7 @@ pub enum Record {
 }
 
 /// A snapshot that is being read. It takes no byte after the snapshot's end from its input, which should be buffered.
-pub struct Reader<R> {
+pub struct SnapshotReader<R> {
     input: Input<R>,
     version: u16,
     dialect: Dialect,
@@ -68,17 +68,17 @@ pub struct Reader<R> {
     value: Value,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> SnapshotReader<R> {
     /// Reads the header.
-    pub fn open(input: R) -> Result<Reader<R>, Error> {
+    pub fn open(input: R) -> Result<SnapshotReader<R>, RdbError> {
         let mut input = Input::new(input, u32::MAX.into());
         let header = input.array::<9>()?;
         let digits = header
             .strip_prefix(b"REDIS")
             .or(header.strip_prefix(b"VALKEY"));
         let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-        let version = version.ok_or(Error::Damaged("header"))?;
-        Ok(Reader {
+        let version = version.ok_or(RdbError::Damaged("header"))?;
+        Ok(SnapshotReader {
             input,
             version,
             dialect: Dialect::of(version)?,
@@ -94,12 +94,12 @@ impl<R: Read> Reader<R> {
     }
 
     /// The next item of the last key.
-    pub fn next_item(&mut self) -> Result<Option<Item>, Error> {
+    pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.value.next(&mut self.input, PART)
     }
 
     /// The next record, skipping what is left of the last key. `None` at the end, if the checksum is right.
-    pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
+    pub fn next_record(&mut self) -> Result<Option<SnapshotRecord>, RdbError> {
         while self.next_item()?.is_some() {}
         let input = &mut self.input;
         let record = loop {
@@ -109,23 +109,23 @@ impl<R: Read> Reader<R> {
                     for _ in 0..input.length()? {
                         input.skip_lengths(2)?;
                     }
-                    break Record::Omitted("an unfinished slot migration".to_owned());
+                    break SnapshotRecord::Omitted("an unfinished slot migration".to_owned());
                 }
                 KEY_METADATA => {
                     foreign::skip_key_metadata(input)?;
-                    break Record::Omitted("a module's metadata of a key".to_owned());
+                    break SnapshotRecord::Omitted("a module's metadata of a key".to_owned());
                 }
                 SLOT_INFO => input.skip_lengths(3)?,
-                FUNCTION => break Record::Library(input.string()?),
+                FUNCTION => break SnapshotRecord::Library(input.string()?),
                 MODULE_AUX => {
-                    break Record::Omitted(format!(
+                    break SnapshotRecord::Omitted(format!(
                         "data of the module {}",
                         foreign::skip_module(input)?
                     ));
                 }
                 IDLE => input.skip_lengths(1)?,
                 FREQUENCY => drop(input.byte()?),
-                AUX => break Record::Aux(input.string()?, input.string()?),
+                AUX => break SnapshotRecord::Aux(input.string()?, input.string()?),
                 RESIZE => input.skip_lengths(2)?,
                 EXPIRY_MS => self.expires = Some(input.time()?.unwrap_or(0)),
                 EXPIRY_SECONDS => {
@@ -137,7 +137,7 @@ impl<R: Read> Reader<R> {
                     let name = input.string()?;
                     let (kind, value) = Value::begin(input, code, self.dialect)?;
                     self.value = value;
-                    break Record::Key(Key {
+                    break SnapshotRecord::Key(SnapshotKey {
                         db: self.db,
                         name,
                         kind,
@@ -150,7 +150,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// There is no checksum before version 5, and `rdbchecksum no` writes 0.
-    fn check_sum(&mut self) -> Result<(), Error> {
+    fn check_sum(&mut self) -> Result<(), RdbError> {
         let computed = self.input.checksum;
         let stated = if self.version >= 5 {
             u64::from_le_bytes(self.input.array()?)
@@ -160,7 +160,7 @@ impl<R: Read> Reader<R> {
         if stated == 0 || stated == computed {
             Ok(())
         } else {
-            Err(Error::Checksum)
+            Err(RdbError::Checksum)
         }
     }
 }

@@ -10,9 +10,9 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::packed::{Encoding, Packed};
-use super::{Error, Item, StreamId};
+use super::{Item, RdbError, StreamId};
 
-const DAMAGED: Error = Error::Damaged("stream");
+const DAMAGED: RdbError = RdbError::Damaged("stream");
 
 /// Flags of an entry.
 const DELETED: u64 = 1;
@@ -62,7 +62,7 @@ impl Stream {
         }
     }
 
-    pub(super) fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+    pub(super) fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
         loop {
             let item = match self.stage {
                 _ if self.owned > 0 => Some(self.pending(input)?),
@@ -80,7 +80,11 @@ impl Stream {
         }
     }
 
-    fn entry(&mut self, input: &mut Input<impl Read>, nodes: u64) -> Result<Option<Item>, Error> {
+    fn entry(
+        &mut self,
+        input: &mut Input<impl Read>,
+        nodes: u64,
+    ) -> Result<Option<Item>, RdbError> {
         if let Some(node) = &mut self.node
             && let Some((id, fields)) = node.next()?
         {
@@ -99,7 +103,7 @@ impl Stream {
         Ok(None)
     }
 
-    fn state(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
+    fn state(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
         let (length, last_id) = (input.length()?, read_id(input)?);
         if length != self.entries || last_id < self.highest {
             return Err(DAMAGED);
@@ -119,7 +123,7 @@ impl Stream {
         })
     }
 
-    fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
+    fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
         self.groups -= 1;
         let (name, last_id) = (input.string()?, read_id(input)?);
         let entries_read = if self.revision >= 2 {
@@ -148,7 +152,7 @@ impl Stream {
         })
     }
 
-    fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item, Error> {
+    fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item, RdbError> {
         self.stage = Stage::Consumers { left: left - 1 };
         let (name, seen) = (input.string()?, input.time()?.unwrap_or(0));
         let active = if self.revision >= 3 {
@@ -160,7 +164,7 @@ impl Stream {
         Ok(Item::Consumer { name, seen, active })
     }
 
-    fn released(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+    fn released(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
         self.stage = Stage::Group;
         if self.revision >= 5 {
             self.owned = input.length()?;
@@ -172,7 +176,7 @@ impl Stream {
         }))
     }
 
-    fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item, Error> {
+    fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
         self.owned -= 1;
         let id = raw_id(input.array()?);
         let (delivered, deliveries) = self.unclaimed.remove(&id).ok_or(DAMAGED)?;
@@ -184,7 +188,7 @@ impl Stream {
     }
 
     /// Skips two settings, the ids that each idempotent producer has used, and two statistics.
-    fn producers(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+    fn producers(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
         self.stage = Stage::Done;
         if self.revision < 4 {
             return Ok(None);
@@ -204,7 +208,7 @@ impl Stream {
 }
 
 impl Node {
-    fn read(input: &mut Input<impl Read>) -> Result<Node, Error> {
+    fn read(input: &mut Input<impl Read>) -> Result<Node, RdbError> {
         let base = raw_id(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
         let mut packed = Packed::open(Encoding::Listpack, input.string()?)?;
         let (_live, _deleted) = (packed.natural()?, packed.natural()?);
@@ -221,7 +225,7 @@ impl Node {
         })
     }
 
-    fn next(&mut self) -> Result<Option<(StreamId, Vec<Bytes>)>, Error> {
+    fn next(&mut self) -> Result<Option<(StreamId, Vec<Bytes>)>, RdbError> {
         let packed = &mut self.packed;
         while packed.has_more()? {
             let flags = packed.natural()?;
@@ -249,7 +253,7 @@ impl Node {
     }
 }
 
-fn read_id(input: &mut Input<impl Read>) -> Result<StreamId, Error> {
+fn read_id(input: &mut Input<impl Read>) -> Result<StreamId, RdbError> {
     Ok(StreamId {
         ms: input.length()?,
         seq: input.length()?,

@@ -3,11 +3,11 @@
 use super::*;
 
 /// The keys of a snapshot without a checksum, with their items.
-fn read(body: &[u8]) -> Result<Vec<(Key, Vec<Item>)>, Error> {
+fn read(body: &[u8]) -> Result<Vec<(SnapshotKey, Vec<Item>)>, RdbError> {
     let file = [b"REDIS0004", body, b"\xff"].concat();
-    let (mut reader, mut keys) = (Reader::open(&file[..])?, Vec::new());
+    let (mut reader, mut keys) = (SnapshotReader::open(&file[..])?, Vec::new());
     while let Some(record) = reader.next_record()? {
-        if let Record::Key(key) = record {
+        if let SnapshotRecord::Key(key) = record {
             keys.push((
                 key,
                 std::iter::from_fn(|| reader.next_item().transpose()).collect::<Result<_, _>>()?,
@@ -58,7 +58,7 @@ fn a_value_of_a_module_is_named_and_skipped() {
     assert_eq!(keys[0].0.kind, Type::Foreign("ReJSON-RL".into()));
     assert_eq!(
         keys[1].0,
-        Key {
+        SnapshotKey {
             db: 2,
             name: "k".into(),
             kind: Type::Known(Kind::Text),

@@ -5,7 +5,7 @@ use std::io::Read;
 use super::input::{Input, Text};
 use super::packed::{Encoding, Packed};
 use super::stream::Stream;
-use super::{Dialect, Error, Item, Type, foreign};
+use super::{Dialect, Item, RdbError, Type, foreign};
 use crate::base::kind::Kind;
 use crate::base::num::parse_loose_f64;
 
@@ -54,7 +54,7 @@ impl Value {
         input: &mut Input<R>,
         code: u8,
         dialect: Dialect,
-    ) -> Result<(Type, Value), Error> {
+    ) -> Result<(Type, Value), RdbError> {
         use Encoding::{Intset, Listpack, Ziplist, Zipmap};
         let plain = |shape, left| Value::Plain { shape, left };
         let nodes = |shape, encoding, left, tagged| {
@@ -107,7 +107,7 @@ impl Value {
             ),
             (23, Dialect::Redis) => (Kind::Hash, packed(Shape::FieldThenExpiry, Listpack)),
             (24, Dialect::Redis) => {
-                let base = input.time()?.ok_or(Error::Damaged("field expiry"))?;
+                let base = input.time()?.ok_or(RdbError::Damaged("field expiry"))?;
                 (
                     Kind::Hash,
                     plain(Shape::ExpiryThenField { base }, input.length()?),
@@ -123,7 +123,7 @@ impl Value {
                 foreign::skip_array(input)?;
                 return Ok((Type::Foreign("array".to_owned()), Value::Done));
             }
-            _ => return Err(Error::UnknownType(code)),
+            _ => return Err(RdbError::UnknownType(code)),
         };
         Ok((Type::Known(kind), value))
     }
@@ -133,7 +133,7 @@ impl Value {
         &mut self,
         input: &mut Input<impl Read>,
         part: u64,
-    ) -> Result<Option<Item>, Error> {
+    ) -> Result<Option<Item>, RdbError> {
         match self {
             Value::Done | Value::Plain { left: 0, .. } => Ok(None),
             Value::Text(text) => {
@@ -154,7 +154,7 @@ impl Value {
 }
 
 impl Nodes {
-    fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, Error> {
+    fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
         const SINGLE: u64 = 1;
         const PACKED: u64 = 2;
         loop {
@@ -171,13 +171,13 @@ impl Nodes {
             match container {
                 SINGLE => return Ok(Some(Item::Element(input.string()?))),
                 PACKED => self.current = Some(Packed::open(self.encoding, input.string()?)?),
-                _ => return Err(Error::Damaged("quicklist")),
+                _ => return Err(RdbError::Damaged("quicklist")),
             }
         }
     }
 }
 
-fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, Error> {
+fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, RdbError> {
     Ok(match shape {
         Shape::Element => Item::Element(input.string()?),
         Shape::TextScore => {
@@ -221,7 +221,7 @@ fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, Error>
     })
 }
 
-fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, Error> {
+fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, RdbError> {
     let first = packed.element()?;
     Ok(match shape {
         Shape::Element => Item::Element(first),
@@ -242,8 +242,8 @@ fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, Error> {
     })
 }
 
-fn valid_score(score: Option<f64>) -> Result<f64, Error> {
+fn valid_score(score: Option<f64>) -> Result<f64, RdbError> {
     score
         .filter(|score| !score.is_nan())
-        .ok_or(Error::Damaged("score"))
+        .ok_or(RdbError::Damaged("score"))
 }

@@ -35,7 +35,7 @@ pub const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 /// The versions that can be written. Nodes tell each other the discriminant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[repr(u8)]
-pub enum Version {
+pub enum RdbVersion {
     /// Redis 5 to 6.2.
     #[default]
     Redis5 = 9,
@@ -53,32 +53,32 @@ pub enum Version {
     Valkey91 = 81,
 }
 
-impl Version {
+impl RdbVersion {
     /// The names of all versions, for messages.
     pub const NAMES: &str = "9, 10, 11, 12, 14, 80 or 80.1";
 
-    const ALL: [Version; 7] = {
-        use Version::*;
+    const ALL: [RdbVersion; 7] = {
+        use RdbVersion::*;
         [Redis5, Redis7, Redis72, Redis74, Redis88, Valkey9, Valkey91]
     };
 
     /// The version with this discriminant.
-    pub fn from_number(number: u64) -> Option<Version> {
-        Version::ALL
+    pub fn from_number(number: u64) -> Option<RdbVersion> {
+        RdbVersion::ALL
             .into_iter()
             .find(|version| *version as u64 == number)
     }
 
     /// The version with this name.
-    pub fn named(name: &[u8]) -> Option<Version> {
-        Version::ALL
+    pub fn named(name: &[u8]) -> Option<RdbVersion> {
+        RdbVersion::ALL
             .into_iter()
             .find(|version| version.name().as_bytes() == name)
     }
 
     /// What users call it.
     pub fn name(self) -> String {
-        if self == Version::Valkey91 {
+        if self == RdbVersion::Valkey91 {
             "80.1".to_owned()
         } else {
             (self as u8).to_string()
@@ -88,22 +88,22 @@ impl Version {
     /// The oldest servers that load it.
     pub fn servers(self) -> &'static str {
         match self {
-            Version::Redis5 => "Redis 5 or Valkey 7",
-            Version::Redis7 => "Redis 7.0 or Valkey 7",
-            Version::Redis72 => "Redis 7.2 or Valkey 7",
-            Version::Redis74 => "Redis 7.4",
-            Version::Redis88 => "Redis 8.8",
-            Version::Valkey9 => "Valkey 9",
-            Version::Valkey91 => "Valkey 9.1",
+            RdbVersion::Redis5 => "Redis 5 or Valkey 7",
+            RdbVersion::Redis7 => "Redis 7.0 or Valkey 7",
+            RdbVersion::Redis72 => "Redis 7.2 or Valkey 7",
+            RdbVersion::Redis74 => "Redis 7.4",
+            RdbVersion::Redis88 => "Redis 8.8",
+            RdbVersion::Valkey9 => "Valkey 9",
+            RdbVersion::Valkey91 => "Valkey 9.1",
         }
     }
 }
 
 /// An encoded value.
 #[derive(Debug, Clone)]
-pub struct Value {
+pub struct EncodedValue {
     /// The oldest version that has its encoding.
-    pub version: Version,
+    pub version: RdbVersion,
     /// Whether it has a listpack that Redis 8.8 and Valkey 9.1 misread.
     pub has_legacy_listpack: bool,
     encoding: u8,
@@ -112,11 +112,11 @@ pub struct Value {
     body: Bytes,
 }
 
-impl Value {
-    fn new(encoding: u8, version: Version, length: u64, body: Bytes) -> Value {
+impl EncodedValue {
+    fn new(encoding: u8, version: RdbVersion, length: u64, body: Bytes) -> EncodedValue {
         let mut prefix = Vec::new();
         put_length(&mut prefix, length);
-        Value {
+        EncodedValue {
             version,
             has_legacy_listpack: false,
             encoding,
@@ -126,8 +126,8 @@ impl Value {
     }
 
     /// A string.
-    pub fn string(text: Bytes) -> Value {
-        Value::new(STRING, Version::Redis5, text.len() as u64, text)
+    pub fn string(text: Bytes) -> EncodedValue {
+        EncodedValue::new(STRING, RdbVersion::Redis5, text.len() as u64, text)
     }
 
     /// The string, if it is one.
@@ -198,19 +198,19 @@ impl CollectionWriter {
     }
 
     /// The value. Fields lose their expiry if `newest` has no encoding for it.
-    pub fn finish(self, kind: Kind, newest: Version) -> Value {
+    pub fn finish(self, kind: Kind, newest: RdbVersion) -> EncodedValue {
         let earliest = self.fields.iter().filter_map(|(_, expiry)| *expiry).min();
         let encoding = match (kind, earliest) {
             (Kind::List, _) => LIST,
             (Kind::Set, _) => SET,
             (Kind::Zset, _) => SORTED_SET,
-            (_, Some(_)) if newest >= Version::Valkey9 => return self.expiring_for_valkey(),
-            (_, Some(earliest)) if newest >= Version::Redis74 => {
+            (_, Some(_)) if newest >= RdbVersion::Valkey9 => return self.expiring_for_valkey(),
+            (_, Some(earliest)) if newest >= RdbVersion::Redis74 => {
                 return self.expiring_for_redis(earliest);
             }
             _ => HASH,
         };
-        Value::new(encoding, Version::Redis5, self.count, self.body.into())
+        EncodedValue::new(encoding, RdbVersion::Redis5, self.count, self.body.into())
     }
 
     fn encoded_fields(&self) -> impl Iterator<Item = (&[u8], Option<u64>)> {
@@ -220,7 +220,7 @@ impl CollectionWriter {
             .map_while(move |(length, expiry)| Some((rest.split_off(..*length)?, *expiry)))
     }
 
-    fn expiring_for_redis(&self, earliest: u64) -> Value {
+    fn expiring_for_redis(&self, earliest: u64) -> EncodedValue {
         let mut prefix = earliest.to_le_bytes().to_vec();
         put_length(&mut prefix, self.count);
         let mut body = Vec::with_capacity(self.body.len());
@@ -228,8 +228,8 @@ impl CollectionWriter {
             put_length(&mut body, expiry.map_or(0, |ms| ms - earliest + 1));
             body.put_slice(field);
         }
-        Value {
-            version: Version::Redis74,
+        EncodedValue {
+            version: RdbVersion::Redis74,
             has_legacy_listpack: false,
             encoding: EXPIRING_HASH,
             prefix,
@@ -237,15 +237,15 @@ impl CollectionWriter {
         }
     }
 
-    fn expiring_for_valkey(&self) -> Value {
+    fn expiring_for_valkey(&self) -> EncodedValue {
         let mut body = Vec::with_capacity(self.body.len());
         for (field, expiry) in self.encoded_fields() {
             body.put_slice(field);
             body.put_i64_le(expiry.map_or(-1, u64::cast_signed));
         }
-        Value::new(
+        EncodedValue::new(
             VALKEY_EXPIRING_HASH,
-            Version::Valkey9,
+            RdbVersion::Valkey9,
             self.count,
             body.into(),
         )
@@ -258,12 +258,12 @@ pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> 
     libraries
         .into_iter()
         .for_each(|code| put_library(&mut out, code));
-    seal(out, Version::Redis7)
+    seal(out, RdbVersion::Redis7)
 }
 
 /// Appends the first bytes of a file.
-pub fn put_header(out: &mut Vec<u8>, version: Version) {
-    let magic = if version >= Version::Valkey9 {
+pub fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
+    let magic = if version >= RdbVersion::Valkey9 {
         "VALKEY080".to_owned()
     } else {
         format!("REDIS{:04}", version as u8)
@@ -290,7 +290,7 @@ pub fn put_database(out: &mut Vec<u8>, db: u8) {
     put_length(out, db.into());
 }
 
-fn seal(mut payload: Vec<u8>, version: Version) -> Bytes {
+fn seal(mut payload: Vec<u8>, version: RdbVersion) -> Bytes {
     payload.reserve_exact(size_of::<u16>() + size_of::<u64>());
     payload.put_u16_le(version as u16);
     payload.put_u64_le(crc64(&payload));

@@ -18,7 +18,7 @@ use super::region::{RegionState, difference, leaf_of, makes_siblings, record_key
 use super::{Applied, Intake, Replica};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::Region;
-use crate::base::kind::{Kind, Role, Tag};
+use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::scratch::carve;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
@@ -27,7 +27,7 @@ use crate::model::delta::{put_region, read_region};
 use crate::model::draft::Changed;
 use crate::model::rank::has_place;
 use crate::model::summarize::{cleared_by, index_of, settle};
-use crate::model::{Delta, Fault, Heads, RowKey, Touched, reindex};
+use crate::model::{Delta, Fault, Heads, RowKey, TouchedRow, reindex};
 use crate::ring::slot::Token;
 use crate::storage::{Change, Space, StoreError, Ticket};
 
@@ -294,7 +294,7 @@ impl Replica {
         });
         let tag = RowKey::split(&row)
             .map(|(tag, _)| tag)
-            .filter(|tag| tag.role() != Role::Index);
+            .filter(|tag| tag.role() != RowRole::Index);
         let (Some(token), Some(tag)) = (token, tag) else {
             return Err(Fault::Store(
                 "a row key of another region, or of no row that travels".into(),
@@ -463,7 +463,7 @@ impl Replica {
             } = passing;
             match tag {
                 Tag::HEAD => (key.before, key.after) = (before, after),
-                tag => key.touched.push(Touched {
+                tag => key.touched.push(TouchedRow {
                     tag,
                     row,
                     before,
@@ -497,7 +497,7 @@ impl Replica {
             others.extend(self.keep_seen(state, &row, (&before, &after), &touched, &mut local)?);
             local.under = state.under;
             let after = Arc::new(after.with_local(local));
-            for Touched {
+            for TouchedRow {
                 tag,
                 row: other,
                 before,
@@ -618,7 +618,7 @@ struct OneKey {
     token: Token,
     before: Arc<Cell>,
     after: Arc<Cell>,
-    touched: SmallVec<[Touched; 1]>,
+    touched: SmallVec<[TouchedRow; 1]>,
 }
 
 /// Keys of which rows change: one after the other, and nearly always a single one.

@@ -78,7 +78,7 @@ pub struct Circumstances {
 
 /// One actor's time on this node.
 #[derive(Debug)]
-pub struct Life {
+pub struct ActorLife {
     /// Who gives dots.
     pub actor: ActorId,
     /// Counters go on after this, in every region.
@@ -95,7 +95,7 @@ pub struct Life {
 
 /// Who gives dots.
 pub struct Identity {
-    life: ArcSwap<Life>,
+    life: ArcSwap<ActorLife>,
     fingerprint: Fingerprint,
     boot: u128,
     continued: bool,
@@ -135,7 +135,7 @@ impl Identity {
         let skipped = known
             .filter(|mark| !mark.clean)
             .map_or((1, 0), |mark| (mark.ceiling.saturating_add(1), floor));
-        let life = Life {
+        let life = ActorLife {
             actor,
             floor,
             skipped,
@@ -158,7 +158,7 @@ impl Identity {
     }
 
     /// The life that gives dots now.
-    pub fn life(&self) -> Guard<Arc<Life>> {
+    pub fn life(&self) -> Guard<Arc<ActorLife>> {
         self.life.load()
     }
 
@@ -244,7 +244,7 @@ impl Identity {
         let _one_at_a_time = self.marking.lock();
         let before = self.life.load_full();
         let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
-        let life = Life {
+        let life = ActorLife {
             actor: fresh,
             floor: 0,
             skipped: (1, 0),
@@ -327,7 +327,7 @@ impl Identity {
         self.mark(&life, life.ceiling.load(Ordering::Acquire))
     }
 
-    fn mark(&self, life: &Life, ceiling: u64) -> Mark {
+    fn mark(&self, life: &ActorLife, ceiling: u64) -> Mark {
         Mark {
             actor: life.actor,
             ceiling,

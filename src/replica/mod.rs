@@ -57,7 +57,7 @@ use self::hints::{Hints, NewHint};
 use self::identity::Identity;
 pub use self::identity::LAST_KEY;
 pub use self::intake::Intake;
-pub use self::open::{Options, StartError};
+pub use self::open::{Options, ReplicaOpenError};
 pub use self::reclaim::expiry_index::EndsSum;
 pub use self::reclaim::forget::Pinned;
 pub use self::reclaim::sweep::{Expired, ScannedKey};
@@ -67,9 +67,9 @@ pub use self::shown::Hiding;
 pub use self::sync::compare::{LeafRows, Snapshot};
 pub use self::sync::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
 pub use self::sync::in_flight::Pulling;
-pub use self::sync::proof::{DueRows, Held};
+pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::range_digests::{
-    Comparison, Described, Found, Next, Reached, Said, Stretch, rows_said,
+    Comparison, Described, Next, PageEnd, RangeContents, RangeFindings, Stretch, rows_said,
 };
 pub use self::tap::{Tap, TapError};
 use self::terms::Terms;

@@ -51,7 +51,7 @@ pub struct Options {
 
 /// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum ReplicaOpenError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -63,15 +63,15 @@ pub enum StartError {
     Damaged(String),
 }
 
-impl From<Fault> for StartError {
+impl From<Fault> for ReplicaOpenError {
     fn from(fault: Fault) -> Self {
-        StartError::Damaged(fault.to_string())
+        ReplicaOpenError::Damaged(fault.to_string())
     }
 }
 
 impl Replica {
     /// Opens what `store` holds.
-    pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, StartError> {
+    pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, ReplicaOpenError> {
         let has_rows = !store.range(Space::Data, &[], &[], 1)?.is_empty();
         let given = Circumstances {
             fresh: options.fresh_actor,
@@ -111,14 +111,16 @@ impl Replica {
         Ok(replica)
     }
 
-    fn load_clocks(&self) -> Result<(), StartError> {
+    fn load_clocks(&self) -> Result<(), ReplicaOpenError> {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
-            let region = region_of_record(&key)
-                .ok_or_else(|| StartError::Damaged("a clock that belongs to no region".into()))?;
+            let region = region_of_record(&key).ok_or_else(|| {
+                ReplicaOpenError::Damaged("a clock that belongs to no region".into())
+            })?;
             self.must_know(region)?;
-            let state = RegionState::of_record(record)
-                .map_err(|error| StartError::Damaged(format!("the clock of {region}: {error}")))?;
+            let state = RegionState::of_record(record).map_err(|error| {
+                ReplicaOpenError::Damaged(format!("the clock of {region}: {error}"))
+            })?;
             states.insert(region, state);
         }
         for (region, clock) in self.replay()? {
@@ -133,7 +135,7 @@ impl Replica {
     }
 
     /// What the notes say that clocks gained since their records were written, or since the region was forgotten.
-    fn replay(&self) -> Result<BTreeMap<Region, Clock>, StartError> {
+    fn replay(&self) -> Result<BTreeMap<Region, Clock>, ReplicaOpenError> {
         let (mut noted, mut damage) = (BTreeMap::<Region, Clock>::new(), None);
         replay_notes(&*self.store, |batch, notes| {
             let read = apply::read_notes(notes, |region, dots| match dots {
@@ -144,7 +146,7 @@ impl Replica {
                     .join(&dots.iter().copied().collect()),
             });
             if let Err(error) = read {
-                damage = Some(StartError::Damaged(format!(
+                damage = Some(ReplicaOpenError::Damaged(format!(
                     "the notes of batch {batch}: {error}"
                 )));
             }
@@ -152,27 +154,27 @@ impl Replica {
         damage.map_or(Ok(noted), Err)
     }
 
-    fn must_know(&self, region: Region) -> Result<(), StartError> {
+    fn must_know(&self, region: Region) -> Result<(), ReplicaOpenError> {
         if self.knows(region) {
             Ok(())
         } else if self.partitions.count() > region.partition.0 {
-            Err(StartError::Database(region.db.0))
+            Err(ReplicaOpenError::Database(region.db.0))
         } else {
-            Err(StartError::Damaged(format!(
+            Err(ReplicaOpenError::Damaged(format!(
                 "a clock of {region}, which cannot be"
             )))
         }
     }
 
-    fn install(&self, region: Region, mut state: RegionState) -> Result<(), StartError> {
+    fn install(&self, region: Region, mut state: RegionState) -> Result<(), ReplicaOpenError> {
         self.must_know(region)?;
         state.wake(&self.identity.life(), self.identity.is_continued());
         let slot = &self.regions[self.place(region)];
         slot.set(Box::new(Mutex::new(state)))
-            .map_err(|_| StartError::Damaged(format!("{region} was opened twice")))
+            .map_err(|_| ReplicaOpenError::Damaged(format!("{region} was opened twice")))
     }
 
-    fn scan_rows(&self) -> Result<(), StartError> {
+    fn scan_rows(&self) -> Result<(), ReplicaOpenError> {
         let (mut fault, mut latest) = (None, Stamp::default());
         self.store.visit(
             Space::Data,

@@ -11,15 +11,15 @@ use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use super::cache::pending::Pending;
-use super::cache::queue_ends::Edges;
+use super::cache::pending::PendingRows;
+use super::cache::queue_ends::QueueEndCache;
 use super::cache::ranks::Ranks;
-use super::identity::Life;
-use super::reclaim::expiry_index::{Ends, end_of};
+use super::identity::ActorLife;
+use super::reclaim::expiry_index::{ExpiryIndex, end_of};
 use super::sync::in_flight::Pulls;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
-use crate::causality::{Cell, Clock, Dot, Local, Payload, RowChange};
+use crate::causality::{Cell, Clock, Dot, KeySummary, Payload, RowChange};
 use crate::model::Visible;
 use crate::model::delta::put_region;
 use crate::model::look::{kind_of_head, next_end_of_head};
@@ -47,7 +47,7 @@ pub struct RegionState {
     /// Runs that began at or before it are not extended (see rule 3 (counters)): a former life may have extended them
     /// further than is stored here, or they were forgotten here, and others have those sums.
     pub forgot: u64,
-    /// Counters that this life of the node has left out, see [`Life::skipped`].
+    /// Counters that this life of the node has left out, see [`ActorLife::skipped`].
     skipped: (u64, u64),
     /// Changes when the region is forgotten, wiped, rolled back or opened again: syncs that span a change are void (see
     /// rule 1 (clock join)).
@@ -57,15 +57,15 @@ pub struct RegionState {
     /// Counts of the visible rows; when the first of them ends, only [`RegionState::tally`] says.
     counts: Tally,
     /// When the visible rows end.
-    pub ends: Ends,
+    pub ends: ExpiryIndex,
     /// Whether the stored record lacks something that only notes have.
     pub noted: bool,
     /// The clear as a number, by which local facts of keys say under which one they were made; 0 for none.
     pub under: u64,
     /// Rows of collections that the store may not have yet.
-    pub pending: RefCell<Pending>,
+    pub pending: RefCell<PendingRows>,
     /// What lies at the ends of some collections. Whoever reads from there adds to it.
-    pub edges: RefCell<Edges>,
+    pub edges: RefCell<QueueEndCache>,
     /// Places in large collections. Made by whoever looks first, who only reads.
     pub ranks: RefCell<Ranks>,
     /// Its last change: when that is stored, all is that is known here.
@@ -117,7 +117,7 @@ struct RowFacts {
 
 impl RegionState {
     /// A region never used before.
-    pub fn new(life: &Life) -> Self {
+    pub fn new(life: &ActorLife) -> Self {
         let state = RegionState {
             incarnation: life.nonce,
             skipped: life.skipped,
@@ -132,7 +132,7 @@ impl RegionState {
     }
 
     /// Goes on in a new life of the node with what is stored. `same` says whether its actor is that of the life before.
-    pub fn wake(&mut self, life: &Life, same: bool) {
+    pub fn wake(&mut self, life: &ActorLife, same: bool) {
         self.incarnation = life.nonce;
         if self.actor.map_or(!same, |actor| actor != life.actor) {
             (self.counter, self.forgot) = (0, 0);
@@ -141,14 +141,14 @@ impl RegionState {
     }
 
     /// Counts as the actor of `life` from now on, if it does not yet.
-    pub fn follow(&mut self, life: &Life) {
+    pub fn follow(&mut self, life: &ActorLife) {
         if self.actor != Some(life.actor) {
             (self.counter, self.forgot) = (0, 0);
             self.count_as(life);
         }
     }
 
-    fn count_as(&mut self, life: &Life) {
+    fn count_as(&mut self, life: &ActorLife) {
         (self.actor, self.skipped) = (Some(life.actor), life.skipped);
         self.counter = self
             .counter
@@ -281,7 +281,7 @@ impl RegionState {
     pub fn reset_derived(&mut self) {
         self.tree = HashTree::new();
         self.counts = Tally::default();
-        self.ends = Ends::default();
+        self.ends = ExpiryIndex::default();
         self.ranks = RefCell::default();
     }
 
@@ -387,7 +387,7 @@ pub fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
 
 /// What the change of a head row makes of the digest, and with it what its local facts say of the key's other rows.
 pub fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
-    let others = |head: &Cell| head.local().map_or(0, Local::digest);
+    let others = |head: &Cell| head.local().map_or(0, KeySummary::digest);
     row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
 }
 

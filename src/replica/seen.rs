@@ -17,9 +17,9 @@ use super::{Commit, Intake, Replica};
 use crate::base::id::Region;
 use crate::base::kind::Tag;
 use crate::causality::counter::{seen_by_replacing, seen_over};
-use crate::causality::{Cell, Dot, Local, Payload, Version};
+use crate::causality::{Cell, Dot, KeySummary, Payload, Version};
 use crate::model::draft::WALKED;
-use crate::model::{Delta, Fault, Heads, RowKey, Touched};
+use crate::model::{Delta, Fault, Heads, RowKey, TouchedRow};
 use crate::storage::Space;
 
 /// Rows with what was seen, as they are to be.
@@ -32,8 +32,8 @@ impl Replica {
         state: &RegionState,
         head: &Bytes,
         (before, after): (&Cell, &Cell),
-        touched: &[Touched],
-        local: &mut Local,
+        touched: &[TouchedRow],
+        local: &mut KeySummary,
     ) -> Result<Rows, Fault> {
         let is_own = |dot: Dot| state.actor == Some(dot.actor);
         let ended = after
@@ -54,7 +54,7 @@ impl Replica {
             return Ok(Rows::new());
         };
         let mut rows = Rows::new();
-        for Touched { tag, row, .. } in touched {
+        for TouchedRow { tag, row, .. } in touched {
             let stored = self.heads.load(&*self.store, row)?;
             let hides = stored
                 .versions()
@@ -136,7 +136,7 @@ impl Replica {
         let more = rows.len() >= limit && !ended_again;
         if !more && !ended_again {
             let local = cell.local().map(|local| {
-                Box::new(Local {
+                Box::new(KeySummary {
                     remembers: false,
                     ..local.clone()
                 })

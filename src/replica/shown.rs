@@ -8,7 +8,7 @@ use super::Replica;
 use super::cache::row_cache::decode;
 use super::reclaim::sweep::MANY_ROWS;
 use crate::base::id::Region;
-use crate::base::kind::Role;
+use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
 use crate::model::{Fault, RowKey};
 use crate::storage::Space;
@@ -82,7 +82,7 @@ impl Replica {
 }
 
 fn is_index(row: &[u8]) -> bool {
-    RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index)
+    RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
 }
 
 /// What the key whose rows are being walked hides of them.
@@ -108,7 +108,7 @@ impl Hiding {
             return false;
         };
         match (tag.role(), &self.0) {
-            (Role::Head, _) => {
+            (RowRole::Head, _) => {
                 let key = row
                     .split_last()
                     .map(|(_, key)| key.to_vec())
@@ -116,7 +116,7 @@ impl Hiding {
                 self.0 = cell.hides().map(|hides| (key, hides.into_owned()));
                 cell.set_local(None);
             }
-            (Role::Index, _) => return false,
+            (RowRole::Index, _) => return false,
             (_, Some((key, hides))) if row.starts_with(key) => {
                 cell.retain(|version| !hides.contains(version.dot))
             }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::*;
-use crate::base::kind::{Kind, Role, Tag};
+use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::rng::Rng;
-use crate::causality::{Known, Local};
+use crate::causality::{KeySummary, Known};
 use crate::model::look::PAGE;
 use crate::model::name::name_of;
 use crate::model::summarize::index_of;
@@ -80,7 +80,7 @@ fn count(replica: &Replica, key: &str) -> Option<u64> {
         .map(|held| held.count)
 }
 
-fn local(replica: &Replica, head: &Bytes) -> Option<Local> {
+fn local(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
     replica.cell(REGION, head).unwrap().local().cloned()
 }
 
@@ -573,8 +573,8 @@ impl World {
 
     fn live(&self, of: usize) -> BTreeSet<Dot> {
         let rows = self.replicas[of].stored_rows(REGION).unwrap().into_iter();
-        let rows =
-            rows.filter(|row| RowKey::split(row).is_some_and(|(tag, _)| tag.role() != Role::Index));
+        let rows = rows
+            .filter(|row| RowKey::split(row).is_some_and(|(tag, _)| tag.role() != RowRole::Index));
         let cells = rows.map(|row| self.replicas[of].cell(REGION, &row).unwrap());
         cells
             .flat_map(|cell| {
@@ -603,8 +603,8 @@ impl World {
                 .of_region(&*replica.store, &state)
                 .recount(&row(key), &head, &head, &[])
                 .unwrap();
-            let facts = |local: &Local| {
-                let of = |part: &crate::causality::Part| {
+            let facts = |local: &KeySummary| {
+                let of = |part: &crate::causality::KindSummary| {
                     (
                         part.kind,
                         part.rows,

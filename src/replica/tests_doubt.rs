@@ -3,7 +3,7 @@
 use super::*;
 use crate::causality::RowAnswer;
 use crate::causality::counter::Seen;
-use crate::causality::{Expiry, Run, Value};
+use crate::causality::{CounterShare, Expiry, Value};
 use crate::storage::{Fingerprint, StoreError};
 
 fn unborn(replica: &Replica) -> Dot {
@@ -69,7 +69,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
         })),
         5 => new(Payload::Value(Value { seen, ..plain() })),
         6 => new(Payload::Void(seen)),
-        7 => new(Payload::Run(Run::of(Some(dot), 1))),
+        7 => new(Payload::Run(CounterShare::of(Some(dot), 1))),
         8 => new(Payload::Expiry(Expiry {
             deadline: None,
             generations: vec![dot],
@@ -264,7 +264,7 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
     assert_eq!(made.dot, Dot::new(ActorId(2), 1));
     assert_eq!(
         made.payload,
-        Payload::Run(Run::of(None, 2)),
+        Payload::Run(CounterShare::of(None, 2)),
         "another's run is not extended"
     );
     replica.recovered().unwrap();
@@ -278,7 +278,7 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
     );
     assert_eq!(
         made.payload,
-        Payload::Run(Run::of(Some(Dot::new(ActorId(2), 1)), 5))
+        Payload::Run(CounterShare::of(Some(Dot::new(ActorId(2), 1)), 5))
     );
 }
 

@@ -157,7 +157,7 @@ fn what_is_due_is_found_without_a_look_at_what_is_not() {
 
 #[test]
 fn two_keys_of_one_place_that_end_together_are_both_remembered() {
-    let mut ends = super::super::reclaim::expiry_index::Ends::default();
+    let mut ends = super::super::reclaim::expiry_index::ExpiryIndex::default();
     let token = crate::ring::slot::Token::MAX;
     ends.moved(token, None, Some(5));
     ends.moved(token, None, Some(5));

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use super::Coordinator;
 use crate::commands::Session;
-use crate::commands::acl::{Context, Denial, Record, Users};
+use crate::commands::acl::{CallSite, Denial, UserRecord, Users};
 use crate::storage::{StoreError, Ticket};
 
 /// The users of a process. They outlive its node, which is made anew when the store has failed.
@@ -13,10 +13,10 @@ pub trait Access: Send + Sync {
     fn all_users(&self) -> &Users;
 
     /// Takes in records of a peer; answers the commit that stores them.
-    fn learn_users(&self, records: &[Record]) -> Result<Option<Ticket>, StoreError>;
+    fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError>;
 
     /// Counts and logs that a session was refused something in `command`; answers the error for it.
-    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: Context) -> String;
+    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String;
 }
 
 impl Coordinator {

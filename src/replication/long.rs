@@ -20,7 +20,7 @@ use crate::base::limits::PART_TAKEN_WITHIN;
 use crate::cluster::NAMED_PARTS;
 use crate::env::{Env, blocking};
 use crate::peer::{Request, Response};
-use crate::resp::{Broken, Long, Read, Reply, Shape};
+use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
 /// Bytes of elements that one answer holds.
 const PART_BYTES: usize = 256 * 1024;
@@ -45,9 +45,9 @@ impl Coordinator {
                     let long = match value {
                         Reply::Long(long) => long,
                         Reply::Array(items) => {
-                            Long::new(Shape::Array, items.len() as u64, items.into_iter())
+                            Long::new(ReplyShape::Array, items.len() as u64, items.into_iter())
                         }
-                        other => Long::new(Shape::Array, 1, std::iter::once(other)),
+                        other => Long::new(ReplyShape::Array, 1, std::iter::once(other)),
                     };
                     (name, long.shape(), self.keep(long))
                 });
@@ -107,7 +107,11 @@ impl Coordinator {
     }
 
     /// The replies that `node` keeps under these numbers, under their names.
-    pub(super) async fn named_at(&self, node: NodeId, kept: Vec<(Reply, Shape, u64)>) -> Finished {
+    pub(super) async fn named_at(
+        &self,
+        node: NodeId,
+        kept: Vec<(Reply, ReplyShape, u64)>,
+    ) -> Finished {
         let mut pairs = Vec::with_capacity(kept.len());
         for (name, shape, number) in kept {
             match self.long_at(node, shape, number).await {
@@ -122,7 +126,7 @@ impl Coordinator {
     }
 
     /// The reply that `node` keeps under this number, with its first part.
-    pub(super) async fn long_at(&self, node: NodeId, shape: Shape, number: u64) -> Finished {
+    pub(super) async fn long_at(&self, node: NodeId, shape: ReplyShape, number: u64) -> Finished {
         let source = Arc::new(Source {
             env: self.env.clone(),
             node,
@@ -233,9 +237,9 @@ pub async fn read_on(
             .ok_or_else(|| Broken("this node is stopping".into()))?;
         out = so_far;
         match read? {
-            Read::Enough => return Ok((out, true)),
-            Read::All => return Ok((out, false)),
-            Read::Here(more) => long.bring(more.await),
+            ReadProgress::Enough => return Ok((out, true)),
+            ReadProgress::All => return Ok((out, false)),
+            ReadProgress::Here(more) => long.bring(more.await),
         }
     }
 }

@@ -71,7 +71,7 @@ use self::load::Load;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
 use self::scripts::failover::Wills;
-pub use self::write::term::Hold;
+pub use self::write::term::GrantedTerm;
 use self::write::term::Terms;
 
 /// A command on its way.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::base::id::NodeId;
-use crate::base::latency::Window;
+use crate::base::latency::DecayingWindow;
 
 /// What is known of a peer rests on about so many answers.
 const MEMORY: f32 = 512.0;
@@ -37,14 +37,14 @@ const SAVED: f64 = 10.0;
 
 /// The pace of one peer.
 #[derive(Debug, Clone, Default)]
-pub struct Pace {
-    times: Window,
+pub struct PeerLatency {
+    times: DecayingWindow,
     since_look: u32,
     p99: Option<Duration>,
     mean_s: f64,
 }
 
-impl Pace {
+impl PeerLatency {
     /// An answer took so long, or did not come in it.
     pub fn note(&mut self, took: Duration) {
         if self.times.weight() >= MEMORY {
@@ -85,7 +85,7 @@ impl Pace {
 pub struct Paces {
     /// What `peer-timeout` allows.
     most: Duration,
-    peers: Mutex<BTreeMap<NodeId, Pace>>,
+    peers: Mutex<BTreeMap<NodeId, PeerLatency>>,
     hedges: Mutex<f64>,
 }
 
@@ -105,7 +105,7 @@ impl Paces {
     }
 
     /// What is known of `peer`.
-    pub fn of(&self, peer: NodeId) -> Pace {
+    pub fn of(&self, peer: NodeId) -> PeerLatency {
         self.peers.lock().get(&peer).cloned().unwrap_or_default()
     }
 
@@ -141,7 +141,7 @@ impl Paces {
     }
 
     fn p99(&self, peer: NodeId) -> Option<Duration> {
-        self.peers.lock().get(&peer).and_then(Pace::p99)
+        self.peers.lock().get(&peer).and_then(PeerLatency::p99)
     }
 }
 
@@ -170,7 +170,7 @@ mod tests {
             (MOST / 4, MOST / LEFT)
         );
         assert_eq!(
-            (Pace::default().mean(), Pace::default().p99()),
+            (PeerLatency::default().mean(), PeerLatency::default().p99()),
             (None, None)
         );
     }

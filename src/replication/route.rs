@@ -15,7 +15,7 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::{ClusterView, ERRANDS, ZONES};
 use crate::commands::Call;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Run};
+use crate::commands::core::spec::{Flags, Handler};
 use crate::env::CallError;
 use crate::metrics;
 use crate::peer::{Request, Response};
@@ -117,15 +117,15 @@ impl Coordinator {
             }
         }
         match task.spec.run {
-            Run::Read(read) => self.start_read(&view, region, task, read),
-            Run::Write(_) if self.feeds.gate.is_closed() => {
+            Handler::Read(read) => self.start_read(&view, region, task, read),
+            Handler::Write(_) if self.feeds.gate.is_closed() => {
                 let this = self.clone();
                 Started::Later(Box::pin(async move {
                     this.feeds.gate.pass().await;
                     this.run(task).await
                 }))
             }
-            Run::Write(write) => {
+            Handler::Write(write) => {
                 self.serving(task, |task| self.start_write(&view, region, task, write))
             }
             _ => Started::Done(Finished::not_done("this command concerns no key")),

@@ -2,7 +2,7 @@
 //!
 //! Deliberately absent: attributes and streamed types of RESP3, which Redis does not send either.
 
-use super::long::Shape;
+use super::long::ReplyShape;
 use super::reply::{MAX_DEPTH, Reply, TOO_DEEP};
 use crate::base::num::format_f64;
 use bytes::{BufMut, BytesMut};
@@ -65,12 +65,12 @@ fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut
 }
 
 /// Appends what stands before `count` items of a reply, both of each pair counted.
-pub(super) fn encode_head(shape: Shape, count: u64, protocol: Protocol, out: &mut BytesMut) {
+pub(super) fn encode_head(shape: ReplyShape, count: u64, protocol: Protocol, out: &mut BytesMut) {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     match (shape, protocol) {
-        (Shape::Set, Protocol::Resp3) => header(b'~', count, out),
-        (Shape::Map | Shape::Named, Protocol::Resp3) => header(b'%', count / 2, out),
-        (Shape::Pairs, Protocol::Resp3) | (Shape::Named, Protocol::Resp2) => {
+        (ReplyShape::Set, Protocol::Resp3) => header(b'~', count, out),
+        (ReplyShape::Map | ReplyShape::Named, Protocol::Resp3) => header(b'%', count / 2, out),
+        (ReplyShape::Pairs, Protocol::Resp3) | (ReplyShape::Named, Protocol::Resp2) => {
             header(b'*', count / 2, out)
         }
         _ => header(b'*', count, out),
@@ -78,10 +78,10 @@ pub(super) fn encode_head(shape: Shape, count: u64, protocol: Protocol, out: &mu
 }
 
 /// Appends what stands before each two items.
-pub(super) fn encode_pair(shape: Shape, protocol: Protocol, out: &mut BytesMut) {
+pub(super) fn encode_pair(shape: ReplyShape, protocol: Protocol, out: &mut BytesMut) {
     if matches!(
         (shape, protocol),
-        (Shape::Pairs, Protocol::Resp3) | (Shape::Named, Protocol::Resp2)
+        (ReplyShape::Pairs, Protocol::Resp3) | (ReplyShape::Named, Protocol::Resp2)
     ) {
         header(b'*', 2, out);
     }

@@ -20,7 +20,7 @@ use super::reply::Reply;
 
 /// What the elements of a reply make up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum ReplyShape {
     /// An array of them.
     Array,
     /// A set of them.
@@ -36,7 +36,7 @@ pub enum Shape {
 /// A reply that is read while it is written. Its clones are one reply, which can be taken once.
 #[derive(Clone)]
 pub struct Long {
-    shape: Shape,
+    shape: ReplyShape,
     rest: Arc<Mutex<Rest>>,
 }
 
@@ -56,7 +56,7 @@ type Items = Box<dyn Iterator<Item = Reply> + Send>;
 type More = Box<dyn FnMut() -> BoxFuture<'static, Vec<Reply>> + Send>;
 
 /// How far a reply was read.
-pub enum Read {
+pub enum ReadProgress {
     /// Until there was enough.
     Enough,
     /// To its end.
@@ -70,7 +70,7 @@ pub enum Read {
 #[error("a reply broke off: {0}")]
 pub struct Broken(pub String);
 
-impl Shape {
+impl ReplyShape {
     /// Appends what stands before `count` items.
     pub fn put_head(self, count: u64, protocol: Protocol, out: &mut BytesMut) {
         encode_head(self, count, protocol, out);
@@ -87,11 +87,11 @@ impl Shape {
     /// A reply of this shape.
     pub fn reply(self, items: Vec<Reply>) -> Reply {
         match self {
-            Shape::Array => Reply::Array(items),
-            Shape::Set => Reply::Set(items),
-            Shape::Map => Reply::Map(paired(items)),
-            Shape::Pairs => Reply::Pairs(paired(items)),
-            Shape::Named => Reply::Named(paired(items)),
+            ReplyShape::Array => Reply::Array(items),
+            ReplyShape::Set => Reply::Set(items),
+            ReplyShape::Map => Reply::Map(paired(items)),
+            ReplyShape::Pairs => Reply::Pairs(paired(items)),
+            ReplyShape::Named => Reply::Named(paired(items)),
         }
     }
 }
@@ -107,7 +107,7 @@ fn paired(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
 impl Long {
     /// A reply of `count` items, both of each pair counted.
     pub fn new(
-        shape: Shape,
+        shape: ReplyShape,
         count: u64,
         items: impl Iterator<Item = Reply> + Send + 'static,
     ) -> Long {
@@ -116,7 +116,7 @@ impl Long {
 
     /// The same where they are to be counted first, which is done when the reply is written.
     pub fn counted(
-        shape: Shape,
+        shape: ReplyShape,
         count: impl FnOnce() -> u64 + Send + 'static,
         items: impl Iterator<Item = Reply> + Send + 'static,
     ) -> Long {
@@ -133,7 +133,7 @@ impl Long {
 
     /// A reply of `count` items of which `first` are here; `more` brings the next.
     pub fn elsewhere(
-        shape: Shape,
+        shape: ReplyShape,
         count: u64,
         first: Vec<Reply>,
         more: impl FnMut() -> BoxFuture<'static, Vec<Reply>> + Send + 'static,
@@ -150,7 +150,7 @@ impl Long {
         )
     }
 
-    fn over(shape: Shape, rest: Rest) -> Long {
+    fn over(shape: ReplyShape, rest: Rest) -> Long {
         Long {
             shape,
             rest: Arc::new(Mutex::new(rest)),
@@ -158,7 +158,7 @@ impl Long {
     }
 
     /// What its elements make up.
-    pub fn shape(&self) -> Shape {
+    pub fn shape(&self) -> ReplyShape {
         self.shape
     }
 
@@ -198,7 +198,7 @@ impl Long {
                 true
             });
             match read {
-                Ok(Read::Here(more)) => self.bring(more.await),
+                Ok(ReadProgress::Here(more)) => self.bring(more.await),
                 Ok(_) => return self.shape.reply(items),
                 Err(broken) => return Reply::error(format!("ERR {broken}")),
             }
@@ -209,7 +209,7 @@ impl Long {
     ///
     /// # Errors
     /// When fewer elements can be read than were promised.
-    pub fn read(&self, mut take: impl FnMut(Reply, u64) -> bool) -> Result<Read, Broken> {
+    pub fn read(&self, mut take: impl FnMut(Reply, u64) -> bool) -> Result<ReadProgress, Broken> {
         let mut left = self.left();
         let mut rest = self.rest.lock();
         while left > 0 {
@@ -222,14 +222,18 @@ impl Long {
                     left -= 1;
                     rest.left = left;
                     if !wanted {
-                        return Ok(if left > 0 { Read::Enough } else { Read::All });
+                        return Ok(if left > 0 {
+                            ReadProgress::Enough
+                        } else {
+                            ReadProgress::All
+                        });
                     }
                 }
-                (None, Some(more)) => return Ok(Read::Here(more())),
+                (None, Some(more)) => return Ok(ReadProgress::Here(more())),
                 (None, None) => return Err(Broken(format!("{left} elements are missing"))),
             }
         }
-        Ok(Read::All)
+        Ok(ReadProgress::All)
     }
 
     /// Elements that follow those that were read; none says that there are no more.
@@ -264,12 +268,12 @@ mod tests {
     use super::super::encode;
     use super::*;
 
-    fn numbers(shape: Shape, count: u64, there: i64) -> Long {
+    fn numbers(shape: ReplyShape, count: u64, there: i64) -> Long {
         Long::new(shape, count, (0..there).map(Reply::Int))
     }
 
     /// The same in parts of three, of which the first is here.
-    fn numbers_elsewhere(shape: Shape, count: u64, there: i64) -> Long {
+    fn numbers_elsewhere(shape: ReplyShape, count: u64, there: i64) -> Long {
         let part = move |from: i64| {
             (from..there.min(from + 3))
                 .map(Reply::Int)
@@ -293,9 +297,9 @@ mod tests {
                 taken < 7
             });
             match read? {
-                Read::Enough => assert_eq!(taken, 7),
-                Read::All => return Ok(out),
-                Read::Here(more) => long.bring(more.now_or_never().unwrap()),
+                ReadProgress::Enough => assert_eq!(taken, 7),
+                ReadProgress::All => return Ok(out),
+                ReadProgress::Here(more) => long.bring(more.now_or_never().unwrap()),
             }
         }
     }
@@ -303,11 +307,11 @@ mod tests {
     #[test]
     fn in_pieces_it_is_what_it_is_as_a_whole_wherever_it_lies() {
         for shape in [
-            Shape::Array,
-            Shape::Set,
-            Shape::Map,
-            Shape::Pairs,
-            Shape::Named,
+            ReplyShape::Array,
+            ReplyShape::Set,
+            ReplyShape::Map,
+            ReplyShape::Pairs,
+            ReplyShape::Named,
         ] {
             for protocol in [Protocol::Resp2, Protocol::Resp3] {
                 let mut whole = BytesMut::new();
@@ -322,26 +326,34 @@ mod tests {
                 );
             }
         }
-        let gathered = numbers_elsewhere(Shape::Map, 10, 10)
+        let gathered = numbers_elsewhere(ReplyShape::Map, 10, 10)
             .gathered()
             .now_or_never();
-        assert_eq!(gathered, Some(numbers(Shape::Map, 10, 10).whole()));
+        assert_eq!(gathered, Some(numbers(ReplyShape::Map, 10, 10).whole()));
     }
 
     #[test]
     fn one_that_lacks_elements_says_so() {
-        assert!(written(&numbers(Shape::Array, 3, 2), Protocol::Resp2).is_err());
-        assert!(written(&numbers_elsewhere(Shape::Array, 9, 8), Protocol::Resp2).is_err());
+        assert!(written(&numbers(ReplyShape::Array, 3, 2), Protocol::Resp2).is_err());
+        assert!(written(&numbers_elsewhere(ReplyShape::Array, 9, 8), Protocol::Resp2).is_err());
         assert!(
-            numbers_elsewhere(Shape::Array, 9, 6)
+            numbers_elsewhere(ReplyShape::Array, 9, 6)
                 .gathered()
                 .now_or_never()
                 .unwrap()
                 .is_error()
         );
-        let failed = Long::new(Shape::Array, 1, std::iter::once(Reply::error("ERR gone")));
+        let failed = Long::new(
+            ReplyShape::Array,
+            1,
+            std::iter::once(Reply::error("ERR gone")),
+        );
         assert!(written(&failed, Protocol::Resp2).is_err());
-        let failed = Long::new(Shape::Array, 1, std::iter::once(Reply::error("ERR gone")));
+        let failed = Long::new(
+            ReplyShape::Array,
+            1,
+            std::iter::once(Reply::error("ERR gone")),
+        );
         assert_eq!(failed.whole(), Reply::error("ERR gone"));
     }
 }

@@ -14,5 +14,5 @@ pub mod reply;
 
 pub use decode::{Arguments, Decoder, Limits, ProtocolError};
 pub use encode::{Protocol, encode, encode_command};
-pub use long::{Broken, Long, Read, Shape};
+pub use long::{Broken, Long, ReadProgress, ReplyShape};
 pub use reply::Reply;

@@ -26,6 +26,6 @@ pub use self::layout::{Layout, LayoutMember, Move, NodeShare};
 pub use self::partition::Partitions;
 pub use self::plan::plan;
 
-pub use self::preference::{Ring, Role};
+pub use self::preference::{MemberRole, Ring};
 pub use self::replicas::Replicas;
 pub use self::slot::{Slot, Token};

@@ -13,7 +13,7 @@ use crate::base::id::{Db, NodeId, Partition, Region};
 
 /// What a member is to a region, or to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
+pub enum MemberRole {
     /// One of its N nodes.
     Owner,
     /// Takes writes for an owner that is away.
@@ -153,13 +153,13 @@ impl Ring {
     }
 
     /// The preference list of a region, with what each member is to it.
-    pub fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, Role)> {
+    pub fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, MemberRole)> {
         let owners = self.owner_count(region);
         let role = move |at| {
             if at < owners {
-                Role::Owner
+                MemberRole::Owner
             } else {
-                Role::StandIn
+                MemberRole::StandIn
             }
         };
         self.preference(region.partition)
@@ -169,7 +169,7 @@ impl Ring {
     }
 
     /// What `node` is to a region; none for a stranger.
-    pub fn role(&self, region: Region, node: NodeId) -> Option<Role> {
+    pub fn role(&self, region: Region, node: NodeId) -> Option<MemberRole> {
         self.roles(region)
             .find(|(other, _)| *other == node)
             .map(|(_, role)| role)
@@ -181,15 +181,15 @@ impl Ring {
         &self,
         partition: Partition,
         is_live: impl Fn(NodeId) -> bool,
-    ) -> Option<(NodeId, Role)> {
+    ) -> Option<(NodeId, MemberRole)> {
         let live = |list: &[NodeId], role| {
             list.iter()
                 .copied()
                 .find(|node| is_live(*node))
                 .map(|node| (node, role))
         };
-        live(self.owners(partition), Role::Owner)
-            .or_else(|| live(self.stand_ins(partition), Role::StandIn))
+        live(self.owners(partition), MemberRole::Owner)
+            .or_else(|| live(self.stand_ins(partition), MemberRole::StandIn))
     }
 }
 
@@ -375,7 +375,10 @@ mod tests {
         );
         for partition in ring.partitions().iter() {
             assert_eq!(ring.preference(partition).last(), Some(&NodeId(9)));
-            assert_eq!(ring.role(region(partition), NodeId(9)), Some(Role::StandIn));
+            assert_eq!(
+                ring.role(region(partition), NodeId(9)),
+                Some(MemberRole::StandIn)
+            );
         }
     }
 
@@ -386,7 +389,11 @@ mod tests {
         let partition = ring.partition_of(b"foo");
         let list = ring.preference(partition).to_vec();
         for dead in 0..=5 {
-            let role = if dead < 3 { Role::Owner } else { Role::StandIn };
+            let role = if dead < 3 {
+                MemberRole::Owner
+            } else {
+                MemberRole::StandIn
+            };
             let live = |node| !list[..dead].contains(&node);
             assert_eq!(
                 ring.first_live(partition, live),
@@ -400,7 +407,7 @@ mod tests {
         let ring = ring(&[member(1, 1, "a")], 3);
         assert_eq!(
             ring.role(region(Partition(0)), NodeId(1)),
-            Some(Role::Owner)
+            Some(MemberRole::Owner)
         );
         assert_eq!(ring.role(region(Partition(0)), NodeId(2)), None);
         assert!(ring.preference(Partition(64)).is_empty());

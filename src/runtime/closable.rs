@@ -11,7 +11,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
 use crate::storage::{
-    Batch, Durability, Fingerprint, Scroll, Space, Store, StoreError, Usage, Visitor,
+    Batch, Durability, Fingerprint, Scroll, Space, Store, StoreError, StoreUsage, Visitor,
 };
 
 /// How often to look whether calls under way have ended.
@@ -139,7 +139,7 @@ impl Store for ClosableStore {
         self.boot
     }
 
-    fn usage(&self) -> Usage {
+    fn usage(&self) -> StoreUsage {
         self.with(|store| Ok(store.usage())).unwrap_or_default()
     }
 

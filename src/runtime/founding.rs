@@ -27,7 +27,7 @@ const RIVAL_KEY: &[u8] = b"rival";
 
 /// Another cluster that this node belongs to, as others say or as it was told.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Claim {
+pub struct ClusterClaim {
     /// A node of that cluster, `host:peer-port`.
     pub at: String,
     /// Which clusters, in words.
@@ -36,18 +36,18 @@ pub struct Claim {
 
 /// The first claim that was made on this node. All clones are one.
 #[derive(Clone, Default)]
-pub struct Claims(Arc<(OnceLock<Claim>, Notify)>);
+pub struct Claims(Arc<(OnceLock<ClusterClaim>, Notify)>);
 
 impl Claims {
     /// Makes a claim.
-    pub fn make(&self, claim: Claim) {
+    pub fn make(&self, claim: ClusterClaim) {
         if self.0.0.set(claim).is_ok() {
             self.0.1.notify_one();
         }
     }
 
     /// Resolves when one has been made.
-    pub async fn made(&self) -> Claim {
+    pub async fn made(&self) -> ClusterClaim {
         loop {
             if let Some(claim) = self.0.0.get() {
                 return claim.clone();
@@ -73,7 +73,7 @@ impl From<StartError> for Halt {
 }
 
 /// What becomes of a node that has ended since another cluster claims it.
-pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: Claim) -> Halt {
+pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
     let replica = node.replica();
     let keys: u64 = replica
         .regions()
@@ -107,7 +107,11 @@ pub fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
 }
 
 /// What to say of a node that has data and belongs to another cluster as well.
-pub fn two_truths(config: &Config, Claim { at, clusters }: &Claim, held: &str) -> StartError {
+pub fn two_truths(
+    config: &Config,
+    ClusterClaim { at, clusters }: &ClusterClaim,
+    held: &str,
+) -> StartError {
     StartError(format!(
         "This node is in two clusters ({clusters}): it founded one of its own, in {dir}, which holds {held}, and belongs to that of \
          {at}. It does not serve both. To have it join that one, move {dir} away and start it with '--join {at}'; to keep what it \
@@ -181,7 +185,7 @@ fn is_own(config: &Config, address: &str) -> bool {
 
 impl Introduction {
     /// Whether a node that is by itself was claimed; never resolves for one that has others.
-    pub async fn claimed(&self, current: &crate::node::CurrentNode) -> Claim {
+    pub async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
         loop {
             let claim = self.claims.made().await;
             if current.get().coordinator.view.load().is_alone() {

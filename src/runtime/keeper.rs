@@ -26,7 +26,7 @@ use super::closable::ClosableStore;
 use super::disk_probe::{Questions, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
-use super::watch::{Needs, mb};
+use super::watch::{DiskNeeds, mb};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
 use crate::cluster::Membership;
@@ -34,9 +34,9 @@ use crate::config::{Config, Settings};
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::replica::{Intake, Replica};
-use crate::server::{Disk, Server};
+use crate::server::{DiskSpace, Server};
 use crate::storage::room::Room;
-use crate::storage::{Committer, Store, StoreError, Usage};
+use crate::storage::{Committer, Store, StoreError, StoreUsage};
 
 /// How often to look.
 const LOOK: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ const LEAVE_PATIENCE: Duration = Duration::from_secs(10);
 const TRIES: u32 = 5;
 
 /// A store that is open, and the threads that write to it.
-pub struct Life {
+pub struct OpenStore {
     /// The store.
     pub store: Arc<ClosableStore>,
     /// The committer's threads.
@@ -76,7 +76,7 @@ pub enum Ended {
 /// What is left of the disk, and what there is to be left of it.
 struct Left {
     room: Room,
-    needs: Needs,
+    needs: DiskNeeds,
 }
 
 /// See the module.
@@ -86,9 +86,9 @@ pub struct Keeper {
     current: CurrentNode,
     env: Arc<TokioEnv>,
     links: Arc<Links>,
-    life: Life,
+    life: OpenStore,
     recovered: Option<Instant>,
-    room: Questions<std::io::Result<(Room, Usage)>>,
+    room: Questions<std::io::Result<(Room, StoreUsage)>>,
     probes: Questions<std::io::Result<()>>,
     intake: Intake,
     intake_since: Instant,
@@ -100,7 +100,12 @@ pub struct Keeper {
 
 impl Keeper {
     /// A keeper of the server's node, which lives this `life`.
-    pub fn new(server: Arc<Server>, env: Arc<TokioEnv>, links: Arc<Links>, life: Life) -> Keeper {
+    pub fn new(
+        server: Arc<Server>,
+        env: Arc<TokioEnv>,
+        links: Arc<Links>,
+        life: OpenStore,
+    ) -> Keeper {
         Keeper {
             settings: server.settings.clone(),
             current: server.current.clone(),
@@ -157,7 +162,7 @@ impl Keeper {
     }
 
     /// The life that goes on now.
-    pub fn into_life(self) -> Life {
+    pub fn into_life(self) -> OpenStore {
         self.life
     }
 
@@ -312,8 +317,8 @@ impl Keeper {
         let (dir, store) = (self.dir(), self.life.store.clone());
         let look = move || Ok((Room::at(&dir)?, store.usage()));
         let (room, usage) = self.room.ask(PATIENCE.0, look).await?.ok()?;
-        let needs = Needs::of(self.settings.config().disk_free_min, room.size, &usage);
-        self.server.note_disk(Disk {
+        let needs = DiskNeeds::of(self.settings.config().disk_free_min, room.size, &usage);
+        self.server.note_disk(DiskSpace {
             free: room.free,
             size: room.size,
             least: needs.all(),
@@ -338,7 +343,7 @@ fn open(
     config: &Config,
     membership: &Membership,
     committed: u64,
-) -> Result<(Arc<Replica>, Life), StartError> {
+) -> Result<(Arc<Replica>, OpenStore), StartError> {
     let store = open_store(config)?;
     let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {
@@ -350,7 +355,7 @@ fn open(
         Ok((Arc::new(replica), committing))
     });
     match opened {
-        Ok((replica, committing)) => Ok((replica, Life { store, committing })),
+        Ok((replica, committing)) => Ok((replica, OpenStore { store, committing })),
         Err(error) => {
             store.close(LEAVE_PATIENCE);
             Err(error)

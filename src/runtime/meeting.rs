@@ -9,15 +9,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::founding::{Claim, Claims};
+use super::founding::{Claims, ClusterClaim};
 use super::links::invalid;
 use super::protection::{LinkPolicy, Protection};
 use crate::cluster::{Member, Membership, USERS};
-use crate::commands::acl::Record;
+use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
-use crate::node::{CurrentNode, Entry, Node};
+use crate::node::{CurrentNode, Node, Reception};
 use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::handshake::{ELSEWHERE, Hello, NONCE_BYTES, Side, Step, VERSION};
+use crate::peer::handshake::{ELSEWHERE, HandshakeStep, Hello, NONCE_BYTES, Prover, VERSION};
 use crate::tls::Stream;
 
 /// How long one attempt to join may take.
@@ -93,10 +93,10 @@ pub struct Welcome {
     pub protection: Protection,
     /// The members, as the other side knows them.
     pub membership: Membership,
-    /// See [`Step::Welcome`].
+    /// See [`HandshakeStep::Welcome`].
     pub former: Option<u64>,
     /// The users of the cluster, for a node that joins it.
-    pub users: Vec<Record>,
+    pub users: Vec<UserRecord>,
 }
 
 /// How long a peer's system may leave what was sent unacknowledged, and how long a link may be idle before it is asked for a sign
@@ -192,21 +192,21 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
         nonce: nonce(),
     };
     let mut input = BytesMut::new();
-    let hello = send(&mut stream, &Step::Hello(hello)).await?;
+    let hello = send(&mut stream, &HandshakeStep::Hello(hello)).await?;
     let said = [&hello[..], &stream.channel_binding()?].concat();
     let (nonce, proof) = match receive(&mut stream, &mut input).await? {
-        Step::Challenge { nonce, proof } => (nonce, proof),
-        Step::Refused(why) => return Err(refusal(&why)),
+        HandshakeStep::Challenge { nonce, proof } => (nonce, proof),
+        HandshakeStep::Refused(why) => return Err(refusal(&why)),
         _ => return Err(refusal("an unexpected step")),
     };
     let proved = policy
         .secrets()
         .into_iter()
-        .find(|secret| secret.accepts(&proof, Side::Acceptor, &said, &nonce));
+        .find(|secret| secret.accepts(&proof, Prover::Acceptor, &said, &nonce));
     let secret = proved.ok_or_else(|| refusal(OTHER_SECRET))?;
     send(
         &mut stream,
-        &Step::Proof(secret.proof(Side::Dialler, &said, &nonce)),
+        &HandshakeStep::Proof(secret.proof(Prover::Dialler, &said, &nonce)),
     )
     .await?;
     let protection = Protection {
@@ -216,8 +216,8 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     let mut users = Vec::new();
     loop {
         match receive(&mut stream, &mut input).await? {
-            Step::User(record) => users.push(record),
-            Step::Welcome { membership, former } => {
+            HandshakeStep::User(record) => users.push(record),
+            HandshakeStep::Welcome { membership, former } => {
                 return Ok(Welcome {
                     stream,
                     protection,
@@ -226,8 +226,8 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
                     users,
                 });
             }
-            Step::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
-            Step::Refused(why) => return Err(refusal(&why)),
+            HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
+            HandshakeStep::Refused(why) => return Err(refusal(&why)),
             _ => return Err(refusal("an unexpected step")),
         }
     }
@@ -241,7 +241,7 @@ pub async fn accept(
 ) -> std::io::Result<(Member, Protection, BytesMut)> {
     let mut input = BytesMut::new();
     let said = hear(stream, &mut input).await?;
-    let Step::Hello(hello) = Step::read(said.clone()).map_err(invalid)? else {
+    let HandshakeStep::Hello(hello) = HandshakeStep::read(said.clone()).map_err(invalid)? else {
         return Err(refusal("an unexpected step"));
     };
     let membership = node.membership();
@@ -257,10 +257,10 @@ pub async fn accept(
     let nonce = nonce();
     let secret = introduction.policy.secret();
     let said = [&said[..], &stream.channel_binding()?].concat();
-    let proof = secret.proof(Side::Acceptor, &said, &nonce);
-    send(stream, &Step::Challenge { nonce, proof }).await?;
+    let proof = secret.proof(Prover::Acceptor, &said, &nonce);
+    send(stream, &HandshakeStep::Challenge { nonce, proof }).await?;
     match receive(stream, &mut input).await? {
-        Step::Proof(proof) if secret.accepts(&proof, Side::Dialler, &said, &nonce) => {}
+        HandshakeStep::Proof(proof) if secret.accepts(&proof, Prover::Dialler, &said, &nonce) => {}
         _ => return Err(refuse(stream, OTHER_SECRET).await),
     }
     let mut member = hello.member;
@@ -269,17 +269,17 @@ pub async fn accept(
         member.host = stream.socket().peer_addr()?.ip().to_canonical().to_string();
     }
     if let Some(clusters) = objection {
-        introduction.claims.make(Claim {
+        introduction.claims.make(ClusterClaim {
             at: member.peer_addr(),
             clusters: clusters.clone(),
         });
         return Err(refuse(stream, &clusters).await);
     }
     let former = match node.admit(member.clone(), hello.cluster.is_none()).await {
-        Ok(Entry::New) => None,
-        Ok(Entry::Known(former)) => Some(former),
-        Ok(Entry::Dismissed(why)) => {
-            send(stream, &Step::Dismissed(why.clone())).await?;
+        Ok(Reception::New) => None,
+        Ok(Reception::Known(former)) => Some(former),
+        Ok(Reception::Dismissed(why)) => {
+            send(stream, &HandshakeStep::Dismissed(why.clone())).await?;
             return Err(refusal(&why));
         }
         Err(why) => return Err(refuse(stream, &why).await),
@@ -294,9 +294,9 @@ pub async fn accept(
         .map(|access| access.all_users().records())
         .unwrap_or_default()
     {
-        send(stream, &Step::User(record)).await?;
+        send(stream, &HandshakeStep::User(record)).await?;
     }
-    send(stream, &Step::Welcome { membership, former }).await?;
+    send(stream, &HandshakeStep::Welcome { membership, former }).await?;
     if is_member {
         Ok((
             member,
@@ -381,7 +381,7 @@ pub async fn find_strangers(
     introduction: &Introduction,
     membership: &Membership,
     me: &Member,
-) -> Option<Claim> {
+) -> Option<ClusterClaim> {
     for seed in seeds {
         let (introduction, member) = (introduction.clone(), Some(me.clone()));
         let greeting = Greeting {
@@ -393,7 +393,7 @@ pub async fn find_strangers(
         if let Ok(Err(error)) = timeout(LOOK_PATIENCE, dial(seed, &greeting)).await
             && error.kind() == STRANGER
         {
-            return Some(Claim {
+            return Some(ClusterClaim {
                 at: seed.clone(),
                 clusters: error.to_string(),
             });
@@ -436,7 +436,7 @@ pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, curr
 }
 
 /// Sends a step; answers its bytes.
-async fn send(stream: &mut Stream, step: &Step) -> std::io::Result<Bytes> {
+async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Bytes> {
     let (mut said, mut out) = (BytesMut::new(), BytesMut::new());
     step.put(&mut said);
     put_frame(&mut out, 0, |out| out.extend_from_slice(&said));
@@ -445,8 +445,8 @@ async fn send(stream: &mut Stream, step: &Step) -> std::io::Result<Bytes> {
     Ok(said.freeze())
 }
 
-async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Step> {
-    Step::read(hear(stream, input).await?).map_err(invalid)
+async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<HandshakeStep> {
+    HandshakeStep::read(hear(stream, input).await?).map_err(invalid)
 }
 
 /// The bytes of the next step.
@@ -465,7 +465,7 @@ async fn hear(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Byte
 }
 
 async fn refuse(stream: &mut Stream, why: &str) -> Error {
-    let _ = send(stream, &Step::Refused(why.to_owned())).await;
+    let _ = send(stream, &HandshakeStep::Refused(why.to_owned())).await;
     refusal(why)
 }
 

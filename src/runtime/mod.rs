@@ -37,8 +37,8 @@ use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
-use self::founding::{Claim, Claims, Halt};
-use self::keeper::{Ended, Keeper, Life};
+use self::founding::{Claims, ClusterClaim, Halt};
+use self::keeper::{Ended, Keeper, OpenStore};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
 use self::pidfile::PidFile;
@@ -210,7 +210,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         &membership,
         returning,
     )?);
-    let life = Life {
+    let life = OpenStore {
         committing: start_committing(replica.committer())?,
         store,
     };
@@ -313,7 +313,7 @@ async fn look_around(
 }
 
 /// Everything is on the disk, and the mark says so, when this returns.
-fn end(node: &Node, life: Life) -> Result<(), StartError> {
+fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
     let replica = node.replica();
     tracing::info!("User requested shutdown...");
     node.stop();
@@ -342,7 +342,12 @@ fn end(node: &Node, life: Life) -> Result<(), StartError> {
 
 /// The same for one that another cluster has claimed; answers what is to become of it. Nobody writes here any more when it is
 /// looked whether anything was written.
-fn end_claimed(node: &Node, life: Life, config: &Config, claim: Claim) -> Result<Halt, StartError> {
+fn end_claimed(
+    node: &Node,
+    life: OpenStore,
+    config: &Config,
+    claim: ClusterClaim,
+) -> Result<Halt, StartError> {
     let store = life.store.clone();
     end(node, life)?;
     Ok(founding::judge(node, &*store, config, claim))
@@ -350,7 +355,7 @@ fn end_claimed(node: &Node, life: Life, config: &Config, claim: Claim) -> Result
 
 /// The same for one that is no member any more: nobody is to start it again as if it were. One that was told to leave did
 /// as it was told.
-fn end_dismissed(node: &Node, life: Life, why: String) -> Result<(), StartError> {
+fn end_dismissed(node: &Node, life: OpenStore, why: String) -> Result<(), StartError> {
     end(node, life)?;
     if node.has_left() {
         tracing::info!("{why}");
@@ -447,9 +452,9 @@ fn replica_over(
         },
     };
     Replica::open(store, options).map_err(|error| match error {
-        replica::StartError::Store(error) => unreadable(config, &error),
-        replica::StartError::Damaged(what) => damaged(config, what),
-        error @ replica::StartError::Database(_) => {
+        replica::ReplicaOpenError::Store(error) => unreadable(config, &error),
+        replica::ReplicaOpenError::Damaged(what) => damaged(config, what),
+        error @ replica::ReplicaOpenError::Database(_) => {
             StartError(format!("{}: {error}", config.dir.display()))
         }
     })

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::replica::Intake;
-use crate::storage::Usage;
+use crate::storage::StoreUsage;
 
 /// The most that one look may add to a standstill: a process that was stopped for a minute has not hung for a minute.
 const LONGEST_LOOK: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ const USUAL_LEAST: u64 = 64 << 20;
 
 /// What there should be of free disk, and for what.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Needs {
+pub struct DiskNeeds {
     /// What is set.
     set: u64,
     /// What counts of it. Only what makes room may use it: deletions the first half, merging and moving rows all of it.
@@ -56,15 +56,15 @@ pub struct Needs {
     merging: u64,
 }
 
-impl Needs {
+impl DiskNeeds {
     /// Of a store that is used so, on a disk of `size` bytes.
-    pub fn of(set: u64, size: u64, usage: &Usage) -> Needs {
+    pub fn of(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
         let least = if set == USUAL_LEAST {
             set.min(size / 8)
         } else {
             set
         };
-        Needs {
+        DiskNeeds {
             set,
             least,
             unwritten: usage.memtable_bytes,
@@ -182,13 +182,13 @@ mod tests {
     #[test]
     fn less_room_takes_in_less_and_more_is_taken_in_only_with_some_to_spare() {
         use Intake::{All, Leaving, Nothing, Removals};
-        let needs = Needs::of(
+        let needs = DiskNeeds::of(
             800,
             1 << 40,
-            &Usage {
+            &StoreUsage {
                 memtable_bytes: 50,
                 merge_bytes: 150,
-                ..Usage::default()
+                ..StoreUsage::default()
             },
         );
         let cases = [
@@ -216,12 +216,12 @@ mod tests {
                 "{free} free, {before:?} before"
             );
         }
-        let none = Needs::of(
+        let none = DiskNeeds::of(
             0,
             1 << 40,
-            &Usage {
+            &StoreUsage {
                 merge_bytes: 150,
-                ..Usage::default()
+                ..StoreUsage::default()
             },
         );
         for before in [All, Removals, Nothing] {
@@ -231,12 +231,12 @@ mod tests {
 
     #[test]
     fn room_is_tight_before_the_reserve_is_touched_and_urgent_when_half_of_it_is_gone() {
-        let needs = Needs::of(
+        let needs = DiskNeeds::of(
             12 * MIB,
             100 * MIB,
-            &Usage {
+            &StoreUsage {
                 memtable_bytes: 9 * MIB,
-                ..Usage::default()
+                ..StoreUsage::default()
             },
         );
         let seen =
@@ -246,19 +246,19 @@ mod tests {
             [(false, false), (true, false), (true, false), (true, true)]
         );
         assert!(
-            !Needs::of(0, 100 * MIB, &Usage::default()).is_tight(0),
+            !DiskNeeds::of(0, 100 * MIB, &StoreUsage::default()).is_tight(0),
             "no margin, no limit"
         );
     }
 
     #[test]
     fn what_is_said_names_what_is_set_and_what_counts() {
-        let usage = Usage {
+        let usage = StoreUsage {
             memtable_bytes: MIB,
             merge_bytes: 2 * MIB,
-            ..Usage::default()
+            ..StoreUsage::default()
         };
-        let said = Needs::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
+        let said = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
         assert!(
             said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB should be"),
             "{said}"
@@ -267,7 +267,7 @@ mod tests {
             said.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"),
             "{said}"
         );
-        let small = Needs::of(USUAL_LEAST, 80 * MIB, &usage);
+        let small = DiskNeeds::of(USUAL_LEAST, 80 * MIB, &usage);
         assert_eq!(small.all(), 13 * MIB);
         let said = small.complaint(MIB);
         assert!(

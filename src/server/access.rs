@@ -3,7 +3,7 @@
 use super::Server;
 use super::host::client_facts;
 use crate::base::id::Db;
-use crate::commands::acl::{Context, Denial, Reason, Record, Users};
+use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use crate::commands::core::facts::ClientFacts;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Subscription;
@@ -90,7 +90,7 @@ impl Server {
         user: &[u8],
         command: &str,
         denial: &Denial,
-        context: Context,
+        context: CallSite,
     ) {
         metrics::ACCESS_DENIED.increment(denial.reason.word());
         // The client of a script may be another node's.
@@ -122,13 +122,13 @@ impl Access for Server {
         &self.users
     }
 
-    fn learn_users(&self, records: &[Record]) -> Result<Option<Ticket>, StoreError> {
+    fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
         self.merge_users(records)
     }
 
-    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: Context) -> String {
+    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {
         // To Redis those are errors of the command.
-        if denial.reason != Reason::UnnamedKeys {
+        if denial.reason != DenialReason::UnnamedKeys {
             self.log_denial(session, &session.user, command, denial, context);
         }
         denial.error(&session.user, context)

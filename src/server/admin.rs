@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::Server;
-use super::http::{MAX_HEAD, Parsed, Request, Status, parse, response};
+use super::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
 use crate::env::blocking;
 use crate::tls::Party;
 
@@ -79,7 +79,7 @@ async fn exchange(
 }
 
 impl Server {
-    async fn answer(self: &Arc<Self>, Request { method, path }: Request<'_>) -> Vec<u8> {
+    async fn answer(self: &Arc<Self>, HttpRequest { method, path }: HttpRequest<'_>) -> Vec<u8> {
         let head_only = method == "HEAD";
         if !head_only && method != "GET" {
             return response(Status::NotAllowed, "GET and HEAD are served here\n", false);

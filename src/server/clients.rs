@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::follow::Progress;
+use super::follow::FollowerProgress;
 use crate::commands::{Session, Spec};
 use crate::config::OutputLimit;
 
@@ -50,7 +50,7 @@ pub struct ClientState {
     /// Ends its waiting while it waits in a command: with an error, or as if its time were over.
     pub unblock: Option<oneshot::Sender<bool>>,
     /// How far it is, if it follows this node as a replica.
-    pub progress: Option<Box<Progress>>,
+    pub progress: Option<Box<FollowerProgress>>,
 }
 
 /// How long a client has left more unread than the soft limit of its class.

@@ -34,20 +34,20 @@ use self::transaction::{Queued, finished};
 use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
-use super::dispatch::{Touched, Wrote, touched};
-use super::observe::slow::Held;
+use super::dispatch::{TouchedKeys, Wrote, touched};
+use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
 use crate::commands::core::host::{Host, Pause};
 use crate::commands::core::session::Face;
-use crate::commands::core::spec::Run;
+use crate::commands::core::spec::Handler;
 use crate::commands::{CommandError, Session, Spec};
 use crate::config::Requirement;
 use crate::node::Node;
 use crate::replication::blocking::waiting::is_nothing;
 use crate::replication::trace::Trace;
 use crate::replication::{Finished, Started};
-use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, Shape, encode};
+use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, ReplyShape, encode};
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
 
@@ -76,7 +76,7 @@ enum End {
 struct Running {
     spec: Option<&'static Spec>,
     began: Instant,
-    held: Option<Held>,
+    held: Option<HeldArguments>,
     /// What becomes of it, if somebody wants to know, and whether that is for a collector.
     trace: Option<(Trace, bool)>,
 }
@@ -347,7 +347,8 @@ impl Connection {
             ));
         }
         let spec = called.as_ref().ok().copied();
-        self.altered |= !spec.is_some_and(|spec| matches!(spec.run, Run::Read(_) | Run::Write(_)));
+        self.altered |=
+            !spec.is_some_and(|spec| matches!(spec.run, Handler::Read(_) | Handler::Write(_)));
         if self.session.face == Face::Cluster
             && let Some(moved) = self.nudge(node, spec, &args, *began)
         {
@@ -448,7 +449,7 @@ impl Connection {
     fn take_started<'a>(
         &'a mut self,
         started: Started,
-        keys: Option<Touched>,
+        keys: Option<TouchedKeys>,
         running: Running,
         began: &mut Instant,
     ) -> Rest<'a> {
@@ -496,7 +497,7 @@ impl Connection {
         if let Some(spec) = running.spec {
             self.server.stats.ran(spec, took, reply.is_error());
             self.server.spikes.ran(spec, took);
-            if matches!(spec.run, Run::Read(_) | Run::Write(_)) {
+            if matches!(spec.run, Handler::Read(_) | Handler::Write(_)) {
                 self.server.current.load().coordinator.note(took, &reply);
             }
             self.server.stats.looked_up(spec, &reply);
@@ -543,9 +544,9 @@ impl Connection {
     /// Names of which some have long replies.
     fn put_named(&mut self, pairs: Vec<(Reply, Reply)>) {
         let (protocol, count) = (self.session.protocol, pairs.len() as u64 * 2);
-        Shape::Named.put_head(count, protocol, &mut self.output);
+        ReplyShape::Named.put_head(count, protocol, &mut self.output);
         for (name, value) in pairs {
-            Shape::Named.put_item(&name, 2, protocol, &mut self.output);
+            ReplyShape::Named.put_item(&name, 2, protocol, &mut self.output);
             self.put_one(value);
         }
     }
@@ -614,7 +615,7 @@ fn is_http(args: &Arguments) -> bool {
 
 /// Whether a command asks for what becomes of another.
 fn explains(spec: Option<&Spec>) -> bool {
-    spec.is_some_and(|spec| matches!(spec.run, Run::Prefix(_)) && spec.name.ends_with("TRACE"))
+    spec.is_some_and(|spec| matches!(spec.run, Handler::Prefix(_)) && spec.name.ends_with("TRACE"))
 }
 
 impl Server {

@@ -10,14 +10,14 @@ use tokio::time::sleep;
 
 use super::Server;
 use crate::commands::core::errors::{NO_AUTH, miscounted};
-use crate::commands::core::host::{Holds, Host, Pause};
+use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{Face, Quorum};
-use crate::commands::core::spec::{ClusterCall, Flags, Run};
+use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
 use crate::commands::transactions::aborted;
 use crate::commands::{Answer, Call, CommandError, Session, Spec, find, resolve};
 use crate::node::Node;
-use crate::replication::multi_key::scan::Scope;
+use crate::replication::multi_key::scan::ScanScope;
 use crate::replication::trace::{Trace, shown};
 use crate::replication::{Coordinator, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
@@ -26,7 +26,7 @@ use crate::resp::{Arguments, Reply};
 pub type Wrote = Option<(crate::base::id::Region, crate::causality::Dot)>;
 
 /// Keys that a command touches, as hashes: two commands with one in common must not overtake each other.
-pub type Touched = SmallVec<[u64; 2]>;
+pub type TouchedKeys = SmallVec<[u64; 2]>;
 
 impl Server {
     /// The command or subcommand that a client calls, however many arguments there are; its names become the known ones.
@@ -98,16 +98,16 @@ impl Server {
             return done(error.into_reply());
         }
         match spec.run {
-            Run::Read(_) | Run::Write(_) => node
+            Handler::Read(_) | Handler::Write(_) => node
                 .coordinator
                 .start(Task::new(spec, args, session.db, quorum)),
-            Run::Session(run) => {
+            Handler::Session(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }
-            Run::Node(run) => {
+            Handler::Node(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }
-            Run::Cluster(run) => match run(&call, session) {
+            Handler::Cluster(run) => match run(&call, session) {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
                 Ok(ClusterCall::Status) => self.start_status(node),
@@ -122,8 +122,8 @@ impl Server {
                     let writes = spec.flags.has(Flags::WRITE);
                     let host = coordinator.clone();
                     let scope = match session.face {
-                        Face::Plain => Scope::Everywhere,
-                        Face::Cluster => Scope::OwnSlots,
+                        Face::Plain => ScanScope::Everywhere,
+                        Face::Cluster => ScanScope::OwnSlots,
                     };
                     let sweeping =
                         async move { coordinator.sweep_in(scope, asked, task, wrote).await };
@@ -135,15 +135,15 @@ impl Server {
                 }
                 Err(error) => done(error.into_reply()),
             },
-            Run::Prefix(run) => match run(&call) {
+            Handler::Prefix(run) => match run(&call) {
                 Ok((quorum, at)) => self.start_prefixed(node, session, args, quorum, at, wrote),
                 Err(error) => done(error.into_reply()),
             },
-            Run::Script(run) => match run(&call) {
+            Handler::Script(run) => match run(&call) {
                 Ok(called) => self.start_script(node, session, called, args, quorum),
                 Err(error) => done(error.into_reply()),
             },
-            Run::Container => done(Reply::error(format!(
+            Handler::Container => done(Reply::error(format!(
                 "ERR wrong number of arguments for '{}' command",
                 spec.full_name()
             ))),
@@ -177,7 +177,7 @@ impl Server {
     fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
         let asleep = Pause {
             until_ms: self.now_ms().saturating_add(ms),
-            holds: Holds::All,
+            holds: PauseScope::All,
         };
         let (before, this) = (self.pause.swap(Some(Arc::new(asleep))), self.clone());
         Started::Later(Box::pin(async move {
@@ -199,7 +199,7 @@ impl Server {
     ) -> Started {
         let inner: Arguments = args.iter().skip(at).cloned().collect();
         match resolve(&inner) {
-            Ok(spec) if matches!(spec.run, Run::Prefix(_)) => {
+            Ok(spec) if matches!(spec.run, Handler::Prefix(_)) => {
                 done(Reply::error("ERR a prefix may not follow a prefix"))
             }
             Ok(spec) => {
@@ -266,8 +266,8 @@ fn uncallable(session: &Session, error: CommandError) -> Started {
 }
 
 /// Hashes of the keys a command touches; none says that it may touch anything.
-pub fn touched(spec: &Spec, args: &Arguments) -> Option<Touched> {
-    let named = !matches!(spec.run, Run::Script(_));
+pub fn touched(spec: &Spec, args: &Arguments) -> Option<TouchedKeys> {
+    let named = !matches!(spec.run, Handler::Script(_));
     if !named || (!spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE)) {
         return None;
     }

@@ -15,7 +15,7 @@ use crate::commands::core::facts::{
 };
 use crate::commands::core::host::{Host, Pause};
 use crate::commands::core::session::Subscription;
-use crate::commands::dynamo::operate::Asked;
+use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::events::Classes;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Call, CommandError, Session};
@@ -254,7 +254,7 @@ impl Host for Server {
         }));
     }
 
-    fn operate(&self, asked: &Asked) -> Result<Reply, String> {
+    fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         self.answer_operator(asked)
     }
 
@@ -394,7 +394,7 @@ pub(super) fn client_facts(client: &Client) -> ClientFacts {
 mod tests {
     use super::*;
     use crate::commands::find;
-    use crate::replication::repair::throttle::Reason;
+    use crate::replication::repair::throttle::ThrottleReason;
     use crate::server::testing::{run, server, server_and_store};
     use crate::storage::Ticket;
 
@@ -452,7 +452,10 @@ mod tests {
         );
         set(&server, "background-throttle", "no").unwrap();
         coordinator.admission.step();
-        assert_eq!(coordinator.admission.slice().reason, Reason::Unlimited);
+        assert_eq!(
+            coordinator.admission.slice().reason,
+            ThrottleReason::Unlimited
+        );
         set(&server, "slowlog-max-len", "0").unwrap();
         let args = [Bytes::from_static(b"get")].into_iter().collect();
         let held = server.slow.hold(find(b"get"), &args).unwrap();

@@ -7,7 +7,7 @@ pub const MAX_HEAD: usize = 8 * 1024;
 
 /// What is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Request<'a> {
+pub struct HttpRequest<'a> {
     /// `GET` or another one.
     pub method: &'a str,
     /// Without what follows a question mark.
@@ -18,7 +18,7 @@ pub struct Request<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed<'a> {
     /// The head of a request.
-    Whole(Request<'a>),
+    Whole(HttpRequest<'a>),
     /// More must come.
     Partial,
     /// No more need come.
@@ -92,7 +92,7 @@ fn hopeless_or_partial(bytes: &[u8]) -> Parsed<'_> {
 }
 
 /// The first line: method, target, version.
-fn request(line: &str) -> Option<Request<'_>> {
+fn request(line: &str) -> Option<HttpRequest<'_>> {
     let mut words = line.split(' ');
     let (method, target, version) = (words.next()?, words.next()?, words.next()?);
     let path = target
@@ -104,7 +104,7 @@ fn request(line: &str) -> Option<Request<'_>> {
         && !method.is_empty()
         && method.bytes().all(|byte| byte.is_ascii_uppercase())
         && is_printable(line);
-    fits.then_some(Request { method, path })
+    fits.then_some(HttpRequest { method, path })
 }
 
 fn is_printable(line: &str) -> bool {
@@ -149,7 +149,7 @@ mod tests {
         for end in 0..SCRAPE.len() {
             assert_eq!(parse(&SCRAPE.as_bytes()[..end]), Parsed::Partial, "{end}");
         }
-        let whole = Parsed::Whole(Request {
+        let whole = Parsed::Whole(HttpRequest {
             method: "GET",
             path: "/metrics",
         });
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(parse(format!("{SCRAPE}and more").as_bytes()), whole);
         assert_eq!(
             parse(b"HEAD / HTTP/1.0\n\n"),
-            Parsed::Whole(Request {
+            Parsed::Whole(HttpRequest {
                 method: "HEAD",
                 path: "/"
             })

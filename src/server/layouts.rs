@@ -10,7 +10,7 @@ use super::operate::{int, millis, node_or_nil};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::{ClusterView, Membership, Subject};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
-use crate::commands::dynamo::layout::{Change, OfLayout};
+use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
 use crate::node::Wish;
 use crate::resp::Reply;
 use crate::ring::Layout;
@@ -33,7 +33,7 @@ impl Server {
     }
 
     /// A change, with the ids of those it is about.
-    fn wish(&self, change: &Change) -> Result<Wish, String> {
+    fn wish(&self, change: &LayoutEdit) -> Result<Wish, String> {
         let members = self.node().membership();
         let id = |called: &String| {
             let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
@@ -45,28 +45,30 @@ impl Server {
                 .ok_or_else(|| format!("ERR there is no node {called}"))
         };
         Ok(match change {
-            Change::Join { node, weight, zone } => Wish::Join {
+            LayoutEdit::Join { node, weight, zone } => Wish::Join {
                 node: id(node)?,
                 weight: *weight,
                 zone: zone.clone(),
             },
-            Change::Zone { node, zone } => Wish::Zone {
+            LayoutEdit::Zone { node, zone } => Wish::Zone {
                 node: id(node)?,
                 zone: zone.clone(),
             },
-            Change::Leave(node) => Wish::Leave(id(node)?),
-            Change::Remove(node) => Wish::Remove(id(node)?),
-            Change::Replace { gone, by } => Wish::Replace {
+            LayoutEdit::Leave(node) => Wish::Leave(id(node)?),
+            LayoutEdit::Remove(node) => Wish::Remove(id(node)?),
+            LayoutEdit::Replace { gone, by } => Wish::Replace {
                 gone: id(gone)?,
                 by: id(by)?,
             },
-            Change::Replicas { replicas, db: None } => Wish::Replicas(replicas.unwrap_or_default()),
-            Change::Replicas { db: Some(db), .. }
+            LayoutEdit::Replicas { replicas, db: None } => {
+                Wish::Replicas(replicas.unwrap_or_default())
+            }
+            LayoutEdit::Replicas { db: Some(db), .. }
                 if u16::from(db.0) >= self.node().options().databases =>
             {
                 return Err(DB_OUT_OF_RANGE.into());
             }
-            Change::Replicas {
+            LayoutEdit::Replicas {
                 replicas,
                 db: Some(db),
             } => Wish::ReplicasOf(*db, *replicas),
@@ -141,7 +143,7 @@ impl Server {
     }
 
     /// What a change would move; or the one that is on its way does, or all that is staged would.
-    fn plan(&self, change: Option<&Change>) -> Result<Reply, String> {
+    fn plan(&self, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         let view = self.node().coordinator.view.load_full();
         let (members, subjects) = match change {
             Some(change) => self

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::Server;
 use super::starting::LOADING;
-use crate::commands::acl::{Credential, Denial, PasswordHash, Reason};
+use crate::commands::acl::{Credential, Denial, DenialReason, PasswordHash};
 use crate::commands::core::host::Host;
 use crate::commands::node::connection::WRONG_PASSWORD;
 use crate::commands::{Call, CommandError, Session};
@@ -124,7 +124,7 @@ impl Server {
             // The user may be one that this node has yet to hear of.
             (false, Some(_)) => return Err(LOADING.into()),
             (false, None) => {
-                let denial = Denial::of(Reason::Auth, call.arg(0));
+                let denial = Denial::of(DenialReason::Auth, call.arg(0));
                 self.log_denial(
                     session,
                     user,
@@ -149,7 +149,7 @@ impl Server {
                 session,
                 name,
                 "",
-                &Denial::of(Reason::Certificate, b""),
+                &Denial::of(DenialReason::Certificate, b""),
                 session.context(),
             );
         }

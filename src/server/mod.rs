@@ -64,7 +64,7 @@ use self::slots::Slots;
 
 /// Room on the disk of the data directory, in bytes; 0 before the first look.
 #[derive(Debug, Clone, Default)]
-pub struct Disk {
+pub struct DiskSpace {
     /// Free for this process.
     pub free: u64,
     /// All there is.
@@ -95,7 +95,7 @@ pub struct Server {
     denials: DenialLog,
     logins: Logins,
     /// Connections that `MIGRATE` keeps.
-    migrate_links: migrate::Links,
+    migrate_links: migrate::LinkPool,
     /// Who listens to what.
     pub pubsub: Arc<PubSub>,
     /// What scripts of several slots share.
@@ -113,7 +113,7 @@ pub struct Server {
     /// What is looked at once a second.
     pub samples: Mutex<Samples>,
     /// The disk as it was last looked at.
-    disk: Mutex<Disk>,
+    disk: Mutex<DiskSpace>,
     /// When it started.
     pub started: Instant,
     /// 40 hex digits, other ones after each start.
@@ -154,7 +154,7 @@ impl Server {
             spreading: tokio::sync::Mutex::new(()),
             denials: DenialLog::default(),
             logins: Logins::new(),
-            migrate_links: migrate::Links::default(),
+            migrate_links: migrate::LinkPool::default(),
             spikes,
             pubsub,
             current,
@@ -196,7 +196,7 @@ impl Server {
     }
 
     /// How the disk is.
-    pub fn note_disk(&self, disk: Disk) {
+    pub fn note_disk(&self, disk: DiskSpace) {
         *self.disk.lock() = disk;
     }
 

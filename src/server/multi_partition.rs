@@ -20,12 +20,12 @@ use super::Server;
 use super::dispatch::Wrote;
 use super::scripts::Calling;
 use crate::base::id::Db;
-use crate::commands::acl::Context;
+use crate::commands::acl::CallSite;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Run};
+use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::scripting::verify::{may_call, unwaited, verify};
 use crate::commands::{Call, Session, Spec, resolve};
-use crate::lua::{Called, Host};
+use crate::lua::{Called, ScriptHost};
 use crate::node::Node;
 use crate::peer::{Errand, Will};
 use crate::replication::access::Access;
@@ -177,7 +177,9 @@ impl Server {
         } = will;
         let args: Arguments = args.into_iter().collect();
         let Ok(spec) = resolve(&args) else { return };
-        let Run::Script(run) = spec.run else { return };
+        let Handler::Script(run) = spec.run else {
+            return;
+        };
         let Ok(called) = run(&Call { spec, args: &args }) else {
             return;
         };
@@ -308,7 +310,7 @@ impl Roams<'_> {
             ..*quorum
         };
         let started = match spec.run {
-            Run::Write(_) => {
+            Handler::Write(_) => {
                 let has_number = self.doubtful || matches!(self.heir, Heir::Told(_));
                 let errand = has_number.then_some(Errand {
                     number: self.number,
@@ -335,7 +337,7 @@ impl Roams<'_> {
     }
 }
 
-impl Host for Roams<'_> {
+impl ScriptHost for Roams<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         let spec = match verify(&args, self.calling.read_only()) {
             Ok(spec) => spec,
@@ -364,7 +366,7 @@ impl Host for Roams<'_> {
                 &self.session,
                 &command,
                 &denial,
-                Context::Script,
+                CallSite::Script,
             ));
             self.note(&refused);
             return Called::Answered(refused);

@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use super::Server;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::Standing;
-use crate::cluster::{ClusterView, Membership, Opinion, Place};
+use crate::cluster::{ClusterView, Membership, Opinion, Placement};
 use crate::commands::core::host::Host;
-use crate::commands::dynamo::operate::{Asked, Scope};
+use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
 use crate::node::{BackupStatus, Listing, Unverified};
 use crate::replica::HintStats;
@@ -26,24 +26,24 @@ impl Server {
     ///
     /// # Errors
     /// The whole text for the client.
-    pub(super) fn answer_operator(&self, asked: &Asked) -> Result<Reply, String> {
+    pub(super) fn answer_operator(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         match asked {
-            Asked::Nodes => Ok(self.nodes()),
-            Asked::Hints => Ok(self.hints()),
-            Asked::Sync => Ok(self.sync_status()),
-            Asked::Terms(which) => self.terms(*which),
-            Asked::Hot => Ok(self.hot_keys()),
-            Asked::Slow(count) => Ok(self.slow_with_steps(*count)),
-            Asked::SyncOf(partition) => self.sync_of(*partition),
-            Asked::SyncNow(scope) => self.begin_sync(scope),
-            Asked::Backups => Ok(self.backups()),
-            Asked::Backup(name) => self.begin_backup(name).map(|()| Reply::ok()),
-            Asked::BackupList { refresh } => Ok(self.backup_list(*refresh)),
-            Asked::Restore(restore) => self
+            OperatorRequest::Nodes => Ok(self.nodes()),
+            OperatorRequest::Hints => Ok(self.hints()),
+            OperatorRequest::Sync => Ok(self.sync_status()),
+            OperatorRequest::Terms(which) => self.terms(*which),
+            OperatorRequest::Hot => Ok(self.hot_keys()),
+            OperatorRequest::Slow(count) => Ok(self.slow_with_steps(*count)),
+            OperatorRequest::SyncOf(partition) => self.sync_of(*partition),
+            OperatorRequest::SyncNow(scope) => self.begin_sync(scope),
+            OperatorRequest::Backups => Ok(self.backups()),
+            OperatorRequest::Backup(name) => self.begin_backup(name).map(|()| Reply::ok()),
+            OperatorRequest::BackupList { refresh } => Ok(self.backup_list(*refresh)),
+            OperatorRequest::Restore(restore) => self
                 .node()
                 .begin_restore(restore.clone(), self.settings.config().backup.clone())
                 .map(|()| Reply::ok()),
-            Asked::Layout(asked) => self.answer_of_layout(asked),
+            OperatorRequest::Layout(asked) => self.answer_of_layout(asked),
         }
     }
 
@@ -190,17 +190,17 @@ impl Server {
     }
 
     /// Answers how many pairs of a partition and another owner are to be compared now.
-    fn begin_sync(&self, scope: &Scope) -> Result<Reply, String> {
+    fn begin_sync(&self, scope: &SyncScope) -> Result<Reply, String> {
         let view = self.node().coordinator.view.load_full();
         let pairs = match scope {
-            Scope::All => self.node().sync_now(None, None),
-            Scope::Partition(partition) if view.owns(*partition) => {
+            SyncScope::All => self.node().sync_now(None, None),
+            SyncScope::Partition(partition) if view.owns(*partition) => {
                 self.node().sync_now(Some(*partition), None)
             }
-            Scope::Partition(partition) => {
+            SyncScope::Partition(partition) => {
                 return Err(format!("ERR this node owns no partition {}", partition.0));
             }
-            Scope::Node(called) => {
+            SyncScope::Node(called) => {
                 let is = |standing: &&Standing| {
                     standing.member.name == *called || standing.member.id.to_string() == *called
                 };
@@ -435,7 +435,7 @@ fn described(
     standing: &Standing,
 ) -> [(&'static str, Reply); 11] {
     let (member, id) = (&standing.member, standing.member.id);
-    let place = members.place_of(id).unwrap_or(Place {
+    let place = members.place_of(id).unwrap_or(Placement {
         weight: member.weight,
         zone: member.zone.clone(),
     });

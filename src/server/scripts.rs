@@ -11,14 +11,14 @@ use bytes::Bytes;
 use super::Server;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::Run;
+use crate::commands::core::spec::Handler;
 use crate::commands::scripting::ScriptCall;
 use crate::commands::scripting::verify::{forbidden, may_call, verify};
 use crate::commands::{Call, Session, Spec};
-use crate::lua::{self, Called, Host, Overseer};
+use crate::lua::{self, Called, Overseer, ScriptHost};
 use crate::node::Node;
 use crate::replication::scripts::running;
-use crate::replication::scripts::script::{self, Found, wants_more};
+use crate::replication::scripts::script::{self, ResolvedScript, wants_more};
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -26,7 +26,7 @@ use crate::resp::{Arguments, Reply};
 pub(super) struct Calling {
     pub server: Arc<Server>,
     pub node: Arc<Node>,
-    pub found: Found,
+    pub found: ResolvedScript,
     pub args: Arguments,
     pub called: ScriptCall,
     pub quorum: Quorum,
@@ -76,7 +76,7 @@ impl Server {
         spec: &'static Spec,
         args: &Arguments,
     ) -> bool {
-        let Run::Script(run) = spec.run else {
+        let Handler::Script(run) = spec.run else {
             return false;
         };
         let Ok(
@@ -99,7 +99,7 @@ impl Server {
         spec: &'static Spec,
         args: &Arguments,
     ) -> Option<Arguments> {
-        let Run::Script(run) = spec.run else {
+        let Handler::Script(run) = spec.run else {
             return None;
         };
         let called = run(&Call { spec, args }).ok()?;
@@ -200,13 +200,13 @@ impl Calling {
         looking.found.ok_or(reply)
     }
 
-    pub(super) fn run_with(&self, host: &mut dyn Host, overseer: Arc<dyn Overseer>) -> Reply {
-        let Found {
+    pub(super) fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
+        let ResolvedScript {
             program, function, ..
         } = &self.found;
         let (keys, args) = (self.keys(), self.rest());
         lua::run(
-            &lua::Run {
+            &lua::ScriptInput {
                 program,
                 function: function.as_ref(),
                 keys,
@@ -218,8 +218,8 @@ impl Calling {
     }
 
     /// Notes that it runs now, and holds no region.
-    pub(super) fn begin(&self) -> running::Run {
-        let Found {
+    pub(super) fn begin(&self) -> running::RunGuard {
+        let ResolvedScript {
             program, function, ..
         } = &self.found;
         let (name, coordinator) = (
@@ -279,7 +279,7 @@ struct Looking<'a> {
     found: Option<Option<Bytes>>,
 }
 
-impl Host for Looking<'_> {
+impl ScriptHost for Looking<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         match verify(&args, self.read_only) {
             Ok(spec) => {

@@ -16,7 +16,7 @@ use super::Server;
 use super::observe::sampler::Samples;
 use crate::commands::acl::{Credential, Login};
 use crate::commands::core::session::DEFAULT_USER;
-use crate::commands::core::spec::{Flags, Group, Run};
+use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::commands::{Call, CommandError, Session, Spec};
 
 /// How long after its start a node keeps clients waiting before it tells them so.
@@ -98,7 +98,7 @@ fn needs_no_node(spec: &Spec) -> bool {
     };
     let is_harmless = matches!(spec.group, Group::Connection | Group::Transactions)
         || matches!(command, "INFO" | "COMMAND" | "TIME");
-    let is_own = matches!(spec.run, Run::Session(_) | Run::Node(_));
+    let is_own = matches!(spec.run, Handler::Session(_) | Handler::Node(_));
     is_own && is_harmless && spec.flags.has(Flags::LOADING) && !spec.flags.has(Flags::ADMIN)
 }
 

@@ -23,7 +23,7 @@ use super::Server;
 use crate::base::codec::{Decoded, Reader, put_bytes};
 use crate::base::id::NodeId;
 use crate::cluster::USERS;
-use crate::commands::acl::{Declared, NO_FILE, PasswordHash, Record, User};
+use crate::commands::acl::{Declared, NO_FILE, PasswordHash, User, UserRecord};
 use crate::commands::core::session::DEFAULT_USER;
 use crate::config::{self, Config};
 use crate::env::blocking;
@@ -49,7 +49,7 @@ pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
 }
 
 /// Stores the users of the cluster that a node has just joined.
-pub fn store_joined(store: &dyn Store, records: &[Record]) -> Result<(), StoreError> {
+pub fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<(), StoreError> {
     if records.is_empty() {
         Ok(())
     } else {
@@ -57,7 +57,7 @@ pub fn store_joined(store: &dyn Store, records: &[Record]) -> Result<(), StoreEr
     }
 }
 
-fn row(record: &Record) -> Change {
+fn row(record: &UserRecord) -> Change {
     Change::put(
         Space::Node,
         [RECORDS.0, blake3::hash(&record.name).as_bytes()].concat(),
@@ -75,7 +75,7 @@ impl Server {
         let rows = store.range(Space::Node, RECORDS.0, RECORDS.1, usize::MAX)?;
         let records: Decoded<Vec<_>> = rows
             .into_iter()
-            .map(|(_, raw)| Record::read(&mut Reader::new(raw)))
+            .map(|(_, raw)| UserRecord::read(&mut Reader::new(raw)))
             .collect();
         self.users.merge(&records.map_err(damaged)?);
         Ok(())
@@ -84,7 +84,7 @@ impl Server {
     /// Submits the records that changed, or `all`, to the store.
     pub(super) fn store_users(&self, all: bool) -> Result<Option<Ticket>, StoreError> {
         let node = self.node();
-        let submit = |records: Vec<&Record>| {
+        let submit = |records: Vec<&UserRecord>| {
             node.replica()
                 .committer()
                 .submit(records.into_iter().map(row), &[])
@@ -95,7 +95,7 @@ impl Server {
     }
 
     /// Takes in what a peer knows.
-    pub(super) fn merge_users(&self, records: &[Record]) -> Result<Option<Ticket>, StoreError> {
+    pub(super) fn merge_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
         let changed = self.users.merge(records);
         for record in changed.iter().filter(|record| record.is_in_conflict()) {
             let name = record.name.escape_ascii();

@@ -13,7 +13,7 @@ use super::env::EPOCH_MS;
 use super::world::{Crash, World};
 use crate::base::codec::Reader;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::kind::Role;
+use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
 use crate::model::RowKey;
 use crate::node::Node;
@@ -391,7 +391,8 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
         .store()
         .range(Space::Data, &from, &to, usize::MAX)
         .map_err(|error| error.to_string())?;
-    let index = |row: &Bytes| RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index);
+    let index =
+        |row: &Bytes| RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
     let rows = rows
         .into_iter()
         .filter(|(row, _)| !index(row))

@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::history::{Deed, History, Key, Op, Outcome};
+use super::history::{Deed, History, Op, Outcome, SimKey};
 use super::plant::Plant;
 use super::world::World;
 use crate::base::id::{Db, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::commands::core::session::{Quorum, Session};
-use crate::commands::core::spec::Run;
-use crate::commands::core::waiting::Patience;
+use crate::commands::core::spec::Handler;
+use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{self, Call};
 use crate::env::Env;
 use crate::replication::blocking::waiting;
@@ -29,18 +29,18 @@ use crate::resp::Reply;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A client.
-pub struct Client {
+pub struct SimClient {
     pub(super) world: Arc<World>,
     pub(super) history: Arc<Mutex<History>>,
     pub(super) rng: Rng,
     pub(super) number: usize,
     pub(super) written: u64,
     /// By key: the context it read last, and what it had seen with it.
-    pub(super) contexts: BTreeMap<Key, (Bytes, BTreeSet<Bytes>)>,
+    pub(super) contexts: BTreeMap<SimKey, (Bytes, BTreeSet<Bytes>)>,
     /// By key: the token with which it holds, or may hold, that lock.
-    pub(super) locks: BTreeMap<Key, Bytes>,
+    pub(super) locks: BTreeMap<SimKey, Bytes>,
     /// By key: entries that it was given and has not acknowledged, with their ids.
-    pub(super) received: BTreeMap<Key, Vec<(Bytes, Bytes)>>,
+    pub(super) received: BTreeMap<SimKey, Vec<(Bytes, Bytes)>>,
     /// What its commands ask for.
     pub(super) quorum: Quorum,
     /// Its last write.
@@ -58,10 +58,10 @@ pub struct Told {
     pub wrote: Option<(Region, Dot)>,
 }
 
-impl Client {
+impl SimClient {
     /// Client `number`.
-    pub fn new(world: &Arc<World>, history: &Arc<Mutex<History>>, number: usize) -> Client {
-        Client {
+    pub fn new(world: &Arc<World>, history: &Arc<Mutex<History>>, number: usize) -> SimClient {
+        SimClient {
             rng: world.fork(),
             world: world.clone(),
             history: history.clone(),
@@ -91,7 +91,7 @@ impl Client {
         &mut self,
         db: Db,
         args: &[&[u8]],
-        key: &Key,
+        key: &SimKey,
         deed: impl FnOnce(&Reply) -> Deed,
     ) {
         let began = self.history.lock().moment();
@@ -100,7 +100,7 @@ impl Client {
         self.note(key, began, deed, &told);
     }
 
-    pub(super) fn note(&self, key: &Key, began: u64, deed: Deed, told: &Told) {
+    pub(super) fn note(&self, key: &SimKey, began: u64, deed: Deed, told: &Told) {
         let mut history = self.history.lock();
         let ended = history.moment();
         let (outcome, wrote) = (told.outcome, told.wrote);
@@ -236,7 +236,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
     };
     let call = Call { spec, args: &args };
     match spec.run {
-        Run::Prefix(run) => match run(&call) {
+        Handler::Prefix(run) => match run(&call) {
             Ok((own, at)) => {
                 let quorum = own.or(quorum);
                 Box::pin(execute(
@@ -248,7 +248,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             }
             Err(error) => error.into_reply().into(),
         },
-        Run::Cluster(run) => match run(
+        Handler::Cluster(run) => match run(
             &call,
             &Session {
                 db,
@@ -268,7 +268,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
             let finished = coordinator.run(task.clone()).await;
             match patience {
-                Some(Patience::For(time)) if waiting::is_nothing(&finished.reply) => {
+                Some(BlockTimeout::For(time)) if waiting::is_nothing(&finished.reply) => {
                     let task = waiting::from_then_on(task, finished.reply);
                     let waited = waiting::wait(|| coordinator.clone(), task, sleep(time)).await;
                     waited.unwrap_or_else(|()| Reply::NilArray.into())

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::clients::Client;
-use super::history::{Deed, Key, Op, check_counter};
+use super::clients::SimClient;
+use super::history::{Deed, Op, SimKey, check_counter};
 use super::lists::check_list;
 use super::streams::check_stream;
 use super::world::World;
@@ -34,7 +34,7 @@ use crate::resp::Reply;
 /// Fields of a hash of counters.
 pub(super) const FIELDS: [&[u8]; 3] = [b"f", b"g", b"h"];
 
-impl Client {
+impl SimClient {
     /// Sends one command about a collection.
     pub(super) async fn on_collections(&mut self) {
         let number = self.rng.below(self.world.config.keys);
@@ -50,7 +50,7 @@ impl Client {
         }
     }
 
-    async fn on_set(&mut self, key: Key) {
+    async fn on_set(&mut self, key: SimKey) {
         let db = Db(0);
         match self.rng.below(20) {
             0..=8 => {
@@ -91,7 +91,7 @@ impl Client {
     }
 
     /// A member that is there, as far as somebody says.
-    async fn member_of(&mut self, key: &Key) -> Option<Bytes> {
+    async fn member_of(&mut self, key: &SimKey) -> Option<Bytes> {
         match self.ask(Db(0), &[b"SRANDMEMBER", key]).await.reply {
             Reply::Bulk(member) => Some(member),
             _ => None,
@@ -100,9 +100,9 @@ impl Client {
 
     async fn on_counters(&mut self, number: u64) {
         let field = FIELDS[self.rng.below(FIELDS.len() as u64) as usize];
-        let key: Key = format!("h{number}").into();
+        let key: SimKey = format!("h{number}").into();
         // Each field is a history of its own.
-        let name: Key = [&key[..], b".", field].concat().into();
+        let name: SimKey = [&key[..], b".", field].concat().into();
         match self.rng.below(4) {
             0 => drop(self.ask(Db(0), &[b"HGET", &key, field]).await),
             1 => drop(self.ask(Db(0), &[b"HLEN", &key]).await),
@@ -121,7 +121,7 @@ impl Client {
         }
     }
 
-    async fn on_many_kinds(&mut self, key: &Key) {
+    async fn on_many_kinds(&mut self, key: &SimKey) {
         let value = self.value();
         match self.rng.below(7) {
             6 => drop(self.ask(Db(0), &[b"ZADD", key, b"1", &value]).await),
@@ -135,7 +135,7 @@ impl Client {
 }
 
 /// What must hold of a key of these families.
-pub fn check(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
+pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     match key.first() {
         Some(b'k') => {
             let there = elements(world, key, Kind::Set)?;

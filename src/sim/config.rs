@@ -14,7 +14,7 @@ use crate::storage::SyncPolicy;
 
 /// Everything that a run depends on besides its seed's stream of chance.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct SimConfig {
     /// How many nodes, 1 to 9.
     pub nodes: usize,
     /// N as it is set, 1 to 5; no more than `nodes` count.
@@ -125,9 +125,9 @@ impl Faults {
     }
 }
 
-impl Config {
+impl SimConfig {
     /// Draws a configuration.
-    pub fn draw(rng: &mut Rng) -> Config {
+    pub fn draw(rng: &mut Rng) -> SimConfig {
         // Mostly as clusters are.
         let nodes = match rng.below(20) {
             0 | 1 => 1 + rng.below(2),
@@ -156,7 +156,7 @@ impl Config {
             1..=3 => clients,
             _ => rng.below(clients as u64 + 1) as usize,
         };
-        let config = Config {
+        let config = SimConfig {
             nodes,
             replicas,
             earlier: 0,
@@ -185,7 +185,7 @@ impl Config {
             page: Rules::default().page,
             operators: Operators::default(),
         };
-        Config {
+        SimConfig {
             operators: Operators::draw(&config, rng),
             ..config
         }
@@ -196,7 +196,7 @@ impl Config {
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
     /// all else depends on. Its quorums meet where those of the first do, so that one promise holds for both.
-    fn with_second(mut self, rng: &Rng) -> Config {
+    fn with_second(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x2db1);
         if !rng.chance(0.25) {
             return self;
@@ -222,7 +222,7 @@ impl Config {
             self.operators.second = others.map(|other| other.replicas).collect();
         }
         self.options.database_quorums = vec![(1, second.read, second.write)];
-        Config {
+        SimConfig {
             second: Some(second),
             ..self
         }
@@ -242,7 +242,7 @@ impl Config {
     }
 
     /// Some clusters are being upgraded. Programs of before know one N for all databases.
-    fn with_earlier(mut self, rng: &Rng) -> Config {
+    fn with_earlier(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x01de);
         if self.second.is_none() && rng.chance(0.2) {
             self.earlier = 1 + rng.below(self.nodes as u64) as usize;
@@ -252,7 +252,7 @@ impl Config {
 
     /// Some clusters are old: much is there, and what is compared does not fit into one message. In some of these cuts last for up to
     /// a minute, and what was sent before arrives after them.
-    fn with_old(mut self, rng: &Rng) -> Config {
+    fn with_old(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x01d5);
         if !rng.chance(0.25) || self.replicas == 1 {
             return self;
@@ -272,17 +272,17 @@ impl Config {
     }
 
     /// All databases have one N, as it was when earlier seeds were found.
-    pub fn alike(mut self) -> Config {
+    pub fn alike(mut self) -> SimConfig {
         self.options.database_quorums.clear();
         self.operators.second.clear();
-        Config {
+        SimConfig {
             second: None,
             ..self
         }
     }
 
     /// Majorities of owners, strict clients, and only links, clocks, pauses and the weather go wrong.
-    pub fn only_links(mut self) -> Config {
+    pub fn only_links(mut self) -> SimConfig {
         let majority = (self.owners() / 2 + 1) as u8;
         (self.options.read_quorum, self.options.write_quorum) = (majority, majority);
         self.options.strict = StrictDatabases::These(vec![1]);

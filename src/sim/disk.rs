@@ -14,17 +14,17 @@ use super::oracle::Oracle;
 use super::plant::{Plant, end_of, forget_counting};
 use crate::base::rng::Rng;
 use crate::env::Env;
-use crate::storage::memory::Snapshot;
+use crate::storage::memory::DiskImage;
 use crate::storage::{
-    Batch, Committer, Durability, Fingerprint, MemoryStore, Space, Store, StoreError, SyncPolicy,
-    Usage, Visitor,
+    Batch, Committer, Durability, Fingerprint, MemoryStore, Space, Store, StoreError, StoreUsage,
+    SyncPolicy, Visitor,
 };
 
 /// How many of its former states a disk can return to.
 const REMEMBERED: usize = 4;
 
 /// A disk. It outlives the node that writes to it.
-pub struct Disk {
+pub struct SimDisk {
     rows: MemoryStore,
     oracle: Arc<Mutex<Oracle>>,
     rng: Mutex<Rng>,
@@ -32,16 +32,16 @@ pub struct Disk {
     /// What the disk says that its mark is, if that is the bug.
     first_mark: Mutex<Option<Bytes>>,
     /// Former states, the oldest first, each with whether its mark says that its machine's end loses nothing.
-    past: Mutex<VecDeque<(Snapshot, bool)>>,
+    past: Mutex<VecDeque<(DiskImage, bool)>>,
     broken: AtomicBool,
     /// Its rows are older than its mark.
     torn: AtomicBool,
 }
 
-impl Disk {
+impl SimDisk {
     /// An empty one.
-    pub fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, plant: Option<Plant>) -> Arc<Disk> {
-        Arc::new(Disk {
+    pub fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, plant: Option<Plant>) -> Arc<SimDisk> {
+        Arc::new(SimDisk {
             rows: MemoryStore::new(),
             oracle,
             rng: Mutex::new(rng),
@@ -127,7 +127,7 @@ impl Disk {
     }
 }
 
-impl Store for Disk {
+impl Store for SimDisk {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let planted = self
             .first_mark
@@ -223,7 +223,7 @@ impl Store for Disk {
         }
     }
 
-    fn usage(&self) -> Usage {
+    fn usage(&self) -> StoreUsage {
         self.rows.usage()
     }
 

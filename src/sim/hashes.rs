@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::clients::{Client, Told};
-use super::history::{Deed, Key, Outcome};
+use super::clients::{SimClient, Told};
+use super::history::{Deed, Outcome, SimKey};
 use crate::base::id::Db;
 use crate::resp::Reply;
 
-impl Client {
-    pub(super) async fn on_fields(&mut self, key: Key) {
+impl SimClient {
+    pub(super) async fn on_fields(&mut self, key: SimKey) {
         let (field, ms) = (self.value(), 20 + self.rng.below(400));
         match self.rng.below(16) {
             0..=6 => {
@@ -52,7 +52,7 @@ impl Client {
     }
 
     /// Removes a field that is there, as far as somebody says, or has it end.
-    async fn remove_field(&mut self, key: Key, ms: u64) {
+    async fn remove_field(&mut self, key: SimKey, ms: u64) {
         let Reply::Bulk(field) = self.ask(Db(0), &[b"HRANDFIELD", &key]).await.reply else {
             return;
         };
@@ -78,7 +78,7 @@ impl Client {
     }
 
     /// Has all of a hash end, and waits for that: whatever is written until then ends with it.
-    async fn end_hash(&mut self, key: Key, ms: u64) {
+    async fn end_hash(&mut self, key: SimKey, ms: u64) {
         let began = self.history.lock().moment();
         let told = self
             .ask(Db(0), &[b"PEXPIRE", &key, ms.to_string().as_bytes()])

@@ -114,7 +114,7 @@ impl Op {
 }
 
 /// A key, by family (its first letter) and number.
-pub type Key = Bytes;
+pub type SimKey = Bytes;
 
 /// All that all clients did.
 #[derive(Debug, Default)]
@@ -122,7 +122,7 @@ pub struct History {
     moments: u64,
     /// Why commands were not done, or nobody knows whether, and how often.
     refusals: BTreeMap<String, u64>,
-    ops: BTreeMap<Key, Vec<Op>>,
+    ops: BTreeMap<SimKey, Vec<Op>>,
 }
 
 impl History {
@@ -133,12 +133,12 @@ impl History {
     }
 
     /// Remembers a command.
-    pub fn note(&mut self, key: &Key, op: Op) {
+    pub fn note(&mut self, key: &SimKey, op: Op) {
         self.ops.entry(key.clone()).or_default().push(op);
     }
 
     /// Every key that was touched, with what was done to it.
-    pub fn keys(&self) -> impl Iterator<Item = (&Key, &[Op])> {
+    pub fn keys(&self) -> impl Iterator<Item = (&SimKey, &[Op])> {
         self.ops.iter().map(|(key, ops)| (key, ops.as_slice()))
     }
 
@@ -158,7 +158,7 @@ impl History {
     }
 
     /// What was done to one key.
-    pub fn of(&self, key: &Key) -> &[Op] {
+    pub fn of(&self, key: &SimKey) -> &[Op] {
         self.ops.get(key).map_or(&[], Vec::as_slice)
     }
 

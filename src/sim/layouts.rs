@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::config::Config;
+use super::config::SimConfig;
 use super::nemesis::Source;
 use super::plant::Plant;
-use super::world::{Crash, Part, World};
+use super::world::{Crash, MachineRole, World};
 use crate::base::id::{Db, NodeId};
 use crate::base::rng::Rng;
 use crate::cluster::{Member, MemberState, Membership, Subject};
-use crate::node::{Entry, Node, Wish};
+use crate::node::{Node, Reception, Wish};
 
 /// What changes of layout a run has.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +31,7 @@ pub struct Operators {
 impl Operators {
     /// Draws them, without taking anything from the stream of chance that all else depends on. Quorums that meet go on
     /// doing so: nothing that a run promises hangs on when a layout changes.
-    pub fn draw(config: &Config, rng: &Rng) -> Operators {
+    pub fn draw(config: &SimConfig, rng: &Rng) -> Operators {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x1a40);
         if rng.chance(0.4) {
             return Operators::default();
@@ -68,11 +68,11 @@ impl World {
         let sponsor = (0..self.len())
             .filter(|other| *other != at)
             .find_map(|other| self.node(other));
-        let Some((sponsor, _)) = sponsor.filter(|_| self.part(at) == Part::Spare) else {
+        let Some((sponsor, _)) = sponsor.filter(|_| self.part(at) == MachineRole::Spare) else {
             return;
         };
-        if sponsor.admit(self.member(at, 1), true).await == Ok(Entry::New) {
-            self.set_part(at, Part::Member);
+        if sponsor.admit(self.member(at, 1), true).await == Ok(Reception::New) {
+            self.set_part(at, MachineRole::Member);
             self.tell(at, sponsor.membership());
             self.start(at);
             self.count("join");
@@ -102,7 +102,7 @@ impl World {
                 .is_some_and(|(node, _)| node.why_dismissed().is_some());
             if is_dismissed && self.takes_along(at) {
                 self.crash(at, Crash::Stop);
-                self.set_part(at, Part::Gone);
+                self.set_part(at, MachineRole::Gone);
             }
         }
     }
@@ -198,7 +198,7 @@ impl World {
             .filter(|id| !is_there(id));
         // One that broke before it had a place is to be removed as well.
         let broken = (0..self.len())
-            .filter(|at| self.part(*at) == Part::Gone)
+            .filter(|at| self.part(*at) == MachineRole::Gone)
             .map(|at| self.id(at))
             .filter(is_there);
         let gone: Vec<NodeId> = gone.chain(broken).collect();
@@ -222,7 +222,7 @@ impl World {
     }
 
     fn remove_the_gone(&self) {
-        for gone in (0..self.len()).filter(|at| self.part(*at) == Part::Gone) {
+        for gone in (0..self.len()).filter(|at| self.part(*at) == MachineRole::Gone) {
             let there = |node: &Arc<Node>| {
                 node.membership()
                     .members
@@ -275,7 +275,8 @@ impl Source {
             self.world.bury();
             let acts = self.acts();
             let (spares, replicas) = {
-                let spares = (0..self.world.len()).filter(|at| self.world.part(*at) == Part::Spare);
+                let spares =
+                    (0..self.world.len()).filter(|at| self.world.part(*at) == MachineRole::Spare);
                 (
                     spares.collect::<Vec<_>>(),
                     self.world.config.operators.replicas.clone(),
@@ -373,7 +374,7 @@ impl Source {
             return;
         }
         self.world.crash(at, Crash::Wipe);
-        self.world.set_part(at, Part::Gone);
+        self.world.set_part(at, MachineRole::Gone);
         for _ in 0..20 {
             self.pause(100, 500).await;
             self.tell("removal", &Wish::Remove(self.world.id(at)));

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::clients::Client;
-use super::history::{Deed, Key, Op, Outcome};
+use super::clients::SimClient;
+use super::history::{Deed, Op, Outcome, SimKey};
 use crate::base::id::Db;
 use crate::resp::Reply;
 
 /// Most elements that one command takes.
 const MOST: usize = 2;
 
-impl Client {
-    pub(super) async fn on_list(&mut self, key: Key) {
+impl SimClient {
+    pub(super) async fn on_list(&mut self, key: SimKey) {
         let db = Db(0);
         match self.rng.below(16) {
             0..=6 => {

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::world::{Part, World};
+use super::world::{MachineRole, World};
 use crate::base::id::{Db, Partition, Region};
 use crate::causality::{Clock, Dot};
 use crate::model::RowKey;
@@ -94,7 +94,7 @@ impl World {
         let stays = |at: usize| {
             !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().counted)
         };
-        let counts = |at: &usize| self.part(*at) == Part::Gone || stays(*at);
+        let counts = |at: &usize| self.part(*at) == MachineRole::Gone || stays(*at);
         self.losses.lock().0.retain(|at, lost| {
             !counts(at) || !lost.iter().all(|lost| is_healed(lost, &all, &need))
         });

@@ -37,7 +37,7 @@ pub mod workload;
 pub mod world;
 pub mod zsets;
 
-pub use config::Config;
+pub use config::SimConfig;
 pub use plant::Plant;
 pub use run::{Choice, Report, run};
 pub use world::World;

@@ -39,7 +39,7 @@ pub enum Cut {
 }
 
 /// A node and which of its lives.
-pub type Life = (NodeId, u64);
+pub type NodeLife = (NodeId, u64);
 
 /// An answer, as its caller gets it.
 type Answered = Result<Response, CallError>;
@@ -64,7 +64,7 @@ struct State {
     calls: BTreeMap<u64, Call>,
     last_call: u64,
     /// Who has made a link to whom.
-    linked: BTreeSet<(Life, Life)>,
+    linked: BTreeSet<(NodeLife, NodeLife)>,
     /// By time, then in the order in which they were sent.
     events: BTreeMap<(Instant, u64), Event>,
     last_event: u64,
@@ -89,8 +89,8 @@ struct Link {
 }
 
 struct Call {
-    from: Life,
-    to: Life,
+    from: NodeLife,
+    to: NodeLife,
     /// What is asked; only where a bug is planted that wants to know.
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
@@ -99,14 +99,14 @@ struct Call {
 enum Event {
     Request {
         call: u64,
-        from: Life,
-        to: Life,
+        from: NodeLife,
+        to: NodeLife,
         wire: BytesMut,
     },
     Response {
         call: u64,
-        from: Life,
-        to: Life,
+        from: NodeLife,
+        to: NodeLife,
         wire: BytesMut,
     },
     Failure {
@@ -172,7 +172,7 @@ impl Net {
     }
 
     /// A node begins life number `life`.
-    pub fn up(&self, (id, life): Life, node: Arc<Node>, env: Arc<SimEnv>) {
+    pub fn up(&self, (id, life): NodeLife, node: Arc<Node>, env: Arc<SimEnv>) {
         let mut state = self.state.lock();
         let host = state.hosts.entry(id).or_default();
         (host.life, host.up) = (life, Some((node, env)));
@@ -282,7 +282,12 @@ impl Net {
     }
 
     /// Sends a request: see [`Env::call`].
-    pub fn call(&self, from: Life, to: NodeId, request: &Request) -> BoxFuture<'static, Answered> {
+    pub fn call(
+        &self,
+        from: NodeLife,
+        to: NodeId,
+        request: &Request,
+    ) -> BoxFuture<'static, Answered> {
         let mut state = self.state.lock();
         let Some(to_life) = state.both_up(from, to) else {
             return ready(Err(CallError::NotSent)).boxed();
@@ -364,7 +369,13 @@ impl Net {
         }
     }
 
-    fn deliver_request(self: &Arc<Self>, call: u64, from: Life, to: Life, mut wire: BytesMut) {
+    fn deliver_request(
+        self: &Arc<Self>,
+        call: u64,
+        from: NodeLife,
+        to: NodeLife,
+        mut wire: BytesMut,
+    ) {
         self.trace("request", from, to, &wire);
         let sent = wire.len();
         let Some((node, env)) = self.alive(to) else {
@@ -411,7 +422,7 @@ impl Net {
 
     /// With the first thing that is sent a link is made, and whoever makes one learns what layouts the other side knows of
     /// before it sends anything. False if that was news: what it would have sent was for other owners.
-    fn link(&self, from: Life, to: Life, node: &Arc<Node>) -> bool {
+    fn link(&self, from: NodeLife, to: NodeLife, node: &Arc<Node>) -> bool {
         if !self.state.lock().linked.insert((from, to)) {
             return true;
         }
@@ -426,7 +437,7 @@ impl Net {
         asker.membership().layouts == before
     }
 
-    fn respond(&self, call: u64, from: Life, to: Life, response: Response) {
+    fn respond(&self, call: u64, from: NodeLife, to: NodeLife, response: Response) {
         let mut wire = BytesMut::new();
         put_frame(&mut wire, call, |out| response.put(out));
         self.state.lock().send(
@@ -441,7 +452,7 @@ impl Net {
         self.rung.notify_one();
     }
 
-    fn deliver_response(&self, call: u64, from: Life, to: Life, mut wire: BytesMut) {
+    fn deliver_response(&self, call: u64, from: NodeLife, to: NodeLife, mut wire: BytesMut) {
         self.trace("response", from, to, &wire);
         let Some((node, _)) = self.alive(to) else {
             return;
@@ -474,7 +485,7 @@ impl Net {
     }
 
     /// Lets a response count for other calls of the same node as well, if that is the bug.
-    fn answer_others(&self, plant: Plant, asker: Life, asked: &Request, response: &Response) {
+    fn answer_others(&self, plant: Plant, asker: NodeLife, asked: &Request, response: &Response) {
         let state = self.state.lock();
         let other = |call: &Call| {
             call.from == asker
@@ -526,7 +537,7 @@ impl Net {
         state.rng.chance(chance)
     }
 
-    fn alive(&self, (id, life): Life) -> Option<(Arc<Node>, Arc<SimEnv>)> {
+    fn alive(&self, (id, life): NodeLife) -> Option<(Arc<Node>, Arc<SimEnv>)> {
         let state = self.state.lock();
         state
             .hosts
@@ -540,7 +551,7 @@ impl Net {
         self.state.lock().rng.below(bound)
     }
 
-    fn trace(&self, what: &str, from: Life, to: Life, wire: &[u8]) {
+    fn trace(&self, what: &str, from: NodeLife, to: NodeLife, wire: &[u8]) {
         self.delivered
             .fetch_add(wire.len() as u64, Ordering::Relaxed);
         let mut event = what.as_bytes().to_vec();
@@ -582,7 +593,7 @@ fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
 
 impl State {
     /// The life of `to`, if both ends are up.
-    fn both_up(&self, from: Life, to: NodeId) -> Option<u64> {
+    fn both_up(&self, from: NodeLife, to: NodeId) -> Option<u64> {
         let from_up = self
             .hosts
             .get(&from.0)

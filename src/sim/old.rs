@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::clients::Client;
-use super::history::{Deed, History, Key, Op, Outcome};
+use super::clients::SimClient;
+use super::history::{Deed, History, Op, Outcome, SimKey};
 use super::world::World;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
@@ -38,7 +38,7 @@ pub fn draw(rng: &mut Rng) -> Vec<u64> {
 }
 
 /// The name of an old collection. Every other one lies in one slot with the others, and so in one leaf of the hash tree.
-fn key(number: usize) -> Key {
+fn key(number: usize) -> SimKey {
     format!(
         "k-old{number}{}",
         if number.is_multiple_of(2) { "{s}" } else { "" }
@@ -48,7 +48,7 @@ fn key(number: usize) -> Key {
 
 /// Makes them, while all is well.
 pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {
-    let mut client = Client::new(world, history, 0);
+    let mut client = SimClient::new(world, history, 0);
     for (number, size) in world.config.old.iter().enumerate() {
         let key = key(number);
         for first in (0..*size).step_by(AT_ONCE as usize) {
@@ -89,7 +89,7 @@ pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String>
         .map_or(Ok(()), |op| Err(format!("it ended all the same: {op:?}")))
 }
 
-impl Client {
+impl SimClient {
     /// Whether the next command is about one of them.
     pub(super) fn likes_old(&mut self) -> bool {
         !self.world.config.old.is_empty() && self.rng.chance(0.25)
@@ -98,7 +98,7 @@ impl Client {
     /// Writes a string that ends soon, and before that has it stay.
     async fn prolong(&mut self) {
         let (value, time) = (self.value(), 500 + self.rng.below(3_000));
-        let key: Key = [b"b", &value[..]].concat().into();
+        let key: SimKey = [b"b", &value[..]].concat().into();
         let until = time.to_string();
         if self
             .ask(Db(0), &[b"SET", &key, &value, b"PX", until.as_bytes()])

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::codec::Reader;
 use crate::base::id::{ActorId, Db, Region};
-use crate::base::kind::Role;
+use crate::base::kind::RowRole;
 use crate::causality::cell::put_versions;
 use crate::causality::{Cell, Dot, Payload, Version};
 use crate::model::{Delta, RowKey};
@@ -146,7 +146,7 @@ impl Oracle {
     pub fn sees_batch(&mut self, batch: &Batch) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };
-            if RowKey::split(&change.key).is_some_and(|(tag, _)| tag.role() == Role::Index) {
+            if RowKey::split(&change.key).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
                 // It has the dot of what it stands for.
                 continue;
             }

@@ -9,18 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::config::{Config, Faults};
+use super::config::{Faults, SimConfig};
 use crate::base::id::{ActorId, NodeId, Partition};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::cell::{RowAnswer, RowChange};
-use crate::causality::{Cell, Clock, Payload, Run, Value, Version};
+use crate::causality::{Cell, Clock, CounterShare, Payload, Value, Version};
 use crate::cluster::{Membership, Outlook};
 use crate::env::CallError;
 use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
 use crate::node::{Node, NodeOptions};
 use crate::peer::{Request, Response};
-use crate::replica::{Difference, Found, LAST_KEY};
+use crate::replica::{Difference, LAST_KEY, RangeFindings};
 use crate::storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
@@ -366,17 +366,17 @@ impl Plant {
             (
                 Plant::SyncedRowsStale,
                 _,
-                Response::Compared(Found { rows, .. })
+                Response::Compared(RangeFindings { rows, .. })
                 | Response::LeafRows(Difference { rows, .. }),
             ) => rows.iter_mut().for_each(|(_, cell)| forget_latest(cell)),
             (
                 Plant::PagesCutShort,
                 _,
-                Response::Compared(Found { rows, .. })
+                Response::Compared(RangeFindings { rows, .. })
                 | Response::LeafRows(Difference { rows, .. }),
             ) => drop(rows.pop()),
             (Plant::PagesTakenForAll, _, Response::Compared(found)) => found.reached = None,
-            (Plant::RowsMisplaced, _, Response::Compared(Found { rows, .. })) => {
+            (Plant::RowsMisplaced, _, Response::Compared(RangeFindings { rows, .. })) => {
                 if let [.., (_, one), (_, other)] = &mut rows[..] {
                     std::mem::swap(one, other);
                 }
@@ -417,7 +417,7 @@ impl Plant {
     }
 
     /// Whether runs of a configuration can show it.
-    pub fn shows_in(self, config: &Config) -> bool {
+    pub fn shows_in(self, config: &SimConfig) -> bool {
         let Faults {
             wipes,
             rollbacks,
@@ -627,7 +627,7 @@ fn forget_end(version: &mut Version) {
 }
 
 fn tell_as_value(version: &mut Version) {
-    if let Payload::Run(Run {
+    if let Payload::Run(CounterShare {
         reached: Some(reached),
         ..
     }) = version.payload

@@ -10,12 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::check;
-use super::clients::{Client, ask};
+use super::clients::{SimClient, ask};
 use super::collections;
-use super::config::{Config, Weather};
+use super::config::{SimConfig, Weather};
 use super::history::{
-    Deed, History, Key, Op, Outcome, check_appends, check_contexts, check_counter, check_numbers,
-    check_plain, check_reads, check_shown,
+    Deed, History, Op, Outcome, SimKey, check_appends, check_contexts, check_counter,
+    check_numbers, check_plain, check_reads, check_shown,
 };
 use super::layouts::Operators;
 use super::nemesis::{self, FaultName};
@@ -42,7 +42,7 @@ pub struct Report {
     /// Its seed.
     pub seed: u64,
     /// What the seed drew.
-    pub config: Config,
+    pub config: SimConfig,
     /// What must not have happened; nothing if all is well.
     pub violations: Vec<String>,
     /// Hash over everything that was sent and answered: the same for the same seed.
@@ -83,9 +83,9 @@ pub struct Choice {
 /// Runs a seed. To be called in a paused, single-threaded runtime.
 pub async fn run(seed: u64, choice: &Choice) -> Report {
     let mut rng = Rng::new(seed);
-    let mut config = Config {
+    let mut config = SimConfig {
         collections: choice.collections,
-        ..Config::draw(&mut rng)
+        ..SimConfig::draw(&mut rng)
     };
     if choice.alike {
         config = config.alike();
@@ -182,7 +182,7 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
     let faults = nemesis::unleash(world);
     let end = Instant::now() + world.config.chaos;
     let mut clients: JoinSet<()> = (0..world.config.clients)
-        .map(|number| Client::new(world, history, number).run_until(end))
+        .map(|number| SimClient::new(world, history, number).run_until(end))
         .collect();
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| format!("a client ended badly: {error}"))?;
@@ -257,7 +257,7 @@ fn checks(world: &World, history: &History) -> Vec<String> {
     violations
 }
 
-fn check_key(world: &World, history: &History, key: &Key, ops: &[Op]) -> Result<(), String> {
+fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     if matches!(
         key.first(),
         Some(b'k' | b'h' | b'g' | b'x' | b'y' | b'z' | b'p')
@@ -296,7 +296,7 @@ fn check_key(world: &World, history: &History, key: &Key, ops: &[Op]) -> Result<
         Some(b'm')
             if key.ends_with(b"a") && config.writes_follow(client) && config.reads_meet(client) =>
         {
-            let other: Key = [&key[..key.len() - 1], b"b"].concat().into();
+            let other: SimKey = [&key[..key.len() - 1], b"b"].concat().into();
             let there = values_of(&*check::cell_of(world, db, &other)?);
             check_moved(ops, history.of(&other), [&last, &there])
         }

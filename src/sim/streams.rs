@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::clients::{Client, Told, ask};
-use super::history::{Deed, History, Key, Op};
+use super::clients::{SimClient, Told, ask};
+use super::history::{Deed, History, Op, SimKey};
 use super::world::World;
 use crate::base::id::Db;
 use crate::resp::Reply;
@@ -17,8 +17,8 @@ use crate::resp::Reply;
 /// An entry as a client got it.
 type Entry = (Bytes, Bytes);
 
-impl Client {
-    pub(super) async fn on_stream(&mut self, key: Key) {
+impl SimClient {
+    pub(super) async fn on_stream(&mut self, key: SimKey) {
         let name = format!("c{}", self.number);
         match self.rng.below(16) {
             0..=6 => {
@@ -75,7 +75,7 @@ impl Client {
         }
     }
 
-    async fn receive(&mut self, key: &Key, args: &[&[u8]]) {
+    async fn receive(&mut self, key: &SimKey, args: &[&[u8]]) {
         let began = self.history.lock().moment();
         let told = self.ask(Db(0), args).await;
         let entries = entries_of(&told.reply);
@@ -111,7 +111,7 @@ fn entries_of(reply: &Reply) -> Vec<Entry> {
 
 /// Has the groups of all streams get what they have not had, or not acknowledged, once everything is calm.
 pub async fn drain(world: &World, history: &Mutex<History>) {
-    let keys: Vec<Key> = history
+    let keys: Vec<SimKey> = history
         .lock()
         .keys()
         .map(|(key, _)| key.clone())

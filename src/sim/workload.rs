@@ -22,8 +22,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::clients::{Client, Told};
-use super::history::{Deed, Key, Outcome};
+use super::clients::{SimClient, Told};
+use super::history::{Deed, Outcome, SimKey};
 use crate::base::id::{Db, Region};
 use crate::causality::Dot;
 use crate::resp::Reply;
@@ -44,7 +44,7 @@ const MOMENT: Duration = Duration::from_millis(1);
 /// How long keys are new.
 const TIME_MS: u64 = 2_500;
 
-impl Client {
+impl SimClient {
     /// Sends one command, or a few that belong together.
     pub(super) async fn step(&mut self) {
         if self.likes_old() {
@@ -61,7 +61,7 @@ impl Client {
             FAMILIES
         };
         let family = families[self.rng.below(families.len() as u64) as usize];
-        let key: Key = format!(
+        let key: SimKey = format!(
             "{}{}",
             char::from(family),
             self.rng.below(self.world.config.keys)
@@ -97,7 +97,7 @@ impl Client {
 
     /// A key of these seconds, or of former ones: they are used less and less, so that what went wrong then is not all
     /// written over.
-    fn of_the_time(&mut self, key: Key) -> Key {
+    fn of_the_time(&mut self, key: SimKey) -> SimKey {
         let now = self.world.net.now_ms() / TIME_MS;
         let time = if self.rng.chance(0.6) {
             now
@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// Keys that are read with all siblings and written with contexts.
-    async fn on_context_register(&mut self, key: Key) {
+    async fn on_context_register(&mut self, key: SimKey) {
         let context = self.contexts.get(&key).cloned();
         match (self.rng.below(10), context) {
             (0..=3, _) | (8.., None) => self.read_siblings(key).await,
@@ -157,7 +157,7 @@ impl Client {
         }
     }
 
-    async fn read_siblings(&mut self, key: Key) {
+    async fn read_siblings(&mut self, key: SimKey) {
         let mut read = None;
         let siblings = |reply: &Reply| {
             read = read_context(reply);
@@ -175,7 +175,7 @@ impl Client {
     }
 
     /// Keys of plain commands, one or several at once.
-    async fn on_plain_register(&mut self, key: Key) {
+    async fn on_plain_register(&mut self, key: SimKey) {
         let mut value = self.value();
         if key.ends_with(CROWDED.as_bytes()) && value.ends_with(b"1") {
             value = [&value[..], &[b'.'; LONG]].concat().into();
@@ -228,8 +228,9 @@ impl Client {
         }
     }
 
-    async fn set_many(&mut self, key: Key, value: Bytes) {
-        let (other, also): (Key, _) = (format!("s{}", self.world.config.keys).into(), self.value());
+    async fn set_many(&mut self, key: SimKey, value: Bytes) {
+        let (other, also): (SimKey, _) =
+            (format!("s{}", self.world.config.keys).into(), self.value());
         let began = self.history.lock().moment();
         // What is named twice is what was said last.
         let told = self
@@ -244,8 +245,8 @@ impl Client {
         self.note(&other, began, Deed::Set(also), &told);
     }
 
-    async fn read_many(&mut self, key: Key) {
-        let other: Key = format!("s{}", self.world.config.keys).into();
+    async fn read_many(&mut self, key: SimKey) {
+        let other: SimKey = format!("s{}", self.world.config.keys).into();
         let began = self.history.lock().moment();
         let told = self.ask(Db(0), &[b"MGET", &key, &other, &key]).await;
         let Reply::Array(values) = &told.reply else {
@@ -257,7 +258,7 @@ impl Client {
     }
 
     /// A key that nobody else writes, by one command after the other, each at whichever node.
-    async fn on_own_register(&mut self, key: Key) {
+    async fn on_own_register(&mut self, key: SimKey) {
         let value = self.value();
         match self.rng.below(8) {
             0..=2 => {
@@ -286,7 +287,7 @@ impl Client {
     }
 
     /// Only owners count for locks, whatever else a client does. A lock is taken with SET NX and given back with a context, so that only what its holder wrote goes.
-    async fn on_lock(&mut self, key: Key) {
+    async fn on_lock(&mut self, key: SimKey) {
         self.quorum.strict = Some(true);
         let Some(token) = self.locks.get(&key).cloned() else {
             let token = self.value();
@@ -315,7 +316,7 @@ impl Client {
 
     /// Two keys that nobody else writes, between which a value moves.
     async fn on_moved_register(&mut self) {
-        let [one, other] = ["a", "b"].map(|which| Key::from(format!("m{}{which}", self.number)));
+        let [one, other] = ["a", "b"].map(|which| SimKey::from(format!("m{}{which}", self.number)));
         let (value, began) = (self.value(), self.history.lock().moment());
         let (source, told, deed) = match self.rng.below(6) {
             0 => (
@@ -390,7 +391,7 @@ impl Client {
         }
     }
 
-    async fn append(&mut self, key: Key) {
+    async fn append(&mut self, key: SimKey) {
         let word: Bytes = [&self.value()[..], b";"].concat().into();
         self.send(Db(0), &[b"APPEND", &key, &word], &key, |_| {
             Deed::Append(word.clone())
@@ -398,7 +399,7 @@ impl Client {
         .await;
     }
 
-    async fn take_number(&mut self, key: Key) {
+    async fn take_number(&mut self, key: SimKey) {
         let given = |reply: &Reply| match reply {
             Reply::Int(number) => Deed::Number(*number),
             _ => Deed::Add(1),
@@ -406,7 +407,7 @@ impl Client {
         self.send(Db(0), &[b"INCR", &key], &key, given).await;
     }
 
-    async fn count(&mut self, key: Key) {
+    async fn count(&mut self, key: SimKey) {
         match self.rng.below(4) {
             0 => {
                 self.send(Db(0), &[b"DECR", &key], &key, |_| Deed::Add(-1))
@@ -423,7 +424,7 @@ impl Client {
         }
     }
 
-    async fn count_and_take(&mut self, key: Key) {
+    async fn count_and_take(&mut self, key: SimKey) {
         match self.rng.below(8) {
             0 => {
                 let taken = |reply: &Reply| match reply {
@@ -442,7 +443,7 @@ impl Client {
     }
 
     /// Keys whose every value ends.
-    async fn write_for_a_while(&mut self, key: Key) {
+    async fn write_for_a_while(&mut self, key: SimKey) {
         let value = self.value();
         let ms = (50 + self.rng.below(1_000)).to_string();
         match self.rng.below(4) {
@@ -469,7 +470,7 @@ impl Client {
     }
 
     /// Keys of a database that is flushed now and then.
-    async fn on_flushed_database(&mut self, key: Key) {
+    async fn on_flushed_database(&mut self, key: SimKey) {
         let value = self.value();
         match self.rng.below(6) {
             0 if self.world.config.flushes => self.flush().await,

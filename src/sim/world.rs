@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::config::{Config, Weather};
-use super::disk::{self, Disk};
+use super::config::{SimConfig, Weather};
+use super::disk::{self, SimDisk};
 use super::env::{SimEnv, WallClock};
 use super::losses::Losses;
 use super::nemesis::FaultName;
@@ -37,7 +37,7 @@ const EARLIER_FEATURES: u64 = FEATURES & !NAMED_ENDS;
 /// See the module.
 pub struct World {
     /// What it was made of.
-    pub config: Config,
+    pub config: SimConfig,
     /// Its network.
     pub net: Arc<Net>,
     /// Who sees all.
@@ -74,7 +74,7 @@ pub enum Crash {
 
 /// What a machine is to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum MachineRole {
     /// It has never been used.
     Spare,
     /// It is a member's, up or down.
@@ -86,10 +86,10 @@ pub enum Part {
 /// What of a node outlives it, and the node, when it is up.
 struct Machine {
     id: NodeId,
-    disk: Arc<Disk>,
+    disk: Arc<SimDisk>,
     clock: Arc<WallClock>,
     running: Mutex<Running>,
-    part: Mutex<Part>,
+    part: Mutex<MachineRole>,
     /// The members, as it was told when it joined.
     told: Mutex<Option<Membership>>,
 }
@@ -104,21 +104,21 @@ struct Running {
 
 impl World {
     /// A world in which no node has started.
-    pub fn new(config: Config, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
+    pub fn new(config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
         let oracle = Arc::new(Mutex::new(Oracle::new(config.partitions)));
         let net = Net::new(oracle.clone(), rng.fork(), config.faults.weather, plant);
         let machines = (0..config.nodes + config.operators.spares).map(|at| Machine {
             id: NodeId(0x1000 + at as u64),
-            disk: Disk::new(oracle.clone(), rng.fork(), plant),
+            disk: SimDisk::new(oracle.clone(), rng.fork(), plant),
             clock: Arc::new(WallClock::new(
                 skew(&mut rng, config.faults.skew_ms),
                 rng.below(2_000) as i64 - 1_000,
             )),
             running: Mutex::default(),
             part: Mutex::new(if at < config.nodes {
-                Part::Member
+                MachineRole::Member
             } else {
-                Part::Spare
+                MachineRole::Spare
             }),
             told: Mutex::default(),
         });
@@ -162,11 +162,11 @@ impl World {
     }
 
     /// What a machine is to the cluster.
-    pub fn part(&self, at: usize) -> Part {
+    pub fn part(&self, at: usize) -> MachineRole {
         *self.machines[at].part.lock()
     }
 
-    pub(super) fn set_part(&self, at: usize, part: Part) {
+    pub(super) fn set_part(&self, at: usize, part: MachineRole) {
         *self.machines[at].part.lock() = part;
     }
 
@@ -178,7 +178,7 @@ impl World {
     /// Machines of members, up or down.
     pub fn members(&self) -> Vec<usize> {
         (0..self.len())
-            .filter(|at| self.part(*at) == Part::Member)
+            .filter(|at| self.part(*at) == MachineRole::Member)
             .collect()
     }
 
@@ -216,11 +216,11 @@ impl World {
     pub fn start(&self, at: usize) {
         let machine = &self.machines[at];
         let mut running = machine.running.lock();
-        if running.up.is_some() || self.part(at) != Part::Member {
+        if running.up.is_some() || self.part(at) != MachineRole::Member {
             return;
         }
         let Some(membership) = self.membership(at, running.life + 1) else {
-            return self.set_part(at, Part::Gone);
+            return self.set_part(at, MachineRole::Gone);
         };
         running.life += 1;
         tracing::trace!(
@@ -389,7 +389,7 @@ impl World {
     /// Which nodes have a dot, or may have it since they are down, or had it when they left.
     pub fn may_have(&self, region: Region, dot: Dot) -> BTreeSet<usize> {
         let may = |at: &usize| {
-            self.part(*at) != Part::Spare
+            self.part(*at) != MachineRole::Spare
                 && self
                     .node(*at)
                     .is_none_or(|(node, _)| node.replica().has(region, dot))

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::clients::Client;
+use super::clients::SimClient;
 use super::collections::{FIELDS, check_set, elements, elements_of};
-use super::history::{Deed, Key, Op, check_counter};
+use super::history::{Deed, Op, SimKey, check_counter};
 use super::world::World;
 use crate::base::id::Db;
 use crate::base::kind::{Kind, Tag};
@@ -19,12 +19,12 @@ use crate::model::Element;
 use crate::model::score::place_of;
 use crate::resp::Reply;
 
-impl Client {
+impl SimClient {
     pub(super) async fn on_scores(&mut self, number: u64) {
         let member = FIELDS[self.rng.below(FIELDS.len() as u64) as usize];
-        let key: Key = format!("z{number}").into();
+        let key: SimKey = format!("z{number}").into();
         // Each member is a history of its own.
-        let name: Key = [&key[..], b".", member].concat().into();
+        let name: SimKey = [&key[..], b".", member].concat().into();
         match self.rng.below(6) {
             0 => drop(self.ask(Db(0), &[b"ZSCORE", &key, member]).await),
             1 => drop(self.ask(Db(0), &[b"ZRANK", &key, member]).await),
@@ -47,7 +47,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn on_queue(&mut self, key: Key) {
+    pub(super) async fn on_queue(&mut self, key: SimKey) {
         let value = self.value();
         match self.rng.below(16) {
             0..=7 => {
@@ -80,7 +80,7 @@ fn taken(reply: &Reply) -> Deed {
 }
 
 /// What must hold of a member's score. `key` is that of its history.
-pub fn check_score(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
+pub fn check_score(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     let (zset, member) = key.split_at(key.len().saturating_sub(2));
     let there = elements(world, zset, Kind::Zset)?;
     let found = there
@@ -94,7 +94,7 @@ pub fn check_score(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
 }
 
 /// What must hold of a queue.
-pub fn check_queue(world: &World, key: &Key, ops: &[Op]) -> Result<(), String> {
+pub fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     let there = elements(world, key, Kind::Zset)?;
     check_set(ops, &there.iter().map(member_of).collect())?;
     check_order(world, key, &there)?;

@@ -12,8 +12,8 @@ use std::fmt::Display;
 use std::io::{self, Read, Write};
 
 pub use self::bucket::Bucket;
-pub use self::directory::Directory;
-pub use self::file::{BackupReader, BackupWriter, Place, Summary, damage};
+pub use self::directory::BackupDirectory;
+pub use self::file::{BackupReader, BackupWriter, FileSummary, FramePosition, damage};
 
 /// A directory or a bucket. It holds backups by name, and each backup is a flat set of files.
 pub trait Location: Display + Send + Sync {

@@ -36,7 +36,7 @@ use super::tables::Tables;
 use super::wal::{self, Journal, Recovered, Sealed, Writer};
 use super::{
     Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError,
-    Usage, Visitor,
+    StoreUsage, Visitor,
 };
 
 const MIB: u64 = 1024 * 1024;
@@ -268,13 +268,13 @@ impl Store for DiskStore {
         boot_id()
     }
 
-    fn usage(&self) -> Usage {
+    fn usage(&self) -> StoreUsage {
         let written = self.shared.journal.len();
         let rows = self.shared.rows.read();
         let waiting: u64 = rows.sealed.iter().map(|sealed| sealed.bytes).sum();
         let tables = self.shared.tables.usage(self.shared.room());
         let journal_bytes = written.saturating_add(waiting);
-        Usage {
+        StoreUsage {
             disk_bytes: tables.disk_bytes.saturating_add(journal_bytes),
             journal_bytes,
             journals: rows.sealed.len() as u64 + 1,

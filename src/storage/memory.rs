@@ -11,7 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::{Batch, Change, Durability, Fingerprint, Space, Store, StoreError, Usage, Visitor};
+use super::{
+    Batch, Change, Durability, Fingerprint, Space, Store, StoreError, StoreUsage, Visitor,
+};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -24,7 +26,7 @@ pub struct MemoryStore {
 
 /// What a disk looked like once: rows and mark.
 #[derive(Debug, Clone, Default)]
-pub struct Snapshot {
+pub struct DiskImage {
     rows: Rows,
     mark: Option<Bytes>,
 }
@@ -105,16 +107,16 @@ impl MemoryStore {
 
     /// An empty disk in place of this one: rows, mark and faults gone, fingerprint another.
     pub fn wipe(&self) {
-        self.put_back(Snapshot::default());
+        self.put_back(DiskImage::default());
         *self.faults.write() = Faults::default();
         let mut disk = self.disk.lock();
         disk.fingerprint = disk.fingerprint.wrapping_add(1);
     }
 
     /// What is on the disk now, to be put back later.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> DiskImage {
         let mark = self.disk.lock().mark.clone();
-        Snapshot {
+        DiskImage {
             rows: Rows::clone(&self.rows.read()),
             mark,
         }
@@ -122,13 +124,13 @@ impl MemoryStore {
 
     /// An older disk: rows as they were and, `with_mark`, the mark too. Without it the mark is newer than the rows, which
     /// is how a node notices.
-    pub fn restore(&self, snapshot: &Snapshot, with_mark: bool) {
+    pub fn restore(&self, snapshot: &DiskImage, with_mark: bool) {
         let mark = if with_mark {
             snapshot.mark.clone()
         } else {
             self.disk.lock().mark.clone()
         };
-        self.put_back(Snapshot {
+        self.put_back(DiskImage {
             rows: snapshot.rows.clone(),
             mark,
         });
@@ -145,7 +147,7 @@ impl MemoryStore {
         disk.boots = disk.boots.saturating_add(1);
     }
 
-    fn put_back(&self, snapshot: Snapshot) {
+    fn put_back(&self, snapshot: DiskImage) {
         let mut disk = self.disk.lock();
         disk.tail.clear();
         disk.synced = snapshot.rows.clone();
@@ -283,16 +285,16 @@ impl Store for MemoryStore {
         u128::from(self.disk.lock().boots) + 1
     }
 
-    fn usage(&self) -> Usage {
+    fn usage(&self) -> StoreUsage {
         let rows = self.rows.read();
         let bytes = rows
             .iter()
             .flatten()
             .map(|(key, value)| key.len().saturating_add(value.len()) as u64)
             .sum();
-        Usage {
+        StoreUsage {
             disk_bytes: bytes,
-            ..Usage::default()
+            ..StoreUsage::default()
         }
     }
 

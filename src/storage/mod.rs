@@ -167,7 +167,7 @@ pub enum StoreError {
 
 /// What a store occupies and does, for metrics. A number the engine does not have is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
+pub struct StoreUsage {
     /// Bytes on disk, journals included.
     pub disk_bytes: u64,
     /// Bytes of the journal on disk.
@@ -276,7 +276,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// What the store occupies and does.
-    fn usage(&self) -> Usage;
+    fn usage(&self) -> StoreUsage;
 
     /// Housekeeping off the way of reads and writes, to be called every second or so, also on an idle node. Reports a
     /// failure that happened in the background.

@@ -45,7 +45,7 @@ use super::format::{DataDir, OpenError};
 use super::memtable::{Overlay, Row};
 use super::room::Room;
 use super::wal::Marker;
-use super::{MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, Usage};
+use super::{MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage};
 use crate::base::codec::Reader;
 
 /// Runs of unmerged tables at which rows should come no faster than compaction merges them.
@@ -281,9 +281,9 @@ impl Tables {
     }
 
     /// Its part of the usage.
-    pub fn usage(&self, room: Room) -> Usage {
+    pub fn usage(&self, room: Room) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
-        Usage {
+        StoreUsage {
             disk_bytes: self.all_trees().map(Keyspace::disk_space).sum(),
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
             merge_bytes: self
@@ -296,7 +296,7 @@ impl Tables {
             compaction_micros: steps(&self.steps.micros),
             cache_bytes: self.db.cache_size(),
             cache_limit_bytes: self.db.cache_capacity(),
-            ..Usage::default()
+            ..StoreUsage::default()
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
 use redynamo::causality::counter::{Seen, run_of, seen_by_replacing, seen_over, total};
-use redynamo::causality::{Cell, Clock, Dot, Payload, Run, Stamp, Value, Version};
+use redynamo::causality::{Cell, Clock, CounterShare, Dot, Payload, Stamp, Value, Version};
 
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::world::{Delta, Replica, Sweeping, below, broadcast, other, pair, settle, take};
@@ -381,7 +381,7 @@ impl World {
             .collect();
         let delta = replica.commit(
             ROW,
-            Payload::Run(Run::of(first, sum + i128::from(by))),
+            Payload::Run(CounterShare::of(first, sum + i128::from(by))),
             superseded,
         );
         self.holds

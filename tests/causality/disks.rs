@@ -3,7 +3,7 @@
 
 use redynamo::base::rng::Rng;
 use redynamo::model::Fault;
-use redynamo::storage::memory::Snapshot;
+use redynamo::storage::memory::DiskImage;
 
 use crate::real::{Ghost, Machine, Told, refused, settle};
 use crate::seeds::{Outcome, holds, is_caught};
@@ -55,7 +55,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
         Ghost::default(),
         Vec::<(usize, Told)>::new(),
     );
-    let mut backups: [Option<Snapshot>; 3] = Default::default();
+    let mut backups: [Option<DiskImage>; 3] = Default::default();
     for _ in 0..200 {
         let me = below(&mut rng, 3);
         let near = other(&mut rng, me, 3);
@@ -142,7 +142,7 @@ fn settle_doubt(
     }
 }
 
-fn befall(rng: &mut Rng, me: &mut Machine, fate: Fate, backup: Option<&Snapshot>) {
+fn befall(rng: &mut Rng, me: &mut Machine, fate: Fate, backup: Option<&DiskImage>) {
     let mut lost = matches!(fate, Fate::Wiped);
     match (fate, backup) {
         (Fate::PowerCut, _) => {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use redynamo::base::rng::Rng;
 use redynamo::causality::counter::{run_of, seen_by_replacing, seen_over, total};
 use redynamo::causality::expiry::{Deadline, generation, of_key, of_value};
-use redynamo::causality::{Cell, Dot, Expiry, Payload, Run, Stamp, Value, Version};
+use redynamo::causality::{Cell, CounterShare, Dot, Expiry, Payload, Stamp, Value, Version};
 
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::world::{Delta, Replica, below};
@@ -333,7 +333,7 @@ fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> 
     let own = own
         .filter_map(|version| Some((run_of(version)?, version.dot)))
         .find(|((run, _), _)| run.actor == me.actor);
-    let run = Run::of(
+    let run = CounterShare::of(
         own.map(|((run, _), _)| run),
         by + own.map_or(0, |((_, run), _)| run.sum),
     );

@@ -10,7 +10,7 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::expiry::Deadline;
 use redynamo::causality::{Dot, Payload};
 use redynamo::model::{Draft, Fault, RowKey, Ttl};
-use redynamo::replica::{Described, Said, Stretch};
+use redynamo::replica::{Described, RangeContents, Stretch};
 
 use crate::real::{Machine, REGION, Sync, Told, refused};
 use crate::seeds::{Outcome, holds, is_caught};
@@ -244,7 +244,7 @@ fn who_asks_out_of_order_and_would_conclude_from_a_row_is_made_to_begin_anew() {
         };
         Described {
             stretch,
-            said: Said::Rows(Vec::new()),
+            said: RangeContents::Rows(Vec::new()),
         }
     };
     let (first, second) = (described(&from, &middle), described(&middle, &to));

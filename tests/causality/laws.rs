@@ -9,7 +9,9 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
 use redynamo::causality::counter::{run_of, seen_by_replacing};
 use redynamo::causality::expiry::generation;
-use redynamo::causality::{Cell, Clock, Dot, Expiry, Payload, RowChange, Run, Stamp, Value};
+use redynamo::causality::{
+    Cell, Clock, CounterShare, Dot, Expiry, Payload, RowChange, Stamp, Value,
+};
 
 use crate::world::{Delta, Replica, Row, Sweeping, below, pair};
 
@@ -128,7 +130,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
                 .filter(|((run, _), _)| run.actor == me.actor)
                 .max_by_key(|(_, dot)| dot.counter);
             let sum = i128::from(*by) + own.map_or(0, |((_, run), _)| run.sum);
-            let run = Run::of(own.map(|((run, _), _)| run), sum);
+            let run = CounterShare::of(own.map(|((run, _), _)| run), sum);
             me.commit(
                 row,
                 Payload::Run(run),

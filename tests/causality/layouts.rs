@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use redynamo::base::id::{ClusterId, NodeId, Partition};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::{InForce, Layouts, Member, MemberState, Membership, Place, Subject};
+use redynamo::cluster::{InForce, Layouts, Member, MemberState, Membership, Placement, Subject};
 use redynamo::ring::Partitions;
 
 use crate::seeds::{Outcome, holds, is_caught};
@@ -321,7 +321,7 @@ impl World {
         let mut next = knows.clone();
         let place = match next.place_of(about) {
             Some(_) if next.latest().members().len() > 3 => None,
-            _ => Some(Place {
+            _ => Some(Placement {
                 weight: 1,
                 zone: String::new(),
             }),

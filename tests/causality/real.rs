@@ -13,8 +13,8 @@ use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response};
 use redynamo::replica::{
-    Applied, Commit, Comparison, Described, Found, LeafRows, Next, Options, Pulling, Replica,
-    Snapshot, rows_said,
+    Applied, Commit, Comparison, Described, LeafRows, Next, Options, Pulling, RangeFindings,
+    Replica, Snapshot, rows_said,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -430,7 +430,7 @@ impl Sync {
         Ok(missing.is_empty())
     }
 
-    fn count(&mut self, stretches: Vec<Described>, found: &Found) {
+    fn count(&mut self, stretches: Vec<Described>, found: &RangeFindings) {
         let (mut asked, mut answered) = (BytesMut::new(), BytesMut::new());
         self.traffic.read += rows_said(&stretches);
         Request::Compare {
@@ -440,7 +440,7 @@ impl Sync {
             names_end: true,
         }
         .put(FEATURES, &mut asked);
-        Response::Compared(Found {
+        Response::Compared(RangeFindings {
             rows: Vec::new(),
             ..found.clone()
         })

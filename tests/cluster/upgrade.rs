@@ -12,7 +12,7 @@ use redynamo::base::codec::{Reader, put_bytes};
 use redynamo::base::id::{Db, NodeId};
 use redynamo::cluster::{FEATURES, Health, Member, MemberState, Membership};
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
-use redynamo::peer::handshake::{Hello, LinkSecret, Side, Step, VERSION};
+use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{Request, Response};
 
 use super::process::{Node, PATIENCE, free_ports};
@@ -46,7 +46,7 @@ impl Line {
         self.stream.write_all(&out).unwrap();
     }
 
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &HandshakeStep) {
         let mut body = BytesMut::new();
         step.put(&mut body);
         self.say(0, &body);
@@ -64,8 +64,8 @@ impl Line {
         }
     }
 
-    fn hear_step(&mut self) -> Step {
-        Step::read(self.hear().unwrap().body).unwrap()
+    fn hear_step(&mut self) -> HandshakeStep {
+        HandshakeStep::read(self.hear().unwrap().body).unwrap()
     }
 }
 
@@ -96,7 +96,7 @@ impl Program {
         let inner = Reader::new(own.clone().into()).bytes().unwrap();
         put_bytes(&mut longer, &[&inner[..], self.more].concat());
         let (version, cluster_name) = (self.version, "redynamo".into());
-        Step::Hello(Hello {
+        HandshakeStep::Hello(Hello {
             version,
             cluster_name,
             cluster: None,
@@ -114,12 +114,16 @@ impl Program {
         let mut line = Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap());
         let hello = self.hello(own_port);
         line.say(0, &hello);
-        let Step::Challenge { nonce, proof } = line.hear_step() else {
+        let HandshakeStep::Challenge { nonce, proof } = line.hear_step() else {
             panic!("a challenge")
         };
-        assert!(secret().accepts(&proof, Side::Acceptor, &hello, &nonce));
-        line.step(&Step::Proof(secret().proof(Side::Dialler, &hello, &nonce)));
-        let Step::Welcome { membership, .. } = line.hear_step() else {
+        assert!(secret().accepts(&proof, Prover::Acceptor, &hello, &nonce));
+        line.step(&HandshakeStep::Proof(secret().proof(
+            Prover::Dialler,
+            &hello,
+            &nonce,
+        )));
+        let HandshakeStep::Welcome { membership, .. } = line.hear_step() else {
             panic!("a welcome")
         };
         membership
@@ -131,15 +135,15 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
     for stream in listener.incoming() {
         let mut line = Line::over(stream.unwrap());
         let Some(hello) = line.hear() else { continue };
-        line.step(&Step::Challenge {
+        line.step(&HandshakeStep::Challenge {
             nonce: [9; 16],
-            proof: secret().proof(Side::Acceptor, &hello.body, &[9; 16]),
+            proof: secret().proof(Prover::Acceptor, &hello.body, &[9; 16]),
         });
-        let Step::Proof(proof) = line.hear_step() else {
+        let HandshakeStep::Proof(proof) = line.hear_step() else {
             panic!("a proof")
         };
-        assert!(secret().accepts(&proof, Side::Dialler, &hello.body, &[9; 16]));
-        line.step(&Step::Welcome {
+        assert!(secret().accepts(&proof, Prover::Dialler, &hello.body, &[9; 16]));
+        line.step(&HandshakeStep::Welcome {
             membership: membership.clone(),
             former: None,
         });

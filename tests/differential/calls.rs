@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
-use redynamo::commands::core::spec::{Group, Run, Spec};
-use redynamo::commands::core::syntax::{Argument, Kind, parse};
+use redynamo::commands::core::spec::{Group, Handler, Spec};
+use redynamo::commands::core::syntax::{Argument, ArgumentKind, parse};
 use redynamo::commands::{all, resolve};
 
 /// Commands that are not called, and why.
@@ -114,8 +114,8 @@ impl Caller {
     /// One that draws from what `knows` knows.
     pub fn new(mut knows: impl FnMut(&str) -> bool) -> Caller {
         let called = |spec: &&'static Spec| {
-            let of_data =
-                matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo;
+            let of_data = matches!(spec.run, Handler::Read(_) | Handler::Write(_))
+                && spec.group != Group::Dynamo;
             let name = spec.full_name().to_uppercase();
             of_data && !LEFT_OUT.iter().any(|(left_out, _)| *left_out == name) && knows(&name)
         };
@@ -226,12 +226,12 @@ impl Caller {
                 words.extend(argument.token.map(str::to_owned));
             }
             match argument.kind {
-                Kind::PureToken => {}
-                Kind::Block => argument
+                ArgumentKind::PureToken => {}
+                ArgumentKind::Block => argument
                     .arguments
                     .iter()
                     .for_each(|part| self.put(spec, part, words)),
-                Kind::OneOf => {
+                ArgumentKind::OneOf => {
                     let all = &argument.arguments;
                     let chosen = self.rng.below(all.len() as u64) as usize;
                     // Of ids that Redis makes up no two are the same, and what `~` removes depends on how it stores them.
@@ -253,7 +253,7 @@ impl Caller {
     fn value(&mut self, spec: &'static Spec, argument: &Argument) -> String {
         let name = argument.name.as_str();
         match (argument.kind, spec.group, name) {
-            (Kind::Key, ..) => return self.key(spec),
+            (ArgumentKind::Key, ..) => return self.key(spec),
             (_, _, "numkeys" | "numfields") => {
                 let times = 1 + self.rng.below(3) as usize;
                 self.times = Some(times);
@@ -263,15 +263,19 @@ impl Caller {
         }
         let pool = match (argument.kind, spec.group, name) {
             // Without a star nothing is sorted, and sets have orders of their own.
-            (Kind::Pattern, ..) if argument.token == Some("BY") => &["*", "w_*", "h*->a"][..],
-            (Kind::Pattern, ..) if spec.name.starts_with("SORT") => {
+            (ArgumentKind::Pattern, ..) if argument.token == Some("BY") => {
+                &["*", "w_*", "h*->a"][..]
+            }
+            (ArgumentKind::Pattern, ..) if spec.name.starts_with("SORT") => {
                 &["#", "*", "w_*", "h*->a", "x"]
             }
-            (Kind::Pattern, ..) => &["*", "a*", "[ab]*", "?", "\\*", "[^a]"][..],
-            (Kind::UnixTime, _, "unix-time-seconds") => {
+            (ArgumentKind::Pattern, ..) => &["*", "a*", "[ab]*", "?", "\\*", "[^a]"][..],
+            (ArgumentKind::UnixTime, _, "unix-time-seconds") => {
                 &["33177117420", "40000000000", "1", "35000000000"]
             }
-            (Kind::UnixTime, ..) => &["33177117420123", "40000000000000", "1", "35000000000500"],
+            (ArgumentKind::UnixTime, ..) => {
+                &["33177117420123", "40000000000000", "1", "35000000000500"]
+            }
             (_, _, "cursor") => &["0"],
             (_, _, "count") if spec.name.ends_with("SCAN") || spec.name == "SPOP" => &["1000"],
             (_, _, "count") if is_delicate(spec) => &["0", "1", "2", "3", "100", "-1", "-5"],
@@ -303,7 +307,7 @@ impl Caller {
             (_, _, "encoding") => &[
                 "i5", "u8", "u3", "i64", "u63", "u64", "i16", "u1", "i0", "x",
             ],
-            (_, _, "increment") if argument.kind == Kind::Double => FLOATS,
+            (_, _, "increment") if argument.kind == ArgumentKind::Double => FLOATS,
             (_, _, "increment" | "decrement" | "value") if self.rng.chance(0.1) => LARGE,
             (_, _, "increment" | "decrement") => NUMBERS,
             (_, Group::Stream, "id") if spec.name == "XREADGROUP" && self.rng.chance(0.7) => &[">"],
@@ -320,8 +324,8 @@ impl Caller {
             (_, Group::Stream, "consumer") => &["alice", "bob"],
             (_, Group::Stream, "min-idle-time" | "ms") => &["0", "0", "1000000"],
             (_, _, "count") => COUNTS,
-            (Kind::Integer, ..) => NUMBERS,
-            (Kind::Double, ..) => FLOATS,
+            (ArgumentKind::Integer, ..) => NUMBERS,
+            (ArgumentKind::Double, ..) => FLOATS,
             _ => TEXTS,
         };
         self.one_of(pool)

@@ -27,7 +27,7 @@ mod testing;
 mod wire;
 
 use bytes::{Bytes, BytesMut};
-use harness::Replica;
+use harness::TestReplica;
 use redynamo::commands::transactions::Multi;
 use redynamo::resp::{Protocol, Reply, encode};
 
@@ -52,13 +52,13 @@ impl Speaker for Connection {
 
 /// The commands without a server. What stands between MULTI and EXEC is run at once, and answered by EXEC.
 struct InMemory {
-    replica: Replica,
+    replica: TestReplica,
     queued: Option<Vec<Reply>>,
 }
 
 impl InMemory {
     fn new(protocol: Protocol) -> InMemory {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         replica.session.protocol = protocol;
         InMemory {
             replica,

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
-use redynamo::commands::core::spec::Run;
+use redynamo::commands::core::spec::Handler;
 use redynamo::commands::resolve;
 use redynamo::resp::Protocol;
 
@@ -331,7 +331,7 @@ fn random_commands_are_answered_by_the_program_as_redis_does() {
 #[test]
 fn every_command_that_draws_on_rows_is_among_the_templates() {
     for spec in redynamo::commands::all()
-        .filter(|spec| matches!(spec.run, Run::Write(_)) && spec.container.is_empty())
+        .filter(|spec| matches!(spec.run, Handler::Write(_)) && spec.container.is_empty())
     {
         let is_ours = spec.name.starts_with("DYNAMO");
         let twins = ["PSETEX", "PEXPIRE", "EXPIREAT"];

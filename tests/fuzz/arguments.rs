@@ -8,7 +8,7 @@ use redynamo::commands::{everything, resolve};
 use redynamo::resp::{Reply, inline};
 
 use super::engine::{Target, outcome};
-use super::harness::Replica;
+use super::harness::TestReplica;
 
 /// After so many commands the replica is a new one, so that every input is met by little.
 const COMMANDS: u64 = 2_000;
@@ -32,7 +32,7 @@ fn arguments_of_commands() {
         words: words(),
         may_allocate: 256 << 20,
     };
-    let (mut replica, mut done) = (Replica::new(1), 0);
+    let (mut replica, mut done) = (TestReplica::new(1), 0);
     target.fuzz(scripts(), |input| {
         let Ok(args) = inline::split(input) else {
             return 0;
@@ -42,7 +42,7 @@ fn arguments_of_commands() {
         }
         done += 1;
         if done % COMMANDS == 0 {
-            replica = Replica::new(1);
+            replica = TestReplica::new(1);
         }
         replica.now += 1;
         let called = resolve(&args)

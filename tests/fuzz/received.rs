@@ -9,7 +9,7 @@ use redynamo::causality::context::{Context, ContextKey, Sealer};
 use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
-use redynamo::peer::handshake::Step;
+use redynamo::peer::handshake::HandshakeStep;
 use redynamo::peer::{Errand, Request, Response};
 
 use super::engine::{Target, outcome};
@@ -89,7 +89,9 @@ fn responses_of_peers() {
 
 #[test]
 fn steps_of_a_handshake() {
-    target("handshake").fuzz(beginnings(), |input| read(input, Step::read, Step::put));
+    target("handshake").fuzz(beginnings(), |input| {
+        read(input, HandshakeStep::read, HandshakeStep::put)
+    });
 }
 
 /// Frames whose checksum holds, and others, come out whole or not at all.

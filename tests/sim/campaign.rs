@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::{Choice, Config, Plant, Report, run};
+use redynamo::sim::{Choice, Plant, Report, SimConfig, run};
 
 use super::{number, simulate};
 
@@ -66,7 +66,7 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
                     Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds.end)
                 {
                     if number("REDYNAMO_ALIKE") == Some(0)
-                        && Config::draw(&mut Rng::new(seed)).second.is_none()
+                        && SimConfig::draw(&mut Rng::new(seed)).second.is_none()
                     {
                         continue;
                     }

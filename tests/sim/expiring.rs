@@ -9,7 +9,7 @@ use redynamo::resp::Reply;
 use redynamo::sim::clients::ask;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY};
@@ -54,7 +54,7 @@ async fn send(world: &World, at: usize, db: Db, words: &str) -> Reply {
 
 /// How many keys are gone, at any node, although somebody was told that they stay.
 async fn ended(db: Db, how: Alone) -> usize {
-    let mut config: Config = config(3, 3, 16);
+    let mut config: SimConfig = config(3, 3, 16);
     config.options.strict = StrictDatabases::These(vec![1]);
     let world = started(config, 1).await;
     // Each node coordinates some of them.

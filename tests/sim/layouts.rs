@@ -15,7 +15,7 @@ use redynamo::sim::config::Weather;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, Plant, World, check};
+use redynamo::sim::{Plant, SimConfig, World, check};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -25,8 +25,8 @@ use super::simulate;
 const KEYS: usize = 60;
 const LONG: Duration = Duration::from_secs(60);
 
-fn with_spares(nodes: usize, spares: usize) -> Config {
-    let mut config = Config {
+fn with_spares(nodes: usize, spares: usize) -> SimConfig {
+    let mut config = SimConfig {
         operators: Operators {
             spares,
             ..Operators::default()
@@ -406,7 +406,7 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
 /// Whether reads find what was written, whoever is asked, while a cluster of single owners grows over slow links.
 fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
     simulate(async {
-        let config = Config {
+        let config = SimConfig {
             operators: Operators {
                 spares: 2,
                 ..Operators::default()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::cluster::{Member, MemberState, Verdict};
-use redynamo::node::{Entry, Node, Wish};
+use redynamo::node::{Node, Reception, Wish};
 use redynamo::peer::{Request, Response};
 use redynamo::sim::World;
 use redynamo::sim::config::Weather;
@@ -192,7 +192,9 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
         (member.incarnation, member.state, member.decision) = (1_000, MemberState::Up, 0);
         for joining in [false, true] {
             let admission = node(&world, 1).admit(member.clone(), joining).await;
-            assert!(matches!(admission, Ok(Entry::Dismissed(why)) if why.contains("was removed")));
+            assert!(
+                matches!(admission, Ok(Reception::Dismissed(why)) if why.contains("was removed"))
+            );
         }
         assert!(
             !node(&world, 1)
@@ -227,7 +229,10 @@ fn a_newcomer_of_whom_others_tell_meanwhile_is_not_taken_for_somebody_else() {
         told.members.insert(newcomer.id, newcomer.clone());
         let (admission, ()) =
             tokio::join!(here.admit(newcomer, false), async { here.learn(&told) });
-        assert!(matches!(admission, Ok(Entry::Known(_))), "{admission:?}");
+        assert!(
+            matches!(admission, Ok(Reception::Known(_))),
+            "{admission:?}"
+        );
         world.end();
     });
 }
@@ -265,7 +270,7 @@ fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
         );
         assert_eq!(
             node(&world, 0).admit(newcomer("n1"), true).await,
-            Ok(Entry::Known(1))
+            Ok(Reception::Known(1))
         );
         assert!(
             !node(&world, 0)

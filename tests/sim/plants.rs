@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::{Choice, Config, Plant, run};
+use redynamo::sim::{Choice, Plant, SimConfig, run};
 
 use super::campaign::choice;
 use super::{number, simulate};
@@ -85,7 +85,7 @@ fn seeds(plant: Plant) -> Vec<u64> {
         SEEDS_TO_FIND
     };
     (0..most)
-        .filter(|seed| plant.shows_in(&Config::draw(&mut Rng::new(*seed))))
+        .filter(|seed| plant.shows_in(&SimConfig::draw(&mut Rng::new(*seed))))
         .collect()
 }
 

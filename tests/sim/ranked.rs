@@ -10,7 +10,7 @@ use redynamo::resp::Reply;
 use redynamo::sim::clients::{Asking, ask_as};
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::scenarios::{config, started_deaf};
@@ -32,7 +32,7 @@ impl Cluster {
         Cluster::of(config(nodes, 3, 1), seed).await
     }
 
-    pub async fn of(config: Config, seed: u64) -> Cluster {
+    pub async fn of(config: SimConfig, seed: u64) -> Cluster {
         let nodes = config.nodes;
         let world = started_deaf(config, seed).await;
         let view = world.node(0).unwrap().0.coordinator.view.load_full();

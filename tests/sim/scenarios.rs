@@ -19,7 +19,7 @@ use redynamo::sim::config::Faults;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, Plant, World, check};
+use redynamo::sim::{Plant, SimConfig, World, check};
 use redynamo::storage::SyncPolicy;
 use tokio::time::sleep;
 
@@ -28,9 +28,9 @@ use super::simulate;
 const LONG: Duration = Duration::from_secs(30);
 
 /// A cluster in which nothing goes wrong by itself: N as given, R and W majorities.
-pub fn config(nodes: usize, replicas: u8, partitions: u16) -> Config {
+pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     let majority = replicas.min(nodes as u8) / 2 + 1;
-    Config {
+    SimConfig {
         nodes,
         replicas,
         earlier: 0,
@@ -62,18 +62,18 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> Config {
     }
 }
 
-pub async fn started(config: Config, seed: u64) -> Arc<World> {
+pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, None).await
 }
 
 /// The same where nodes do not hear whom others reach: as long as a link is broken there may be two coordinators. So it is for a
 /// moment when one breaks.
-pub async fn started_deaf(config: Config, seed: u64) -> Arc<World> {
+pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 
 /// The same with a planted bug.
-pub async fn started_with(config: Config, seed: u64, plant: Option<Plant>) -> Arc<World> {
+pub async fn started_with(config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
     let world = World::new(config, Rng::new(seed), plant);
     world.start_all();
     assert!(world.settled(LONG).await);

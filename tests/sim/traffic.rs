@@ -10,7 +10,7 @@ use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::ring::Partitions;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, started};
@@ -110,7 +110,7 @@ fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
             spares: 1,
             ..Operators::default()
         };
-        let mut config = Config {
+        let mut config = SimConfig {
             operators,
             ..config(nodes, 3, 16)
         };

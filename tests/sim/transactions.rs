@@ -13,7 +13,7 @@ use redynamo::replication::scripts::transaction;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -159,7 +159,7 @@ fn stay_whole(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range
 fn a_cluster_that_is_upgraded_node_by_node_goes_on_and_tells_each_what_its_program_reads() {
     simulate(async {
         let world = started(
-            Config {
+            SimConfig {
                 earlier: 3,
                 ..config(3, 3, 4)
             },

@@ -11,7 +11,7 @@ use super::wire::{Args, write_bulk, write_command, write_header};
 use crate::ring::slot::hashtag;
 
 /// One command for the target.
-pub struct Op {
+pub struct TargetCommand {
     pub db: u8,
     pub args: Args,
     /// The keys that it writes, then those that it only reads.
@@ -28,9 +28,9 @@ pub struct Op {
     pub recopy_on_error: bool,
 }
 
-impl Op {
-    pub fn new(name: &Name, args: Args) -> Op {
-        Op {
+impl TargetCommand {
+    pub fn new(name: &Name, args: Args) -> TargetCommand {
+        TargetCommand {
             db: name.db,
             args,
             keys: smallvec![name.clone()],
@@ -77,7 +77,7 @@ fn group(name: &Name) -> Group<'_> {
 }
 
 /// The groups of an op's keys, except that of its first key.
-fn other_groups(op: &Op) -> impl Iterator<Item = Group<'_>> {
+fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
     op.keys[1..]
         .iter()
         .map(group)
@@ -99,7 +99,11 @@ struct Place {
 ///
 /// Ops that share a group keep their order on one connection. Whenever a key repeats, a node's pipeline waits for the
 /// other replicas. So the first op of every group goes first, then the second, and a busy group's ops share transactions.
-pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> Vec<Vec<Unit>> {
+pub fn schedule(
+    ops: &[TargetCommand],
+    lanes: usize,
+    lane_of: impl Fn(&Name) -> usize,
+) -> Vec<Vec<Unit>> {
     let mut places: HashMap<Group, Place> = HashMap::with_capacity(ops.len());
     for (op, name) in ops
         .iter()
@@ -142,16 +146,16 @@ pub fn schedule(ops: &[Op], lanes: usize, lane_of: impl Fn(&Name) -> usize) -> V
 }
 
 /// The stretches of a lane that share a database; each begins with a `SELECT`.
-pub fn runs<'a>(ops: &'a [Op], lane: &'a [Unit]) -> impl Iterator<Item = &'a [Unit]> {
+pub fn runs<'a>(ops: &'a [TargetCommand], lane: &'a [Unit]) -> impl Iterator<Item = &'a [Unit]> {
     lane.chunk_by(|one, next| ops[one[0]].db == ops[next[0]].db)
 }
 
 /// How many commands a unit queues between `MULTI` and `EXEC`; none if it is a plain command.
-pub fn queued(ops: &[Op], unit: &Unit) -> Option<usize> {
+pub fn queued(ops: &[TargetCommand], unit: &Unit) -> Option<usize> {
     Some(unit.len() + usize::from(ops[unit[0]].replaces)).filter(|count| *count > 1)
 }
 
-pub fn write_lane(mut out: impl Write, ops: &[Op], lane: &[Unit]) -> io::Result<()> {
+pub fn write_lane(mut out: impl Write, ops: &[TargetCommand], lane: &[Unit]) -> io::Result<()> {
     for run in runs(ops, lane) {
         write_command(&mut out, &["SELECT", &ops[run[0][0]].db.to_string()])?;
         for unit in run {
@@ -181,9 +185,9 @@ mod tests {
                     key: vec![key].into(),
                 })
                 .collect();
-            Op {
+            TargetCommand {
                 keys: keys.clone(),
-                ..Op::new(&keys[0], Vec::new())
+                ..TargetCommand::new(&keys[0], Vec::new())
             }
         };
         let planned = |line: &str| {

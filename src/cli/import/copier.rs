@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::batch::Op;
-use super::error::{Error, Result};
+use super::batch::TargetCommand;
+use super::error::{ImportError, Result};
 use super::job::{Job, PAUSE, now};
 use super::options::Policy;
-use super::progress::Progress;
+use super::progress::ImportProgress;
 use super::state::{Checkpoint, Name, Phase, State, Table};
-use super::target::{Failure, Sent, Target};
+use super::target::{Failure, ImportTarget, Sent};
 use super::wire::args;
 
 pub const BATCH_OPS: usize = 4096;
@@ -24,7 +24,7 @@ const CLOCK_SKEW: u64 = 1000;
 
 pub struct Copier<'a> {
     pub job: &'a Job,
-    pub progress: &'a Mutex<Progress>,
+    pub progress: &'a Mutex<ImportProgress>,
     pub state: State,
     pub at: Checkpoint,
     pub policy: Policy,
@@ -36,8 +36,8 @@ pub struct Copier<'a> {
     pub postpones: bool,
     /// Whether the keys that are being loaded have never been written, so that none needs deleting first.
     pub is_first_pass: bool,
-    target: Target<'a>,
-    batch: Vec<Op>,
+    target: ImportTarget<'a>,
+    batch: Vec<TargetCommand>,
     batch_bytes: usize,
     /// The target works on this batch while the next one is made.
     sent: Option<Sent>,
@@ -49,7 +49,11 @@ pub struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    pub fn open(job: &'a Job, dir: &Path, progress: &'a Mutex<Progress>) -> Result<Copier<'a>> {
+    pub fn open(
+        job: &'a Job,
+        dir: &Path,
+        progress: &'a Mutex<ImportProgress>,
+    ) -> Result<Copier<'a>> {
         let state = State::open(dir)?;
         let at = state.checkpoint()?;
         Ok(Copier {
@@ -62,7 +66,7 @@ impl<'a> Copier<'a> {
             is_first_pass: at.phase == Phase::New,
             at,
             state,
-            target: Target::new(job),
+            target: ImportTarget::new(job),
             batch: Vec::new(),
             batch_bytes: 0,
             sent: None,
@@ -72,7 +76,7 @@ impl<'a> Copier<'a> {
         })
     }
 
-    pub fn push(&mut self, op: Op) -> Result<()> {
+    pub fn push(&mut self, op: TargetCommand) -> Result<()> {
         self.batch_bytes += op
             .args
             .iter()
@@ -87,11 +91,11 @@ impl<'a> Copier<'a> {
     }
 
     pub fn delete(&mut self, name: &Name) -> Result<()> {
-        self.push(Op::new(name, args!["DEL", name.key.clone()]))
+        self.push(TargetCommand::new(name, args!["DEL", name.key.clone()]))
     }
 
     /// The target, once it has answered everything that was pushed.
-    pub fn target(&mut self) -> Result<&mut Target<'a>> {
+    pub fn target(&mut self) -> Result<&mut ImportTarget<'a>> {
         self.dispatch()?;
         self.collect()?;
         Ok(&mut self.target)
@@ -121,8 +125,8 @@ impl<'a> Copier<'a> {
     }
 
     /// The error for writes that keep failing.
-    pub fn unavailable(&self) -> Error {
-        Error::TargetUnavailable(self.trouble.clone())
+    pub fn unavailable(&self) -> ImportError {
+        ImportError::TargetUnavailable(self.trouble.clone())
     }
 
     fn dispatch(&mut self) -> Result<()> {
@@ -172,7 +176,7 @@ impl<'a> Copier<'a> {
             }
         }
         if let Some(why) = fatal {
-            return Err(Error::TargetRefuses(why));
+            return Err(ImportError::TargetRefuses(why));
         }
         if !troubled {
             self.failing_since = None;

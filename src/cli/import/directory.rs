@@ -5,12 +5,12 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 
 /// Says which import the state belongs to, and is locked while that runs.
 const IDENTITY: &str = "redynamo-import.lock";
 
-pub struct Directory {
+pub struct StateDirectory {
     pub path: PathBuf,
     lock: File,
     /// Whether this run made the directory, or gave it its name.
@@ -19,7 +19,7 @@ pub struct Directory {
 
 /// What must not change between two runs of one import.
 #[derive(Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct ImportIdentity {
     pub cluster_id: String,
     /// The source with its slots or file sizes, and the filter.
     pub source: String,
@@ -32,8 +32,8 @@ fn create_private(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-impl Directory {
-    pub fn open(path: PathBuf, named_by_user: bool) -> Result<Directory> {
+impl StateDirectory {
+    pub fn open(path: PathBuf, named_by_user: bool) -> Result<StateDirectory> {
         let is_own = !named_by_user || !path.exists();
         create_private(&path)?;
         let lock = File::options()
@@ -43,27 +43,27 @@ impl Directory {
             .truncate(false)
             .open(path.join(IDENTITY))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Directory { path, lock, is_own }),
-            Err(TryLockError::WouldBlock) => Err(Error::Locked),
+            Ok(()) => Ok(StateDirectory { path, lock, is_own }),
+            Err(TryLockError::WouldBlock) => Err(ImportError::Locked),
             Err(TryLockError::Error(error)) => Err(error.into()),
         }
     }
 
     /// Of the last run, if there was one.
-    pub fn identity(&self) -> io::Result<Option<Identity>> {
+    pub fn identity(&self) -> io::Result<Option<ImportIdentity>> {
         let mut text = String::new();
         (&self.lock).read_to_string(&mut text)?;
         let [cluster_id, skips, source] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else {
             return Ok(None);
         };
-        Ok(Some(Identity {
+        Ok(Some(ImportIdentity {
             cluster_id: cluster_id.to_owned(),
             source: source.to_owned(),
             skips: skips == "true",
         }))
     }
 
-    pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
+    pub fn set_identity(&self, identity: &ImportIdentity) -> io::Result<()> {
         let text = format!(
             "{}\n{}\n{}",
             identity.cluster_id, identity.skips, identity.source

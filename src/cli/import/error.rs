@@ -4,12 +4,12 @@ use std::io;
 
 use crate::rdb;
 
-pub type Result<T, E = Error> = std::result::Result<T, E>;
+pub type Result<T, E = ImportError> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ImportError {
     #[error("Cannot read {what}: {why}")]
-    Unreadable { what: String, why: rdb::Error },
+    Unreadable { what: String, why: rdb::RdbError },
     #[error("The source {address} refuses: {why}")]
     SourceRefuses { address: String, why: String },
     #[error("The source {address} is unavailable: {why}")]
@@ -33,4 +33,5 @@ pub enum Error {
     State(#[from] io::Error),
 }
 
-pub const RESHARDED: Error = Error::CannotResume("slots have moved between the source's primaries");
+pub const RESHARDED: ImportError =
+    ImportError::CannotResume("slots have moved between the source's primaries");

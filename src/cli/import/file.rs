@@ -4,7 +4,7 @@ use super::copier::Copier;
 use super::error::Result;
 use super::input::Input;
 use super::options::Policy;
-use super::progress::Stage;
+use super::progress::ImportStage;
 use super::replay::read_batch;
 use super::snapshot::Checked;
 use super::state::{Phase, Table};
@@ -47,7 +47,9 @@ impl Copier<'_> {
 
     /// Finds the end of the last whole command or transaction.
     fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
-        self.progress.lock().begin(Stage::Checking, input.size);
+        self.progress
+            .lock()
+            .begin(ImportStage::Checking, input.size);
         let mut commands = Commands::new(input.read_from(start)?, start);
         let (mut end, mut in_transaction) = (start, false);
         while end < input.size {
@@ -112,7 +114,7 @@ impl Copier<'_> {
 
     /// Applies the commands up to `end`, or until a key becomes stale.
     fn replay(&mut self, input: &Input, end: u64) -> Result<()> {
-        self.progress.lock().begin(Stage::Copying, end);
+        self.progress.lock().begin(ImportStage::Copying, end);
         let mut commands = Commands::new(input.read_from(self.at.applied)?, self.at.applied);
         while self.at.applied < end && self.state.is_empty(Table::Stale)? {
             self.progress.lock().done = self.at.applied;

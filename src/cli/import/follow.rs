@@ -9,10 +9,10 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use super::copier::Copier;
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 use super::input::Input;
 use super::link::Link;
-use super::progress::Stage;
+use super::progress::ImportStage;
 use super::replay::read_batch;
 use super::source::Primary;
 use super::spool::Spool;
@@ -71,7 +71,7 @@ impl Copier<'_> {
 
     /// A link whose next bytes are changes, after downloading a snapshot if need be.
     fn attach(&mut self, primary: &mut Primary, offered: Option<Link>) -> Result<(Link, Spool)> {
-        self.progress.lock().begin(Stage::Waiting, 0);
+        self.progress.lock().begin(ImportStage::Waiting, 0);
         let dir = self.state.dir.join("changes");
         let mut spool = Spool::open(dir.clone(), self.at.applied)?;
         let received =
@@ -139,7 +139,7 @@ impl Copier<'_> {
         if self.job.options.dry_run {
             return Ok(End::Finished);
         }
-        self.progress.lock().begin(Stage::Following, 0);
+        self.progress.lock().begin(ImportStage::Following, 0);
         let mut commands = Commands::new(
             BufReader::with_capacity(BUFFER, spool.reader()),
             self.at.applied,
@@ -150,9 +150,9 @@ impl Copier<'_> {
             let (closed, received) = (spool.is_closed(), spool.received());
             let batch = match read_batch(&mut commands, received) {
                 Ok(batch) => batch,
-                Err(rdb::Error::Truncated) if spool.is_closed() => break,
+                Err(rdb::RdbError::Truncated) if spool.is_closed() => break,
                 Err(why) => {
-                    return Err(Error::Unreadable {
+                    return Err(ImportError::Unreadable {
                         what: format!("the changes of {}", primary.entrance.address),
                         why,
                     });
@@ -195,7 +195,7 @@ impl Rounds {
     /// Says whether the import is finished. Changes go on being applied between failed rounds.
     fn run(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
         match self.attempt(copier, primary, spool) {
-            Err(Error::SourceUnavailable { .. } | Error::TargetUnavailable(_))
+            Err(ImportError::SourceUnavailable { .. } | ImportError::TargetUnavailable(_))
                 if self
                     .failing_since
                     .get_or_insert_with(Instant::now)
@@ -232,7 +232,7 @@ impl Rounds {
         let mut progress = copier.progress.lock();
         progress.has_suspects = !copier.state.is_empty(Table::Suspect)?;
         if has_reached(self.reported.replace(offset)) && lag <= CAUGHT_UP {
-            progress.stage = Stage::CaughtUp;
+            progress.stage = ImportStage::CaughtUp;
         }
         Ok(has_reached(self.goal))
     }

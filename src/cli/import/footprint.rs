@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_u64;
-use crate::commands::core::spec::{Group, Run};
+use crate::commands::core::spec::{Group, Handler};
 use crate::commands::{Call, resolve};
 
 pub struct Footprint {
@@ -60,7 +60,7 @@ impl Footprint {
             Group::Generic | Group::Scripting if spec.name != "MIGRATE" => None,
             _ => return None,
         };
-        let strays = matches!(spec.run, Run::Script(_))
+        let strays = matches!(spec.run, Handler::Script(_))
             || spec
                 .strays
                 .is_some_and(|strays| strays(&Call { spec, args }));

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 use super::wire::BUFFER;
 use crate::rdb;
 use crate::resp::inline;
@@ -50,15 +50,15 @@ impl Input {
         Ok(())
     }
 
-    pub fn unreadable(&self, why: impl Into<rdb::Error>) -> Error {
-        Error::Unreadable {
+    pub fn unreadable(&self, why: impl Into<rdb::RdbError>) -> ImportError {
+        ImportError::Unreadable {
             what: self.name.clone(),
             why: why.into(),
         }
     }
 
-    pub fn unreadable_at(&self, offset: u64, why: rdb::Error) -> Error {
-        Error::Unreadable {
+    pub fn unreadable_at(&self, offset: u64, why: rdb::RdbError) -> ImportError {
+        ImportError::Unreadable {
             what: format!("{} beyond byte {offset}", self.name),
             why,
         }
@@ -91,8 +91,8 @@ impl Input {
         }
     }
 
-    pub fn snapshot(&self) -> Result<rdb::Reader<Contents>> {
-        rdb::Reader::open(self.read_from(0)?).map_err(|why| self.unreadable(why))
+    pub fn snapshot(&self) -> Result<rdb::SnapshotReader<Contents>> {
+        rdb::SnapshotReader::open(self.read_from(0)?).map_err(|why| self.unreadable(why))
     }
 }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 use super::options::{Import, Origin};
-use super::target::Facts;
+use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
 
 /// Between two attempts.
@@ -19,7 +19,7 @@ pub struct Job {
     pub options: Import,
     /// The node of the target that the user named.
     pub entrance: Entrance,
-    pub facts: Facts,
+    pub facts: TargetFacts,
     pub bar: ProgressBar,
     /// Apply what the source has done until now, then end.
     pub finishing: AtomicBool,
@@ -40,7 +40,7 @@ impl Job {
 
     pub fn check_abort(&self) -> Result<()> {
         if self.aborting.load(Ordering::Relaxed) {
-            Err(Error::Interrupted)
+            Err(ImportError::Interrupted)
         } else {
             Ok(())
         }
@@ -51,7 +51,7 @@ impl Job {
         let mut since = None;
         loop {
             match attempt() {
-                Err(Error::SourceUnavailable { .. } | Error::TargetUnavailable(_))
+                Err(ImportError::SourceUnavailable { .. } | ImportError::TargetUnavailable(_))
                     if since.get_or_insert_with(Instant::now).elapsed() < self.options.retry =>
                 {
                     self.check_abort()?;

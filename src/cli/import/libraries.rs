@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use super::copier::Copier;
 use super::error::Result;
-use super::ownership::Claim;
+use super::ownership::KeyClaim;
 use super::state::{Name, Table};
 use super::wire::{Args, args, one_line};
 use crate::base::id::Db;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::rdb::read_string;
-use crate::rdb::Payload;
+use crate::rdb::DumpPayload;
 use crate::resp::Reply;
 
 /// The database under which the state files libraries; no client can select it.
@@ -33,7 +33,7 @@ pub fn library_of(code: &[u8]) -> Name {
 impl Copier<'_> {
     pub fn load_library(&mut self, code: Bytes) -> Result<()> {
         let name = library_of(&code);
-        if !self.copies_libraries || self.claim(&name)? == Claim::Denied {
+        if !self.copies_libraries || self.claim(&name)? == KeyClaim::Denied {
             return Ok(());
         }
         self.state.add(Table::Libraries, &name)?;
@@ -96,7 +96,7 @@ impl Copier<'_> {
 
 /// The payload of `FUNCTION DUMP` has an opcode and a string for each library.
 fn dumped_libraries(payload: &[u8]) -> Option<Vec<Bytes>> {
-    let (body, _) = Payload::verify(payload).ok()?;
+    let (body, _) = DumpPayload::verify(payload).ok()?;
     let (mut codes, mut at) = (Vec::new(), 0);
     while at < body.len() {
         let (code, end) = read_string(body, at + 1)?;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 use super::job::Job;
-use super::progress::{Progress, Stage};
+use super::progress::{ImportProgress, ImportStage};
 use super::source::Primary;
 use super::spool::Spool;
 use super::wire::{BUFFER, Connection, SILENCE, is_timeout, one_line};
@@ -60,7 +60,7 @@ impl Link {
             ["+CONTINUE", id] if received.is_some() => id.clone_into(&mut link.history),
             // A source that came back empty must not erase the copy.
             ["+FULLRESYNC", id, _] if !history.is_empty() && id != history => {
-                return Err(Error::CannotResume(
+                return Err(ImportError::CannotResume(
                     "the source has a new replication id, as after a restart",
                 ));
             }
@@ -77,7 +77,7 @@ impl Link {
         Ok(link)
     }
 
-    fn unexpected(&self, line: &str) -> Error {
+    fn unexpected(&self, line: &str) -> ImportError {
         let refusal = line
             .strip_prefix('-')
             .map(|why| self.primary.checked(Ok(Reply::error(why.to_owned()))));
@@ -106,7 +106,12 @@ impl Link {
     }
 
     /// Saves the snapshot. It comes with its length, or without and then ends with a mark.
-    pub fn download(&mut self, job: &Job, path: &Path, progress: &Mutex<Progress>) -> Result<()> {
+    pub fn download(
+        &mut self,
+        job: &Job,
+        path: &Path,
+        progress: &Mutex<ImportProgress>,
+    ) -> Result<()> {
         let header = self.line(job)?;
         let mark = header.strip_prefix("$EOF:").map(str::as_bytes);
         let length = header
@@ -115,7 +120,9 @@ impl Link {
         if mark.is_none() && length.is_none() {
             return Err(self.unexpected(&header));
         }
-        progress.lock().begin(Stage::Receiving, length.unwrap_or(0));
+        progress
+            .lock()
+            .begin(ImportStage::Receiving, length.unwrap_or(0));
         let (mut file, mut done, mut tail) = (File::create(path)?, 0, Vec::new());
         let mark_length = mark.map_or(0, <[u8]>::len);
         // The source sends nothing after the mark until it is acknowledged.
@@ -149,7 +156,7 @@ impl Link {
     pub fn receive(mut self, job: &Job, spool: &Spool) -> Result<Option<Link>> {
         loop {
             match self.receive_until_break(spool) {
-                Err(error @ Error::SourceUnavailable { .. }) => {
+                Err(error @ ImportError::SourceUnavailable { .. }) => {
                     job.say(&format!("{error}. Reconnecting."))
                 }
                 outcome => return outcome.map(|()| None),

@@ -48,16 +48,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::copier::Copier;
-use self::directory::{Directory, Identity};
-use self::error::{Error, Result};
+use self::directory::{ImportIdentity, StateDirectory};
+use self::error::{ImportError, Result};
 use self::input::Input;
 use self::job::Job;
 pub use self::options::{Import, subcommand};
 use self::options::{Origin, Policy};
-use self::progress::{Display, NODE_AWAY, Progress, Stage};
+use self::progress::{Display, ImportProgress, ImportStage, NODE_AWAY};
 use self::source::Primary;
 use self::state::Phase;
-use self::target::{Facts, Target};
+use self::target::{ImportTarget, TargetFacts};
 use super::survey::Entrance;
 
 const REDRAW: Duration = Duration::from_millis(50);
@@ -79,8 +79,8 @@ impl Import {
                 .collect(),
             Origin::File(path) => vec![Part::File(Input::open(path, path.display().to_string())?)],
         };
-        let facts = match Facts::ask(&entrance) {
-            Err(Error::TargetUnavailable(_)) if self.dry_run => Facts::default(),
+        let facts = match TargetFacts::ask(&entrance) {
+            Err(ImportError::TargetUnavailable(_)) if self.dry_run => TargetFacts::default(),
             facts => facts?,
         };
         if let Some((_, db)) = self
@@ -89,7 +89,9 @@ impl Import {
             .iter()
             .find(|(_, to)| *to >= facts.databases)
         {
-            return Err(Error::TargetRefuses(format!("it has no database {db}")));
+            return Err(ImportError::TargetRefuses(format!(
+                "it has no database {db}"
+            )));
         }
         let bar = ProgressBar::no_length();
         let job = Job {
@@ -112,7 +114,7 @@ impl Import {
 }
 
 /// Opens the state directory, and empties it unless this run continues the last one.
-fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
+fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
     let options = &job.options;
     let origin = match &options.origin {
         Origin::Server(source) => source.address.clone(),
@@ -130,12 +132,12 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
     } else {
         options.state.clone().unwrap_or(PathBuf::from(name))
     };
-    let directory = Directory::open(path, options.state.is_some())?;
+    let directory = StateDirectory::open(path, options.state.is_some())?;
     let shapes = parts.iter().map(|part| match part {
         Part::Primary(primary) => format!("{:?}", primary.slots),
         Part::File(input) => input.fingerprint.clone(),
     });
-    let identity = Identity {
+    let identity = ImportIdentity {
         cluster_id: job.facts.cluster_id.clone(),
         source: format!("{:?} {}", options.filter, shapes.collect::<String>()),
         skips: options.policy == Policy::Skip,
@@ -146,7 +148,7 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
     {
         None => directory.clear()?,
         // A target that was flushed has nothing to continue from.
-        Some(_) if options.restart || Target::new(job).databases_in_use()?.is_empty() => {
+        Some(_) if options.restart || ImportTarget::new(job).databases_in_use()?.is_empty() => {
             for part in directory.parts() {
                 let progress = Mutex::default();
                 let mut copier = Copier::open(job, &part, &progress)?;
@@ -156,12 +158,12 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
             directory.clear()?;
         }
         Some(last) if last.source != identity.source => {
-            return Err(Error::CannotResume(
+            return Err(ImportError::CannotResume(
                 "the file, the source's slots or the filters have changed",
             ));
         }
         Some(last) if last.skips && !identity.skips => {
-            return Err(Error::CannotResume("the last run had --skip"));
+            return Err(ImportError::CannotResume("the last run had --skip"));
         }
         Some(_) => {}
     }
@@ -169,9 +171,9 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<Directory> {
     Ok(directory)
 }
 
-fn run(job: &Job, directory: Directory, parts: Vec<Part>) -> Result<()> {
+fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
     let began = Instant::now();
-    let progress: Vec<Mutex<Progress>> = parts.iter().map(|_| Mutex::default()).collect();
+    let progress: Vec<Mutex<ImportProgress>> = parts.iter().map(|_| Mutex::default()).collect();
     let mut copiers = Vec::new();
     for (number, progress) in progress.iter().enumerate() {
         let mut copier = Copier::open(job, &directory.part(number)?, progress)?;
@@ -192,7 +194,7 @@ fn run(job: &Job, directory: Directory, parts: Vec<Part>) -> Result<()> {
     if !has_begun || job.options.dry_run || (outcome.is_ok() && !job.is_live() && !has_suspects) {
         return outcome
             .and(has_omitted)
-            .and(directory.remove().map_err(Error::from));
+            .and(directory.remove().map_err(ImportError::from));
     }
     job.say(&format!(
         "Progress is kept in {}; delete it after the switch.",
@@ -218,7 +220,7 @@ fn copy_all(
     job: &Job,
     copiers: &mut [Copier],
     parts: Vec<Part>,
-    progress: &[Mutex<Progress>],
+    progress: &[Mutex<ImportProgress>],
 ) -> Result<()> {
     let first_error = Mutex::new(None);
     let report = &|outcome: Result<()>| {
@@ -247,7 +249,11 @@ fn copy_all(
 
 /// Shows progress and handles signals. The first finishes an import that has caught up and interrupts any other; the
 /// second ends the process, which the state is made to survive.
-async fn watch(job: &Job, progress: &[Mutex<Progress>], is_done: impl Fn() -> bool) -> Result<()> {
+async fn watch(
+    job: &Job,
+    progress: &[Mutex<ImportProgress>],
+    is_done: impl Fn() -> bool,
+) -> Result<()> {
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
@@ -261,10 +267,10 @@ async fn watch(job: &Job, progress: &[Mutex<Progress>], is_done: impl Fn() -> bo
             _ = terminate.recv() => {}
         }
         if std::mem::replace(&mut signalled, true) {
-            job.say(&Error::Interrupted.to_string());
+            job.say(&ImportError::Interrupted.to_string());
             std::process::exit(1);
         }
-        let request = if display.stage == Stage::CaughtUp {
+        let request = if display.stage == ImportStage::CaughtUp {
             &job.finishing
         } else {
             &job.aborting

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 
 use super::copier::{BATCH_OPS, Copier};
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 use super::libraries::{LIBRARIES, library};
 use super::options::Policy;
 use super::state::{Checkpoint, NEVER, Name, Phase, Table};
-use super::target::Target;
+use super::target::ImportTarget;
 use super::wire::{args, bulk};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cli::client::{field, items};
@@ -16,7 +16,7 @@ use crate::resp::Reply;
 
 /// What writing a key means for the target's own data.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Claim {
+pub enum KeyClaim {
     Free,
     Replaces,
     /// The target's own key stays.
@@ -38,7 +38,7 @@ impl Copier<'_> {
             return Ok(());
         }
         self.state.clear(Table::Existing)?;
-        let mut target = Target::new(self.job);
+        let mut target = ImportTarget::new(self.job);
         for db in target.databases_in_use()? {
             target.scan(db, &args!["SCAN"], |_, keys| {
                 for key in keys
@@ -99,9 +99,9 @@ impl Copier<'_> {
     }
 
     /// Applies the policy to a key that is about to be written.
-    pub fn claim(&mut self, name: &Name) -> Result<Claim> {
+    pub fn claim(&mut self, name: &Name) -> Result<KeyClaim> {
         if !self.is_existing(name)? {
-            return Ok(Claim::Free);
+            return Ok(KeyClaim::Free);
         }
         let policy = self.policy;
         let reason = match policy {
@@ -110,15 +110,15 @@ impl Copier<'_> {
                 "already in the target; say --replace or --skip"
             }
             Policy::Fail if self.is_still_there(name)? => {
-                return Err(Error::Conflict(self.show(name)));
+                return Err(ImportError::Conflict(self.show(name)));
             }
             Policy::Fail | Policy::Replace => {
                 self.state.remove(Table::Existing, name)?;
-                return Ok(Claim::Replaces);
+                return Ok(KeyClaim::Replaces);
             }
         };
         self.omit(reason, name)?;
-        Ok(Claim::Denied)
+        Ok(KeyClaim::Denied)
     }
 
     fn is_still_there(&mut self, name: &Name) -> Result<bool> {

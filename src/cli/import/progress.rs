@@ -18,7 +18,7 @@ pub const NODE_AWAY: &str = "A target node is away and may hold writes that woul
                              switch, bring it back and let this import run (again), or remove it with 'redynamo remove'.";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub enum ImportStage {
     #[default]
     Waiting,
     Receiving,
@@ -30,8 +30,8 @@ pub enum Stage {
 
 /// How far one primary or file has come.
 #[derive(Clone, Default)]
-pub struct Progress {
-    pub stage: Stage,
+pub struct ImportProgress {
+    pub stage: ImportStage,
     /// Bytes of the stage; the total is 0 if it is unknown.
     pub done: u64,
     total: u64,
@@ -42,8 +42,8 @@ pub struct Progress {
     pub has_suspects: bool,
 }
 
-impl Progress {
-    pub fn begin(&mut self, stage: Stage, total: u64) {
+impl ImportProgress {
+    pub fn begin(&mut self, stage: ImportStage, total: u64) {
         (self.stage, self.done, self.total) = (stage, 0, total);
     }
 }
@@ -51,7 +51,7 @@ impl Progress {
 pub struct Display<'a> {
     job: &'a Job,
     /// Of the slowest primary.
-    pub stage: Stage,
+    pub stage: ImportStage,
     has_suspects: bool,
     printed: (String, Instant),
 }
@@ -63,18 +63,18 @@ impl<'a> Display<'a> {
         }
         Display {
             job,
-            stage: Stage::Waiting,
+            stage: ImportStage::Waiting,
             has_suspects: false,
             printed: (String::new(), Instant::now()),
         }
     }
 
-    pub fn update(&mut self, all: &[Mutex<Progress>]) {
-        let all: Vec<Progress> = all.iter().map(|one| one.lock().clone()).collect();
+    pub fn update(&mut self, all: &[Mutex<ImportProgress>]) {
+        let all: Vec<ImportProgress> = all.iter().map(|one| one.lock().clone()).collect();
         let stage = all.iter().map(|one| one.stage).min().unwrap_or_default();
         if std::mem::replace(&mut self.stage, stage) != stage {
             self.job.bar.reset();
-            if stage == Stage::CaughtUp {
+            if stage == ImportStage::CaughtUp {
                 self.job.say(CAUGHT_UP);
             }
         }
@@ -97,14 +97,14 @@ impl<'a> Display<'a> {
         self.job.bar.set_message(line);
     }
 
-    fn status(&self, all: &[Progress]) -> String {
+    fn status(&self, all: &[ImportProgress]) -> String {
         let slowest = || all.iter().filter(|one| one.stage == self.stage);
         let (done, total) = (
             slowest().map(|one| one.done).sum(),
             slowest().map(|one| one.total).sum(),
         );
         let bar = &self.job.bar;
-        bar.set_length(if total == 0 && self.stage < Stage::Following {
+        bar.set_length(if total == 0 && self.stage < ImportStage::Following {
             u64::MAX
         } else {
             total
@@ -131,11 +131,11 @@ impl<'a> Display<'a> {
         });
         let lag = lag.unwrap_or_default();
         match self.stage {
-            Stage::Waiting => "Waiting for the snapshot".to_owned(),
-            Stage::Receiving => format!("Receiving the snapshot: {bytes}"),
-            Stage::Checking => format!("Checking: {bytes}"),
-            Stage::Copying => format!("Copying: {keys} keys, {bytes}{lag}"),
-            Stage::Following | Stage::CaughtUp => {
+            ImportStage::Waiting => "Waiting for the snapshot".to_owned(),
+            ImportStage::Receiving => format!("Receiving the snapshot: {bytes}"),
+            ImportStage::Checking => format!("Checking: {bytes}"),
+            ImportStage::Copying => format!("Copying: {keys} keys, {bytes}{lag}"),
+            ImportStage::Following | ImportStage::CaughtUp => {
                 format!("Following: {keys} keys, {changes} changes{lag}")
             }
         }

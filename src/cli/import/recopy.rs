@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::batch::Op;
+use super::batch::TargetCommand;
 use super::copier::{BATCH_OPS, Copier};
 use super::error::Result;
 use super::source::Primary;
@@ -43,7 +43,7 @@ impl Copier<'_> {
             let names = page?;
             for name in &names {
                 self.state.add(Table::Stale, name)?;
-                self.push(Op::new(
+                self.push(TargetCommand::new(
                     name,
                     args![
                         "DYNAMO.WITH",
@@ -145,10 +145,10 @@ impl Copier<'_> {
             ])
         });
         groups.chain(expiry).try_for_each(|command| {
-            self.push(Op {
+            self.push(TargetCommand {
                 valid_until: note.deadline,
                 recopy_on_error: true,
-                ..Op::new(name, command)
+                ..TargetCommand::new(name, command)
             })
         })
     }

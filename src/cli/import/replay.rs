@@ -9,13 +9,13 @@ use std::io::BufRead;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::batch::Op;
+use super::batch::TargetCommand;
 use super::copier::{BATCH_BYTES, BATCH_OPS, Copier};
 use super::error::{RESHARDED, Result};
 use super::expiry::Effect;
 use super::footprint::Footprint;
 use super::job::now;
-use super::ownership::Claim;
+use super::ownership::KeyClaim;
 use super::source::Primary;
 use super::state::{NEVER, Name, Note, Phase, Table};
 use super::values::LONG_VALUE;
@@ -29,7 +29,7 @@ type NotedKeys = SmallVec<[(Name, Note); 1]>;
 pub fn read_batch(
     commands: &mut Commands<impl BufRead>,
     end: u64,
-) -> Result<Vec<(Args, u64)>, rdb::Error> {
+) -> Result<Vec<(Args, u64)>, rdb::RdbError> {
     let (mut batch, end) = (Vec::new(), end.min(commands.offset + BATCH_BYTES as u64));
     while commands.offset < end && batch.len() < BATCH_OPS {
         batch.push((commands.read()?, commands.offset));
@@ -257,7 +257,7 @@ impl Replay<'_, '_, '_> {
         let ignores_fields =
             before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
         let is_timeless = !live || ignores_fields || matches!(effect, Effect::Overwrites(_));
-        let op = Op {
+        let op = TargetCommand {
             db,
             keys: keys.iter().map(|(name, _)| name.clone()).collect(),
             written: footprint.written,
@@ -267,7 +267,7 @@ impl Replay<'_, '_, '_> {
                 before.deadline.min(before.field_deadline)
             },
             recopy_on_error: live,
-            ..Op::new(&keys[0].0, command)
+            ..TargetCommand::new(&keys[0].0, command)
         };
         if !footprint.strays {
             return self.copier.push(op);
@@ -295,7 +295,7 @@ impl Replay<'_, '_, '_> {
             if self.copier.is_existing(&name)? {
                 // Commands like EXPIRE create nothing, so they concern a key that was not imported.
                 let creates = writes && (several || footprint.kind.is_some() || live && !by_type);
-                if !creates || too_long && !live || self.copier.claim(&name)? == Claim::Denied {
+                if !creates || too_long && !live || self.copier.claim(&name)? == KeyClaim::Denied {
                     replayable = false;
                     continue;
                 }

@@ -4,18 +4,18 @@
 use std::time::{Duration, Instant};
 
 use super::copier::{BATCH_OPS, Copier};
-use super::error::{Error, Result};
+use super::error::{ImportError, Result};
 use super::input::{Contents, Input};
 use super::job::now;
 use super::libraries::library_of;
 use super::options::Policy;
-use super::progress::Stage;
+use super::progress::ImportStage;
 use super::state::{Name, Table};
-use super::values::{Value, pending_ids};
+use super::values::{IncomingValue, pending_ids};
 use super::wire::args;
 use crate::base::kind::Kind;
 use crate::base::num::parse_u64;
-use crate::rdb::{self, Key, Reader, Record, Type};
+use crate::rdb::{self, SnapshotKey, SnapshotReader, SnapshotRecord, Type};
 
 const CHECKPOINT_EVERY: Duration = Duration::from_millis(500);
 
@@ -25,12 +25,14 @@ pub struct Checked {
     /// Where the snapshot ends, or its last whole record.
     pub end: u64,
     /// The error to end with, if it is truncated.
-    pub flaw: Option<Error>,
+    pub flaw: Option<ImportError>,
 }
 
 impl Copier<'_> {
     pub fn check_snapshot(&mut self, input: &Input) -> Result<Checked> {
-        self.progress.lock().begin(Stage::Checking, input.size);
+        self.progress
+            .lock()
+            .begin(ImportStage::Checking, input.size);
         self.state.clear(Table::Pending)?;
         let mut reader = input.snapshot()?;
         loop {
@@ -46,13 +48,13 @@ impl Copier<'_> {
                         flaw: None,
                     });
                 }
-                Err(why @ rdb::Error::Truncated) => {
+                Err(why @ rdb::RdbError::Truncated) => {
                     return Ok(Checked {
                         end: start,
                         flaw: Some(input.unreadable_at(start, why)),
                     });
                 }
-                Err(why @ rdb::Error::Checksum) => return Err(input.unreadable(why)),
+                Err(why @ rdb::RdbError::Checksum) => return Err(input.unreadable(why)),
                 Err(why) => return Err(input.unreadable_at(start, why)),
             };
             if !pending.is_empty() {
@@ -66,15 +68,15 @@ impl Copier<'_> {
         }
     }
 
-    fn check_conflict(&mut self, record: &Record) -> Result<()> {
+    fn check_conflict(&mut self, record: &SnapshotRecord) -> Result<()> {
         let name = match record {
-            Record::Key(
-                key @ Key {
+            SnapshotRecord::Key(
+                key @ SnapshotKey {
                     kind: Type::Known(_),
                     ..
                 },
             ) if !self.has_expired(key) => self.wanted(key)?,
-            Record::Library(code) if self.copies_libraries => Some(library_of(code)),
+            SnapshotRecord::Library(code) if self.copies_libraries => Some(library_of(code)),
             _ => None,
         };
         name.map_or(Ok(()), |name| self.claim(&name).map(drop))
@@ -82,7 +84,7 @@ impl Copier<'_> {
 
     /// Writes the records from the checkpoint up to `end`.
     pub fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
-        self.progress.lock().begin(Stage::Copying, end);
+        self.progress.lock().begin(ImportStage::Copying, end);
         let mut saved = Instant::now();
         each_record(input, end, |start, record, reader| {
             if start < self.at.position {
@@ -95,7 +97,7 @@ impl Copier<'_> {
                 saved = Instant::now();
             }
             match record {
-                Record::Key(key) => {
+                SnapshotRecord::Key(key) => {
                     if let Some(name) = self.wanted(&key)? {
                         self.state.list(&name);
                         self.at.expired += u64::from(self.has_expired(&key));
@@ -103,16 +105,16 @@ impl Copier<'_> {
                             u64::from(self.write_key(input, start, &name, key, reader)?);
                     }
                 }
-                Record::Library(code) => self.load_library(code)?,
+                SnapshotRecord::Library(code) => self.load_library(code)?,
                 // A replica passes its primary's stream on, which does not begin with a SELECT.
-                Record::Aux(name, db) if name == "repl-stream-db" => {
+                SnapshotRecord::Aux(name, db) if name == "repl-stream-db" => {
                     self.at.db = parse_u64(&db).unwrap_or(0)
                 }
-                Record::Aux(name, script) if name == "lua" => {
+                SnapshotRecord::Aux(name, script) if name == "lua" => {
                     drop(self.run_keyless(args!["SCRIPT", "LOAD", script])?)
                 }
-                Record::Aux(..) => {}
-                Record::Omitted(what) => self.state.omit("not supported", &what)?,
+                SnapshotRecord::Aux(..) => {}
+                SnapshotRecord::Omitted(what) => self.state.omit("not supported", &what)?,
             }
             Ok(())
         })?;
@@ -128,7 +130,7 @@ impl Copier<'_> {
         }
         let (mut written, mut clean) = (Vec::new(), true);
         each_record(input, end, |start, record, reader| {
-            if let Record::Key(key) = record
+            if let SnapshotRecord::Key(key) = record
                 && let Some(name) = self.wanted(&key)?
                 && self.state.has(Table::Stale, &name)?
             {
@@ -147,7 +149,7 @@ impl Copier<'_> {
         }
     }
 
-    fn wanted(&self, key: &Key) -> Result<Option<Name>> {
+    fn wanted(&self, key: &SnapshotKey) -> Result<Option<Name>> {
         let filter = &self.job.options.filter;
         let is_wanted = match key.kind {
             Type::Known(kind) => filter.takes_kind(kind),
@@ -160,7 +162,7 @@ impl Copier<'_> {
         }
     }
 
-    fn has_expired(&self, key: &Key) -> bool {
+    fn has_expired(&self, key: &SnapshotKey) -> bool {
         !self.postpones && key.expires.is_some_and(|at| at < now())
     }
 
@@ -169,8 +171,8 @@ impl Copier<'_> {
         input: &Input,
         start: u64,
         name: &Name,
-        key: Key,
-        reader: &mut Reader<Contents>,
+        key: SnapshotKey,
+        reader: &mut SnapshotReader<Contents>,
     ) -> Result<bool> {
         if self.has_expired(&key) {
             return self.leave_out(name, 0).map(|()| false);
@@ -187,7 +189,7 @@ impl Copier<'_> {
         };
         self.write_value(
             name,
-            Value {
+            IncomingValue {
                 kind: key.kind,
                 expires: key.expires,
                 pending,
@@ -202,7 +204,7 @@ impl Copier<'_> {
 fn each_record(
     input: &Input,
     end: u64,
-    mut visit: impl FnMut(u64, Record, &mut Reader<Contents>) -> Result<()>,
+    mut visit: impl FnMut(u64, SnapshotRecord, &mut SnapshotReader<Contents>) -> Result<()>,
 ) -> Result<()> {
     if end == 0 {
         return Ok(());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 
-use super::error::{Error, RESHARDED, Result};
+use super::error::{ImportError, RESHARDED, Result};
 use super::wire::{Args, Connection, args, bulk, code, describe, host, info_field, one_line};
 use crate::cli::client::{items, text};
 use crate::cli::survey::Entrance;
@@ -138,21 +138,21 @@ impl Primary {
         Ok(())
     }
 
-    pub fn unavailable(&self, why: impl Into<String>) -> Error {
-        Error::SourceUnavailable {
+    pub fn unavailable(&self, why: impl Into<String>) -> ImportError {
+        ImportError::SourceUnavailable {
             address: self.entrance.address.clone(),
             why: why.into(),
         }
     }
 
-    pub fn refuses(&self, why: impl Into<String>) -> Error {
-        Error::SourceRefuses {
+    pub fn refuses(&self, why: impl Into<String>) -> ImportError {
+        ImportError::SourceRefuses {
             address: self.entrance.address.clone(),
             why: why.into(),
         }
     }
 
-    pub fn broken(&self, error: io::Error) -> Error {
+    pub fn broken(&self, error: io::Error) -> ImportError {
         if error.kind() == ErrorKind::PermissionDenied {
             self.refuses(error.to_string())
         } else {

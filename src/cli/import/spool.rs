@@ -126,16 +126,16 @@ impl Spool {
         marks.received >= offset
     }
 
-    pub fn writer(&self) -> Cursor<'_> {
-        Cursor {
+    pub fn writer(&self) -> SpoolCursor<'_> {
+        SpoolCursor {
             spool: self,
             offset: self.received(),
             file: None,
         }
     }
 
-    pub fn reader(&self) -> Cursor<'_> {
-        Cursor {
+    pub fn reader(&self) -> SpoolCursor<'_> {
+        SpoolCursor {
             spool: self,
             offset: self.applied(),
             file: None,
@@ -144,13 +144,13 @@ impl Spool {
 }
 
 /// A place in the spool. Reading waits for more until the spool is closed.
-pub struct Cursor<'a> {
+pub struct SpoolCursor<'a> {
     spool: &'a Spool,
     offset: u64,
     file: Option<File>,
 }
 
-impl Cursor<'_> {
+impl SpoolCursor<'_> {
     /// Moves over up to `wanted` bytes within one file; `access` gets their position there and their number.
     fn advance(
         &mut self,
@@ -192,7 +192,7 @@ impl Cursor<'_> {
     }
 }
 
-impl Read for Cursor<'_> {
+impl Read for SpoolCursor<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if !self.spool.wait_for(self.offset + 1, Duration::MAX) {
             return Err(ErrorKind::UnexpectedEof.into());

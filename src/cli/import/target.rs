@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::batch::{Op, Unit, queued, runs, schedule, write_lane};
-use super::error::{Error, Result};
+use super::batch::{TargetCommand, Unit, queued, runs, schedule, write_lane};
+use super::error::{ImportError, Result};
 use super::job::Job;
 use super::wire::{Args, Connection, args, bulk, code, describe, info_field, one_line};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::cli::client::{field, int, items, text};
-use crate::cli::survey::{Entrance, Node};
+use crate::cli::survey::{Entrance, SurveyedNode};
 use crate::resp::Reply;
 use crate::ring::Partitions;
 
@@ -21,16 +21,16 @@ const LANES_PER_NODE: usize = 2;
 const ROUTES_LAST: Duration = Duration::from_secs(10);
 
 /// What the target says of itself before the import begins.
-pub struct Facts {
+pub struct TargetFacts {
     pub cluster_id: String,
     pub databases: u64,
     pub longest_value: u64,
     partitions: Option<Partitions>,
 }
 
-impl Default for Facts {
-    fn default() -> Facts {
-        Facts {
+impl Default for TargetFacts {
+    fn default() -> TargetFacts {
+        TargetFacts {
             cluster_id: String::new(),
             databases: 16,
             longest_value: MAX_STRING_BYTES as u64,
@@ -39,12 +39,12 @@ impl Default for Facts {
     }
 }
 
-impl Facts {
-    pub fn ask(entrance: &Entrance) -> Result<Facts> {
+impl TargetFacts {
+    pub fn ask(entrance: &Entrance) -> Result<TargetFacts> {
         let mut node = open(entrance)?;
         let info = text(&checked(node.ask(&["INFO", "everything"]))?);
         let unfit = |what| {
-            Error::TargetRefuses(format!(
+            ImportError::TargetRefuses(format!(
                 "{} is {what}; name a node's --port",
                 entrance.address
             ))
@@ -58,9 +58,9 @@ impl Facts {
         let settings = checked(node.ask(&["CONFIG", "GET", "databases", "proto-max-bulk-len"]))?;
         let (setting, usual) = (
             |name| text(field(&settings, name)).parse(),
-            Facts::default(),
+            TargetFacts::default(),
         );
-        Ok(Facts {
+        Ok(TargetFacts {
             cluster_id,
             databases: setting("databases").unwrap_or(usual.databases),
             longest_value: setting("proto-max-bulk-len").unwrap_or(usual.longest_value),
@@ -81,11 +81,11 @@ pub enum Failure {
     Fatal(String),
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Error {
+impl From<Failure> for ImportError {
+    fn from(failure: Failure) -> ImportError {
         match failure {
-            Failure::Rejected(why) | Failure::Fatal(why) => Error::TargetRefuses(why),
-            Failure::Uncertain(why) => Error::TargetUnavailable(why),
+            Failure::Rejected(why) | Failure::Fatal(why) => ImportError::TargetRefuses(why),
+            Failure::Uncertain(why) => ImportError::TargetUnavailable(why),
         }
     }
 }
@@ -123,7 +123,7 @@ fn open(entrance: &Entrance) -> Result<Connection, Failure> {
     Ok(node)
 }
 
-pub struct Target<'a> {
+pub struct ImportTarget<'a> {
     job: &'a Job,
     /// Every member that was last heard of.
     members: Vec<Entrance>,
@@ -136,13 +136,13 @@ pub struct Target<'a> {
 
 /// A batch whose replies have not been read.
 pub struct Sent {
-    pub ops: Vec<Op>,
+    pub ops: Vec<TargetCommand>,
     lanes: Vec<(Vec<Unit>, io::Result<()>)>,
 }
 
-impl<'a> Target<'a> {
-    pub fn new(job: &'a Job) -> Target<'a> {
-        Target {
+impl<'a> ImportTarget<'a> {
+    pub fn new(job: &'a Job) -> ImportTarget<'a> {
+        ImportTarget {
             job,
             members: Vec::new(),
             lanes: Vec::new(),
@@ -171,7 +171,7 @@ impl<'a> Target<'a> {
         let members = checked(open(first)?.ask(&["DYNAMO.NODES"]))?;
         self.members = items(&members)
             .iter()
-            .map(|member| first.at(&Node::of(member)))
+            .map(|member| first.at(&SurveyedNode::of(member)))
             .collect();
         self.lanes.clear();
         self.routes = (0..self
@@ -182,7 +182,7 @@ impl<'a> Target<'a> {
             .into())
             .collect();
         for member in items(&members) {
-            let node = Node::of(member);
+            let node = SurveyedNode::of(member);
             if *field(member, "myself") == Reply::Bool(true) {
                 self.add_lanes(first, &node.name)?;
             } else if *field(member, "live") == Reply::Bool(true) {
@@ -229,7 +229,7 @@ impl<'a> Target<'a> {
     }
 
     /// Sends a batch. Its replies must be collected before anything else is done with the target.
-    pub fn send(&mut self, ops: Vec<Op>) -> Result<Sent> {
+    pub fn send(&mut self, ops: Vec<TargetCommand>) -> Result<Sent> {
         self.job.retry(|| self.connect())?;
         let planned = schedule(&ops, self.lanes.len(), |name| {
             let partition = self
@@ -332,7 +332,7 @@ impl<'a> Target<'a> {
                 [command.clone(), args![cursor, "COUNT", "1000"]].concat(),
             )?;
             let [Reply::Bulk(next), page] = items(&reply) else {
-                return Err(Error::TargetRefuses(
+                return Err(ImportError::TargetRefuses(
                     "its reply to a scan is malformed".to_owned(),
                 ));
             };
@@ -361,7 +361,7 @@ impl<'a> Target<'a> {
         let owners = || {
             items(&members)
                 .iter()
-                .filter(|member| Node::of(member).owned > 0)
+                .filter(|member| SurveyedNode::of(member).owned > 0)
         };
         let is_ready = |member| {
             ["live", "ready"]

@@ -6,10 +6,10 @@ use std::iter::Peekable;
 
 use bytes::Bytes;
 
-use super::batch::Op;
+use super::batch::TargetCommand;
 use super::copier::Copier;
-use super::error::{Error, Result};
-use super::ownership::Claim;
+use super::error::{ImportError, Result};
+use super::ownership::KeyClaim;
 use super::state::{NEVER, Name, Note};
 use super::wire::{Args, args};
 use crate::base::id::Db;
@@ -17,7 +17,7 @@ use crate::base::kind::Kind;
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::base::num::format_f64;
 use crate::model::RowKey;
-use crate::rdb::{self, Item, Payload, StreamId, Type};
+use crate::rdb::{self, DumpPayload, Item, StreamId, Type};
 
 /// Most arguments and bytes of one command, beyond a single element.
 const CHUNK_ARGS: usize = 1024;
@@ -31,7 +31,7 @@ const LONG_NAME: &str =
     "a field or member longer than 64 KB together with its key; the others were copied";
 
 /// A value that is about to be read.
-pub struct Value<'a> {
+pub struct IncomingValue<'a> {
     pub kind: Type,
     pub expires: Option<u64>,
     /// Of a stream, from [`pending_ids`].
@@ -41,8 +41,8 @@ pub struct Value<'a> {
 
 /// Reads a value to its end, and returns the sorted ids that are pending in any group.
 pub fn pending_ids(
-    mut next: impl FnMut() -> Result<Option<Item>, rdb::Error>,
-) -> Result<Vec<StreamId>, rdb::Error> {
+    mut next: impl FnMut() -> Result<Option<Item>, rdb::RdbError>,
+) -> Result<Vec<StreamId>, rdb::RdbError> {
     let mut ids = Vec::new();
     while let Some(item) = next()? {
         if let Item::Pending { id, .. } = item {
@@ -56,7 +56,12 @@ pub fn pending_ids(
 
 impl Copier<'_> {
     /// Writes the value that a key had at offset `copied_at`, 0 for the snapshot. Says whether it was written.
-    pub fn write_value(&mut self, name: &Name, value: Value, copied_at: u64) -> Result<bool> {
+    pub fn write_value(
+        &mut self,
+        name: &Name,
+        value: IncomingValue,
+        copied_at: u64,
+    ) -> Result<bool> {
         let deadline = value.expires.unwrap_or(NEVER);
         let field_deadline = match value.kind {
             Type::Foreign(kind) => self
@@ -111,19 +116,19 @@ impl Copier<'_> {
         copied_at: u64,
     ) -> Result<()> {
         let pending =
-            Payload::open(dump).and_then(|mut payload| pending_ids(|| payload.next_item()));
-        match pending.and_then(|pending| Ok((pending, Payload::open(dump)?))) {
+            DumpPayload::open(dump).and_then(|mut payload| pending_ids(|| payload.next_item()));
+        match pending.and_then(|pending| Ok((pending, DumpPayload::open(dump)?))) {
             Ok((pending, mut payload)) => {
                 let kind = payload.kind.clone();
                 let items = &mut || {
-                    payload.next_item().map_err(|why| Error::Unreadable {
+                    payload.next_item().map_err(|why| ImportError::Unreadable {
                         what: "a value".into(),
                         why,
                     })
                 };
                 self.write_value(
                     name,
-                    Value {
+                    IncomingValue {
                         kind,
                         expires,
                         pending,
@@ -140,7 +145,7 @@ impl Copier<'_> {
         }
     }
 
-    fn write_string(&mut self, name: &Name, value: Value) -> Result<bool> {
+    fn write_string(&mut self, name: &Name, value: IncomingValue) -> Result<bool> {
         let (mut last, mut length, mut value_file) = (Bytes::new(), 0, None);
         while let Some(Item::Text(part)) = (value.items)()? {
             if length > 0 && value_file.is_none() {
@@ -155,7 +160,7 @@ impl Copier<'_> {
                 None => last = part,
             }
         }
-        if self.claim(name)? == Claim::Denied {
+        if self.claim(name)? == KeyClaim::Denied {
             return Ok(false);
         }
         let mut command = args!["SET", name.key.clone(), last];
@@ -165,9 +170,9 @@ impl Copier<'_> {
                 .into_iter()
                 .flat_map(|at| ["PXAT".into(), self.deadline(at)]),
         );
-        self.push(Op {
+        self.push(TargetCommand {
             value_file,
-            ..Op::new(name, command)
+            ..TargetCommand::new(name, command)
         })?;
         Ok(true)
     }
@@ -185,14 +190,19 @@ impl Copier<'_> {
     }
 
     /// Returns when the first field expires, if the key was written.
-    fn write_collection(&mut self, name: &Name, kind: Kind, value: Value) -> Result<Option<u64>> {
+    fn write_collection(
+        &mut self,
+        name: &Name,
+        kind: Kind,
+        value: IncomingValue,
+    ) -> Result<Option<u64>> {
         let claim = self.claim(name)?;
         match claim {
-            Claim::Denied => return Ok(None),
-            Claim::Free if !self.is_first_pass => self.delete(name)?,
-            Claim::Free | Claim::Replaces => {}
+            KeyClaim::Denied => return Ok(None),
+            KeyClaim::Free if !self.is_first_pass => self.delete(name)?,
+            KeyClaim::Free | KeyClaim::Replaces => {}
         }
-        let mut writer = Writer::new(self, name, claim == Claim::Replaces, value.pending);
+        let mut writer = Writer::new(self, name, claim == KeyClaim::Replaces, value.pending);
         while let Some(item) = (value.items)()? {
             match writer.misfit(kind, &item) {
                 Some(reason) => writer.copier.omit(reason, name)?,
@@ -442,9 +452,9 @@ impl<'a, 'job> Writer<'a, 'job> {
     }
 
     fn push(&mut self, command: Args) -> Result<()> {
-        self.copier.push(Op {
+        self.copier.push(TargetCommand {
             replaces: std::mem::take(&mut self.replaces),
-            ..Op::new(self.name, command)
+            ..TargetCommand::new(self.name, command)
         })
     }
 }

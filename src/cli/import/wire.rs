@@ -176,7 +176,7 @@ pub fn write_command(out: &mut impl Write, command: &[impl AsRef<[u8]>]) -> io::
         .try_for_each(|word| write_bulk(out, word.as_ref()))
 }
 
-const MALFORMED: rdb::Error = rdb::Error::Damaged("command");
+const MALFORMED: rdb::RdbError = rdb::RdbError::Damaged("command");
 
 /// Reads logged commands. A node's own decoder would take damage for inline commands, and knows no annotations.
 pub struct Commands<R> {
@@ -196,7 +196,7 @@ impl<R: BufRead> Commands<R> {
     }
 
     /// The next command, with its name in upper case; an annotation reads as `PING`.
-    pub fn read(&mut self) -> Result<Args, rdb::Error> {
+    pub fn read(&mut self) -> Result<Args, rdb::RdbError> {
         self.read_line()?;
         if self.line.starts_with(b"#") && self.line.ends_with(b"\n") {
             return Ok(args!["PING"]);
@@ -233,14 +233,14 @@ impl<R: BufRead> Commands<R> {
         Ok(())
     }
 
-    fn number(&self, mark: u8) -> Result<u64, rdb::Error> {
+    fn number(&self, mark: u8) -> Result<u64, rdb::RdbError> {
         match &self.line[..] {
             [first, digits @ .., b'\r', b'\n'] if *first == mark => {
                 parse_u64(digits).ok_or(MALFORMED)
             }
             [first, ..] if *first != mark => Err(MALFORMED),
             [.., b'\n'] => Err(MALFORMED),
-            _ => Err(rdb::Error::Truncated),
+            _ => Err(rdb::RdbError::Truncated),
         }
     }
 }
@@ -261,7 +261,7 @@ mod tests {
             assert!(
                 matches!(
                     Commands::new(&LOGGED[..end], 0).read(),
-                    Err(rdb::Error::Truncated)
+                    Err(rdb::RdbError::Truncated)
                 ),
                 "{end}"
             );

@@ -6,7 +6,7 @@ use crate::commands::Spec;
 
 /// What was missing. Of the denials of several selectors the greatest is told: that selector came nearest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum DenialReason {
     /// The right to a database.
     Database,
     /// The right to the command.
@@ -23,23 +23,23 @@ pub enum Reason {
     Certificate,
 }
 
-impl Reason {
+impl DenialReason {
     /// Its name in `ACL LOG` and in metrics.
     pub fn word(self) -> &'static str {
         match self {
-            Reason::Database => "database",
-            Reason::Command => "command",
-            Reason::Key | Reason::UnnamedKeys => "key",
-            Reason::Channel => "channel",
-            Reason::Auth => "auth",
-            Reason::Certificate => "tls-cert",
+            DenialReason::Database => "database",
+            DenialReason::Command => "command",
+            DenialReason::Key | DenialReason::UnnamedKeys => "key",
+            DenialReason::Channel => "channel",
+            DenialReason::Auth => "auth",
+            DenialReason::Certificate => "tls-cert",
         }
     }
 }
 
 /// Where a command was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Context {
+pub enum CallSite {
     /// By itself.
     TopLevel,
     /// After `MULTI`, to be queued.
@@ -54,7 +54,7 @@ pub enum Context {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
     /// What was missing.
-    pub reason: Reason,
+    pub reason: DenialReason,
     /// The position of the argument that was refused.
     at: usize,
     /// That argument, or the command's name.
@@ -65,7 +65,7 @@ pub struct Denial {
 const MAX_OBJECT_BYTES: usize = 1024;
 
 impl Denial {
-    pub(super) fn new(reason: Reason, command: &Spec, args: &[Bytes], at: usize) -> Denial {
+    pub(super) fn new(reason: DenialReason, command: &Spec, args: &[Bytes], at: usize) -> Denial {
         match args.get(at).filter(|_| at > 0) {
             Some(arg) => Denial {
                 at,
@@ -76,7 +76,7 @@ impl Denial {
     }
 
     /// One about something that is no argument.
-    pub fn of(reason: Reason, object: &[u8]) -> Denial {
+    pub fn of(reason: DenialReason, object: &[u8]) -> Denial {
         Denial {
             reason,
             at: 0,
@@ -85,27 +85,27 @@ impl Denial {
     }
 
     /// The error that the user is answered with.
-    pub fn error(&self, user: &[u8], context: Context) -> String {
+    pub fn error(&self, user: &[u8], context: CallSite) -> String {
         let (brief, late) = match self.reason {
-            Reason::UnnamedKeys => return format!("ERR {}", self.explanation(user)),
-            Reason::Command => (
+            DenialReason::UnnamedKeys => return format!("ERR {}", self.explanation(user)),
+            DenialReason::Command => (
                 self.explanation(user),
                 " to execute the command or subcommand",
             ),
-            Reason::Key => (
+            DenialReason::Key => (
                 "No permissions to access a key".to_owned(),
                 " to touch the specified keys",
             ),
-            Reason::Channel => (
+            DenialReason::Channel => (
                 "No permissions to access a channel".to_owned(),
                 " to access one of the channels used as arguments",
             ),
             other => (format!("No permissions to access {}", other.word()), ""),
         };
         match context {
-            Context::TopLevel | Context::Queued => format!("NOPERM {brief}"),
-            Context::Script => format!("ERR ACL failure in script: {brief}"),
-            Context::Exec => format!(
+            CallSite::TopLevel | CallSite::Queued => format!("NOPERM {brief}"),
+            CallSite::Script => format!("ERR ACL failure in script: {brief}"),
+            CallSite::Exec => format!(
                 "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
                  command is no longer allowed for the following reason: no permission{late}"
             ),
@@ -119,16 +119,16 @@ impl Denial {
             String::from_utf8_lossy(&self.object),
         );
         match self.reason {
-            Reason::UnnamedKeys => {
+            DenialReason::UnnamedKeys => {
                 format!(
                     "{} option of SORT denied due to insufficient ACL permissions.",
                     object.to_uppercase()
                 )
             }
-            Reason::Command => {
+            DenialReason::Command => {
                 format!("User {user} has no permissions to run the '{object}' command")
             }
-            Reason::Database => {
+            DenialReason::Database => {
                 format!("User {user} has no permissions to access database {object}")
             }
             other => format!(

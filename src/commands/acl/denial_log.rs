@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::denial::{Context, Denial};
+use super::denial::{CallSite, Denial};
 use crate::commands::core::facts::ClientFacts;
 use crate::commands::node::client_list::line;
 use crate::resp::Reply;
@@ -39,16 +39,16 @@ impl DenialLog {
     pub fn add(
         &self,
         denial: &Denial,
-        context: Context,
+        context: CallSite,
         user: &[u8],
         client: &ClientFacts,
         now_ms: u64,
         limit: usize,
     ) {
         let context = match context {
-            Context::TopLevel => "toplevel",
-            Context::Queued | Context::Exec => "multi",
-            Context::Script => "lua",
+            CallSite::TopLevel => "toplevel",
+            CallSite::Queued | CallSite::Exec => "multi",
+            CallSite::Script => "lua",
         };
         let what = [
             denial.reason.word().into(),

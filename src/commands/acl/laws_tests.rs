@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::{PasswordHash, Reason, Record, User, Users, categories};
+use super::{DenialReason, PasswordHash, User, UserRecord, Users, categories};
 use crate::base::codec::Reader;
 use crate::base::id::Db;
 use crate::commands::core::spec::{Group, Keys};
@@ -54,7 +54,7 @@ fn user(rules: &str) -> User {
     User::new(false).with(&args(rules), false).unwrap()
 }
 
-fn refusal(user: &User, line: &str, db: u8) -> Option<Reason> {
+fn refusal(user: &User, line: &str, db: u8) -> Option<DenialReason> {
     let args = args(line);
     user.check(
         &Call {
@@ -106,7 +106,7 @@ proptest! {
         let held = |node: &Users| node.get(b"u").map_or(0, |(user, _)| rights(&user));
         let mut writes: Vec<(u64, u32)> = Vec::new();
         let mut seen = [0u32; 3];
-        let mut sent: Vec<(Vec<Record>, u32)> = vec![(Vec::new(), 0)];
+        let mut sent: Vec<(Vec<UserRecord>, u32)> = vec![(Vec::new(), 0)];
         for (at, what, pick, rules) in steps {
             let wrote = match what {
                 0 => nodes[at].remove(b"u"),
@@ -122,7 +122,7 @@ proptest! {
                 writes.push((held(&nodes[at]), seen[at]));
                 seen[at] |= 1 << (writes.len() - 1);
             }
-            let wire = |record: &Record| Record::read(&mut Reader::new(record.encode().into())).unwrap();
+            let wire = |record: &UserRecord| UserRecord::read(&mut Reader::new(record.encode().into())).unwrap();
             sent.push((nodes[at].records().iter().map(wire).collect(), seen[at]));
             let among = |set: u32| writes.iter().enumerate().filter(move |(at, _)| set >> at & 1 == 1).map(|(_, write)| write);
             let replaced = among(seen[at]).fold(0, |all, (_, past)| all | past);
@@ -131,7 +131,7 @@ proptest! {
                 ref siblings => prop_assert!(siblings.iter().all(|rights| held(&nodes[at]) & !rights == 0)),
             }
         }
-        let all: Vec<Record> = nodes.iter().flat_map(Users::records).collect();
+        let all: Vec<UserRecord> = nodes.iter().flat_map(Users::records).collect();
         for node in &nodes {
             node.merge(&all);
             prop_assert_eq!((node.digest(), node.get(b"u")), (nodes[0].digest(), nodes[0].get(b"u")));
@@ -190,13 +190,16 @@ fn a_prefix_and_a_second_spelling_give_no_right() {
     let app = user("+@all -flushall -dynamo|put %R~a* db=0");
     for (line, reason) in [
         ("DYNAMO.WITH R 1 GET a", None),
-        ("DYNAMO.WITH GET b", Some(Reason::Key)),
-        ("DYNAMO TRACE SET a 1", Some(Reason::Key)),
-        ("DYNAMO.WITH SELECT 1", Some(Reason::Database)),
-        ("DYNAMO.WITH PUBLISH c m", Some(Reason::Channel)),
-        ("DYNAMO.WITH SORT_RO a GET b*", Some(Reason::UnnamedKeys)),
-        ("DYNAMO.PUT a - 1", Some(Reason::Command)),
-        ("DYNAMO.GET b", Some(Reason::Key)),
+        ("DYNAMO.WITH GET b", Some(DenialReason::Key)),
+        ("DYNAMO TRACE SET a 1", Some(DenialReason::Key)),
+        ("DYNAMO.WITH SELECT 1", Some(DenialReason::Database)),
+        ("DYNAMO.WITH PUBLISH c m", Some(DenialReason::Channel)),
+        (
+            "DYNAMO.WITH SORT_RO a GET b*",
+            Some(DenialReason::UnnamedKeys),
+        ),
+        ("DYNAMO.PUT a - 1", Some(DenialReason::Command)),
+        ("DYNAMO.GET b", Some(DenialReason::Key)),
     ] {
         assert_eq!(refusal(&app, line, 0), reason, "{line}");
     }
@@ -216,7 +219,7 @@ fn a_user_stays_in_its_databases() {
     ] {
         assert_eq!(
             [0, 1].map(|db| refusal(&app, line, db)),
-            [Some(Reason::Database), None],
+            [Some(DenialReason::Database), None],
             "{line}"
         );
     }
@@ -226,7 +229,11 @@ fn a_user_stays_in_its_databases() {
         "COPY k l REPLACE DB 2 DB 3",
         "FLUSHALL",
     ] {
-        assert_eq!(refusal(&app, line, 1), Some(Reason::Database), "{line}");
+        assert_eq!(
+            refusal(&app, line, 1),
+            Some(DenialReason::Database),
+            "{line}"
+        );
     }
     for line in ["SELECT 2", "PING", "AUTH x", "PUBLISH c m", "MULTI"] {
         assert_eq!(refusal(&app, line, 0), None, "{line}");

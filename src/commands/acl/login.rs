@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::denial::{Context, Denial};
+use super::denial::{CallSite, Denial};
 use super::user::{PasswordHash, User};
 use super::users::Users;
 use crate::base::id::Db;
@@ -26,7 +26,7 @@ pub enum Credential {
 pub struct Login {
     /// The user, unless it may do everything.
     restricted: Option<Arc<User>>,
-    /// See [`super::Record::removals`].
+    /// See [`super::UserRecord::removals`].
     pub removals: u64,
     /// The [`Users::generation`] at which the user was looked up.
     generation: u64,
@@ -89,11 +89,11 @@ impl Session {
     }
 
     /// Where its commands are called now.
-    pub fn context(&self) -> Context {
+    pub fn context(&self) -> CallSite {
         match (self.executes, self.multi) {
-            (true, _) => Context::Exec,
-            (false, Some(_)) => Context::Queued,
-            (false, None) => Context::TopLevel,
+            (true, _) => CallSite::Exec,
+            (false, Some(_)) => CallSite::Queued,
+            (false, None) => CallSite::TopLevel,
         }
     }
 

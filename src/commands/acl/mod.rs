@@ -23,10 +23,10 @@ mod users;
 use bytes::Bytes;
 
 pub use self::categories::{CATEGORIES, categories};
-pub use self::denial::{Context, Denial, Reason};
+pub use self::denial::{CallSite, Denial, DenialReason};
 pub use self::denial_log::DenialLog;
 pub use self::login::{Credential, Login};
-pub use self::record::Record;
+pub use self::record::UserRecord;
 pub use self::rule::{BadRule, RuleError, is_word};
 pub use self::user::{PasswordHash, User};
 pub use self::users::{Declared, Users};
@@ -34,7 +34,7 @@ use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, miscounted, misused};
 use super::core::host::Host;
 use super::core::session::{DEFAULT_USER, Session};
-use super::core::spec::{Flags, Group, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Spec};
 use super::help;
 use super::{everything, lookup};
 use crate::resp::Reply;
@@ -76,11 +76,13 @@ pub static TABLE: &[Spec] = &[
     sub("LIST", "", list)
         .flags(Flags::ADMIN)
         .doc("Describes all users.", "6.0.0", PER_USER),
-    new("LOAD", "", Run::Session(load)).flags(Flags::ADMIN).doc(
-        "Replaces the users of all nodes by those in this node's ACL file.",
-        "6.0.0",
-        PER_USER,
-    ),
+    new("LOAD", "", Handler::Session(load))
+        .flags(Flags::ADMIN)
+        .doc(
+            "Replaces the users of all nodes by those in this node's ACL file.",
+            "6.0.0",
+            PER_USER,
+        ),
     sub("LOG", "[count | RESET]", log)
         .arity(-2)
         .flags(Flags::ADMIN)
@@ -120,10 +122,10 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session, &dyn Host) -> Answer,
 ) -> Spec {
-    new(name, syntax, Run::Node(run))
+    new(name, syntax, Handler::Node(run))
 }
 
-const fn new(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("ACL")
         .arity(2)
@@ -243,7 +245,7 @@ fn dry_run(call: &Call, session: &Session, host: &dyn Host) -> Answer {
         // In Redis it is the command itself that refuses those.
         Ok(())
         | Err(Denial {
-            reason: Reason::UnnamedKeys,
+            reason: DenialReason::UnnamedKeys,
             ..
         }) => Ok(Reply::ok()),
         Err(denial) => Ok(Reply::bulk(denial.explanation(call.arg(2)))),

@@ -13,7 +13,7 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 
 /// See the module.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct UserRecord {
     /// The user's name.
     pub name: Bytes,
     /// How often it was removed. Connections belong to the user of one such count, not to a later one of its name.
@@ -22,11 +22,11 @@ pub struct Record {
     writes: BTreeMap<u64, (u64, Option<Bytes>)>,
 }
 
-impl Record {
-    pub(super) fn new(name: &[u8]) -> Record {
-        Record {
+impl UserRecord {
+    pub(super) fn new(name: &[u8]) -> UserRecord {
+        UserRecord {
             name: Bytes::copy_from_slice(name),
-            ..Record::default()
+            ..UserRecord::default()
         }
     }
 
@@ -41,7 +41,7 @@ impl Record {
         self.removals = self.removals.saturating_add(user.is_none().into());
     }
 
-    pub(super) fn merge(&mut self, other: &Record) {
+    pub(super) fn merge(&mut self, other: &UserRecord) {
         self.removals = self.removals.max(other.removals);
         for (actor, theirs) in &other.writes {
             let mine = self.writes.entry(*actor).or_default();
@@ -91,9 +91,9 @@ impl Record {
         out
     }
 
-    /// Reads what [`Record::encode`] wrote. The record keeps no part of the reader's buffer alive.
-    pub fn read(reader: &mut Reader) -> Decoded<Record> {
-        let mut record = Record::new(&reader.bytes()?);
+    /// Reads what [`UserRecord::encode`] wrote. The record keeps no part of the reader's buffer alive.
+    pub fn read(reader: &mut Reader) -> Decoded<UserRecord> {
+        let mut record = UserRecord::new(&reader.bytes()?);
         record.removals = reader.varint()?;
         for _ in 0..reader.count()? {
             let (actor, number) = (reader.u64()?, reader.varint()?);
@@ -109,7 +109,7 @@ impl Record {
 }
 
 /// Versions hold the hashes of passwords.
-impl std::fmt::Debug for Record {
+impl std::fmt::Debug for UserRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Record")
             .field("name", &self.name)

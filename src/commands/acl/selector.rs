@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::denial::{Denial, Reason};
+use super::denial::{Denial, DenialReason};
 use super::needs::{Needs, READ, WRITE, rights_for_key};
 use super::permitted::Permitted;
 use super::rule::{RuleError, is_word};
@@ -11,7 +11,7 @@ use crate::base::glob;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::Call;
-use crate::commands::core::spec::{Flags, Reach, Run};
+use crate::commands::core::spec::{Flags, Handler, Reach};
 
 /// A pattern for keys or channels.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -177,18 +177,18 @@ impl Selector {
     pub fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
         let denied = |reason, at| Denial::new(reason, needs.command, call.args, at);
         // The command behind a prefix is checked by itself.
-        let is_prefix = matches!(call.spec.run, Run::Prefix(_));
+        let is_prefix = matches!(call.spec.run, Handler::Prefix(_));
         if let Some(databases) = self.databases.as_ref().filter(|_| !is_prefix) {
             check_databases(databases, call, needs.uses_db.then_some(db))
-                .map_err(|at| denied(Reason::Database, at))?;
+                .map_err(|at| denied(DenialReason::Database, at))?;
         }
         if !self.commands.contains(needs.place, call.args.get(1))
             && !call.spec.flags.has(Flags::NO_AUTH)
         {
-            return Err(denied(Reason::Command, 0));
+            return Err(denied(DenialReason::Command, 0));
         }
         if let Some(patterns) = self.keys.as_ref().filter(|_| needs.has_keys && !is_prefix) {
-            check_keys(patterns, call).map_err(|at| denied(Reason::Key, at))?;
+            check_keys(patterns, call).map_err(|at| denied(DenialReason::Key, at))?;
             let reads_all = || {
                 patterns
                     .iter()
@@ -204,7 +204,10 @@ impl Selector {
                     .windows(2)
                     .skip(2)
                     .position(|pair| pair[1].contains(&b'*'));
-                return Err(denied(Reason::UnnamedKeys, option.map_or(0, |at| at + 2)));
+                return Err(denied(
+                    DenialReason::UnnamedKeys,
+                    option.map_or(0, |at| at + 2),
+                ));
             }
         }
         let (mut named, are_patterns) = match call.spec.reach {
@@ -214,7 +217,7 @@ impl Selector {
             _ => return Ok(()),
         };
         let refused = named.find(|at| !self.has_channel(call.arg(*at), are_patterns));
-        refused.map_or(Ok(()), |at| Err(denied(Reason::Channel, at)))
+        refused.map_or(Ok(()), |at| Err(denied(DenialReason::Channel, at)))
     }
 
     /// A client's pattern must be one of the selector's, letter for letter.

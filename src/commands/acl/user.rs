@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use subtle::{Choice, ConstantTimeEq};
 
-use super::denial::{Denial, Reason};
+use super::denial::{Denial, DenialReason};
 use super::needs::Needs;
 use super::rule::{BadRule, MAX_RULES, RuleError, rules_of};
 use super::selector::{Selector, narrower};
@@ -207,8 +207,8 @@ impl User {
     }
 
     fn check_one(&self, call: &Call, db: Db) -> Result<(), Denial> {
-        let needs =
-            Needs::of(call.spec).ok_or_else(|| Denial::new(Reason::Command, call.spec, &[], 0))?;
+        let needs = Needs::of(call.spec)
+            .ok_or_else(|| Denial::new(DenialReason::Command, call.spec, &[], 0))?;
         let Err(mut nearest) = self.root.check(call, needs, db) else {
             return Ok(());
         };

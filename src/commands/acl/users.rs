@@ -1,4 +1,4 @@
-//! All users as this node knows them: the cluster's [`Record`]s, and the node's own `requirepass`.
+//! All users as this node knows them: the cluster's [`UserRecord`]s, and the node's own `requirepass`.
 //!
 //! Deliberately absent: disks and peers. Changes are noted here, and `server::users` stores and sends them.
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::record::Record;
+use super::record::UserRecord;
 use super::user::{PasswordHash, User};
 use crate::commands::core::session::DEFAULT_USER;
 
@@ -32,7 +32,7 @@ pub struct Users {
 }
 
 struct Table {
-    records: BTreeMap<Bytes, Record>,
+    records: BTreeMap<Bytes, UserRecord>,
     /// What the records come to. It always has `default`.
     accounts: BTreeMap<Bytes, Account>,
     /// The password of `default` on this node, as long as the cluster gives it none.
@@ -145,7 +145,7 @@ impl Users {
         match table
             .records
             .get(DEFAULT)
-            .and_then(Record::user)
+            .and_then(UserRecord::user)
             .filter(|user| !user.has_no_password())
         {
             Some(user) => self.write(&mut table, DEFAULT, Some(&user.with_password(password))),
@@ -163,10 +163,10 @@ impl Users {
     }
 
     /// Takes in what another node knows, or the disk. Answers the records that changed.
-    pub fn merge(&self, records: &[Record]) -> Vec<Record> {
+    pub fn merge(&self, records: &[UserRecord]) -> Vec<UserRecord> {
         let mut table = self.table.lock();
-        let merged = |theirs: &Record| table.change(&theirs.name, |mine| mine.merge(theirs));
-        let changed: Vec<Record> = records.iter().filter_map(merged).collect();
+        let merged = |theirs: &UserRecord| table.change(&theirs.name, |mine| mine.merge(theirs));
+        let changed: Vec<UserRecord> = records.iter().filter_map(merged).collect();
         if !changed.is_empty() {
             self.touch();
         }
@@ -179,12 +179,12 @@ impl Users {
     }
 
     /// All records.
-    pub fn records(&self) -> Vec<Record> {
+    pub fn records(&self) -> Vec<UserRecord> {
         self.table.lock().records.values().cloned().collect()
     }
 
     /// The records that were written here since the last call.
-    pub fn take_unsent(&self) -> Vec<Record> {
+    pub fn take_unsent(&self) -> Vec<UserRecord> {
         let mut table = self.table.lock();
         std::mem::take(&mut table.unsent)
             .iter()
@@ -196,7 +196,7 @@ impl Users {
     pub fn store<T, E>(
         &self,
         all: bool,
-        store: impl FnOnce(Vec<&Record>) -> Result<T, E>,
+        store: impl FnOnce(Vec<&UserRecord>) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut table = self.table.lock();
         if all {
@@ -216,9 +216,9 @@ impl Users {
 
 impl Table {
     /// Answers the record if it is another one afterwards.
-    fn change(&mut self, name: &[u8], change: impl FnOnce(&mut Record)) -> Option<Record> {
+    fn change(&mut self, name: &[u8], change: impl FnOnce(&mut UserRecord)) -> Option<UserRecord> {
         let old = self.records.get(name);
-        let mut new = old.cloned().unwrap_or_else(|| Record::new(name));
+        let mut new = old.cloned().unwrap_or_else(|| UserRecord::new(name));
         change(&mut new);
         if old == Some(&new) {
             return None;
@@ -232,7 +232,7 @@ impl Table {
 
     fn resolve(&mut self, name: &[u8]) {
         let record = self.records.get(name);
-        let mut user = record.and_then(Record::user);
+        let mut user = record.and_then(UserRecord::user);
         if name == DEFAULT {
             let shared = user.unwrap_or_else(|| {
                 if record.is_some() {

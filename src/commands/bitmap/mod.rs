@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use self::range::{Span, Unit};
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, SYNTAX};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
 use crate::causality::expiry::Deadline;
@@ -97,7 +97,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Bitmap, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Bitmap, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -105,7 +105,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Bitmap, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Bitmap, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 const BAD_OFFSET: &str = "ERR bit offset is not an integer or out of range";

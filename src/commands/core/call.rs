@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::errors::{CommandError, NOT_AN_INTEGER, SYNTAX};
-use super::spec::{Run, Spec};
+use super::spec::{Handler, Spec};
 use crate::base::num::parse_i64;
 use crate::commands::resolve;
 
@@ -37,7 +37,7 @@ impl<'a> Call<'a> {
 
     /// The call that this one runs, if it is a prefix such as `DYNAMO.WITH`.
     pub fn behind_prefix(&self) -> Option<Call<'a>> {
-        let Run::Prefix(run) = self.spec.run else {
+        let Handler::Prefix(run) = self.spec.run else {
             return None;
         };
         let args = self.args.get(run(self).ok()?.1..)?;

@@ -8,7 +8,7 @@ use super::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, Sl
 use super::session::{Session, Subscription};
 use super::spec::{Flags, Group, Spec};
 use crate::commands::acl::{DenialLog, Users};
-use crate::commands::dynamo::operate::Asked;
+use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::node::pubsub::News;
 use crate::resp::Reply;
 
@@ -128,7 +128,7 @@ pub trait Host: Send + Sync {
     fn sync(&self);
 
     /// Answers an operator; every answer's shape is in the docs of the command that asks.
-    fn operate(&self, asked: &Asked) -> Result<Reply, String>;
+    fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String>;
 
     /// Stops the node once this returns. `now`: without waiting for replicas to catch up.
     fn shutdown(&self, now: bool);
@@ -143,12 +143,12 @@ pub struct Pause {
     /// Until when, in milliseconds since the epoch.
     pub until_ms: u64,
     /// Which commands wait.
-    pub holds: Holds,
+    pub holds: PauseScope,
 }
 
 /// Which commands wait for the end of a pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holds {
+pub enum PauseScope {
     /// Those that write.
     Writes,
     /// All but those by which a pause can be ended, and who asks whether the node is there learns it.
@@ -169,9 +169,9 @@ impl Pause {
         let goes_on =
             spec.group == Group::Connection && (spec.container, spec.name) != ("CLIENT", "PAUSE");
         match self.holds {
-            Holds::Writes => !goes_on && writes(),
-            Holds::Most => !goes_on,
-            Holds::All => true,
+            PauseScope::Writes => !goes_on && writes(),
+            PauseScope::Most => !goes_on,
+            PauseScope::All => true,
         }
     }
 }

@@ -39,7 +39,7 @@ pub struct Spec {
     /// Where its keys stand.
     pub keys: Keys,
     /// How it runs.
-    pub run: Run,
+    pub run: Handler,
     /// What it does with keys of several partitions.
     pub across: Across,
     /// Its subcommands, if it is a container.
@@ -149,7 +149,7 @@ impl Group {
 
 /// How a command runs.
 #[derive(Debug, Clone, Copy)]
-pub enum Run {
+pub enum Handler {
     /// On the connection: it may change the session.
     Session(fn(&Call, &mut Session, &dyn Host) -> Answer),
     /// On this node: it reads or changes what the node is.
@@ -434,10 +434,10 @@ impl Flags {
 
 impl Spec {
     /// A command that runs as `run` says; no arguments, no keys, no flags but what `run` implies.
-    pub const fn new(name: &'static str, syntax: &'static str, group: Group, run: Run) -> Spec {
+    pub const fn new(name: &'static str, syntax: &'static str, group: Group, run: Handler) -> Spec {
         let flags = match run {
-            Run::Read(_) => Flags::READONLY,
-            Run::Write(_) => Flags::WRITE,
+            Handler::Read(_) => Flags::READONLY,
+            Handler::Write(_) => Flags::WRITE,
             _ => Flags(0),
         };
         Spec {

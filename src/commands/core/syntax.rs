@@ -8,7 +8,7 @@ use super::spec::{Group, Keys, Spec};
 
 /// What kind of thing an argument is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ArgumentKind {
     /// Any bytes.
     String,
     /// A 64-bit integer.
@@ -29,19 +29,19 @@ pub enum Kind {
     Block,
 }
 
-impl Kind {
+impl ArgumentKind {
     /// Its name in COMMAND DOCS.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::String => "string",
-            Kind::Integer => "integer",
-            Kind::Double => "double",
-            Kind::Key => "key",
-            Kind::Pattern => "pattern",
-            Kind::UnixTime => "unix-time",
-            Kind::PureToken => "pure-token",
-            Kind::OneOf => "oneof",
-            Kind::Block => "block",
+            ArgumentKind::String => "string",
+            ArgumentKind::Integer => "integer",
+            ArgumentKind::Double => "double",
+            ArgumentKind::Key => "key",
+            ArgumentKind::Pattern => "pattern",
+            ArgumentKind::UnixTime => "unix-time",
+            ArgumentKind::PureToken => "pure-token",
+            ArgumentKind::OneOf => "oneof",
+            ArgumentKind::Block => "block",
         }
     }
 }
@@ -52,7 +52,7 @@ pub struct Argument {
     /// Its name, in lower case.
     pub name: String,
     /// What kind of thing it is.
-    pub kind: Kind,
+    pub kind: ArgumentKind,
     /// The word before it, or the word it is.
     pub token: Option<&'static str>,
     /// It may be left out.
@@ -213,7 +213,7 @@ impl Builder<'_> {
             1 => arguments.remove(0),
             _ => Argument {
                 multiple,
-                ..group(Kind::OneOf, arguments)
+                ..group(ArgumentKind::OneOf, arguments)
             },
         }
     }
@@ -251,29 +251,33 @@ impl Builder<'_> {
         }
     }
 
-    fn kind(&self, name: &str) -> Kind {
+    fn kind(&self, name: &str) -> ArgumentKind {
         match name {
             "key" | "newkey" | "source" | "destination" | "key1" | "key2" | "destkey"
             | "sourcekey" | "dst" | "src"
                 if !matches!(self.spec.keys, Keys::None) =>
             {
-                Kind::Key
+                ArgumentKind::Key
             }
-            "increment" if self.spec.name.ends_with("FLOAT") => Kind::Double,
-            "longitude" | "latitude" | "radius" | "width" | "height" | "score" => Kind::Double,
+            "increment" if self.spec.name.ends_with("FLOAT") => ArgumentKind::Double,
+            "longitude" | "latitude" | "radius" | "width" | "height" | "score" => {
+                ArgumentKind::Double
+            }
             "min" | "max" if self.spec.name.ends_with("SCORE") || self.spec.name == "ZCOUNT" => {
-                Kind::Double
+                ArgumentKind::Double
             }
-            "timeout" if matches!(self.spec.group, Group::List | Group::SortedSet) => Kind::Double,
+            "timeout" if matches!(self.spec.group, Group::List | Group::SortedSet) => {
+                ArgumentKind::Double
+            }
             // They may be scores and members as well.
-            "start" | "stop" if self.spec.name == "ZRANGE" => Kind::String,
-            "pattern" => Kind::Pattern,
-            "unix-time-seconds" | "unix-time-milliseconds" => Kind::UnixTime,
-            "value" if self.spec.group == Group::Bitmap => Kind::Integer,
-            "start" | "end" if self.spec.group == Group::Stream => Kind::String,
-            "min-idle-time" if self.spec.name == "XPENDING" => Kind::Integer,
-            name if INTEGERS.contains(&name) => Kind::Integer,
-            _ => Kind::String,
+            "start" | "stop" if self.spec.name == "ZRANGE" => ArgumentKind::String,
+            "pattern" => ArgumentKind::Pattern,
+            "unix-time-seconds" | "unix-time-milliseconds" => ArgumentKind::UnixTime,
+            "value" if self.spec.group == Group::Bitmap => ArgumentKind::Integer,
+            "start" | "end" if self.spec.group == Group::Stream => ArgumentKind::String,
+            "min-idle-time" if self.spec.name == "XPENDING" => ArgumentKind::Integer,
+            name if INTEGERS.contains(&name) => ArgumentKind::Integer,
+            _ => ArgumentKind::String,
         }
     }
 }
@@ -336,7 +340,7 @@ fn takes(value: &Node) -> bool {
 fn leaf(name: &str) -> Argument {
     Argument {
         name: name.to_lowercase(),
-        kind: Kind::String,
+        kind: ArgumentKind::String,
         token: None,
         optional: false,
         multiple: false,
@@ -347,7 +351,7 @@ fn leaf(name: &str) -> Argument {
 
 fn pure_token(token: &'static str) -> Argument {
     Argument {
-        kind: Kind::PureToken,
+        kind: ArgumentKind::PureToken,
         token: Some(token),
         ..leaf(token)
     }
@@ -365,11 +369,11 @@ fn together(mut arguments: Vec<Argument>) -> Argument {
     if arguments.len() == 1 {
         arguments.remove(0)
     } else {
-        group(Kind::Block, arguments)
+        group(ArgumentKind::Block, arguments)
     }
 }
 
-fn group(kind: Kind, arguments: Vec<Argument>) -> Argument {
+fn group(kind: ArgumentKind, arguments: Vec<Argument>) -> Argument {
     let names: Vec<&str> = arguments
         .iter()
         .map(|argument| argument.name.as_str())
@@ -390,7 +394,7 @@ impl Argument {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::spec::{Group, Run};
+    use crate::commands::core::spec::{Group, Handler};
     use crate::commands::everything;
 
     /// Arguments in short: `?` optional, `*` repeated, `**` with its word, `TOKEN:name(kind)`.
@@ -408,9 +412,11 @@ mod tests {
                 .for_each(|(_, mark)| text.push_str(mark));
             text.push_str(argument.token.unwrap_or(""));
             text.push_str(&match argument.kind {
-                Kind::PureToken => String::new(),
-                Kind::OneOf => format!("<{}>", short(&argument.arguments).replace(' ', "|")),
-                Kind::Block => format!("({})", short(&argument.arguments)),
+                ArgumentKind::PureToken => String::new(),
+                ArgumentKind::OneOf => {
+                    format!("<{}>", short(&argument.arguments).replace(' ', "|"))
+                }
+                ArgumentKind::Block => format!("({})", short(&argument.arguments)),
                 kind => format!(":{}.{}", argument.name, &kind.name()[..1]),
             });
             text
@@ -419,7 +425,7 @@ mod tests {
     }
 
     fn check(syntax: &'static str, expected: &str) {
-        let spec = Spec::new("TEST", syntax, Group::String, Run::Container).keys(Keys::FIRST);
+        let spec = Spec::new("TEST", syntax, Group::String, Handler::Container).keys(Keys::FIRST);
         assert_eq!(short(&parse(&spec)), expected, "{syntax}");
     }
 

@@ -21,7 +21,7 @@ use crate::resp::Arguments;
 #[derive(Debug, Clone, Copy)]
 pub struct Waits {
     /// For how long; none if it does not wait as it was called.
-    pub patience: fn(&Call) -> Result<Option<Patience>, CommandError>,
+    pub patience: fn(&Call) -> Result<Option<BlockTimeout>, CommandError>,
     /// Where among its arguments the keys stand that it waits for, in their order.
     pub keys: fn(&Call) -> Vec<usize>,
     /// What a key must hold for its turn to come; none: it comes whenever the key changes, also when it goes.
@@ -32,35 +32,35 @@ pub struct Waits {
 
 /// For how long a client waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
+pub enum BlockTimeout {
     /// Until there is something.
     Endless,
     /// So long.
     For(Duration),
 }
 
-impl Patience {
+impl BlockTimeout {
     /// A timeout in seconds, which may have a fraction; 0 is for ever.
-    pub fn seconds(arg: &[u8]) -> Result<Patience, CommandError> {
+    pub fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let seconds = parse_f64(arg).ok_or("ERR timeout is not a float or out of range")?;
-        Patience::of((seconds * 1000.0).ceil())
+        BlockTimeout::of((seconds * 1000.0).ceil())
     }
 
     /// A timeout in milliseconds; 0 is for ever.
-    pub fn milliseconds(arg: &[u8]) -> Result<Patience, CommandError> {
+    pub fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let ms = crate::base::num::parse_i64(arg)
             .ok_or("ERR timeout is not an integer or out of range")?;
-        Patience::of(ms as f64)
+        BlockTimeout::of(ms as f64)
     }
 
-    fn of(ms: f64) -> Result<Patience, CommandError> {
+    fn of(ms: f64) -> Result<BlockTimeout, CommandError> {
         /// Later than this no clock goes.
         const MOST: f64 = (i64::MAX - (1 << 42)) as f64;
         match ms {
             _ if ms >= MOST => Err("ERR timeout is out of range".into()),
             _ if ms < 0.0 => Err("ERR timeout is negative".into()),
-            _ if ms == 0.0 => Ok(Patience::Endless),
-            _ => Ok(Patience::For(Duration::from_millis(ms as u64))),
+            _ if ms == 0.0 => Ok(BlockTimeout::Endless),
+            _ => Ok(BlockTimeout::For(Duration::from_millis(ms as u64))),
         }
     }
 }
@@ -85,14 +85,14 @@ mod tests {
 
     #[test]
     fn timeouts_are_read_and_refused_as_in_redis() {
-        let ms = |ms| Ok(Patience::For(Duration::from_millis(ms)));
+        let ms = |ms| Ok(BlockTimeout::For(Duration::from_millis(ms)));
         for (arg, patience) in [
-            ("0", Ok(Patience::Endless)),
+            ("0", Ok(BlockTimeout::Endless)),
             ("0.0001", ms(1)),
             ("1.5", ms(1500)),
             ("3e-1", ms(300)),
         ] {
-            assert_eq!(Patience::seconds(arg.as_bytes()), patience, "{arg}");
+            assert_eq!(BlockTimeout::seconds(arg.as_bytes()), patience, "{arg}");
         }
         for (arg, error) in [
             ("x", "ERR timeout is not a float or out of range"),
@@ -102,14 +102,14 @@ mod tests {
             ("1e300", "ERR timeout is out of range"),
         ] {
             assert_eq!(
-                Patience::seconds(arg.as_bytes()),
+                BlockTimeout::seconds(arg.as_bytes()),
                 Err(error.into()),
                 "{arg}"
             );
         }
-        assert_eq!(Patience::milliseconds(b"20"), ms(20));
+        assert_eq!(BlockTimeout::milliseconds(b"20"), ms(20));
         assert_eq!(
-            Patience::milliseconds(b"0.5"),
+            BlockTimeout::milliseconds(b"0.5"),
             Err("ERR timeout is not an integer or out of range".into())
         );
     }

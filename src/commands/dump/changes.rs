@@ -13,13 +13,13 @@ use crate::base::num::format_f64;
 use crate::commands::stream::stream_changes;
 use crate::model::dirty::{Dirty, FormerRows};
 use crate::model::name::member_of;
-use crate::model::{Fault, Held, Look, RowKey, View, Visible};
-use crate::rdb::write::Version;
+use crate::model::{Fault, HeldKind, Look, RowKey, View, Visible};
+use crate::rdb::write::RdbVersion;
 use crate::resp::encode_command;
 
 /// The commands for one region. The replica applies them at once, so it never shows half of a transaction.
 pub struct Changes {
-    version: Version,
+    version: RdbVersion,
     commands: BytesMut,
     /// These follow the transaction, which a server that does not know them would discard.
     field_expiries: BytesMut,
@@ -34,9 +34,9 @@ pub(in crate::commands) enum Patch {
 
 impl Changes {
     /// For a replica that takes payloads of this version, if that is known.
-    pub fn new(version: Option<Version>) -> Changes {
+    pub fn new(version: Option<RdbVersion>) -> Changes {
         Changes {
-            version: version.unwrap_or(Version::Redis7),
+            version: version.unwrap_or(RdbVersion::Redis7),
             commands: BytesMut::new(),
             field_expiries: BytesMut::new(),
         }
@@ -108,7 +108,7 @@ impl Changes {
         &mut self,
         view: &mut View,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         former: &FormerRows,
     ) -> Result<Patch, Fault> {
         let now = view.now();

@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::kind::{Kind, Role, Tag};
+use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::Cell;
 use crate::causality::expiry::of_whole;
 use crate::commands::piece;
 use crate::commands::stream::StreamEncoder;
 use crate::model::look::{PAGE, seen};
 use crate::model::name::member_of;
-use crate::model::{Element, Fault, Held, Look, RowKey, View, Visible};
-use crate::rdb::write::{CollectionWriter, Value, Version};
+use crate::model::{Element, Fault, HeldKind, Look, RowKey, View, Visible};
+use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key as Redis is to have it.
 #[derive(Debug)]
 pub struct Encoded {
     /// Its value.
-    pub value: Value,
+    pub value: EncodedValue,
     /// When it expires.
     pub expires_ms: Option<u64>,
     /// Whether concurrent values, of the key or of an element, were left out.
@@ -30,7 +30,7 @@ pub struct Encoded {
 /// Takes the rows of one key in their stored order. It keeps their encoded form only.
 pub struct KeyEncoder {
     now: u64,
-    version: Option<Version>,
+    version: Option<RdbVersion>,
     head: Arc<Cell>,
     collection: Option<Collection>,
     had_siblings: bool,
@@ -47,7 +47,7 @@ struct Collection {
 impl KeyEncoder {
     /// An encoder for the key as it is visible at `now`. Without a `version` it writes all but the times at which
     /// consumers were last active, which are not worth shutting out Redis 7.0 for.
-    pub fn new(now: u64, version: Option<Version>) -> KeyEncoder {
+    pub fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
         KeyEncoder {
             now,
             version,
@@ -61,7 +61,7 @@ impl KeyEncoder {
     pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
         let tag = RowKey::split(row)
             .map(|(tag, _)| tag)
-            .filter(|tag| tag.role() != Role::Index);
+            .filter(|tag| tag.role() != RowRole::Index);
         let Some((tag, kind)) = tag.zip(tag.and_then(Tag::kind)) else {
             return Ok(());
         };
@@ -75,7 +75,7 @@ impl KeyEncoder {
             .filter(|ms| *ms < self.now);
         let Some(cell) = seen(
             cell,
-            Held {
+            HeldKind {
                 kind,
                 count: 0,
                 hidden_until,
@@ -84,7 +84,7 @@ impl KeyEncoder {
         ) else {
             return Ok(());
         };
-        self.had_siblings |= tag.role() == Role::Element && has_siblings(&cell, self.now);
+        self.had_siblings |= tag.role() == RowRole::Element && has_siblings(&cell, self.now);
         // Of several kinds the greatest answers, and its rows come last.
         self.had_siblings |= self
             .collection
@@ -112,7 +112,7 @@ impl KeyEncoder {
                 collection.finish(self.now, self.version),
                 of_whole(self.head.versions()),
             ),
-            None => text.map(|text| ((Value::string(text.text()), 0), text.deadline()))?,
+            None => text.map(|text| ((EncodedValue::string(text.text()), 0), text.deadline()))?,
         };
         // What is visible in spite of a past deadline was written after it, and stays.
         let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
@@ -126,8 +126,8 @@ impl KeyEncoder {
 }
 
 impl Collection {
-    fn new(kind: Kind, version: Option<Version>) -> Collection {
-        let stream = StreamEncoder::new(version.unwrap_or(Version::Redis7));
+    fn new(kind: Kind, version: Option<RdbVersion>) -> Collection {
+        let stream = StreamEncoder::new(version.unwrap_or(RdbVersion::Redis7));
         Collection {
             kind,
             waiting: Vec::new(),
@@ -168,15 +168,15 @@ impl Collection {
     }
 
     /// The value, and how many fields lost their expiry.
-    fn finish(mut self, now: u64, version: Option<Version>) -> (Value, u64) {
+    fn finish(mut self, now: u64, version: Option<RdbVersion>) -> (EncodedValue, u64) {
         match self.kind {
             Kind::Stream => return (self.stream.finish(), 0),
             Kind::Hash | Kind::Set => piece::arrange(self.kind, &mut self.waiting, now),
             _ => {}
         }
         self.write_waiting(now);
-        let version = version.unwrap_or(Version::Redis74);
-        let dropped = if version < Version::Redis74 {
+        let version = version.unwrap_or(RdbVersion::Redis74);
+        let dropped = if version < RdbVersion::Redis74 {
             self.writer.expiring_fields()
         } else {
             0
@@ -204,7 +204,7 @@ fn has_siblings(cell: &Cell, now: u64) -> bool {
 pub fn encode_key(
     view: &mut View,
     key: &[u8],
-    version: Option<Version>,
+    version: Option<RdbVersion>,
 ) -> Result<Option<Encoded>, Fault> {
     let Some(kind) = view.kind(key)? else {
         return Ok(None);

@@ -6,7 +6,7 @@ use super::changes::{Changes, Patch};
 use crate::base::kind::Kind;
 use crate::model::dirty::FormerRows;
 use crate::model::look::PAGE;
-use crate::model::{Fault, Held, Look, RowKey, Span, View, Visible};
+use crate::model::{Fault, HeldKind, Look, RowKey, Span, View, Visible};
 
 /// A position, and the element that is there now.
 type Placed = (Bytes, Bytes);
@@ -14,7 +14,7 @@ type Placed = (Bytes, Bytes);
 pub(super) fn list_changes(
     view: &mut View,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     former: &FormerRows,
     out: &mut Changes,
 ) -> Result<Patch, Fault> {
@@ -81,7 +81,7 @@ pub(super) fn list_changes(
 fn kept_ends(
     view: &mut View,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     added: &[Placed],
 ) -> Result<Option<(Bytes, Bytes)>, Fault> {
     let is_kept = |position: &Bytes| {

@@ -21,7 +21,7 @@ const DEFAULT_TIMEOUT_MS: u64 = 1000;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Migration {
     /// Where the keys go.
-    pub target: Target,
+    pub target: MigrateTarget,
     /// The database there.
     pub db: i64,
     /// How long the target may be silent.
@@ -38,7 +38,7 @@ pub struct Migration {
 
 /// A server, and the login for it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct MigrateTarget {
     /// A name or an address.
     pub host: Bytes,
     /// The port, as the client wrote it.
@@ -47,7 +47,7 @@ pub struct Target {
     pub login: Vec<Bytes>,
 }
 
-impl fmt::Debug for Target {
+impl fmt::Debug for MigrateTarget {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Target")
             .field("host", &self.host)
@@ -90,7 +90,7 @@ pub fn secrets(args: &[Bytes]) -> Vec<usize> {
 }
 
 pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
-    let mut target = Target {
+    let mut target = MigrateTarget {
         host: call.arg(1).clone(),
         port: call.arg(2).clone(),
         login: Vec::new(),

@@ -10,13 +10,13 @@ pub use self::encode::{Encoded, KeyEncoder, encode_key};
 pub use self::restore::{BAD_FOOTER, BAD_FORMAT};
 use super::core::call::Call;
 use super::core::errors::Answer;
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::model::View;
-use crate::rdb::write::Version;
+use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 
 /// Payloads leave nothing out.
-pub const PAYLOAD_VERSION: Option<Version> = Some(Version::Redis74);
+pub const PAYLOAD_VERSION: Option<RdbVersion> = Some(RdbVersion::Redis74);
 
 const BY_SIZE: &str = "O(N), N the size of the value";
 const DANGEROUS: &[&str] = &["keyspace", "dangerous"];
@@ -25,7 +25,7 @@ const RESTORE_SYNTAX: &str =
 const MIGRATE_SYNTAX: &str = "host port <key | \"\"> destination-db timeout [COPY] [REPLACE] \
                               [AUTH password | AUTH2 username password] [KEYS key [key ...]]";
 
-pub(super) const DUMP: Spec = Spec::new("DUMP", "key", Group::Generic, Run::Read(dump))
+pub(super) const DUMP: Spec = Spec::new("DUMP", "key", Group::Generic, Handler::Read(dump))
     .doc(
         "Returns the value of a key in Redis' serialized form.",
         "2.6.0",
@@ -39,7 +39,7 @@ pub(super) const RESTORE: Spec = Spec::new(
     "RESTORE",
     RESTORE_SYNTAX,
     Group::Generic,
-    Run::Write(restore::restore),
+    Handler::Write(restore::restore),
 )
 .doc(
     "Creates a key from what DUMP returned here, in Redis or in Valkey.",
@@ -69,7 +69,7 @@ pub(super) const MIGRATE: Spec = Spec::new(
     "MIGRATE",
     MIGRATE_SYNTAX,
     Group::Generic,
-    Run::Cluster(migrate::parse),
+    Handler::Cluster(migrate::parse),
 )
 .doc("Moves or copies keys to another server.", "2.6.0", BY_SIZE)
 .arity(-6)

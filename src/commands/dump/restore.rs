@@ -13,7 +13,7 @@ use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Draft, Ttl};
 use crate::rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
-use crate::rdb::{self, Item, Payload, Type};
+use crate::rdb::{self, DumpPayload, Item, Type};
 use crate::resp::Reply;
 
 /// The error for a payload whose last ten bytes do not fit.
@@ -59,10 +59,10 @@ impl Options {
     }
 }
 
-impl From<rdb::Error> for CommandError {
-    fn from(error: rdb::Error) -> CommandError {
+impl From<rdb::RdbError> for CommandError {
+    fn from(error: rdb::RdbError) -> CommandError {
         match error {
-            rdb::Error::Version(_) | rdb::Error::Checksum => BAD_FOOTER.into(),
+            rdb::RdbError::Version(_) | rdb::RdbError::Checksum => BAD_FOOTER.into(),
             _ => BAD_FORMAT.into(),
         }
     }
@@ -75,7 +75,7 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
         return Err("BUSYKEY Target key name already exists.".into());
     }
     let ttl = u64::try_from(call.int(2)?).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
-    let payload = Payload::open(call.arg(3))?;
+    let payload = DumpPayload::open(call.arg(3))?;
     let Type::Known(kind) = payload.kind else {
         return Err(BAD_FORMAT.into());
     };
@@ -122,7 +122,7 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
 
 /// The items of a payload, as long as their rows fit into one message: a short payload can unfold into very many.
 fn bounded_items(
-    mut payload: Payload,
+    mut payload: DumpPayload,
     key: &[u8],
 ) -> impl Iterator<Item = Result<Item, CommandError>> {
     let mut room = MAX_STRING_BYTES;

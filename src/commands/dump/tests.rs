@@ -6,7 +6,7 @@ use super::{BAD_FOOTER, BAD_FORMAT, encode_key};
 use crate::base::crc64::crc64;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
-use crate::commands::harness::Replica;
+use crate::commands::harness::TestReplica;
 use crate::resp::Reply;
 
 /// Commands that make `k`, and one that shows it.
@@ -43,22 +43,22 @@ const VALUES: &[(&[&str], &str)] = &[
     ),
 ];
 
-fn holding(lines: &[&str]) -> Replica {
-    let mut replica = Replica::new(1);
+fn holding(lines: &[&str]) -> TestReplica {
+    let mut replica = TestReplica::new(1);
     lines
         .iter()
         .for_each(|line| assert!(!replica.run(line).is_error(), "{line}"));
     replica
 }
 
-fn dump(replica: &mut Replica) -> Bytes {
+fn dump(replica: &mut TestReplica) -> Bytes {
     let Reply::Bulk(payload) = replica.run("DUMP k") else {
         panic!("no payload")
     };
     payload
 }
 
-fn restore(replica: &mut Replica, payload: Bytes) -> Reply {
+fn restore(replica: &mut TestReplica, payload: Bytes) -> Reply {
     replica.call(&[
         "RESTORE".into(),
         "k".into(),
@@ -128,7 +128,7 @@ fn a_changed_payload_is_refused_or_gives_a_sound_value() {
                     _ => body[at] = rng.below(4) as u8,
                 }
             }
-            let mut replica = Replica::new(1);
+            let mut replica = TestReplica::new(1);
             if restore(&mut replica, sealed(&body, 12)).is_error()
                 || replica.run("EXISTS k") == Reply::Int(0)
             {
@@ -136,7 +136,7 @@ fn a_changed_payload_is_refused_or_gives_a_sound_value() {
             }
             taken += 1;
             assert_eq!(
-                restore(&mut Replica::new(2), dump(&mut replica)),
+                restore(&mut TestReplica::new(2), dump(&mut replica)),
                 Reply::ok(),
                 "{body:?}"
             );
@@ -164,7 +164,8 @@ fn concurrent_writes_are_dumped_as_reads_answer_them() {
         ("SET k a", "RPUSH k b", "LRANGE k 0 -1", true),
         ("XADD k 1 f a", "XADD k 2 f b", "XINFO STREAM k", false),
     ] {
-        let (mut one, mut other, mut copy) = (holding(&[here]), Replica::new(2), Replica::new(3));
+        let (mut one, mut other, mut copy) =
+            (holding(&[here]), TestReplica::new(2), TestReplica::new(3));
         other.run(there);
         other.tell(&mut one);
         let encoded = one

@@ -6,18 +6,18 @@
 
 use bytes::Bytes;
 
-use super::operate::{Asked, answer};
+use super::operate::{OperatorRequest, answer};
 use super::{SINCE, first, sub};
 use crate::base::id::Db;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Run, Spec};
+use crate::commands::core::spec::{Flags, Handler, Spec};
 
 /// A change of the next layout. Nodes are called by id or name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum LayoutEdit {
     /// A member owns data, or a larger or smaller part of it: of this weight, in this zone, or as it says itself.
     Join {
         /// Which.
@@ -60,9 +60,9 @@ pub enum OfLayout {
     /// The one in force, the one on its way, and what is staged.
     Show,
     /// What a change would move; without one, what all that is staged would.
-    Plan(Option<Change>),
+    Plan(Option<LayoutEdit>),
     /// Stage a change; in one go if it is to be committed.
-    Change(Change, bool),
+    Change(LayoutEdit, bool),
     /// Have all that is staged happen.
     Commit,
     /// Drop it.
@@ -74,7 +74,7 @@ pub enum OfLayout {
 pub(super) const LAYOUT: Spec = sub(
     "LAYOUT",
     "[SHOW | PLAN [change] | STAGE change | COMMIT | REVERT]",
-    Run::Node(layout),
+    Handler::Node(layout),
 )
 .doc(
     "Tells who owns how much; prepares, shows, commits or drops changes of that.",
@@ -83,7 +83,7 @@ pub(super) const LAYOUT: Spec = sub(
 )
 .arity(-2)
 .flags(Flags::ADMIN);
-pub(super) const TRANSFERS: Spec = sub("TRANSFERS", "", Run::Node(transfers))
+pub(super) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
     .doc(
         "Tells how far a change of owners has come, and whom it waits for.",
         SINCE,
@@ -92,7 +92,7 @@ pub(super) const TRANSFERS: Spec = sub("TRANSFERS", "", Run::Node(transfers))
     .arity(2);
 
 const fn change(name: &'static str, syntax: &'static str, arity: i16, doc: &'static str) -> Spec {
-    sub(name, syntax, Run::Node(at_once))
+    sub(name, syntax, Handler::Node(at_once))
         .doc(doc, SINCE, "O(N), N the number of partitions")
         .arity(arity)
         .flags(Flags::ADMIN)
@@ -162,7 +162,7 @@ fn layout(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         _ => return Err(SYNTAX.into()),
     };
     rest.finish()?;
-    answer(host, Asked::Layout(asked))
+    answer(host, OperatorRequest::Layout(asked))
 }
 
 fn at_once(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -170,22 +170,25 @@ fn at_once(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let name = call.spec.name.rsplit('.').next().unwrap_or_default();
     let change = parse(name.as_bytes(), &mut rest)?;
     rest.finish()?;
-    answer(host, Asked::Layout(OfLayout::Change(change, true)))
+    answer(
+        host,
+        OperatorRequest::Layout(OfLayout::Change(change, true)),
+    )
 }
 
 fn transfers(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    answer(host, Asked::Layout(OfLayout::Transfers))
+    answer(host, OperatorRequest::Layout(OfLayout::Transfers))
 }
 
 /// A change by its name, if there is more.
-fn staged(rest: &mut Cursor) -> Result<Option<Change>, CommandError> {
+fn staged(rest: &mut Cursor) -> Result<Option<LayoutEdit>, CommandError> {
     let name = rest.next_arg().map(|word| word.to_ascii_uppercase());
     name.map(|name| parse(&name, rest)).transpose()
 }
 
 /// The change of this name, with its arguments taken off the front of `rest`.
-fn parse(name: &[u8], rest: &mut Cursor) -> Result<Change, CommandError> {
-    let join = |node, weight, zone| Ok(Change::Join { node, weight, zone });
+fn parse(name: &[u8], rest: &mut Cursor) -> Result<LayoutEdit, CommandError> {
+    let join = |node, weight, zone| Ok(LayoutEdit::Join { node, weight, zone });
     match name {
         b"JOIN" => {
             let (node, mut weight, mut zone) = (text(rest)?, None, None);
@@ -198,14 +201,14 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<Change, CommandError> {
             }
         }
         b"WEIGHT" => join(text(rest)?, Some(number(rest, 0, u32::MAX)?), None),
-        b"ZONE" => Ok(Change::Zone {
+        b"ZONE" => Ok(LayoutEdit::Zone {
             node: text(rest)?,
             zone: text(rest)?,
         }),
         b"DRAIN" => join(text(rest)?, Some(0), None),
-        b"LEAVE" => Ok(Change::Leave(text(rest)?)),
-        b"REMOVE" => Ok(Change::Remove(text(rest)?)),
-        b"REPLACE" => Ok(Change::Replace {
+        b"LEAVE" => Ok(LayoutEdit::Leave(text(rest)?)),
+        b"REMOVE" => Ok(LayoutEdit::Remove(text(rest)?)),
+        b"REPLACE" => Ok(LayoutEdit::Replace {
             gone: text(rest)?,
             by: text(rest)?,
         }),
@@ -225,7 +228,7 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<Change, CommandError> {
             if replicas.is_none() && db.is_none() {
                 Err(SYNTAX.into())
             } else {
-                Ok(Change::Replicas { replicas, db })
+                Ok(LayoutEdit::Replicas { replicas, db })
             }
         }
         _ => Err(SYNTAX.into()),
@@ -256,7 +259,7 @@ mod tests {
         for (words, change) in [
             (
                 "JOIN n-2",
-                Change::Join {
+                LayoutEdit::Join {
                     node: node(),
                     weight: None,
                     zone: None,
@@ -264,7 +267,7 @@ mod tests {
             ),
             (
                 "join n-2 zone east WEIGHT 3",
-                Change::Join {
+                LayoutEdit::Join {
                     node: node(),
                     weight: Some(3),
                     zone: Some("east".into()),
@@ -272,7 +275,7 @@ mod tests {
             ),
             (
                 "WEIGHT n-2 0",
-                Change::Join {
+                LayoutEdit::Join {
                     node: node(),
                     weight: Some(0),
                     zone: None,
@@ -280,7 +283,7 @@ mod tests {
             ),
             (
                 "DRAIN n-2",
-                Change::Join {
+                LayoutEdit::Join {
                     node: node(),
                     weight: Some(0),
                     zone: None,
@@ -288,37 +291,37 @@ mod tests {
             ),
             (
                 "ZONE n-2 west",
-                Change::Zone {
+                LayoutEdit::Zone {
                     node: node(),
                     zone: "west".into(),
                 },
             ),
-            ("LEAVE n-2", Change::Leave(node())),
-            ("REMOVE n-2", Change::Remove(node())),
+            ("LEAVE n-2", LayoutEdit::Leave(node())),
+            ("REMOVE n-2", LayoutEdit::Remove(node())),
             (
                 "REPLACE n-2 n-3",
-                Change::Replace {
+                LayoutEdit::Replace {
                     gone: node(),
                     by: "n-3".into(),
                 },
             ),
             (
                 "REPLICAS 5",
-                Change::Replicas {
+                LayoutEdit::Replicas {
                     replicas: Some(5),
                     db: None,
                 },
             ),
             (
                 "REPLICAS 2 DB 5",
-                Change::Replicas {
+                LayoutEdit::Replicas {
                     replicas: Some(2),
                     db: Some(Db(5)),
                 },
             ),
             (
                 "replicas - db 0",
-                Change::Replicas {
+                LayoutEdit::Replicas {
                     replicas: None,
                     db: Some(Db(0)),
                 },
@@ -329,7 +332,7 @@ mod tests {
                 ("DYNAMO ", true),
                 ("DYNAMO.", true),
             ] {
-                let expected = Asked::Layout(OfLayout::Change(change.clone(), commits));
+                let expected = OperatorRequest::Layout(OfLayout::Change(change.clone(), commits));
                 assert_eq!(
                     asked(&format!("{prefix}{words}")),
                     Ok(expected),
@@ -347,13 +350,13 @@ mod tests {
             ("DYNAMO LAYOUT PLAN", OfLayout::Plan(None)),
             (
                 "DYNAMO LAYOUT PLAN leave n-2",
-                OfLayout::Plan(Some(Change::Leave("n-2".into()))),
+                OfLayout::Plan(Some(LayoutEdit::Leave("n-2".into()))),
             ),
             ("DYNAMO LAYOUT COMMIT", OfLayout::Commit),
             ("DYNAMO.LAYOUT REVERT", OfLayout::Revert),
             ("DYNAMO.TRANSFERS", OfLayout::Transfers),
         ] {
-            assert_eq!(asked(line), Ok(Asked::Layout(expected)), "{line}");
+            assert_eq!(asked(line), Ok(OperatorRequest::Layout(expected)), "{line}");
         }
         for wrong in [
             "DYNAMO LAYOUT x",

@@ -19,7 +19,7 @@ use super::core::call::{Call, Cursor, int};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::host::Host;
 use super::core::session::{MAX_ZONES, Quorum, Session};
-use super::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::core::when::When;
 use super::elements::name_of;
 use super::help::help;
@@ -38,7 +38,7 @@ use crate::model::{Draft, Fault, Look, RowKey, View, Visible};
 use crate::resp::Reply;
 
 /// The container.
-pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Run::Container)
+pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
     .doc(
         "Siblings, contexts, quorums, and where keys lie.",
         SINCE,
@@ -52,7 +52,7 @@ pub(super) const SINCE: &str = "0.1.0";
 const GET: Spec = sub(
     "GET",
     "key [FIELD field | MEMBER member | ENTRY id | INDEX index]",
-    Run::Read(get),
+    Handler::Read(get),
 )
 .doc(
     "Returns all siblings of a key, or of an element of it, with a context that names them.",
@@ -65,7 +65,7 @@ const PUT: Spec = sub(
     "PUT",
     "key context value [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds] \
      [FIELD field | MEMBER member | INDEX index]",
-    Run::Write(put),
+    Handler::Write(put),
 )
 .doc(
     "Writes a string, an element or a score in place of exactly what a context names; the context - names nothing.",
@@ -78,7 +78,7 @@ const PUT: Spec = sub(
 const DEL: Spec = sub(
     "DEL",
     "key context [FIELD field | MEMBER member | ENTRY id | INDEX index | KIND kind]",
-    Run::Write(del),
+    Handler::Write(del),
 )
 .doc(
     "Deletes exactly what a context names, or what of that is of one kind, and returns how many siblings are left.",
@@ -87,7 +87,7 @@ const DEL: Spec = sub(
 )
 .arity(-4)
 .keys(KEY);
-const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]", Run::Session(quorum))
+const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]", Handler::Session(quorum))
     .doc(
         "Sets, or shows, how many replicas in how many zones answer this connection's reads and writes, and which count.",
         SINCE,
@@ -98,7 +98,7 @@ const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STR
 const WITH: Spec = sub(
     "WITH",
     "[R replicas] [W replicas] [ZONES zones] [STRICT] [REPORT] command [arg ...]",
-    Run::Prefix(with),
+    Handler::Prefix(with),
 )
 .doc(
     "Runs one command with a quorum of its own; with REPORT, says which replicas answered.",
@@ -111,7 +111,7 @@ const WITH: Spec = sub(
 const TRACE: Spec = sub(
     "TRACE",
     "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]",
-    Run::Prefix(trace),
+    Handler::Prefix(trace),
 )
 .doc(
     "Runs one command and says what became of it, step by step, with the time of each.",
@@ -121,7 +121,7 @@ const TRACE: Spec = sub(
 .arity(-3)
 .flags(Flags::MOVABLEKEYS)
 .keys(Keys::Found(keys_of_inner));
-const WHERE: Spec = sub("WHERE", "key", Run::Cluster(place))
+const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     .doc(
         "Returns which nodes own a key, which of them are alive, and what each holds.",
         SINCE,
@@ -130,14 +130,14 @@ const WHERE: Spec = sub("WHERE", "key", Run::Cluster(place))
     .arity(3)
     .flags(Flags::READONLY)
     .keys(KEY);
-const STATUS: Spec = sub("STATUS", "", Run::Cluster(|_, _| Ok(ClusterCall::Status)))
+const STATUS: Spec = sub("STATUS", "", Handler::Cluster(|_, _| Ok(ClusterCall::Status)))
     .doc(
         "Shows the whole cluster in lines for people: who is there, how each node is, and what is wrong.",
         SINCE,
         "O(N), N the number of nodes",
     )
     .arity(2);
-const HELP: Spec = sub("HELP", "", Run::Node(help))
+const HELP: Spec = sub("HELP", "", Handler::Node(help))
     .doc("Lists the subcommands.", SINCE, "O(1)")
     .arity(2);
 
@@ -184,7 +184,7 @@ const KEY: Keys = Keys::Range {
     step: 1,
 };
 
-pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, run).of("DYNAMO")
 }
 
@@ -593,7 +593,7 @@ fn zones(arg: &Bytes) -> Result<Option<u8>, CommandError> {
 fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
     let (quorum, at) = split(call)?;
     let inner = super::resolve(call.args.get(at..).unwrap_or_default())?;
-    if matches!(inner.run, Run::Prefix(_)) {
+    if matches!(inner.run, Handler::Prefix(_)) {
         return Err("ERR DYNAMO WITH and DYNAMO TRACE cannot be nested".into());
     }
     Ok((quorum, at))
@@ -623,7 +623,7 @@ fn split(call: &Call) -> Result<(Quorum, usize), CommandError> {
 
 /// At which argument of a prefix the command behind it begins; none if it is no prefix, or a wrong one.
 pub fn inner_at(call: &Call) -> Option<usize> {
-    matches!(call.spec.run, Run::Prefix(_))
+    matches!(call.spec.run, Handler::Prefix(_))
         .then(|| split(call).ok())?
         .map(|(_, at)| at)
 }

@@ -11,11 +11,11 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Run, Spec};
+use crate::commands::core::spec::{Flags, Handler, Spec};
 
 /// What an operator asks a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Asked {
+pub enum OperatorRequest {
     /// Every member: an array of maps.
     Nodes,
     /// Hints, by the owner that they are kept for.
@@ -25,7 +25,7 @@ pub enum Asked {
     /// When one partition was verified, with whom.
     SyncOf(Partition),
     /// Begin to sync.
-    SyncNow(Scope),
+    SyncNow(SyncScope),
     /// The keys that this node's clients use most lately.
     Hot,
     /// The latest slow commands, with what became of them if that is kept: as many.
@@ -69,7 +69,7 @@ pub enum Return {
 
 /// What is to be synced.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Scope {
+pub enum SyncScope {
     /// Everything that this node owns, with everyone.
     All,
     /// One partition, with everyone.
@@ -78,21 +78,21 @@ pub enum Scope {
     Node(String),
 }
 
-pub(super) const NODES: Spec = sub("NODES", "", Run::Node(nodes))
+pub(super) const NODES: Spec = sub("NODES", "", Handler::Node(nodes))
     .doc(
         "Lists the members of the cluster as this node sees them, and why.",
         SINCE,
         "O(N), N the number of nodes",
     )
     .arity(2);
-pub(super) const HINTS: Spec = sub("HINTS", "", Run::Node(hints))
+pub(super) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints))
     .doc(
         "Tells what this node keeps for owners that are away: how much, and since when.",
         SINCE,
         "O(N), N the number of nodes",
     )
     .arity(2);
-pub(super) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Run::Node(sync))
+pub(super) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
     .doc(
         "Tells when partitions were last found equal with their other owners, and what was repaired; NOW begins to sync.",
         SINCE,
@@ -100,7 +100,7 @@ pub(super) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Run::Node(terms))
+pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms))
     .doc(
         "Tells who coordinates each partition that this node owns, and under which term.",
         SINCE,
@@ -108,7 +108,7 @@ pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Run::Node(terms))
     )
     .arity(-2);
 
-pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Run::Node(backup))
+pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
         "Begins to write all that this node holds into a backup, and verifies it; without a name, tells how far it is.",
         SINCE,
@@ -116,7 +116,7 @@ pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Run::Node(backup))
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(super) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Run::Node(backups))
+pub(super) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
     .doc(
         "Lists the backups that this node found at the last REFRESH, which reads their location in the background.",
         SINCE,
@@ -124,7 +124,7 @@ pub(super) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Run::Node(backups))
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTIAL]", Run::Node(restore))
+pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTIAL]", Handler::Node(restore))
     .doc(
         "Begins to restore a backup; ANEW also brings back keys deleted since, PARTIAL accepts missing or damaged files.",
         SINCE,
@@ -132,7 +132,7 @@ pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTI
     )
     .arity(-3)
     .flags(Flags::ADMIN);
-pub(super) const HOT: Spec = sub("HOT", "", Run::Node(hot))
+pub(super) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
     .doc(
         "Returns the keys that clients of this node use most lately, with about how many commands a second they get.",
         SINCE,
@@ -140,7 +140,7 @@ pub(super) const HOT: Spec = sub("HOT", "", Run::Node(hot))
     )
     .arity(2)
     .flags(Flags::ADMIN);
-pub(super) const SLOW: Spec = sub("SLOW", "[count]", Run::Node(slow))
+pub(super) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(slow))
     .doc(
         "Returns the latest slow commands as SLOWLOG does, with their steps if 'slowlog-trace' is on.",
         SINCE,
@@ -153,21 +153,21 @@ pub(super) const SLOW: Spec = sub("SLOW", "[count]", Run::Node(slow))
 const DEFAULT_SLOW: usize = 10;
 
 fn nodes(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    answer(host, Asked::Nodes)
+    answer(host, OperatorRequest::Nodes)
 }
 
 fn hints(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    answer(host, Asked::Hints)
+    answer(host, OperatorRequest::Hints)
 }
 
 fn sync(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let asked = if rest.take("NOW") {
-        Asked::SyncNow(rest.next_arg().map_or(Scope::All, scope))
+        OperatorRequest::SyncNow(rest.next_arg().map_or(SyncScope::All, scope))
     } else if rest.take("PARTITION") {
-        Asked::SyncOf(partition(rest.expect()?)?)
+        OperatorRequest::SyncOf(partition(rest.expect()?)?)
     } else {
-        Asked::Sync
+        OperatorRequest::Sync
     };
     rest.finish()?;
     answer(host, asked)
@@ -177,7 +177,7 @@ fn terms(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let which = rest.next_arg().map(partition).transpose()?;
     rest.finish().map_err(|_| SYNTAX)?;
-    answer(host, Asked::Terms(which))
+    answer(host, OperatorRequest::Terms(which))
 }
 
 fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -186,7 +186,7 @@ fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         .next_arg()
         .map(backup_name)
         .transpose()?
-        .map_or(Asked::Backups, Asked::Backup);
+        .map_or(OperatorRequest::Backups, OperatorRequest::Backup);
     rest.finish()?;
     answer(host, asked)
 }
@@ -195,7 +195,7 @@ fn backups(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let refresh = rest.take("REFRESH");
     rest.finish()?;
-    answer(host, Asked::BackupList { refresh })
+    answer(host, OperatorRequest::BackupList { refresh })
 }
 
 fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -208,7 +208,10 @@ fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     };
     let partial = rest.take("PARTIAL");
     rest.finish()?;
-    answer(host, Asked::Restore(Restore { name, how, partial }))
+    answer(
+        host,
+        OperatorRequest::Restore(Restore { name, how, partial }),
+    )
 }
 
 /// A name, never a path: whoever asks chooses among backups, not among the machine's files.
@@ -227,7 +230,7 @@ fn backup_name(arg: &Bytes) -> Result<String, CommandError> {
 }
 
 fn hot(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    answer(host, Asked::Hot)
+    answer(host, OperatorRequest::Hot)
 }
 
 fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -238,7 +241,7 @@ fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     rest.finish()?;
     answer(
         host,
-        Asked::Slow(
+        OperatorRequest::Slow(
             count
                 .unwrap_or(Some(DEFAULT_SLOW))
                 .ok_or("ERR count should be 0 or greater")?,
@@ -246,15 +249,15 @@ fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     )
 }
 
-pub(in crate::commands) fn answer(host: &dyn Host, asked: Asked) -> Answer {
+pub(in crate::commands) fn answer(host: &dyn Host, asked: OperatorRequest) -> Answer {
     host.operate(&asked).map_err(CommandError::from)
 }
 
 /// A short number is a partition's; everything else names a node: ids have 16 digits.
-fn scope(arg: &Bytes) -> Scope {
+fn scope(arg: &Bytes) -> SyncScope {
     match partition(arg) {
-        Ok(partition) if arg.len() < 16 => Scope::Partition(partition),
-        _ => Scope::Node(String::from_utf8_lossy(arg).into_owned()),
+        Ok(partition) if arg.len() < 16 => SyncScope::Partition(partition),
+        _ => SyncScope::Node(String::from_utf8_lossy(arg).into_owned()),
     }
 }
 
@@ -272,10 +275,10 @@ pub(in crate::commands) mod tests {
     use crate::resp::{Reply, inline};
 
     /// What a node is asked by a line, or the error.
-    pub(in super::super) fn asked(line: &str) -> Result<Asked, String> {
+    pub(in super::super) fn asked(line: &str) -> Result<OperatorRequest, String> {
         let (host, args) = (FakeHost::default(), inline::split(line.as_bytes()).unwrap());
         let spec = crate::commands::resolve(&args).map_err(|error| format!("{error:?}"))?;
-        let Run::Node(run) = spec.run else {
+        let Handler::Node(run) = spec.run else {
             panic!("asked of the node")
         };
         let session = Session::default();
@@ -287,39 +290,42 @@ pub(in crate::commands) mod tests {
     fn what_an_operator_types_is_what_the_node_is_asked() {
         let partition = Partition(12);
         let restore = |how, partial| {
-            Asked::Restore(Restore {
+            OperatorRequest::Restore(Restore {
                 name: "nightly_1".into(),
                 how,
                 partial,
             })
         };
         for (line, expected) in [
-            ("DYNAMO NODES", Asked::Nodes),
-            ("dynamo.hints", Asked::Hints),
-            ("DYNAMO SYNC", Asked::Sync),
-            ("DYNAMO.SYNC partition 12", Asked::SyncOf(partition)),
-            ("DYNAMO SYNC NOW", Asked::SyncNow(Scope::All)),
+            ("DYNAMO NODES", OperatorRequest::Nodes),
+            ("dynamo.hints", OperatorRequest::Hints),
+            ("DYNAMO SYNC", OperatorRequest::Sync),
+            (
+                "DYNAMO.SYNC partition 12",
+                OperatorRequest::SyncOf(partition),
+            ),
+            ("DYNAMO SYNC NOW", OperatorRequest::SyncNow(SyncScope::All)),
             (
                 "DYNAMO.SYNC now 12",
-                Asked::SyncNow(Scope::Partition(partition)),
+                OperatorRequest::SyncNow(SyncScope::Partition(partition)),
             ),
             (
                 "DYNAMO SYNC NOW n-2",
-                Asked::SyncNow(Scope::Node("n-2".into())),
+                OperatorRequest::SyncNow(SyncScope::Node("n-2".into())),
             ),
             (
                 "DYNAMO SYNC NOW 0000000000000012",
-                Asked::SyncNow(Scope::Node("0000000000000012".into())),
+                OperatorRequest::SyncNow(SyncScope::Node("0000000000000012".into())),
             ),
-            ("DYNAMO.TERMS", Asked::Terms(None)),
-            ("DYNAMO.HOT", Asked::Hot),
-            ("DYNAMO.SLOW", Asked::Slow(DEFAULT_SLOW)),
-            ("DYNAMO SLOW 3", Asked::Slow(3)),
-            ("DYNAMO TERMS 12", Asked::Terms(Some(partition))),
-            ("DYNAMO.BACKUP", Asked::Backups),
+            ("DYNAMO.TERMS", OperatorRequest::Terms(None)),
+            ("DYNAMO.HOT", OperatorRequest::Hot),
+            ("DYNAMO.SLOW", OperatorRequest::Slow(DEFAULT_SLOW)),
+            ("DYNAMO SLOW 3", OperatorRequest::Slow(3)),
+            ("DYNAMO TERMS 12", OperatorRequest::Terms(Some(partition))),
+            ("DYNAMO.BACKUP", OperatorRequest::Backups),
             (
                 "DYNAMO BACKUP of-2026.12",
-                Asked::Backup("of-2026.12".into()),
+                OperatorRequest::Backup("of-2026.12".into()),
             ),
             ("DYNAMO.RESTORE nightly_1", restore(Return::AsItWas, false)),
             (
@@ -332,7 +338,7 @@ pub(in crate::commands) mod tests {
             ),
             (
                 "DYNAMO.BACKUPS refresh",
-                Asked::BackupList { refresh: true },
+                OperatorRequest::BackupList { refresh: true },
             ),
         ] {
             assert_eq!(asked(line), Ok(expected), "{line}");
@@ -366,7 +372,7 @@ pub(in crate::commands) mod tests {
         let host = FakeHost::default();
         host.refuses
             .store(true, std::sync::atomic::Ordering::Relaxed);
-        let refused = answer(&host, Asked::SyncNow(Scope::All))
+        let refused = answer(&host, OperatorRequest::SyncNow(SyncScope::All))
             .unwrap_err()
             .into_reply();
         assert_eq!(refused, Reply::error("ERR not here"));

@@ -7,7 +7,7 @@ pub mod sort;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, NO_SUCH_KEY};
-use super::core::spec::{Combine, Flags, Group, Keys, Reach, Run, Spec};
+use super::core::spec::{Combine, Flags, Group, Handler, Keys, Reach, Spec};
 use super::dump;
 use super::help::help;
 use crate::base::kind::Kind;
@@ -201,7 +201,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::MOVABLEKEYS)
         .categories(SORTED)
         .strays(sort::strays),
-    Spec::new("OBJECT", "", Group::Generic, Run::Container)
+    Spec::new("OBJECT", "", Group::Generic, Handler::Container)
         .doc("Tells how a value is kept.", "2.2.3", "Depends on the subcommand")
         .arity(-2)
         .children(OBJECT)
@@ -244,7 +244,7 @@ const OBJECT: &[Spec] = &[
             "O(1)",
         )
         .tips(&["nondeterministic_output"]),
-    Spec::new("HELP", "", Group::Generic, Run::Node(help))
+    Spec::new("HELP", "", Group::Generic, Handler::Node(help))
         .of("OBJECT")
         .doc("Lists the subcommands.", "6.2.0", "O(1)")
         .arity(2)
@@ -262,7 +262,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Generic, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Generic, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -270,15 +270,15 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Generic, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Generic, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 const fn cluster(name: &'static str, syntax: &'static str, run: keyspace::Asks) -> Spec {
-    Spec::new(name, syntax, Group::Generic, Run::Cluster(run))
+    Spec::new(name, syntax, Group::Generic, Handler::Cluster(run))
 }
 
 const fn server(name: &'static str, syntax: &'static str, run: keyspace::Asks) -> Spec {
-    Spec::new(name, syntax, Group::Server, Run::Cluster(run))
+    Spec::new(name, syntax, Group::Server, Handler::Cluster(run))
 }
 
 const fn object(name: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {

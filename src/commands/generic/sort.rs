@@ -13,7 +13,7 @@ use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::elements::member_of;
 use crate::commands::list;
-use crate::commands::zset::Window;
+use crate::commands::zset::RankWindow;
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
 
@@ -264,7 +264,7 @@ pub fn elements_of(
         return Err(WRONG_TYPE.into());
     };
     if kind == Kind::Zset {
-        let members = Window::end(false, u64::MAX).read(look, key, held)?;
+        let members = RankWindow::end(false, u64::MAX).read(look, key, held)?;
         return Ok((
             Some(kind),
             members.into_iter().map(|scored| scored.member).collect(),
@@ -272,7 +272,7 @@ pub fn elements_of(
     }
     let mut elements = Vec::new();
     if kind == Kind::Zset {
-        let members = Window::end(false, u64::MAX).read(look, key, held)?;
+        let members = RankWindow::end(false, u64::MAX).read(look, key, held)?;
         return Ok((
             Some(kind),
             members.into_iter().map(|scored| scored.member).collect(),

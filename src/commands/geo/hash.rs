@@ -197,21 +197,21 @@ fn apart(bits: u64) -> (u32, u32) {
 
 /// What is searched around a point: all within a circle, or within a rectangle. In metres.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Shape {
+pub enum SearchShape {
     /// So far in all directions.
     Circle(f64),
     /// So wide and so high.
     Rectangle(f64, f64),
 }
 
-impl Shape {
+impl SearchShape {
     /// How far a point is from the middle, if it lies within.
     pub fn distance(self, middle: Point, point: Point) -> Option<f64> {
         match self {
-            Shape::Circle(radius) => {
+            SearchShape::Circle(radius) => {
                 Some(middle.distance(point)).filter(|distance| *distance <= radius)
             }
-            Shape::Rectangle(width, height) => {
+            SearchShape::Rectangle(width, height) => {
                 let beside = Point {
                     longitude: middle.longitude,
                     latitude: point.latitude,
@@ -272,8 +272,8 @@ impl Shape {
     /// How often the map is cut for tiles that are not much larger than the shape.
     fn steps(self, latitude: f64) -> u32 {
         let mut reach = match self {
-            Shape::Circle(radius) => radius,
-            Shape::Rectangle(width, height) => {
+            SearchShape::Circle(radius) => radius,
+            SearchShape::Rectangle(width, height) => {
                 ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
             }
         };
@@ -293,8 +293,8 @@ impl Shape {
     /// What the shape lies in.
     fn bounds(self, middle: Point) -> Area {
         let (width, height) = match self {
-            Shape::Circle(radius) => (radius, radius),
-            Shape::Rectangle(width, height) => (width / 2.0, height / 2.0),
+            SearchShape::Circle(radius) => (radius, radius),
+            SearchShape::Rectangle(width, height) => (width / 2.0, height / 2.0),
         };
         let Point {
             longitude,
@@ -353,7 +353,7 @@ mod tests {
         ) {
             let (middle, degrees) = (point(longitude, latitude), reach / 111_000.0);
             let other = Point::of_score(point(longitude + x * degrees, latitude + y * degrees).score());
-            for shape in [Shape::Circle(reach), Shape::Rectangle(reach, reach * 2.0)] {
+            for shape in [SearchShape::Circle(reach), SearchShape::Rectangle(reach, reach * 2.0)] {
                 if shape.distance(middle, other).is_some() {
                     let holds = |tile: &Tile| tile.scores().0 <= other.score() && other.score() < tile.scores().1;
                     prop_assert!(shape.tiles(middle).iter().any(holds), "{shape:?} {middle:?} {other:?}");

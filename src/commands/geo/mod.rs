@@ -8,7 +8,7 @@ use bytes::Bytes;
 use self::hash::Point;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::zset::{Conditions, add, score};
 use crate::base::kind::Kind;
 use crate::base::num::{format_17_places, parse_f64};
@@ -100,7 +100,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Geo, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Geo, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -108,7 +108,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Geo, Run::Write(run))
+    Spec::new(name, syntax, Group::Geo, Handler::Write(run))
         .keys(Keys::FIRST)
         .flags(Flags::DENYOOM)
 }

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::hash::{Point, Shape, Tile};
+use super::hash::{Point, SearchShape, Tile};
 use super::{coordinates, distance, point, unit};
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::zset::{Scored, Window, place_at, replace, score};
-use crate::model::look::{Held, PAGE};
+use crate::commands::zset::{RankWindow, Scored, place_at, replace, score};
+use crate::model::look::{HeldKind, PAGE};
 use crate::model::score::place_of;
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
@@ -48,7 +48,7 @@ struct Asked {
     middle: Option<Point>,
     /// It is a member, which is nowhere as long as the key is absent.
     around_member: bool,
-    shape: Option<Shape>,
+    shape: Option<SearchShape>,
     /// Metres to a unit.
     metres: f64,
     order: Option<Order>,
@@ -75,7 +75,7 @@ enum Form {
 /// The key that is searched, as it is.
 struct Source<'a> {
     key: &'a Bytes,
-    held: Option<Held>,
+    held: Option<HeldKind>,
 }
 
 impl Source<'_> {
@@ -92,7 +92,7 @@ impl Source<'_> {
 }
 
 impl Asked {
-    fn parse(call: &Call, look: &mut impl Look) -> Result<(Asked, Option<Held>), CommandError> {
+    fn parse(call: &Call, look: &mut impl Look) -> Result<(Asked, Option<HeldKind>), CommandError> {
         let (form, stores) = match call.spec.name {
             "GEOSEARCH" => (Form::Search, false),
             "GEOSEARCHSTORE" => (Form::Search, true),
@@ -183,13 +183,13 @@ impl Asked {
                 self.middle = Some(point(rest)?)
             }
             () if left > 2
-                && !matches!(self.shape, Some(Shape::Rectangle(..)))
+                && !matches!(self.shape, Some(SearchShape::Rectangle(..)))
                 && rest.take("BYRADIUS") =>
             {
                 self.circle(rest)?;
             }
             () if left > 3
-                && !matches!(self.shape, Some(Shape::Circle(_)))
+                && !matches!(self.shape, Some(SearchShape::Circle(_)))
                 && rest.take("BYBOX") =>
             {
                 self.rectangle(rest)?;
@@ -218,7 +218,7 @@ impl Asked {
             return Err("ERR radius cannot be negative".into());
         }
         self.metres = unit(rest.expect()?)?;
-        self.shape = Some(Shape::Circle(radius * self.metres));
+        self.shape = Some(SearchShape::Circle(radius * self.metres));
         Ok(())
     }
 
@@ -229,7 +229,10 @@ impl Asked {
             return Err("ERR height or width cannot be negative".into());
         }
         self.metres = unit(rest.expect()?)?;
-        self.shape = Some(Shape::Rectangle(width * self.metres, height * self.metres));
+        self.shape = Some(SearchShape::Rectangle(
+            width * self.metres,
+            height * self.metres,
+        ));
         Ok(())
     }
 
@@ -273,7 +276,7 @@ impl Asked {
         &self,
         look: &mut impl Look,
         key: &[u8],
-        held: Option<Held>,
+        held: Option<HeldKind>,
     ) -> Result<Vec<Found>, Fault> {
         let (Some(held), Some(middle), Some(shape)) = (held, self.middle, self.shape) else {
             return Ok(Vec::new());
@@ -355,7 +358,7 @@ impl Asked {
 fn find_in(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     tile: Tile,
     found: &mut Vec<Found>,
     most: usize,
@@ -365,10 +368,10 @@ fn find_in(
     let to = place_at(place_of(to), b"");
     let mut from = place_at(place_of(from), b"");
     loop {
-        let window = Window {
+        let window = RankWindow {
             from: from.clone(),
             to: Some(to.clone()),
-            ..Window::end(false, PAGE as u64)
+            ..RankWindow::end(false, PAGE as u64)
         };
         let page = window.read(look, key, held)?;
         let Some(last) = page.last() else {

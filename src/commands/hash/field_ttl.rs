@@ -11,7 +11,7 @@ use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
 use crate::commands::string::kept;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Draft, Fault, Look, Ttl, View, Visible};
 use crate::resp::Reply;
 
@@ -160,7 +160,7 @@ fn each_field(
 fn end_of(
     look: &mut impl Look,
     key: &[u8],
-    held: Option<Held>,
+    held: Option<HeldKind>,
     field: &[u8],
 ) -> Result<Option<Deadline>, Fault> {
     let Some(held) = held else { return Ok(None) };

@@ -13,15 +13,15 @@ use smallvec::SmallVec;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, scan};
 use super::string::kept;
 use crate::base::kind::Kind;
 use crate::base::num::{add_decimal, parse_long_double};
 use crate::causality::expiry::Deadline;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, IncrError, Look, Ttl, View};
-use crate::resp::{Reply, Shape};
+use crate::resp::{Reply, ReplyShape};
 
 /// Every command of the family that Redis 7.2 has.
 pub const TABLE: &[Spec] = &[
@@ -156,7 +156,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Hash, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Hash, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -164,7 +164,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Hash, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Hash, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 /// The events that a call on a hash is known by, where `longer` says how the number of fields changed.
@@ -279,7 +279,7 @@ fn check_float(by: &[u8]) -> Result<(), CommandError> {
 fn text(
     look: &mut impl Look,
     key: &[u8],
-    held: Option<Held>,
+    held: Option<HeldKind>,
     field: &[u8],
 ) -> Result<Option<Bytes>, Fault> {
     let Some(held) = held else { return Ok(None) };
@@ -337,21 +337,25 @@ fn hgetall(call: &Call, view: &mut View) -> Answer {
             Reply::Bulk(element.text(now)),
         ]
     };
-    all(view, call.arg(1), held, Shape::Map, pair)
+    all(view, call.arg(1), held, ReplyShape::Map, pair)
 }
 
 fn hkeys(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    all(view, call.arg(1), held, Shape::Array, |element, _| {
+    all(view, call.arg(1), held, ReplyShape::Array, |element, _| {
         [Reply::Bulk(member_of(element))]
     })
 }
 
 fn hvals(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    all(view, call.arg(1), held, Shape::Array, |element, now| {
-        [Reply::Bulk(element.text(now))]
-    })
+    all(
+        view,
+        call.arg(1),
+        held,
+        ReplyShape::Array,
+        |element, now| [Reply::Bulk(element.text(now))],
+    )
 }
 
 fn hrandfield(call: &Call, view: &mut View) -> Answer {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use self::registers::{Encoding, Invalid, Registers};
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::causality::Cell;
 use crate::model::{Draft, Ttl, View, Visible};
 use crate::resp::Reply;
@@ -31,7 +31,7 @@ pub const TABLE: &[Spec] = &[
         "PFCOUNT",
         "key [key ...]",
         Group::Hyperloglog,
-        Run::Read(pfcount),
+        Handler::Read(pfcount),
     )
     .doc(
         "Tells about how many different elements were noted, in all keys together.",
@@ -68,7 +68,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Hyperloglog, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Hyperloglog, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 /// Most bytes of runs before registers are written one by one: the default of Redis' `hll-sparse-max-bytes`, less what the
@@ -216,12 +216,12 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
     use crate::resp::Reply;
 
     #[test]
     fn what_two_sides_noted_is_counted_together_and_the_next_change_puts_it_together() {
-        let (mut one, mut other) = (Replica::new(1), Replica::new(2));
+        let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         one.run("PFADD seen a b c");
         other.run("PFADD seen c d");
         one.tell(&mut other);
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_sibling_that_is_something_else_is_passed_by() {
-        let (mut one, mut other) = (Replica::new(1), Replica::new(2));
+        let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         other.run("SET seen word");
         one.now += 1000;
         one.run("PFADD seen a b c");

@@ -10,7 +10,7 @@ use crate::base::kind::Kind;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::spec::{Flags, Keys, Spec};
-use crate::commands::core::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 
@@ -57,7 +57,7 @@ pub(super) const BLMPOP: Spec = write(
 .waits(&Waits {
     patience: |call| {
         Counted::parse(call, 2)?;
-        Patience::seconds(call.arg(1)).map(Some)
+        BlockTimeout::seconds(call.arg(1)).map(Some)
     },
     keys: |call| counted_keys_after_timeout(call.args),
     kind: Some(Kind::List),
@@ -141,8 +141,8 @@ const FOR_SOURCE: &Waits = &Waits {
     alone: |call, _| -> Arguments { call.args.iter().cloned().collect() },
 };
 
-fn last_as_seconds(call: &Call) -> Result<Option<Patience>, crate::commands::CommandError> {
-    Patience::seconds(call.arg(call.args.len() - 1)).map(Some)
+fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, crate::commands::CommandError> {
+    BlockTimeout::seconds(call.arg(call.args.len() - 1)).map(Some)
 }
 
 /// The keys of `timeout numkeys key [key ...] …`.
@@ -168,7 +168,7 @@ fn pop_any(call: &Call, draft: &mut Draft, end: End) -> Answer {
 
 fn blmpop(call: &Call, draft: &mut Draft) -> Answer {
     let asked = Counted::parse(call, 2)?;
-    Patience::seconds(call.arg(1))?;
+    BlockTimeout::seconds(call.arg(1))?;
     asked.pop(draft)
 }
 

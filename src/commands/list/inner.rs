@@ -14,9 +14,9 @@ use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, scrolled, within_signs};
 use crate::commands::string::kept;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, Look, Ttl, View};
-use crate::resp::{Reply, Shape};
+use crate::resp::{Reply, ReplyShape};
 
 pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::List)?;
@@ -55,7 +55,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
             .pop()
             .map(|element| element.name)
             .unwrap_or_default();
-        return scrolled(view, key, held, (&start, len), Shape::Array, show);
+        return scrolled(view, key, held, (&start, len), ReplyShape::Array, show);
     }
     let (elements, now) = (slice(view, key, held, first, len)?, view.now());
     Ok(Reply::array(
@@ -67,7 +67,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
 pub fn at_index(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     index: i64,
 ) -> Result<Option<Element>, Fault> {
     let (end, skipped) = if index < 0 {
@@ -116,7 +116,7 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
 /// from there.
 fn seek(
     look: &mut impl Look,
-    (key, held): (&[u8], Held),
+    (key, held): (&[u8], HeldKind),
     from: End,
     wanted: &[u8],
     most: u64,
@@ -168,7 +168,7 @@ type Neighbours = (Option<Position>, Option<Position>);
 fn neighbours(
     draft: &mut Draft,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     pivot: &[u8],
     before: bool,
 ) -> Result<Option<Neighbours>, Fault> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use crate::commands::harness::Replica;
+use crate::commands::harness::TestReplica;
 use crate::resp::Reply;
 
 /// What one side does, and where in the list as it has it.
@@ -14,7 +14,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec((0u8..10, 0usize..12), 0..12)
 }
 
-fn list(side: &mut Replica) -> Vec<String> {
+fn list(side: &mut TestReplica) -> Vec<String> {
     let reply = match side.run("LRANGE l 0 -1") {
         Reply::Long(long) => long.whole(),
         short => short,
@@ -35,7 +35,7 @@ fn list(side: &mut Replica) -> Vec<String> {
 }
 
 /// Does one thing after the other; what is put has a name that nothing else has. Answers all that were put.
-fn act(side: &mut Replica, name: char, steps: &[Step]) -> Vec<String> {
+fn act(side: &mut TestReplica, name: char, steps: &[Step]) -> Vec<String> {
     let mut put = Vec::new();
     for (number, (what, at)) in steps.iter().enumerate() {
         let (there, new) = (list(side), format!("{name}{number}"));
@@ -76,7 +76,7 @@ proptest! {
         before in steps(),
         rounds in proptest::collection::vec((steps(), steps(), any::<bool>()), 1..3),
     ) {
-        let mut sides = [Replica::new(1), Replica::new(2)];
+        let mut sides = [TestReplica::new(1), TestReplica::new(2)];
         act(&mut sides[0], 'o', &before);
         let [one, other] = &mut sides;
         one.tell(other);

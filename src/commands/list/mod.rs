@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, SYNTAX};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::model::{Draft, View};
 
 pub use blocking::counted_keys_after_timeout;
@@ -213,7 +213,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::List, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::List, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -221,7 +221,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::List, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::List, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 /// How Redis would keep a list.

@@ -12,7 +12,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::commands::elements::positive;
 use crate::commands::string::kept;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, Look, Ttl};
 use crate::resp::Reply;
 
@@ -64,7 +64,7 @@ pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Resu
 pub(super) fn pop(
     draft: &mut Draft,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     end: End,
     count: u64,
 ) -> Result<Vec<Element>, Fault> {
@@ -77,7 +77,7 @@ pub(super) fn pop(
 pub(super) fn remove(
     draft: &mut Draft,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     elements: &[Element],
 ) -> Result<(), Fault> {
     const MANY: usize = 100;

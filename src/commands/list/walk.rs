@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
-use crate::model::look::{Held, PAGE, Span};
+use crate::model::look::{HeldKind, PAGE, Span};
 use crate::model::{Element, Fault, Look};
 
 /// Elements of the first page: who looks at an end wants few of them.
@@ -15,7 +15,7 @@ const FIRST_PAGE: usize = 8;
 pub fn walk(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     from: End,
     each: impl FnMut(Element) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
@@ -25,7 +25,7 @@ pub fn walk(
 fn walk_in_pages(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     from: End,
     first_page: usize,
     mut each: impl FnMut(Element) -> ControlFlow<()>,
@@ -64,7 +64,7 @@ fn walk_in_pages(
 pub fn from_end(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     end: End,
     len: u64,
 ) -> Result<Vec<Element>, Fault> {
@@ -100,7 +100,7 @@ pub fn from_end(
 pub fn slice(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     first: u64,
     len: u64,
 ) -> Result<Vec<Element>, Fault> {

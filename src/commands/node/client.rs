@@ -9,31 +9,31 @@ use super::{client_kill, client_list};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, misused};
-use crate::commands::core::host::{Holds, Host, Pause};
+use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{Notices, ReplyMode, Session};
-use crate::commands::core::spec::{Flags, Group, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Spec};
 use crate::commands::help;
 use crate::resp::{Protocol, Reply};
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("CACHING", "<YES | NO>", Run::Node(caching)).arity(3).doc(
+    sub("CACHING", "<YES | NO>", Handler::Node(caching)).arity(3).doc(
         "Says whether the next command's keys are tracked; refused here.",
         "6.0.0",
         "O(1)",
     ),
-    sub("GETNAME", "", Run::Node(get_name)).doc("Returns the connection's name.", "2.6.9", "O(1)"),
-    sub("GETREDIR", "", Run::Node(get_redir)).doc(
+    sub("GETNAME", "", Handler::Node(get_name)).doc("Returns the connection's name.", "2.6.9", "O(1)"),
+    sub("GETREDIR", "", Handler::Node(get_redir)).doc(
         "Returns which connection invalidations go to: -1, none.",
         "6.0.0",
         "O(1)",
     ),
     help::spec("CLIENT", Group::Connection, "5.0.0"),
-    sub("ID", "", Run::Node(id)).doc("Returns the connection's id, unique on this node.", "5.0.0", "O(1)"),
-    sub("INFO", "", Run::Node(client_list::info))
+    sub("ID", "", Handler::Node(id)).doc("Returns the connection's id, unique on this node.", "5.0.0", "O(1)"),
+    sub("INFO", "", Handler::Node(client_list::info))
         .doc("Describes this connection.", "6.2.0", "O(1)")
         .tips(&["nondeterministic_output"]),
-    sub("KILL", client_kill::SYNTAX_TEXT, Run::Session(client_kill::kill)).arity(-3).flags(Flags::ADMIN).doc(
+    sub("KILL", client_kill::SYNTAX_TEXT, Handler::Session(client_kill::kill)).arity(-3).flags(Flags::ADMIN).doc(
         "Ends connections to this node.",
         "2.4.0",
         "O(N) where N is the number of client connections",
@@ -41,49 +41,49 @@ pub static TABLE: &[Spec] = &[
     sub(
         "LIST",
         "[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]]",
-        Run::Node(client_list::list),
+        Handler::Node(client_list::list),
     )
     .arity(-2)
     .flags(Flags::ADMIN)
     .doc("Describes the connections to this node.", "2.4.0", "O(N) where N is the number of client connections")
     .tips(&["nondeterministic_output"]),
-    sub("MAINT_NOTIFICATIONS", NOTICES_SYNTAX, Run::Session(maint_notifications)).arity(-3).doc(
+    sub("MAINT_NOTIFICATIONS", NOTICES_SYNTAX, Handler::Session(maint_notifications)).arity(-3).doc(
         "Has the connection told where to go on before this node ends.",
         "8.4.0",
         "O(1)",
     ),
-    sub("NO-EVICT", "<ON | OFF>", Run::Session(no_evict)).arity(3).flags(Flags::ADMIN).doc(
+    sub("NO-EVICT", "<ON | OFF>", Handler::Session(no_evict)).arity(3).flags(Flags::ADMIN).doc(
         "Notes that the connection is not to be closed when memory is short.",
         "7.0.0",
         "O(1)",
     ),
-    sub("NO-TOUCH", "<ON | OFF>", Run::Session(no_touch)).arity(3).doc(
+    sub("NO-TOUCH", "<ON | OFF>", Handler::Session(no_touch)).arity(3).doc(
         "Notes that the connection's reads are not to count as use of a key.",
         "7.2.0",
         "O(1)",
     ),
-    sub("PAUSE", "timeout [WRITE | ALL]", Run::Node(pause)).arity(-3).flags(Flags::ADMIN).doc(
+    sub("PAUSE", "timeout [WRITE | ALL]", Handler::Node(pause)).arity(-3).flags(Flags::ADMIN).doc(
         "Makes commands on this node wait for some milliseconds.",
         "3.0.0",
         "O(1)",
     ),
-    sub("REPLY", "<ON | OFF | SKIP>", Run::Session(reply)).arity(3).doc(
+    sub("REPLY", "<ON | OFF | SKIP>", Handler::Session(reply)).arity(3).doc(
         "Chooses which commands are answered.",
         "3.2.0",
         "O(1)",
     ),
-    sub("SETINFO", "<LIB-NAME libname | LIB-VER libver>", Run::Session(set_info))
+    sub("SETINFO", "<LIB-NAME libname | LIB-VER libver>", Handler::Session(set_info))
         .arity(4)
         .doc("Notes name or version of the client library.", "7.2.0", "O(1)")
         .tips(ALL_NODES),
-    sub("SETNAME", "connection-name", Run::Session(set_name))
+    sub("SETNAME", "connection-name", Handler::Session(set_name))
         .arity(3)
         .doc("Names the connection.", "2.6.9", "O(1)")
         .tips(ALL_NODES),
     sub(
         "TRACKING",
         "<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-        Run::Node(tracking),
+        Handler::Node(tracking),
     )
     .arity(-3)
     .doc(
@@ -91,17 +91,17 @@ pub static TABLE: &[Spec] = &[
         "6.0.0",
         "O(1). Some options may introduce additional complexity.",
     ),
-    sub("TRACKINGINFO", "", Run::Node(tracking_info)).doc(
+    sub("TRACKINGINFO", "", Handler::Node(tracking_info)).doc(
         "Describes server-assisted caching of this connection: off.",
         "6.2.0",
         "O(1)",
     ),
-    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Run::Node(unblock)).arity(-3).flags(Flags::ADMIN).doc(
+    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).arity(-3).flags(Flags::ADMIN).doc(
         "Wakes a connection that waits in a command.",
         "5.0.0",
         "O(log N) where N is the number of client connections",
     ),
-    sub("UNPAUSE", "", Run::Node(unpause)).flags(Flags::ADMIN).doc(
+    sub("UNPAUSE", "", Handler::Node(unpause)).flags(Flags::ADMIN).doc(
         "Ends a pause.",
         "6.2.0",
         "O(N) Where N is the number of paused clients",
@@ -112,7 +112,7 @@ const NOTICES_SYNTAX: &str = "<ON | OFF> [MOVING-ENDPOINT-TYPE <INTERNAL-IP | IN
 
 const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
-const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Connection, run)
         .of("CLIENT")
         .arity(2)
@@ -217,8 +217,8 @@ fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         .map(|mode| mode.to_ascii_lowercase())
         .as_deref()
     {
-        None | Some(b"all") => Holds::Most,
-        Some(b"write") => Holds::Writes,
+        None | Some(b"all") => PauseScope::Most,
+        Some(b"write") => PauseScope::Writes,
         Some(_) => return Err("ERR CLIENT PAUSE mode must be WRITE or ALL".into()),
     };
     if call.args.len() > 4 {
@@ -414,7 +414,7 @@ mod tests {
             paused,
             Some(Pause {
                 until_ms: 1_700_000_001_123,
-                holds: Holds::Writes
+                holds: PauseScope::Writes
             })
         );
         bench.check("CLIENT PAUSE -1", "-ERR timeout is negative\r\n");

@@ -14,7 +14,7 @@ use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{ClusterFacts, ClusterNode};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{Face, Session};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Run, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 use crate::ring::slot::{SLOTS, Slot};
@@ -26,7 +26,7 @@ pub static TABLE: &[Spec] = &[
         "3.0.0",
         "O(1)",
     ),
-    Spec::new("CLUSTER", "", Group::Cluster, Run::Container)
+    Spec::new("CLUSTER", "", Group::Cluster, Handler::Container)
         .arity(-2)
         .doc("A container for commands about Redis Cluster.", "3.0.0", "Depends on subcommand.")
         .children(SUBCOMMANDS),
@@ -201,7 +201,7 @@ const MODE: Flags = Flags::FAST.and(Flags::LOADING).and(Flags::STALE);
 const DISABLED: &str = "ERR This instance has cluster support disabled";
 
 const fn accepted(name: &'static str, syntax: &'static str) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Run::Node(accept))
+    Spec::new(name, syntax, Group::Cluster, Handler::Node(accept))
 }
 
 const fn sub(
@@ -209,14 +209,14 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session, &dyn Host) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Run::Node(run))
+    Spec::new(name, syntax, Group::Cluster, Handler::Node(run))
         .of("CLUSTER")
         .arity(2)
         .flags(Flags::STALE)
 }
 
 const fn told(name: &'static str, run: fn(&Call, &mut Session, &dyn Host) -> Answer) -> Spec {
-    Spec::new(name, "", Group::Cluster, Run::Session(run))
+    Spec::new(name, "", Group::Cluster, Handler::Session(run))
         .of("CLUSTER")
         .arity(2)
         .flags(Flags::STALE)
@@ -227,7 +227,7 @@ const fn swept(
     syntax: &'static str,
     run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Run::Cluster(run))
+    Spec::new(name, syntax, Group::Cluster, Handler::Cluster(run))
         .of("CLUSTER")
         .arity(2)
         .flags(Flags::STALE)

@@ -8,7 +8,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Keys, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::commands::docs::{access_of_call, all_docs, all_entries, commands, entry, named_docs};
 use crate::commands::help;
 use crate::commands::{by_full_name, everything, lookup};
@@ -73,7 +73,7 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session, &dyn Host) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Server, Run::Node(run))
+    Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("COMMAND")
         .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE))

@@ -11,7 +11,7 @@ use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{DEFAULT_USER, Face, Protocol, Session};
-use crate::commands::core::spec::{Flags, Group, Reach, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
 use crate::resp::Reply;
 
 /// The table.
@@ -20,7 +20,7 @@ pub static TABLE: &[Spec] = &[
         "AUTH",
         "[username] password",
         Group::Connection,
-        Run::Session(auth),
+        Handler::Session(auth),
     )
     .doc(
         "Authenticates the connection.",
@@ -29,7 +29,7 @@ pub static TABLE: &[Spec] = &[
     )
     .arity(-2)
     .flags(HANDSHAKE),
-    Spec::new("CLIENT", "", Group::Connection, Run::Container)
+    Spec::new("CLIENT", "", Group::Connection, Handler::Container)
         .doc(
             "A container for commands about client connections.",
             "2.4.0",
@@ -38,7 +38,7 @@ pub static TABLE: &[Spec] = &[
         .arity(-2)
         .categories(&[])
         .children(client::TABLE),
-    Spec::new("ECHO", "message", Group::Connection, Run::Node(echo))
+    Spec::new("ECHO", "message", Group::Connection, Handler::Node(echo))
         .doc("Returns what it is given.", "1.0.0", "O(1)")
         .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST)),
@@ -46,7 +46,7 @@ pub static TABLE: &[Spec] = &[
         "HELLO",
         "[protover [AUTH username password] [SETNAME clientname]]",
         Group::Connection,
-        Run::Session(hello),
+        Handler::Session(hello),
     )
     .doc(
         "Chooses the protocol, authenticates and names the connection in one go.",
@@ -55,17 +55,17 @@ pub static TABLE: &[Spec] = &[
     )
     .arity(-1)
     .flags(HANDSHAKE),
-    Spec::new("PING", "[message]", Group::Connection, Run::Node(ping))
+    Spec::new("PING", "[message]", Group::Connection, Handler::Node(ping))
         .doc("Returns PONG, or what it is given.", "1.0.0", "O(1)")
         .arity(-1)
         .flags(Flags::FAST)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
-    Spec::new("QUIT", "", Group::Connection, Run::Session(quit))
+    Spec::new("QUIT", "", Group::Connection, Handler::Session(quit))
         .doc("Ends the connection.", "1.0.0", "O(1)")
         .arity(-1)
         .flags(HANDSHAKE)
         .deprecated("7.2.0", "just closing the connection"),
-    Spec::new("RESET", "", Group::Connection, Run::Session(reset))
+    Spec::new("RESET", "", Group::Connection, Handler::Session(reset))
         .doc(
             "Makes the connection as it was when it began.",
             "6.2.0",
@@ -73,11 +73,16 @@ pub static TABLE: &[Spec] = &[
         )
         .arity(1)
         .flags(HANDSHAKE),
-    Spec::new("SELECT", "index", Group::Connection, Run::Session(select))
-        .reach(Reach::DatabasesFrom(1))
-        .doc("Chooses the connection's database.", "1.0.0", "O(1)")
-        .arity(2)
-        .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST)),
+    Spec::new(
+        "SELECT",
+        "index",
+        Group::Connection,
+        Handler::Session(select),
+    )
+    .reach(Reach::DatabasesFrom(1))
+    .doc("Chooses the connection's database.", "1.0.0", "O(1)")
+    .arity(2)
+    .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST)),
 ];
 
 /// Flags of what must run before AUTH, whatever the state of the node.

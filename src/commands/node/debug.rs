@@ -9,7 +9,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::commands::generic::object;
 use crate::commands::help;
 use crate::model::View;
@@ -18,13 +18,13 @@ use crate::ring::Token;
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("ERROR", "message", Run::Node(error)).doc(
+    sub("ERROR", "message", Handler::Node(error)).doc(
         "Answers the message as an error.",
         "1.0.0",
         "O(1)",
     ),
     help::spec("DEBUG", Group::Server, "1.0.0"),
-    sub("OBJECT", "key", Run::Read(describe))
+    sub("OBJECT", "key", Handler::Read(describe))
         .keys(Keys::Range {
             first: 2,
             last: 2,
@@ -32,19 +32,19 @@ pub static TABLE: &[Spec] = &[
         })
         .access(&[&["RO"]])
         .doc("Describes how a value is kept.", "1.0.0", "O(1)"),
-    sub("PROTOCOL", "type", Run::Node(protocol)).doc(
+    sub("PROTOCOL", "type", Handler::Node(protocol)).doc(
         "Answers a value of a type of the protocol, for tests of parsers.",
         "6.0.0",
         "O(1)",
     ),
-    sub("SLEEP", "seconds", Run::Cluster(sleep)).doc(
+    sub("SLEEP", "seconds", Handler::Cluster(sleep)).doc(
         "Has all clients of this node wait for some seconds.",
         "1.0.0",
         "O(1)",
     ),
 ];
 
-const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("DEBUG")
         .arity(3)
@@ -189,7 +189,7 @@ fn protocol(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
     use crate::commands::testing::Bench;
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_value_is_described_by_what_is_stored_of_it() {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         replica.run("SET n 12345");
         replica.run("RPUSH l a b c");
         replica.run(&format!("SET longer {}", "x".repeat(1000)));

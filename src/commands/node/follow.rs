@@ -7,7 +7,7 @@ use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ReplyMode, Session};
-use crate::rdb::write::Version;
+use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 
 /// The word by which `REPLCONF export` leaves the version to the node.
@@ -27,7 +27,7 @@ pub struct Follower {
     /// Whether it is to have no functions.
     pub without_functions: bool,
     /// The version of RDB; none for the oldest that holds the data.
-    pub version: Option<Version>,
+    pub version: Option<RdbVersion>,
     /// Whether it is `redynamo export`, which gets a summary, and all slots on either face.
     pub exports: bool,
 }
@@ -64,15 +64,15 @@ fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<
                 .map_while(parse_u64)
                 .collect();
             follower.version = match release[..] {
-                [9, 0] => Some(Version::Valkey9),
-                [major, _] if major >= 9 => Some(Version::Valkey91),
+                [9, 0] => Some(RdbVersion::Valkey9),
+                [major, _] if major >= 9 => Some(RdbVersion::Valkey91),
                 _ => None,
             };
         }
         b"export" => {
-            let version = Version::named(value);
+            let version = RdbVersion::named(value);
             if version.is_none() && value != ANY_VERSION {
-                return Err(format!("ERR the version of RDB must be {}", Version::NAMES).into());
+                return Err(format!("ERR the version of RDB must be {}", RdbVersion::NAMES).into());
             }
             *follower = Follower {
                 version,

@@ -9,7 +9,7 @@ use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{Histogram, LatencyEvent};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
@@ -67,7 +67,7 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session, &dyn Host) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Server, Run::Node(run))
+    Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("LATENCY")
         .arity(2)
         .flags(

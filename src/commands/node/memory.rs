@@ -9,27 +9,27 @@ use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::facts::MemoryFacts;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Group, Keys, Run, Spec};
+use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::help;
 use crate::model::{RowKey, View};
 use crate::resp::Reply;
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("DOCTOR", "", Run::Node(doctor))
+    sub("DOCTOR", "", Handler::Node(doctor))
         .doc("Says in words how memory is used.", "4.0.0", "O(1)")
         .tips(EACH_SHARD),
     help::spec("MEMORY", Group::Server, "4.0.0"),
-    sub("MALLOC-STATS", "", Run::Node(malloc_stats))
+    sub("MALLOC-STATS", "", Handler::Node(malloc_stats))
         .doc("Returns the allocator's statistics.", "4.0.0", DEPENDS)
         .tips(EACH_SHARD),
-    sub("PURGE", "", Run::Node(purge))
+    sub("PURGE", "", Handler::Node(purge))
         .doc("Has the allocator give back what it can.", "4.0.0", DEPENDS)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
-    sub("STATS", "", Run::Node(stats))
+    sub("STATS", "", Handler::Node(stats))
         .doc("Describes the node's memory.", "4.0.0", "O(1)")
         .tips(EACH_SHARD),
-    sub("USAGE", "key [SAMPLES count]", Run::Read(usage))
+    sub("USAGE", "key [SAMPLES count]", Handler::Read(usage))
         .arity(-3)
         .only_looks()
         .keys(Keys::Range {
@@ -52,7 +52,7 @@ const EACH_SHARD: &[&str] = &[
 ];
 const DEPENDS: &str = "Depends on how much memory is allocated, could be slow";
 
-const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("MEMORY")
         .arity(2)
@@ -234,7 +234,7 @@ mod tests {
         };
         let args = args(command);
         let spec = resolve(&args)?;
-        let Run::Read(run) = spec.run else {
+        let Handler::Read(run) = spec.run else {
             panic!("a read")
         };
         run(

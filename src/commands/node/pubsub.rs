@@ -12,18 +12,18 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{Session, Subscription};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Reach, Run, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Reach, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
 /// The table.
 pub static TABLE: &[Spec] = &[
-    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Run::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).arity(-2).doc(
+    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).arity(-2).doc(
         "Subscribes to all channels that patterns fit.",
         "2.0.0",
         "O(N) where N is the number of patterns the client is already subscribed to.",
     ),
-    Spec::new("PUBLISH", "channel message", Group::PubSub, Run::Node(publish))
+    Spec::new("PUBLISH", "channel message", Group::PubSub, Handler::Node(publish))
         .doc(
             "Sends a message to the subscribers of a channel, on all nodes; answers how many of them this node has.",
             "2.0.0",
@@ -32,17 +32,17 @@ pub static TABLE: &[Spec] = &[
         )
         .arity(3)
         .flags(SENDS).reach(Reach::Channel),
-    Spec::new("PUBSUB", "", Group::PubSub, Run::Container)
+    Spec::new("PUBSUB", "", Group::PubSub, Handler::Container)
         .doc("A container for commands about subscriptions.", "2.8.0", "Depends on subcommand.")
         .arity(-2)
         .children(SUBCOMMANDS),
-    subscribes("PUNSUBSCRIBE", "[pattern [pattern ...]]", Run::Session(unsubscribe_patterns)).doc(
+    subscribes("PUNSUBSCRIBE", "[pattern [pattern ...]]", Handler::Session(unsubscribe_patterns)).doc(
         "Ends subscriptions to patterns; all of them if none is named.",
         "2.0.0",
         "O(N+M) where N is the number of patterns the client is already subscribed and M is the number of total \
          patterns subscribed in the system (by any client).",
     ),
-    Spec::new("SPUBLISH", "shardchannel message", Group::PubSub, Run::Node(publish_shard))
+    Spec::new("SPUBLISH", "shardchannel message", Group::PubSub, Handler::Node(publish_shard))
         .doc(
             "Sends a message to the subscribers of a shard channel, on all nodes; answers how many of them this node has.",
             "7.0.0",
@@ -52,7 +52,7 @@ pub static TABLE: &[Spec] = &[
         .flags(SENDS).reach(Reach::Channel)
         .keys(Keys::FIRST)
         .access(NO_KEY),
-    subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Run::Session(subscribe_shards)).reach(Reach::Channels)
+    subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Handler::Session(subscribe_shards)).reach(Reach::Channels)
         .arity(-2)
         .keys(Keys::ALL)
         .access(NO_KEY)
@@ -61,12 +61,12 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of shard channels to subscribe to.",
         ),
-    subscribes("SUBSCRIBE", "channel [channel ...]", Run::Session(subscribe_channels)).reach(Reach::Channels).arity(-2).doc(
+    subscribes("SUBSCRIBE", "channel [channel ...]", Handler::Session(subscribe_channels)).reach(Reach::Channels).arity(-2).doc(
         "Subscribes to channels.",
         "2.0.0",
         "O(N) where N is the number of channels to subscribe to.",
     ),
-    subscribes("SUNSUBSCRIBE", "[shardchannel [shardchannel ...]]", Run::Session(unsubscribe_shards))
+    subscribes("SUNSUBSCRIBE", "[shardchannel [shardchannel ...]]", Handler::Session(unsubscribe_shards))
         .keys(Keys::ALL)
         .access(NO_KEY)
         .doc(
@@ -74,7 +74,7 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of clients already subscribed to a shard channel.",
         ),
-    subscribes("UNSUBSCRIBE", "[channel [channel ...]]", Run::Session(unsubscribe_channels)).doc(
+    subscribes("UNSUBSCRIBE", "[channel [channel ...]]", Handler::Session(unsubscribe_channels)).doc(
         "Ends subscriptions to channels; all of them if none is named.",
         "2.0.0",
         "O(N) where N is the number of clients already subscribed to a channel.",
@@ -118,7 +118,7 @@ const SENDS: Flags = Flags::PUBSUB
     .and(Flags::FAST);
 const NO_KEY: &[&[&str]] = &[&["not_key"]];
 
-const fn subscribes(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn subscribes(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::PubSub, run).arity(-1).flags(
         Flags::PUBSUB
             .and(Flags::NOSCRIPT)
@@ -132,7 +132,7 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
 ) -> Spec {
-    Spec::new(name, syntax, Group::PubSub, Run::Cluster(run))
+    Spec::new(name, syntax, Group::PubSub, Handler::Cluster(run))
         .of("PUBSUB")
         .arity(2)
         .flags(Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE))

@@ -11,7 +11,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ReplyMode, Session};
-use crate::commands::core::spec::{Flags, Group, Reach, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
 use crate::resp::Reply;
 
 /// The table.
@@ -57,15 +57,15 @@ pub static TABLE: &[Spec] = &[
         .flags(Flags::READONLY.and(Flags::FAST)),
     container("MEMORY", "A container for commands about memory.", "4.0.0", memory::TABLE),
     container("MODULE", "A container for commands about modules, of which there are none.", "4.0.0", MODULE),
-    Spec::new("MONITOR", "", Group::Server, Run::Session(monitor))
+    Spec::new("MONITOR", "", Group::Server, Handler::Session(monitor))
         .doc("Shows every command that this node is asked, as it comes.", "1.0.0", "")
         .flags(ADMINS.and(ANYTIME)),
-    Spec::new("PSYNC", "replicationid offset", Group::Server, Run::Session(follow::sync))
+    Spec::new("PSYNC", "replicationid offset", Group::Server, Handler::Session(follow::sync))
         .reach(Reach::AllDatabases)
         .arity(-3)
         .doc("Sends a replica a snapshot of the cluster, then its changes.", "2.8.0", "")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
-    Spec::new("REPLCONF", "", Group::Server, Run::Session(follow::replconf))
+    Spec::new("REPLCONF", "", Group::Server, Handler::Session(follow::replconf))
         .arity(-1)
         .doc("Sets what SYNC or PSYNC will send.", "3.0.0", "O(1)")
         .flags(ADMINS.and(ANYTIME).and(Flags::ALLOW_BUSY))
@@ -85,7 +85,7 @@ pub static TABLE: &[Spec] = &[
     node("SAVE", "", save)
         .doc("Has everything written to disk.", "1.0.0", "O(N) where N is the total number of keys in all databases")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
-    Spec::new("SHUTDOWN", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]", Group::Server, Run::Session(shutdown))
+    Spec::new("SHUTDOWN", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]", Group::Server, Handler::Session(shutdown))
         .arity(-1)
         .doc(
             "Stops the node; all acknowledged writes stay.",
@@ -99,7 +99,7 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE))
         .deprecated("5.0.0", "`REPLICAOF`"),
     container("SLOWLOG", "A container for commands about commands that took long.", "2.2.12", slowlog::TABLE),
-    Spec::new("SYNC", "", Group::Server, Run::Session(follow::sync))
+    Spec::new("SYNC", "", Group::Server, Handler::Session(follow::sync))
         .reach(Reach::AllDatabases)
         .doc("Sends a snapshot of the cluster, then its changes, without offsets.", "1.0.0", "")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
@@ -139,7 +139,7 @@ const fn node(
     syntax: &'static str,
     run: fn(&Call, &Session, &dyn Host) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Server, Run::Node(run))
+    Spec::new(name, syntax, Group::Server, Handler::Node(run))
 }
 
 const fn container(
@@ -148,7 +148,7 @@ const fn container(
     since: &'static str,
     children: &'static [Spec],
 ) -> Spec {
-    Spec::new(name, "", Group::Server, Run::Container)
+    Spec::new(name, "", Group::Server, Handler::Container)
         .arity(-2)
         .doc(summary, since, "Depends on subcommand.")
         .children(children)

@@ -6,7 +6,7 @@ use crate::commands::core::errors::{Answer, misused};
 use crate::commands::core::facts::SlowEntry;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
@@ -45,7 +45,7 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session, &dyn Host) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Server, Run::Node(run))
+    Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("SLOWLOG")
         .arity(2)
         .flags(Flags::ADMIN.and(Flags::LOADING).and(Flags::STALE))

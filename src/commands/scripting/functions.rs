@@ -7,7 +7,7 @@ use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{CommandError, misused};
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::commands::help;
 
 /// `FCALL` and its kin.
@@ -16,7 +16,7 @@ pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
         name,
         "function numkeys [key [key ...]] [arg [arg ...]]",
         Group::Scripting,
-        Run::Script(called),
+        Handler::Script(called),
     )
     .doc(
         summary,
@@ -31,7 +31,7 @@ pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
 }
 
 /// `FUNCTION` and its subcommands.
-pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, Run::Container)
+pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, Handler::Container)
     .doc("Manages functions.", "7.0.0", "Depends on subcommand.")
     .arity(-2)
     .categories(&[])
@@ -125,7 +125,7 @@ const fn sub(
     syntax: &'static str,
     run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Scripting, Run::Cluster(run))
+    Spec::new(name, syntax, Group::Scripting, Handler::Cluster(run))
         .of("FUNCTION")
         .arity(2)
         .flags(Flags::NOSCRIPT)

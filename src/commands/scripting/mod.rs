@@ -15,7 +15,7 @@ use self::functions::AboutFunctions;
 use super::core::call::Call;
 use super::core::errors::CommandError;
 use super::core::session::Session;
-use super::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::help;
 use crate::base::num::parse_i64;
 
@@ -50,7 +50,7 @@ pub static TABLE: &[Spec] = &[
         .flags(Flags::READONLY)
         .access(READS),
     functions::CONTAINER,
-    Spec::new("SCRIPT", "", Group::Scripting, Run::Container)
+    Spec::new("SCRIPT", "", Group::Scripting, Handler::Container)
         .doc("Manages scripts.", "2.6.0", "Depends on subcommand.")
         .arity(-2)
         .categories(&[])
@@ -76,7 +76,7 @@ const fn eval(
         b"sha1" => "sha1 numkeys [key [key ...]] [arg [arg ...]]",
         _ => "script numkeys [key [key ...]] [arg [arg ...]]",
     };
-    Spec::new(name, syntax, Group::Scripting, Run::Script(called))
+    Spec::new(name, syntax, Group::Scripting, Handler::Script(called))
         .doc(summary, since, "Depends on the script that is executed.")
         .arity(-3)
         .keys(Keys::Found(|args| {
@@ -93,34 +93,34 @@ const NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succee
 const ONE: &[&str] = &["request_policy:all_shards", "response_policy:one_succeeded"];
 
 const SCRIPT: &[Spec] = &[
-    sub("DEBUG", "<YES | SYNC | NO>", Run::Node(debug)).arity(3).doc(
+    sub("DEBUG", "<YES | SYNC | NO>", Handler::Node(debug)).arity(3).doc(
         "Refused: there is no debugger here.",
         "3.2.0",
         "O(1)",
     ),
-    sub("EXISTS", "sha1 [sha1 ...]", Run::Cluster(exists)).arity(-3).tips(EVERY).doc(
+    sub("EXISTS", "sha1 [sha1 ...]", Handler::Cluster(exists)).arity(-3).tips(EVERY).doc(
         "Says which scripts the cluster knows.",
         "2.6.0",
         "O(N) with N being the number of scripts to check (so checking a single script is an O(1) operation).",
     ),
-    sub("FLUSH", "[ASYNC | SYNC]", Run::Cluster(flush)).arity(-2).tips(NODES).doc(
+    sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).arity(-2).tips(NODES).doc(
         "Forgets all scripts, on all nodes.",
         "2.6.0",
         "O(N) with N being the number of scripts in cache",
     ),
     help::spec("SCRIPT", Group::Scripting, "5.0.0"),
-    sub("KILL", "", Run::Cluster(|_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: false }))))
+    sub("KILL", "", Handler::Cluster(|_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: false }))))
         .flags(Flags::ALLOW_BUSY)
         .tips(ONE)
         .doc("Ends the script that has run for too long, unless it has written.", "2.6.0", "O(1)"),
-    sub("LOAD", "script", Run::Cluster(load)).arity(3).flags(Flags::STALE).tips(NODES).doc(
+    sub("LOAD", "script", Handler::Cluster(load)).arity(3).flags(Flags::STALE).tips(NODES).doc(
         "Makes a script known to the cluster without running it.",
         "2.6.0",
         "O(N) with N being the length in bytes of the script body.",
     ),
 ];
 
-const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Scripting, run)
         .of("SCRIPT")
         .arity(2)

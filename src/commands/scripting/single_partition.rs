@@ -10,10 +10,10 @@ use bytes::Bytes;
 
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
-use crate::commands::core::spec::Run;
+use crate::commands::core::spec::Handler;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError};
-use crate::lua::{self, Called, Host, Overseer, Program};
+use crate::lua::{self, Called, Overseer, Program, ScriptHost};
 use crate::model::{Draft, Fault};
 use crate::resp::{Arguments, Reply};
 
@@ -73,14 +73,14 @@ pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
             read_only,
         },
     ) = (around.overseer.clone(), *what);
-    let mut host = Held {
+    let mut host = SinglePartitionRun {
         draft,
         around,
         read_only,
         end: None,
     };
     let reply = lua::run(
-        &lua::Run {
+        &lua::ScriptInput {
             program,
             function,
             keys,
@@ -100,14 +100,14 @@ pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
     }
 }
 
-struct Held<'a, 'd, 'h> {
+struct SinglePartitionRun<'a, 'd, 'h> {
     draft: &'a mut Draft<'h>,
     around: Around<'d>,
     read_only: bool,
     end: Option<End>,
 }
 
-impl Held<'_, '_, '_> {
+impl SinglePartitionRun<'_, '_, '_> {
     fn ended(&mut self, why: End) -> Called {
         self.end = Some(why);
         Called::Ended
@@ -148,7 +148,7 @@ impl Held<'_, '_, '_> {
     }
 }
 
-impl Host for Held<'_, '_, '_> {
+impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
     fn call(&mut self, args: Arguments) -> Called {
         let spec = match verify(&args, self.read_only) {
             Ok(spec) => spec,
@@ -163,8 +163,8 @@ impl Host for Held<'_, '_, '_> {
             return Called::Answered(refused);
         }
         let answer = match spec.run {
-            Run::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
-            Run::Write(write) if self.covers(&call) => {
+            Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
+            Handler::Write(write) if self.covers(&call) => {
                 self.draft.save();
                 write(&call, self.draft)
             }
@@ -180,7 +180,7 @@ impl Host for Held<'_, '_, '_> {
             }
             Err(CommandError::Fault(fault)) => self.ended(End::Fault(fault)),
             Err(refused) => {
-                if let Run::Write(_) = spec.run {
+                if let Handler::Write(_) = spec.run {
                     self.draft.go_back();
                 }
                 Called::Answered(refused.into_reply())

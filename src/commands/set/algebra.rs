@@ -10,7 +10,7 @@ use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::member_of;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, Look, Ttl, View};
 use crate::resp::Reply;
 
@@ -145,7 +145,7 @@ pub fn combine(
     }
 }
 
-type Sets<'a> = [(&'a Bytes, Option<Held>)];
+type Sets<'a> = [(&'a Bytes, Option<HeldKind>)];
 
 /// Members of the first set that all others have, or that none has.
 fn among(

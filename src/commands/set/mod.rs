@@ -10,13 +10,13 @@ use bytes::Bytes;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, positive, scan};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
-use crate::model::look::{Held, PAGE, Span};
+use crate::model::look::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, Look, Ttl, View};
-use crate::resp::{Reply, Shape};
+use crate::resp::{Reply, ReplyShape};
 
 pub use algebra::{Operation, combine, replace};
 
@@ -195,7 +195,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Set, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Set, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -203,7 +203,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Set, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Set, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 /// Adds a member; says whether it is new. One that is there is written anew, so that who removes it at the same time
@@ -303,7 +303,7 @@ fn smismember(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-fn has(view: &mut View, key: &[u8], held: Option<Held>, member: &[u8]) -> Answer {
+fn has(view: &mut View, key: &[u8], held: Option<HeldKind>, member: &[u8]) -> Answer {
     let Some(held) = held else {
         return Ok(Reply::Int(0));
     };
@@ -321,7 +321,7 @@ fn scard(call: &Call, view: &mut View) -> Answer {
 
 fn smembers(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Set)?;
-    all(view, call.arg(1), held, Shape::Set, |element, _| {
+    all(view, call.arg(1), held, ReplyShape::Set, |element, _| {
         [Reply::Bulk(member_of(element))]
     })
 }
@@ -360,7 +360,7 @@ fn sscan(call: &Call, view: &mut View) -> Answer {
 fn members_from(
     look: &mut impl Look,
     key: &[u8],
-    held: Held,
+    held: HeldKind,
     from: &[u8],
 ) -> Result<(Vec<Element>, Option<Bytes>), Fault> {
     look.page(key, held, Span { from, to: None }, PAGE)

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::group::{Consumer, Group, Pending, SideRow};
+use super::group::{Consumer, ConsumerGroup, PendingEntry, SideRow};
 use super::id::Id;
 use super::log::Log;
 use super::opened::{Opened, field_texts, pending_of, sides_of};
@@ -11,7 +11,7 @@ use crate::commands::CommandError;
 use crate::commands::dump::BAD_FORMAT;
 use crate::model::{Draft, Element, Fault};
 use crate::rdb::write::{
-    ConsumerState, Delivery, GroupState, StreamState, StreamWriter, Value, Version,
+    ConsumerState, Delivery, EncodedValue, GroupState, RdbVersion, StreamState, StreamWriter,
 };
 use crate::rdb::{Item, StreamId};
 
@@ -25,7 +25,7 @@ pub struct StreamEncoder {
 
 impl StreamEncoder {
     /// An encoder for no newer version than `newest`.
-    pub fn new(newest: Version) -> StreamEncoder {
+    pub fn new(newest: RdbVersion) -> StreamEncoder {
         StreamEncoder {
             writer: StreamWriter::new(newest),
             state: StreamState::default(),
@@ -50,7 +50,8 @@ impl StreamEncoder {
                 self.state.added = log.added;
             }
             SideRow::Group(name) => {
-                let group = Group::join(&sides_of(row, now, Group::read)?, self.parted);
+                let group =
+                    ConsumerGroup::join(&sides_of(row, now, ConsumerGroup::read)?, self.parted);
                 let read = group.read.and_then(|read| u64::try_from(read).ok());
                 groups.insert(
                     name,
@@ -82,7 +83,7 @@ impl StreamEncoder {
                 let Some(group) = groups.get_mut(&group) else {
                     return Ok(());
                 };
-                let Pending {
+                let PendingEntry {
                     consumer,
                     delivered,
                     times,
@@ -104,7 +105,7 @@ impl StreamEncoder {
     }
 
     /// The value.
-    pub fn finish(self) -> Value {
+    pub fn finish(self) -> EncodedValue {
         self.writer.finish(&self.state)
     }
 }
@@ -132,7 +133,7 @@ pub fn restore_stream(
     lacks_counters: bool,
 ) -> Result<(), CommandError> {
     let mut stream = Opened::begin(draft, key)?;
-    let mut group = Group::default();
+    let mut group = ConsumerGroup::default();
     let mut consumer = Bytes::new();
     for item in items {
         match item? {
@@ -161,11 +162,11 @@ pub fn restore_stream(
                 } else {
                     entries_read
                 };
-                group = Group {
+                group = ConsumerGroup {
                     name,
                     last,
                     read: read.and_then(|read| read.try_into().ok()),
-                    ..Group::default()
+                    ..ConsumerGroup::default()
                 };
                 stream.put_group(draft, &group)?;
             }
@@ -178,7 +179,7 @@ pub fn restore_stream(
                 delivered,
                 deliveries,
             } => {
-                let pending = Pending {
+                let pending = PendingEntry {
                     consumer: consumer.clone(),
                     delivered,
                     times: counter(deliveries)?,

@@ -99,7 +99,7 @@ const LOOKED_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 
 /// A consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Group {
+pub struct ConsumerGroup {
     /// Its name, which its row has.
     pub name: Bytes,
     /// The last id that was delivered.
@@ -114,9 +114,9 @@ pub struct Group {
     pub since: u64,
 }
 
-impl Group {
+impl ConsumerGroup {
     /// What versions of several writers come to, if one side may have entries behind `parted` that another did not know of.
-    pub fn join(sides: &[(ActorId, Group)], parted: Option<Id>) -> Group {
+    pub fn join(sides: &[(ActorId, ConsumerGroup)], parted: Option<Id>) -> ConsumerGroup {
         let earliest = sides
             .iter()
             .map(|(_, side)| side.last)
@@ -127,9 +127,9 @@ impl Group {
             [(_, only)] if only.last == earliest => return only.clone(),
             _ => {}
         }
-        let mut joined = Group {
+        let mut joined = ConsumerGroup {
             last: earliest,
-            ..Group::default()
+            ..ConsumerGroup::default()
         };
         joined.pending_from = sides
             .iter()
@@ -223,8 +223,8 @@ impl Group {
         out
     }
 
-    /// Reads what [`Group::to_bytes`] wrote.
-    pub fn read(reader: &mut Reader) -> Decoded<Group> {
+    /// Reads what [`ConsumerGroup::to_bytes`] wrote.
+    pub fn read(reader: &mut Reader) -> Decoded<ConsumerGroup> {
         let (last, pending_from, since) = (Id::read(reader)?, Id::read(reader)?, reader.varint()?);
         let read = read_optional(reader)?;
         let mut passed = SmallVec::new();
@@ -232,7 +232,7 @@ impl Group {
             passed.push((ActorId(reader.u64()?), Id::read(reader)?));
         }
         let read = read.and_then(|read| i64::try_from(read).ok());
-        Ok(Group {
+        Ok(ConsumerGroup {
             name: Bytes::new(),
             last,
             read,
@@ -280,7 +280,7 @@ impl Consumer {
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingEntry {
     /// Who has it.
     pub consumer: Bytes,
     /// When it was last delivered, in milliseconds since the epoch.
@@ -289,7 +289,7 @@ pub struct Pending {
     pub times: u64,
 }
 
-impl Pending {
+impl PendingEntry {
     /// The content of its row. It begins with the consumer, by whom an index row is named.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.consumer.len() + 12);
@@ -299,10 +299,10 @@ impl Pending {
         out
     }
 
-    /// Reads what [`Pending::to_bytes`] wrote.
-    pub fn read(reader: &mut Reader) -> Decoded<Pending> {
+    /// Reads what [`PendingEntry::to_bytes`] wrote.
+    pub fn read(reader: &mut Reader) -> Decoded<PendingEntry> {
         let len = reader.u16()?;
-        Ok(Pending {
+        Ok(PendingEntry {
             consumer: reader.take(len.into())?,
             delivered: reader.varint()?,
             times: reader.varint()?,
@@ -329,29 +329,31 @@ mod tests {
         Id::new(ms, 0)
     }
 
-    fn any_group() -> impl Strategy<Value = Group> {
+    fn any_group() -> impl Strategy<Value = ConsumerGroup> {
         let passed = proptest::collection::btree_map(0u64..3, 100u64..200, 0..3);
-        (0u64..99, proptest::option::of(0i64..99), passed).prop_map(|(last, read, passed)| Group {
-            last: id(last),
-            read,
-            since: last,
-            pending_from: id(last / 2),
-            name: Bytes::new(),
-            passed: passed
-                .into_iter()
-                .map(|(actor, until)| (ActorId(actor), id(until)))
-                .collect(),
+        (0u64..99, proptest::option::of(0i64..99), passed).prop_map(|(last, read, passed)| {
+            ConsumerGroup {
+                last: id(last),
+                read,
+                since: last,
+                pending_from: id(last / 2),
+                name: Bytes::new(),
+                passed: passed
+                    .into_iter()
+                    .map(|(actor, until)| (ActorId(actor), id(until)))
+                    .collect(),
+            }
         })
     }
 
     proptest! {
         #[test]
         fn rows_survive_their_encoding(group in any_group(), seen: u64, active in proptest::option::of(0u64..99), name: Vec<u8>) {
-            prop_assert_eq!(Group::read(&mut Reader::new(group.to_bytes().into())), Ok(group));
+            prop_assert_eq!(ConsumerGroup::read(&mut Reader::new(group.to_bytes().into())), Ok(group));
             let consumer = Consumer { seen, active };
             prop_assert_eq!(Consumer::read(&mut Reader::new(consumer.to_bytes().into())), Ok(consumer));
-            let pending = Pending { consumer: name.into(), delivered: seen, times: 3 };
-            prop_assert_eq!(Pending::read(&mut Reader::new(pending.to_bytes().into())), Ok(pending));
+            let pending = PendingEntry { consumer: name.into(), delivered: seen, times: 3 };
+            prop_assert_eq!(PendingEntry::read(&mut Reader::new(pending.to_bytes().into())), Ok(pending));
         }
 
         /// What some side delivered of its own entries is passed over; what no side can have delivered is not.
@@ -361,8 +363,8 @@ mod tests {
             parted in proptest::option::of(0u64..50),
             at in 1u64..60,
         ) {
-            let sides: Vec<_> = (1..).zip(&lasts).map(|(actor, last)| (ActorId(actor), Group { last: id(*last), ..Group::default() })).collect();
-            let joined = Group::join(&sides, parted.map(id));
+            let sides: Vec<_> = (1..).zip(&lasts).map(|(actor, last)| (ActorId(actor), ConsumerGroup { last: id(*last), ..ConsumerGroup::default() })).collect();
+            let joined = ConsumerGroup::join(&sides, parted.map(id));
             for (actor, side) in &sides {
                 prop_assert_eq!(joined.has_passed(id(at), *actor), id(at) <= side.last);
             }
@@ -370,14 +372,14 @@ mod tests {
             prop_assert_eq!(joined.has_passed(id(at), ActorId(99)), at <= known_to_all);
             let mut others = sides.clone();
             others.reverse();
-            prop_assert_eq!(Group::join(&others, parted.map(id)), joined);
+            prop_assert_eq!(ConsumerGroup::join(&others, parted.map(id)), joined);
         }
 
         #[test]
         fn any_bytes_are_rows_or_errors(raw: Vec<u8>) {
-            let _ = Group::read(&mut Reader::new(raw.clone().into()));
+            let _ = ConsumerGroup::read(&mut Reader::new(raw.clone().into()));
             let _ = Consumer::read(&mut Reader::new(raw.clone().into()));
-            let _ = Pending::read(&mut Reader::new(raw.into()));
+            let _ = PendingEntry::read(&mut Reader::new(raw.into()));
         }
     }
 }

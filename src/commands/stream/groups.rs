@@ -1,6 +1,6 @@
 //! XGROUP.
 
-use super::group::{Consumer, Group};
+use super::group::{Consumer, ConsumerGroup};
 use super::id::Id;
 use super::log::Log;
 use super::opened::Opened;
@@ -71,12 +71,12 @@ pub(super) fn create(call: &Call, draft: &mut Draft) -> Answer {
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
     let read = options.read_of(&stream.log);
-    let group = Group {
+    let group = ConsumerGroup {
         name: name.clone(),
         last,
         read,
         pending_from: Id::MAX,
-        ..Group::default()
+        ..ConsumerGroup::default()
     };
     stream.put_group(draft, &group)?;
     Ok(Reply::ok())
@@ -95,7 +95,7 @@ pub(super) fn set_id(call: &Call, draft: &mut Draft) -> Answer {
     let read = options.read_of(&stream.log);
     stream.put_group(
         draft,
-        &Group {
+        &ConsumerGroup {
             last,
             read,
             passed: Default::default(),
@@ -135,7 +135,10 @@ pub(super) fn delete_consumer(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// A stream and its group, both of which must be there.
-fn existing<'k>(call: &Call<'k>, draft: &mut Draft) -> Result<(Opened<'k>, Group), CommandError> {
+fn existing<'k>(
+    call: &Call<'k>,
+    draft: &mut Draft,
+) -> Result<(Opened<'k>, ConsumerGroup), CommandError> {
     let (key, name) = (call.arg(2), call.arg(3));
     let stream = Opened::change(draft, key)?.ok_or(NO_STREAM)?;
     let group = stream
@@ -146,13 +149,13 @@ fn existing<'k>(call: &Call<'k>, draft: &mut Draft) -> Result<(Opened<'k>, Group
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
     use crate::resp::Reply;
 
     /// Redis 8 answers so. Redis 7 believes whatever number it is told, and then has a lag below zero.
     #[test]
     fn a_group_was_given_no_more_entries_than_there_ever_were_whatever_it_is_told() {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         replica.run("XADD s 1-0 f v");
         let mut told = |line: &str| {
             assert_eq!(replica.run(line), Reply::ok(), "{line}");

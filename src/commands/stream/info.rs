@@ -1,6 +1,6 @@
 //! XINFO.
 
-use super::group::Group;
+use super::group::ConsumerGroup;
 use super::id::Id;
 use super::opened::{Opened, PendingPages, Way};
 use super::{entries, no_such_group, signed};
@@ -59,7 +59,7 @@ pub(super) fn groups(call: &Call, view: &mut View) -> Answer {
 }
 
 /// How many entries a group was given, and how many it has before it.
-fn progress(stream: &Opened, group: &Group) -> [Reply; 2] {
+fn progress(stream: &Opened, group: &ConsumerGroup) -> [Reply; 2] {
     [group.read, group.lag(&stream.log, stream.len)]
         .map(|count| count.map_or(Reply::Nil, Reply::Int))
 }
@@ -121,7 +121,7 @@ fn ends(view: &mut View, stream: &Opened) -> Result<[(&'static str, Reply); 3], 
     ])
 }
 
-fn full_group(view: &mut View, stream: &Opened, group: &Group, count: u64) -> Answer {
+fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u64) -> Answer {
     let pending = pending_of(view, stream, group, None, count)?;
     let mut consumers = Vec::new();
     for (consumer, known) in stream.consumers(view, group)? {
@@ -156,7 +156,7 @@ fn full_group(view: &mut View, stream: &Opened, group: &Group, count: u64) -> An
 fn pending_of(
     view: &mut View,
     stream: &Opened,
-    group: &Group,
+    group: &ConsumerGroup,
     consumer: Option<&bytes::Bytes>,
     count: u64,
 ) -> Result<Reply, Fault> {

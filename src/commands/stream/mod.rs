@@ -22,12 +22,12 @@ use smallvec::SmallVec;
 
 use super::core::call::{Call, int};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
-use super::core::spec::{Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::elements::READ_AT_ONCE;
 use super::help::spec as help;
 use crate::base::kind::{Kind, Tag};
 use crate::model::{Became, Draft, Fault, View};
-use crate::resp::{Long, Reply, Shape};
+use crate::resp::{Long, Reply, ReplyShape};
 
 pub(super) use changes::stream_changes;
 pub use dump::{StreamEncoder, restore_stream};
@@ -228,7 +228,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Stream, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Stream, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -236,11 +236,11 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::Stream, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::Stream, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
-    Spec::new(name, "", Group::Stream, Run::Container)
+    Spec::new(name, "", Group::Stream, Handler::Container)
         .arity(-2)
         .children(children)
         .categories(&[])
@@ -395,7 +395,11 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
         Ok(entry) => shown(Id::of_name(&entry.name), &entry, now).collect(),
         Err(fault) => vec![CommandError::from(fault).into_reply()],
     });
-    Ok(Reply::Long(Long::counted(Shape::Array, count, entries)))
+    Ok(Reply::Long(Long::counted(
+        ReplyShape::Array,
+        count,
+        entries,
+    )))
 }
 
 /// Entries from an id on, if there are any; very many are read while they are written.

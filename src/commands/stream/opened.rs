@@ -6,14 +6,15 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::group::{
-    Consumer, Group, LOG, Pending, consumer_rows, group_row, owned_rows, pending_row, pending_rows,
+    Consumer, ConsumerGroup, LOG, PendingEntry, consumer_rows, group_row, owned_rows, pending_row,
+    pending_rows,
 };
 use super::id::Id;
 use super::log::Log;
 use crate::base::codec::{Decoded, Reader, put_bytes};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
-use crate::model::look::{Held, PAGE, Span};
+use crate::model::look::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, Look, View, Visible};
 use crate::resp::Reply;
 
@@ -21,7 +22,7 @@ use crate::resp::Reply;
 #[derive(Debug, Clone)]
 pub struct Opened<'k> {
     key: &'k [u8],
-    held: Held,
+    held: HeldKind,
     /// What it knows of itself.
     pub log: Log,
     /// How many entries it has.
@@ -88,7 +89,7 @@ impl<'k> Opened<'k> {
             return Ok(stream);
         }
         draft.begin(key, Kind::Stream)?;
-        let held = Held {
+        let held = HeldKind {
             kind: Kind::Stream,
             count: 0,
             hidden_until: None,
@@ -110,9 +111,9 @@ impl<'k> Opened<'k> {
         for (name, sides) in self.groups_by_side(draft)? {
             self.put_group(
                 draft,
-                &Group {
+                &ConsumerGroup {
                     name,
-                    ..Group::join(&sides, Some(parted))
+                    ..ConsumerGroup::join(&sides, Some(parted))
                 },
             )?;
         }
@@ -238,17 +239,17 @@ impl<'k> Opened<'k> {
     }
 
     /// A group, if it is there.
-    pub fn group(&self, look: &mut impl Look, name: &[u8]) -> Result<Option<Group>, Fault> {
-        let sides = self.sides(look, &group_row(name), Group::read)?;
-        let joined = || Group {
+    pub fn group(&self, look: &mut impl Look, name: &[u8]) -> Result<Option<ConsumerGroup>, Fault> {
+        let sides = self.sides(look, &group_row(name), ConsumerGroup::read)?;
+        let joined = || ConsumerGroup {
             name: Bytes::copy_from_slice(name),
-            ..Group::join(&sides, None)
+            ..ConsumerGroup::join(&sides, None)
         };
         Ok((!sides.is_empty()).then(joined))
     }
 
     /// Writes a group.
-    pub fn put_group(&self, draft: &mut Draft, group: &Group) -> Result<(), Fault> {
+    pub fn put_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
         draft.put_beside(
             self.key,
             Tag::STREAM_SIDE,
@@ -258,17 +259,20 @@ impl<'k> Opened<'k> {
     }
 
     /// Every group by name.
-    pub fn groups(&self, look: &mut impl Look) -> Result<Vec<Group>, Fault> {
+    pub fn groups(&self, look: &mut impl Look) -> Result<Vec<ConsumerGroup>, Fault> {
         let groups = self.groups_by_side(look)?.into_iter();
         Ok(groups
-            .map(|(name, sides)| Group {
+            .map(|(name, sides)| ConsumerGroup {
                 name,
-                ..Group::join(&sides, None)
+                ..ConsumerGroup::join(&sides, None)
             })
             .collect())
     }
 
-    fn groups_by_side(&self, look: &mut impl Look) -> Result<Vec<(Bytes, Sides<Group>)>, Fault> {
+    fn groups_by_side(
+        &self,
+        look: &mut impl Look,
+    ) -> Result<Vec<(Bytes, Sides<ConsumerGroup>)>, Fault> {
         let (now, mut groups) = (look.now(), Vec::new());
         self.beside(
             look,
@@ -276,7 +280,7 @@ impl<'k> Opened<'k> {
             &group_row(b""),
             Id::MIN,
             |name, row| {
-                groups.push((name, sides_of(row, now, Group::read)?));
+                groups.push((name, sides_of(row, now, ConsumerGroup::read)?));
                 Ok(ControlFlow::Continue(()))
             },
         )?;
@@ -284,7 +288,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Removes a group with all it has.
-    pub fn remove_group(&self, draft: &mut Draft, group: &Group) -> Result<(), Fault> {
+    pub fn remove_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
         for rows in [consumer_rows(&group.name), pending_rows(&group.name)] {
             self.remove_rows(draft, &rows)?;
         }
@@ -306,7 +310,7 @@ impl<'k> Opened<'k> {
     pub fn consumer(
         &self,
         look: &mut impl Look,
-        group: &Group,
+        group: &ConsumerGroup,
         name: &[u8],
     ) -> Result<Option<Consumer>, Fault> {
         let sides = self.sides(
@@ -324,7 +328,7 @@ impl<'k> Opened<'k> {
     pub fn put_consumer(
         &self,
         draft: &mut Draft,
-        group: &Group,
+        group: &ConsumerGroup,
         name: &[u8],
         consumer: Consumer,
     ) -> Result<(), Fault> {
@@ -336,7 +340,7 @@ impl<'k> Opened<'k> {
     pub fn remove_consumer(
         &self,
         draft: &mut Draft,
-        group: &Group,
+        group: &ConsumerGroup,
         name: &[u8],
     ) -> Result<u64, Fault> {
         let mut owned = Vec::new();
@@ -359,7 +363,7 @@ impl<'k> Opened<'k> {
     pub fn consumers(
         &self,
         look: &mut impl Look,
-        group: &Group,
+        group: &ConsumerGroup,
     ) -> Result<Vec<(Bytes, Consumer)>, Fault> {
         let (now, mut consumers) = (look.now(), Vec::new());
         self.beside(
@@ -382,9 +386,9 @@ impl<'k> Opened<'k> {
     pub fn pending(
         &self,
         look: &mut impl Look,
-        group: &Group,
+        group: &ConsumerGroup,
         id: Id,
-    ) -> Result<Option<Pending>, Fault> {
+    ) -> Result<Option<PendingEntry>, Fault> {
         let row = look.beside(
             self.key,
             self.held,
@@ -398,9 +402,9 @@ impl<'k> Opened<'k> {
     pub fn put_pending(
         &self,
         draft: &mut Draft,
-        group: &Group,
+        group: &ConsumerGroup,
         id: Id,
-        pending: &Pending,
+        pending: &PendingEntry,
     ) -> Result<(), Fault> {
         draft.put_beside(
             self.key,
@@ -411,12 +415,17 @@ impl<'k> Opened<'k> {
     }
 
     /// An entry is pending no longer.
-    pub fn remove_pending(&self, draft: &mut Draft, group: &Group, id: Id) -> Result<(), Fault> {
+    pub fn remove_pending(
+        &self,
+        draft: &mut Draft,
+        group: &ConsumerGroup,
+        id: Id,
+    ) -> Result<(), Fault> {
         draft.remove_beside(self.key, Tag::STREAM_SIDE, &pending_row(&group.name, id))
     }
 
     /// The first pending entry of a group; the last id there is if there is none.
-    pub fn first_pending(&self, look: &mut impl Look, group: &Group) -> Result<Id, Fault> {
+    pub fn first_pending(&self, look: &mut impl Look, group: &ConsumerGroup) -> Result<Id, Fault> {
         let page = PendingPages::new(group, None, Id::MIN, 1).next(look, self)?;
         Ok(page
             .and_then(|page| page.first().map(|(id, _)| *id))
@@ -427,7 +436,7 @@ impl<'k> Opened<'k> {
     pub fn pending_ends(
         &self,
         look: &mut impl Look,
-        group: &Group,
+        group: &ConsumerGroup,
     ) -> Result<Option<(Id, Id)>, Fault> {
         let first = self.first_pending(look, group)?;
         if first == Id::MAX {
@@ -455,7 +464,7 @@ impl<'k> Opened<'k> {
     pub fn note_consumer(
         &self,
         draft: &mut Draft,
-        group: &Group,
+        group: &ConsumerGroup,
         name: &[u8],
         got: bool,
     ) -> Result<(), Fault> {
@@ -472,7 +481,7 @@ impl<'k> Opened<'k> {
     fn owned(
         &self,
         look: &mut impl Look,
-        group: &Group,
+        group: &ConsumerGroup,
         consumer: &[u8],
         from: Id,
         mut each: impl FnMut(Id) -> ControlFlow<()>,
@@ -487,7 +496,7 @@ impl<'k> Opened<'k> {
     pub fn count_owned(
         &self,
         look: &mut impl Look,
-        group: &Group,
+        group: &ConsumerGroup,
         consumer: &[u8],
     ) -> Result<u64, Fault> {
         let mut count = 0;
@@ -499,7 +508,7 @@ impl<'k> Opened<'k> {
     }
 
     /// How many entries are pending in a group.
-    pub fn count_pending(&self, look: &mut impl Look, group: &Group) -> Result<u64, Fault> {
+    pub fn count_pending(&self, look: &mut impl Look, group: &ConsumerGroup) -> Result<u64, Fault> {
         let mut count = 0;
         self.beside(
             look,
@@ -564,7 +573,7 @@ impl<'k> Opened<'k> {
 
 /// Pending entries of a group, or of one of its consumers, a page at a time.
 pub struct PendingPages<'a> {
-    group: &'a Group,
+    group: &'a ConsumerGroup,
     consumer: Option<&'a [u8]>,
     next: Option<Id>,
     size: usize,
@@ -572,7 +581,12 @@ pub struct PendingPages<'a> {
 
 impl<'a> PendingPages<'a> {
     /// From `from` on; `expected` is how many may be wanted.
-    pub fn new(group: &'a Group, consumer: Option<&'a Bytes>, from: Id, expected: u64) -> Self {
+    pub fn new(
+        group: &'a ConsumerGroup,
+        consumer: Option<&'a Bytes>,
+        from: Id,
+        expected: u64,
+    ) -> Self {
         let size = usize::try_from(expected).map_or(PAGE, |expected| expected.clamp(1, PAGE));
         PendingPages {
             group,
@@ -587,7 +601,7 @@ impl<'a> PendingPages<'a> {
         &mut self,
         look: &mut impl Look,
         stream: &Opened,
-    ) -> Result<Option<Vec<(Id, Pending)>>, Fault> {
+    ) -> Result<Option<Vec<(Id, PendingEntry)>>, Fault> {
         let Some(from) = self.next else {
             return Ok(None);
         };
@@ -649,8 +663,8 @@ pub(super) fn sides_of<T>(
 }
 
 /// Of several who were given an entry, one has it: the last.
-pub(super) fn pending_of(row: &Element, now: u64) -> Result<Pending, Fault> {
-    Pending::read(&mut Reader::new(row.text(now)))
+pub(super) fn pending_of(row: &Element, now: u64) -> Result<PendingEntry, Fault> {
+    PendingEntry::read(&mut Reader::new(row.text(now)))
         .map_err(|error| Fault::Store(format!("a pending entry: {error}")))
 }
 

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::group::{Group, Pending};
+use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, shown};
 use super::{ids, no_group, signed};
@@ -83,7 +83,7 @@ pub(super) fn xpending(call: &Call, view: &mut View) -> Answer {
 }
 
 /// How many are pending, from which id to which, and how many each consumer has.
-fn summary(view: &mut View, stream: &Opened, group: &Group) -> Answer {
+fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
     let Some((first, last)) = stream.pending_ends(view, group)? else {
         return Ok(Reply::array([
             Reply::Int(0),
@@ -111,7 +111,7 @@ fn summary(view: &mut View, stream: &Opened, group: &Group) -> Answer {
     ]))
 }
 
-fn listed(view: &mut View, stream: &Opened, group: &Group, asked: &Asked) -> Answer {
+fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked) -> Answer {
     let (now, mut found) = (view.now(), Vec::new());
     let mut pages = PendingPages::new(group, asked.consumer, asked.from, asked.count);
     while let Some(page) = pages.next(view, stream)? {
@@ -228,7 +228,7 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
             draft,
             &group,
             id,
-            &Pending {
+            &PendingEntry {
                 consumer: consumer.clone(),
                 delivered,
                 times,
@@ -248,7 +248,10 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// A stream and its group, both of which must be there.
-fn existing<'k>(call: &Call<'k>, draft: &mut Draft) -> Result<(Opened<'k>, Group), CommandError> {
+fn existing<'k>(
+    call: &Call<'k>,
+    draft: &mut Draft,
+) -> Result<(Opened<'k>, ConsumerGroup), CommandError> {
     let refused = || no_group(call.arg(1), call.arg(2), "");
     let stream = Opened::change(draft, call.arg(1))?.ok_or_else(refused)?;
     let group = stream.group(draft, call.arg(2))?.ok_or_else(refused)?;
@@ -294,7 +297,7 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
 
 /// An XAUTOCLAIM under way.
 struct Taking<'a> {
-    group: &'a Group,
+    group: &'a ConsumerGroup,
     consumer: &'a Bytes,
     least_idle: i64,
     just_id: bool,
@@ -331,7 +334,7 @@ impl Taking<'_> {
         draft: &mut Draft,
         stream: &Opened,
         id: Id,
-        pending: Pending,
+        pending: PendingEntry,
     ) -> Result<bool, Fault> {
         let now = draft.now();
         let Some(entry) = stream.entry(draft, id)? else {
@@ -347,7 +350,7 @@ impl Taking<'_> {
         } else {
             pending.times.saturating_add(1)
         };
-        let taken = Pending {
+        let taken = PendingEntry {
             consumer: self.consumer.clone(),
             delivered: now,
             times,

@@ -4,14 +4,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::group::{Group, Pending};
+use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, Way, shown, shown_by};
 use super::{entries_from, no_group};
 use crate::base::kind::Kind;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 
@@ -23,7 +23,7 @@ pub struct Reading<'a> {
     /// How many streams there are.
     pub streams: usize,
     /// For how long to wait for entries, if at all.
-    pub block: Option<Patience>,
+    pub block: Option<BlockTimeout>,
     args: &'a [Bytes],
     /// Group and consumer.
     pub group: Option<(&'a Bytes, &'a Bytes)>,
@@ -50,7 +50,7 @@ impl<'a> Reading<'a> {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
             let more = args.len() - at - 1;
             if is("BLOCK") && more > 0 {
-                asked.block = Some(Patience::milliseconds(call.arg(at + 1))?);
+                asked.block = Some(BlockTimeout::milliseconds(call.arg(at + 1))?);
                 at += 1;
             } else if is("COUNT") && more > 0 {
                 asked.count = u64::try_from(call.int(at + 1)?)
@@ -289,7 +289,7 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
 /// A consumer that reads a stream.
 struct Reader<'r, 'k> {
     stream: &'r Opened<'k>,
-    group: Group,
+    group: ConsumerGroup,
     consumer: &'r Bytes,
     asked: &'r Reading<'r>,
 }
@@ -324,7 +324,7 @@ impl Reader<'_, '_> {
         }
         let got = !given.is_empty() && !self.asked.no_ack;
         if got {
-            let pending = Pending {
+            let pending = PendingEntry {
                 consumer: self.consumer.clone(),
                 delivered: now,
                 times: 1,

@@ -2,18 +2,18 @@
 
 use super::opened::Opened;
 use super::*;
-use crate::commands::harness::Replica;
+use crate::commands::harness::TestReplica;
 
 #[test]
 fn what_was_acknowledged_is_not_looked_through_again_and_what_is_claimed_before_it_is_found() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     replica.run("XGROUP CREATE s g 0 MKSTREAM");
     for n in 1..=25 {
         replica.run(&format!("XADD s {n}-0 f v"));
         assert!(!replica.run("XREADGROUP GROUP g c STREAMS s >").is_error());
         assert_eq!(replica.run(&format!("XACK s g {n}-0")), Reply::Int(1));
     }
-    let pending_from = |replica: &mut Replica| {
+    let pending_from = |replica: &mut TestReplica| {
         replica.view(Default::default(), |view| {
             let stream = Opened::read(view, b"s").unwrap().unwrap();
             stream.group(view, b"g").unwrap().unwrap().pending_from
@@ -31,7 +31,7 @@ fn what_was_acknowledged_is_not_looked_through_again_and_what_is_claimed_before_
 
 #[test]
 fn long_ranges_are_read_while_they_are_written_whichever_way_and_with_a_count() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     let entries = READ_AT_ONCE + 10;
     (1..=entries).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
     let ids = |reply: Reply| -> Vec<u64> {
@@ -72,7 +72,7 @@ fn long_ranges_are_read_while_they_are_written_whichever_way_and_with_a_count() 
 
 #[test]
 fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     let entries = READ_AT_ONCE + 10;
     (1..=entries).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
     replica.run("XADD t 1-0 f v");

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
-use super::core::spec::{Combine, Flags, Group, Keys, Run, Spec};
+use super::core::spec::{Combine, Flags, Group, Handler, Keys, Spec};
 use crate::base::num::add_decimal;
 use crate::causality::expiry::Deadline;
 use crate::model::{Draft, Fault, Ttl, View};
@@ -152,7 +152,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::String, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::String, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 const fn write(
@@ -160,7 +160,7 @@ const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::String, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::String, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 fn get(call: &Call, view: &mut View) -> Answer {

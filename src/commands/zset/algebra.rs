@@ -11,7 +11,7 @@ use crate::causality::score::add;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
-use crate::model::look::Held;
+use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, Look, View, name};
 use crate::resp::Reply;
 
@@ -49,7 +49,7 @@ impl Aggregate {
 /// One of those that are put together.
 struct Input<'a> {
     key: &'a Bytes,
-    held: Option<Held>,
+    held: Option<HeldKind>,
     weight: f64,
 }
 
@@ -283,7 +283,7 @@ fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
 }
 
 /// What a key holds, if it is a set of either kind.
-fn open(look: &mut impl Look, key: &[u8]) -> Result<Option<Held>, Fault> {
+fn open(look: &mut impl Look, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
     let holds = look.holds(key)?;
     match holds.kind() {
         None => Ok(None),

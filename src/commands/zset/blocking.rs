@@ -9,7 +9,7 @@ use crate::base::kind::Kind;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::spec::{Flags, Keys, Spec};
-use crate::commands::core::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 
@@ -59,7 +59,7 @@ pub(super) const BZMPOP: Spec = write(
 .waits(&Waits {
     patience: |call| {
         Popping::parse(call, 2)?;
-        Patience::seconds(call.arg(1)).map(Some)
+        BlockTimeout::seconds(call.arg(1)).map(Some)
     },
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
@@ -99,8 +99,8 @@ fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     )
 }
 
-fn last_as_seconds(call: &Call) -> Result<Patience, CommandError> {
-    Patience::seconds(call.arg(call.args.len() - 1))
+fn last_as_seconds(call: &Call) -> Result<BlockTimeout, CommandError> {
+    BlockTimeout::seconds(call.arg(call.args.len() - 1))
 }
 
 fn bzpopmin(call: &Call, draft: &mut Draft) -> Answer {
@@ -129,6 +129,6 @@ fn pop_any(call: &Call, draft: &mut Draft, max: bool) -> Answer {
 
 fn bzmpop(call: &Call, draft: &mut Draft) -> Answer {
     let asked = Popping::parse(call, 2)?;
-    Patience::seconds(call.arg(1))?;
+    BlockTimeout::seconds(call.arg(1))?;
     Ok(asked.run(draft)?.unwrap_or(Reply::NilArray))
 }

@@ -8,10 +8,10 @@ use crate::base::kind::{Kind, Tag};
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::elements::{READ_AT_ONCE, member_of, name_of};
-use crate::model::look::{Held, NEAR, PAGE, Span};
+use crate::model::look::{HeldKind, NEAR, PAGE, Span};
 use crate::model::score::{SCORE_BYTES, place_of, score_at, to_value};
 use crate::model::{Draft, Element, Fault, Look, Ttl, View, Visible};
-use crate::resp::{Long, Reply, Shape};
+use crate::resp::{Long, Reply, ReplyShape};
 
 /// A member and its score.
 #[derive(Debug, Clone, PartialEq)]
@@ -73,7 +73,7 @@ pub fn score_of(element: &Element, now: u64) -> f64 {
 pub fn score(
     look: &mut impl Look,
     key: &[u8],
-    held: Option<Held>,
+    held: Option<HeldKind>,
     member: &[u8],
 ) -> Result<Option<f64>, Fault> {
     let Some(held) = held else { return Ok(None) };
@@ -88,7 +88,7 @@ type Elements = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
 
 /// Members that are asked for by their places.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Window {
+pub struct RankWindow {
     /// The first place that may be among them.
     pub from: Bytes,
     /// The first that is not; none: to the end.
@@ -101,10 +101,10 @@ pub struct Window {
     pub take: u64,
 }
 
-impl Window {
+impl RankWindow {
     /// So many from one end.
-    pub fn end(back: bool, take: u64) -> Window {
-        Window {
+    pub fn end(back: bool, take: u64) -> RankWindow {
+        RankWindow {
             from: Bytes::new(),
             to: None,
             back,
@@ -118,7 +118,7 @@ impl Window {
         mut self,
         look: &mut impl Look,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
     ) -> Result<Vec<Scored>, Fault> {
         let mut found = Vec::new();
         let is_empty = self.take == 0 || self.to.as_ref().is_some_and(|to| *to <= self.from);
@@ -156,8 +156,8 @@ impl Window {
     }
 
     /// The members as a reply; many of them are read while it is written.
-    pub fn show(self, view: &mut View, key: &[u8], held: Held, with_scores: bool) -> Answer {
-        let few = Window {
+    pub fn show(self, view: &mut View, key: &[u8], held: HeldKind, with_scores: bool) -> Answer {
+        let few = RankWindow {
             take: self.take.min(READ_AT_ONCE + 1),
             ..self.clone()
         }
@@ -171,14 +171,14 @@ impl Window {
         self.long(view, key, held, with_scores)
     }
 
-    fn long(mut self, view: &mut View, key: &[u8], held: Held, with_scores: bool) -> Answer {
+    fn long(mut self, view: &mut View, key: &[u8], held: HeldKind, with_scores: bool) -> Answer {
         let is_whole = self.from.is_empty() && self.to.is_none();
         let known = held.count.saturating_sub(self.skip).min(self.take);
         self.jump(view, key, held)?;
         let (shape, each) = if with_scores {
-            (Shape::Pairs, 2)
+            (ReplyShape::Pairs, 2)
         } else {
-            (Shape::Array, 1)
+            (ReplyShape::Array, 1)
         };
         let items = self.scroll(view, key, held)?.flat_map(move |element| {
             let (member, score) = match element {
@@ -201,7 +201,7 @@ impl Window {
     }
 
     /// The members' index rows as they are now, whatever is written while they are read.
-    fn scroll(&self, view: &mut View, key: &[u8], held: Held) -> Result<Elements, Fault> {
+    fn scroll(&self, view: &mut View, key: &[u8], held: HeldKind) -> Result<Elements, Fault> {
         let span = Span {
             from: &self.from,
             to: self.to.as_deref(),
@@ -218,7 +218,7 @@ impl Window {
     }
 
     /// Goes to the first that is wanted by its rank, if there are many before it; says whether there is any.
-    fn jump(&mut self, look: &mut impl Look, key: &[u8], held: Held) -> Result<bool, Fault> {
+    fn jump(&mut self, look: &mut impl Look, key: &[u8], held: HeldKind) -> Result<bool, Fault> {
         if self.skip <= NEAR {
             return Ok(true);
         }

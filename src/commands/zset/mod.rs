@@ -23,7 +23,7 @@ use crate::model::{Draft, Element, Fault, Look, View};
 use crate::resp::Reply;
 
 pub use add::{Conditions, add};
-pub use members::{Scored, Window, place_at, replace, score, score_of};
+pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
 pub use pop::popped;
 pub use table::TABLE;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::members::{Scored, Window, shown};
+use super::members::{RankWindow, Scored, shown};
 use crate::base::kind::Kind;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
@@ -46,7 +46,7 @@ pub fn pop(
     let Some(held) = draft.open(key, Kind::Zset)? else {
         return Ok(None);
     };
-    let popped = Window::end(max, count).read(draft, key, held)?;
+    let popped = RankWindow::end(max, count).read(draft, key, held)?;
     for Scored { member, .. } in &popped {
         draft.remove_element(key, Kind::Zset, &name_of(member))?;
     }

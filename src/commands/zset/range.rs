@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::members::{Scored, Window, place_at, replace, shown};
+use super::members::{RankWindow, Scored, place_at, replace, shown};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::look::{Held, Span};
+use crate::model::look::{HeldKind, Span};
 use crate::model::score::place_of;
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
@@ -32,12 +32,12 @@ pub enum Range {
     /// From the first place to before the last.
     Score(u64, u64),
     /// Between members.
-    Member(Edge, Edge),
+    Member(RangeBound, RangeBound),
 }
 
 /// Where a range of members begins or ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Edge {
+pub enum RangeBound {
     /// Before all of them.
     First,
     /// Behind all of them.
@@ -48,13 +48,13 @@ pub enum Edge {
     Beyond(Bytes),
 }
 
-impl Edge {
-    fn parse(arg: &Bytes) -> Option<Edge> {
+impl RangeBound {
+    fn parse(arg: &Bytes) -> Option<RangeBound> {
         match arg.as_ref() {
-            b"-" => Some(Edge::First),
-            b"+" => Some(Edge::Last),
-            [b'[', ..] => Some(Edge::At(arg.slice(1..))),
-            [b'(', ..] => Some(Edge::Beyond(arg.slice(1..))),
+            b"-" => Some(RangeBound::First),
+            b"+" => Some(RangeBound::Last),
+            [b'[', ..] => Some(RangeBound::At(arg.slice(1..))),
+            [b'(', ..] => Some(RangeBound::Beyond(arg.slice(1..))),
             _ => None,
         }
     }
@@ -62,31 +62,31 @@ impl Edge {
     /// Whether a range that begins here has a member, as far as its beginning goes.
     fn begins_before(&self, member: &[u8]) -> bool {
         match self {
-            Edge::First => true,
-            Edge::Last => false,
-            Edge::At(edge) => member >= &edge[..],
-            Edge::Beyond(edge) => member > &edge[..],
+            RangeBound::First => true,
+            RangeBound::Last => false,
+            RangeBound::At(edge) => member >= &edge[..],
+            RangeBound::Beyond(edge) => member > &edge[..],
         }
     }
 
     /// Whether a range that ends here has a member, as far as its end goes.
     fn ends_behind(&self, member: &[u8]) -> bool {
         match self {
-            Edge::First => false,
-            Edge::Last => true,
-            Edge::At(edge) => member <= &edge[..],
-            Edge::Beyond(edge) => member < &edge[..],
+            RangeBound::First => false,
+            RangeBound::Last => true,
+            RangeBound::At(edge) => member <= &edge[..],
+            RangeBound::Beyond(edge) => member < &edge[..],
         }
     }
 
     /// The first place that is not before this edge, of members whose score has the place `at`.
     fn place(&self, at: u64, is_end: bool) -> Bytes {
         match self {
-            Edge::First => place_at(at, b""),
-            Edge::Last => place_at(at + 1, b""),
-            Edge::At(edge) if is_end => place_at(at, &[&edge[..], b"\0"].concat()),
-            Edge::Beyond(edge) if !is_end => place_at(at, &[&edge[..], b"\0"].concat()),
-            Edge::At(edge) | Edge::Beyond(edge) => place_at(at, edge),
+            RangeBound::First => place_at(at, b""),
+            RangeBound::Last => place_at(at + 1, b""),
+            RangeBound::At(edge) if is_end => place_at(at, &[&edge[..], b"\0"].concat()),
+            RangeBound::Beyond(edge) if !is_end => place_at(at, &[&edge[..], b"\0"].concat()),
+            RangeBound::At(edge) | RangeBound::Beyond(edge) => place_at(at, edge),
         }
     }
 }
@@ -106,7 +106,7 @@ impl Range {
                 ))
             }
             By::Member => {
-                let edges = Edge::parse(low).zip(Edge::parse(high));
+                let edges = RangeBound::parse(low).zip(RangeBound::parse(high));
                 let (low, high) = edges.ok_or("ERR min or max not valid string range item")?;
                 Ok(Range::Member(low, high))
             }
@@ -118,7 +118,7 @@ impl Range {
         &self,
         look: &mut impl Look,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         back: bool,
         limit: (i64, i64),
     ) -> Result<Vec<Scored>, Fault> {
@@ -138,21 +138,21 @@ impl Range {
         &self,
         look: &mut impl Look,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         back: bool,
         limit: (i64, i64),
-    ) -> Result<Option<Window>, Fault> {
+    ) -> Result<Option<RankWindow>, Fault> {
         let (skip, take) = left_of(limit);
         Ok(match self {
             Range::Rank(first, last) => {
                 let (skip, take) = ranks(*first, *last, held.count).unwrap_or_default();
-                Some(Window {
+                Some(RankWindow {
                     skip,
-                    ..Window::end(back, take)
+                    ..RankWindow::end(back, take)
                 })
             }
-            _ if skip >= held.count => Some(Window::end(back, 0)),
-            _ => self.places(look, key, held)?.map(|(from, to)| Window {
+            _ if skip >= held.count => Some(RankWindow::end(back, 0)),
+            _ => self.places(look, key, held)?.map(|(from, to)| RankWindow {
                 from,
                 to: Some(to),
                 back,
@@ -163,7 +163,7 @@ impl Range {
     }
 
     /// How many members there are.
-    pub fn count(&self, look: &mut impl Look, key: &[u8], held: Held) -> Result<u64, Fault> {
+    pub fn count(&self, look: &mut impl Look, key: &[u8], held: HeldKind) -> Result<u64, Fault> {
         match self.places(look, key, held)? {
             Some((from, to)) if from >= to => Ok(0),
             Some((from, to)) => {
@@ -183,7 +183,7 @@ impl Range {
         &self,
         look: &mut impl Look,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
     ) -> Result<Option<(Bytes, Bytes)>, Fault> {
         let (low, high) = match self {
             Range::Member(low, high) => (low, high),
@@ -191,7 +191,7 @@ impl Range {
             Range::Rank(..) => return Ok(None),
         };
         let mut end = |back| {
-            Ok(Window::end(back, 1)
+            Ok(RankWindow::end(back, 1)
                 .read(look, key, held)?
                 .pop()
                 .map(|scored| place_of(scored.score)))
@@ -208,13 +208,13 @@ impl Range {
         &self,
         look: &mut impl Look,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         back: bool,
     ) -> Result<Vec<Scored>, Fault> {
         let Range::Member(low, high) = self else {
             return Ok(Vec::new());
         };
-        let all = Window::end(back, u64::MAX).read(look, key, held)?;
+        let all = RankWindow::end(back, u64::MAX).read(look, key, held)?;
         let (first, last) = if back {
             (all.last(), all.first())
         } else {

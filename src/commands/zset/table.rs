@@ -5,7 +5,7 @@ use super::{
 };
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
-use crate::commands::core::spec::{Flags, Group, Keys, Run, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::model::{Draft, View};
 
 /// Every command of the family.
@@ -183,7 +183,7 @@ const fn read(
     syntax: &'static str,
     run: fn(&Call, &mut View) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::SortedSet, Run::Read(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::SortedSet, Handler::Read(run)).keys(Keys::FIRST)
 }
 
 pub(super) const fn write(
@@ -191,7 +191,7 @@ pub(super) const fn write(
     syntax: &'static str,
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
-    Spec::new(name, syntax, Group::SortedSet, Run::Write(run)).keys(Keys::FIRST)
+    Spec::new(name, syntax, Group::SortedSet, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 const fn store(name: &'static str, syntax: &'static str) -> Spec {

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use crate::commands::elements::READ_AT_ONCE;
-use crate::commands::harness::Replica;
+use crate::commands::harness::TestReplica;
 use crate::resp::{Protocol, Reply, encode};
 
 /// More than are read at once; several have one score.
@@ -29,7 +29,7 @@ fn expected(members: &[i64], with_scores: bool) -> Reply {
 
 #[test]
 fn ranges_of_any_length_are_written_alike() {
-    let mut replica = Replica::new(1);
+    let mut replica = TestReplica::new(1);
     (0..MEMBERS)
         .for_each(|member| drop(replica.run(&format!("ZADD z {} m{member:03}", score_of(member)))));
     let mut long = 0;

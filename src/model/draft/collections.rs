@@ -15,10 +15,10 @@
 //! version in the head row that every creation writes and every removal races with.
 
 use super::*;
-use crate::base::kind::{Role, Tag};
+use crate::base::kind::{RowRole, Tag};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
-use crate::causality::{Clock, Local, Part};
-use crate::model::look::{Element, Held, Holds, Known, Look, PAGE, Parcel, Parts};
+use crate::causality::{Clock, KeySummary, KindSummary};
+use crate::model::look::{Element, HeadFacts, HeldKind, KeyContents, Look, PAGE, Parcel, Parts};
 use crate::model::summarize::move_row;
 
 /// Collections of so many rows are ended row by row: that leaves nothing to be remembered or swept up later.
@@ -50,11 +50,11 @@ impl Draft<'_> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] when plain commands find another kind there.
-    pub fn begin(&mut self, key: &[u8], kind: Kind) -> Result<Option<Held>, Fault> {
+    pub fn begin(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
         let held = match kind {
             Kind::Text => self.holds(key).and_then(|holds| match holds.kind() {
                 None => Ok(None),
-                Some(Kind::Text) => Ok(Some(Held {
+                Some(Kind::Text) => Ok(Some(HeldKind {
                     kind,
                     count: 1,
                     hidden_until: None,
@@ -112,7 +112,7 @@ impl Draft<'_> {
     pub fn remove_found(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         element: &Element,
     ) -> Result<bool, Fault> {
         let head_at = self.locate(key)?;
@@ -276,7 +276,7 @@ impl Draft<'_> {
 
     /// Gives such a key a deadline.
     pub(super) fn expire_all(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
-        let Holds { text, parts, .. } = self.holds(key)?;
+        let KeyContents { text, parts, .. } = self.holds(key)?;
         let mut latest = None;
         for held in &parts {
             latest = latest.max(self.part(key, held.kind)?.map(|part| part.latest));
@@ -296,13 +296,13 @@ impl Draft<'_> {
     ) -> Result<bool, Fault> {
         let (now, holds) = (self.now(), self.holds(key)?);
         if holds.kind().is_none() {
-            let rows = !self.parts_of(key)?.iter().all(Part::is_spent);
+            let rows = !self.parts_of(key)?.iter().all(KindSummary::is_spent);
             self.clear_parts(key)?;
             return Ok(self.sweep_head(key)? || rows);
         }
         let mut reaped = 0;
         for held in holds.parts {
-            let due = |part: &Part| part.ending > 0 && part.next_end < now;
+            let due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
             if self.part(key, held.kind)?.is_some_and(|part| due(&part))
                 || held.hidden_until.is_some()
             {
@@ -316,7 +316,7 @@ impl Draft<'_> {
     fn reap_elements(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         may: &dyn Fn(&Bytes) -> bool,
     ) -> Result<usize, Fault> {
         if held.hidden_until.is_none() {
@@ -541,7 +541,7 @@ impl Draft<'_> {
             for (row, cell) in page {
                 let tag = RowKey::split(&row).map(|(tag, _)| tag);
                 let tag = tag.filter(|tag| {
-                    matches!(tag.role(), Role::Element | Role::Side) && !cell.is_empty()
+                    matches!(tag.role(), RowRole::Element | RowRole::Side) && !cell.is_empty()
                 });
                 if let Some((tag, change)) = tag.and_then(|tag| Some((tag, choose(tag, &cell)?))) {
                     self.change_row(head_at, tag, row, change)?;
@@ -580,12 +580,12 @@ impl Draft<'_> {
     }
 
     /// What a key's head row tells, without the command having looked at it.
-    pub(super) fn known_of(&mut self, key: &[u8]) -> Result<Known, Fault> {
+    pub(super) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         let at = self.locate(key)?;
         let head = &self.rows[at];
         let changed = self.touched_parts(&head.key).cloned();
         debug_assert!(changed.is_some() || head.cell.local() == head.before.local());
-        Ok(Known {
+        Ok(HeadFacts {
             head: head.cell.clone(),
             changed,
         })
@@ -595,7 +595,7 @@ impl Draft<'_> {
     /// is known of the region.
     fn clear_parts(&mut self, key: &[u8]) -> Result<(), Fault> {
         let parts = self.parts_of(key)?;
-        if parts.iter().all(Part::is_spent) {
+        if parts.iter().all(KindSummary::is_spent) {
             return Ok(());
         }
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
@@ -738,14 +738,14 @@ pub(super) fn facts_of(row: &Row, touched: &[Collections]) -> Arc<Cell> {
     };
     with_local(
         &row.cell,
-        Some(Local {
+        Some(KeySummary {
             parts,
-            ..Local::default()
+            ..KeySummary::default()
         }),
     )
 }
 
-fn with_local(cell: &Arc<Cell>, local: Option<Local>) -> Arc<Cell> {
+fn with_local(cell: &Arc<Cell>, local: Option<KeySummary>) -> Arc<Cell> {
     if cell.local() == local.as_ref() {
         return cell.clone();
     }
@@ -754,13 +754,13 @@ fn with_local(cell: &Arc<Cell>, local: Option<Local>) -> Arc<Cell> {
     Arc::new(cell)
 }
 
-fn part_of(parts: &mut Parts, kind: Kind) -> &mut Part {
+fn part_of(parts: &mut Parts, kind: Kind) -> &mut KindSummary {
     let at = parts
         .iter()
         .position(|part| part.kind >= kind)
         .unwrap_or(parts.len());
     if parts.get(at).is_none_or(|part| part.kind != kind) {
-        parts.insert(at, Part::new(kind));
+        parts.insert(at, KindSummary::new(kind));
     }
     &mut parts[at]
 }

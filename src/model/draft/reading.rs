@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::base::kind::Role;
-use crate::model::look::{Known, RowPage};
+use crate::base::kind::RowRole;
+use crate::model::look::{HeadFacts, RowPage};
 use crate::model::rank::{Moves, at_rank_after, has_place};
 use crate::model::summarize::index_of;
 
@@ -26,7 +26,7 @@ impl Draft<'_> {
             return Vec::new();
         };
         let rows = self.rows.iter().filter(|row| row.key.starts_with(key));
-        if tag.role() != Role::Index {
+        if tag.role() != RowRole::Index {
             let said = |row: &Row, cell: &Arc<Cell>| Some((row.key.clone(), cell.clone()));
             return rows
                 .map(|row| (said(row, &row.before), said(row, &row.cell)))
@@ -202,7 +202,7 @@ impl Look for Draft<'_> {
         at_rank_after(self, &moves, rank, Self::stored_rank, find)
     }
 
-    fn known(&mut self, key: &[u8]) -> Result<Known, Fault> {
+    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         self.looked = true;
         self.known_of(key)
     }

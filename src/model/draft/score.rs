@@ -1,7 +1,7 @@
 //! Scores of sorted sets in a draft.
 
 use super::*;
-use crate::causality::score::{Reached, beside};
+use crate::causality::score::{ScoreReached, beside};
 use crate::model::score::{kept, to_value};
 
 impl Draft<'_> {
@@ -46,14 +46,14 @@ impl Edit<'_> {
         let until = expiry::of_key(self.row.cell.versions());
         let (first, own) = self.take_run().unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
-        let reached = Reached {
+        let reached = ScoreReached {
             score: kept(sum).to_bits(),
             beside: beside(self.row.cell.versions(), None),
         };
         let added = if own.is_nan() { by } else { own };
         self.write_until(
             until,
-            Payload::Run(Run {
+            Payload::Run(CounterShare {
                 first,
                 sum: added.to_bits().into(),
                 reached: Some(reached),

@@ -23,7 +23,7 @@ use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
 use crate::replication::repair::throttle::Work;
 use crate::ring::partition::Partitions;
-use crate::storage::backup::{BackupReader, Place};
+use crate::storage::backup::{BackupReader, FramePosition};
 
 /// Keys that are written side by side.
 const KEYS_AT_ONCE: usize = 32;
@@ -61,7 +61,7 @@ enum Source {
     Node {
         node: NodeId,
         number: u32,
-        place: Place,
+        place: FramePosition,
     },
     /// A file in the shared location.
     Shared(Site, BackupReader),
@@ -160,7 +160,7 @@ impl Node {
                 continue;
             }
             for number in 0.. {
-                let place = Place::default();
+                let place = FramePosition::default();
                 if self.frame_at(*node, name, number, place).await?.is_none() {
                     break;
                 }
@@ -220,8 +220,8 @@ impl Node {
         node: NodeId,
         name: &str,
         number: u32,
-        place: Place,
-    ) -> Result<Option<(Bytes, Place)>, String> {
+        place: FramePosition,
+    ) -> Result<Option<(Bytes, FramePosition)>, String> {
         if node == self.me {
             let directory = self.options.backups.join(name);
             return self

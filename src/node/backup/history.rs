@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::super::Node;
 use super::frame::Frame;
-use super::{Site, Stage};
+use super::{BackupStage, Site};
 use crate::base::id::{Partition, Region};
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
@@ -211,7 +211,7 @@ impl Node {
 
     /// Has owners pull what is theirs, and waits until all that are live have and nothing is held here that belongs to others.
     pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
-        self.backup.lock().stage = Stage::Spreading;
+        self.backup.lock().stage = BackupStage::Spreading;
         while !self.is_stopping() {
             let pulls = regions
                 .clone()

@@ -7,7 +7,7 @@ use super::super::Node;
 use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
 use crate::storage::backup::Location;
-use crate::storage::backup::catalog::Entry;
+use crate::storage::backup::catalog::CatalogEntry;
 
 /// The backups that this node found when it last looked.
 #[derive(Debug, Clone, Default)]
@@ -15,7 +15,7 @@ pub struct Listing {
     /// Whether it is looking now.
     pub running: bool,
     /// The backups, by name.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<CatalogEntry>,
     /// Why they could not be listed.
     pub error: Option<String>,
 }
@@ -55,13 +55,13 @@ impl Node {
     }
 }
 
-fn entries(location: &dyn Location) -> io::Result<Vec<Entry>> {
+fn entries(location: &dyn Location) -> io::Result<Vec<CatalogEntry>> {
     let mut names = location.backups()?;
     names.retain(|name| names_backup(name.as_bytes()));
     names.sort();
     let mut entries = names
         .iter()
-        .map(|name| Entry::read(location, name))
+        .map(|name| CatalogEntry::read(location, name))
         .collect::<io::Result<Vec<_>>>()?;
     entries.retain(|entry| !entry.files.is_empty());
     Ok(entries)

@@ -7,14 +7,14 @@ use bytes::Bytes;
 
 use super::super::Node;
 use super::frame::Frame;
-use super::{BackupError, Site, Stage, files_of};
+use super::{BackupError, BackupStage, Site, files_of};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
 use crate::commands::dynamo::operate::{Restore, Return};
 use crate::config::BackupConfig;
 use crate::model::RowKey;
 use crate::storage::backup::BackupReader;
-use crate::storage::backup::catalog::Entry;
+use crate::storage::backup::catalog::CatalogEntry;
 
 impl Node {
     /// Begins a restore. From a shared location it reads the files of all nodes. Otherwise it reads this node's own
@@ -35,7 +35,7 @@ impl Node {
             );
         }
         if !shared && restore.how == Return::Anew {
-            return self.begin(&name, Stage::Reading, |node| async move {
+            return self.begin(&name, BackupStage::Reading, |node| async move {
                 node.write_keys_of(&restore.name).await
             });
         }
@@ -47,11 +47,15 @@ impl Node {
                 .filter_map(|file| BackupReader::open(file).ok());
             if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(&name, reader)) {
                 let refused = why.clone();
-                self.begin(&name, Stage::Reading, move |_| async move { Err(refused) })?;
+                self.begin(
+                    &name,
+                    BackupStage::Reading,
+                    move |_| async move { Err(refused) },
+                )?;
                 return Err(format!("ERR {why}"));
             }
         }
-        self.begin(&name, Stage::Reading, |node| async move {
+        self.begin(&name, BackupStage::Reading, |node| async move {
             node.restore(restore, &config).await
         })
     }
@@ -65,7 +69,7 @@ impl Node {
             location: self.location(config, 0).await?,
             name: restore.name,
         };
-        let entry = self.at(&site, Entry::read).await?;
+        let entry = self.at(&site, CatalogEntry::read).await?;
         let Some(first) = entry.files.first() else {
             return Err(format!(
                 "there is no backup {} in {}",
@@ -108,7 +112,7 @@ impl Node {
     async fn intact_files(
         &self,
         site: &Site,
-        entry: &Entry,
+        entry: &CatalogEntry,
         partial: bool,
     ) -> Result<Vec<String>, BackupError> {
         if !partial && !entry.is_complete() {

@@ -9,7 +9,9 @@ use super::frame::Frame;
 use crate::config::{BackupConfig, SharedLocation};
 use crate::env::blocking;
 use crate::replication::repair::throttle::Work;
-use crate::storage::backup::{BackupReader, Bucket, Directory, Location, Summary, damage};
+use crate::storage::backup::{
+    BackupDirectory, BackupReader, Bucket, FileSummary, Location, damage,
+};
 
 /// One backup in its location.
 #[derive(Clone)]
@@ -33,7 +35,7 @@ impl Node {
                 None => own.clone(),
             };
             Ok(Arc::new(
-                Directory::new(root).sparing(own.parent().unwrap_or(&own), reserve),
+                BackupDirectory::new(root).sparing(own.parent().unwrap_or(&own), reserve),
             ))
         })
         .await
@@ -84,7 +86,7 @@ impl Node {
         &self,
         site: &Site,
         file: &str,
-        written: Option<Summary>,
+        written: Option<FileSummary>,
     ) -> Result<(), BackupError> {
         let source = match self.summarize(site, file).await {
             Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
@@ -100,7 +102,7 @@ impl Node {
         })
     }
 
-    async fn summarize(&self, site: &Site, file: &str) -> Result<Summary, BackupError> {
+    async fn summarize(&self, site: &Site, file: &str) -> Result<FileSummary, BackupError> {
         let mut reader = self.open_file(site, file).await?;
         loop {
             let before = reader.place().at;

@@ -11,8 +11,8 @@ use crate::base::id::Db;
 use crate::config::BackupConfig;
 use crate::replica::Copied;
 use crate::replication::repair::throttle::Work;
-use crate::storage::backup::catalog::{self, DATA, Entry, Manifest};
-use crate::storage::backup::{BackupWriter, Directory, Summary};
+use crate::storage::backup::catalog::{self, CatalogEntry, DATA, Manifest};
+use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
 
 impl Node {
     /// An earlier file of this node under the same name stays until the new one is verified.
@@ -25,7 +25,7 @@ impl Node {
         let cluster = self.membership().cluster;
         if shared
             && self
-                .at(site, Entry::read)
+                .at(site, CatalogEntry::read)
                 .await?
                 .manifests
                 .iter()
@@ -48,7 +48,7 @@ impl Node {
                 .await;
             return Err(error);
         }
-        let own = Directory::new(self.options.backups.clone());
+        let own = BackupDirectory::new(self.options.backups.clone());
         let keep = if catalog::is_scheduled(cluster, &site.name) {
             config.keep
         } else {
@@ -60,7 +60,7 @@ impl Node {
                 own.rename(name, &file, &manifest.file)?;
             }
             manifest.write(location, name)?;
-            let is_good = |entry: &Entry| {
+            let is_good = |entry: &CatalogEntry| {
                 if shared {
                     entry.is_complete()
                 } else {
@@ -97,12 +97,12 @@ impl Node {
             owners: owners.into_iter().collect(),
             began_ms,
             file,
-            summary: Summary::default(),
+            summary: FileSummary::default(),
         }
     }
 
     /// Every step that can fail owns the writer, because dropping it blocks while the upload is discarded.
-    async fn write_file(&self, site: &Site, file: String) -> Result<Summary, BackupError> {
+    async fn write_file(&self, site: &Site, file: String) -> Result<FileSummary, BackupError> {
         let replica = self.replica();
         let origin = Frame::Origin {
             cluster: self.membership().cluster,

@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use super::Version;
+use super::RdbVersion;
 
 /// The total length, the number of items, and the end mark.
 const FRAME_BYTES: usize = 4 + 2 + 1;
@@ -22,9 +22,9 @@ pub(super) struct Listpack {
 }
 
 impl Listpack {
-    pub fn new(version: Version) -> Listpack {
+    pub fn new(version: RdbVersion) -> Listpack {
         Listpack {
-            pads: !matches!(version, Version::Redis88 | Version::Valkey91),
+            pads: !matches!(version, RdbVersion::Redis88 | RdbVersion::Valkey91),
             ..Listpack::default()
         }
     }

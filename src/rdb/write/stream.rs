@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 
 use super::listpack::Listpack;
-use super::{Value, Version, put_length, put_string};
+use super::{EncodedValue, RdbVersion, put_length, put_string};
 
 /// The encoding of streams before Redis 7.
 pub const STREAM_WITHOUT_COUNTERS: u8 = 15;
@@ -68,7 +68,7 @@ pub struct Delivery {
 /// Encodes a stream, entry by entry.
 #[derive(Debug, Default)]
 pub struct StreamWriter {
-    newest: Version,
+    newest: RdbVersion,
     has_legacy_listpack: bool,
     body: Vec<u8>,
     nodes: u64,
@@ -89,7 +89,7 @@ struct Node {
 
 impl StreamWriter {
     /// A writer that leaves out what `newest` has no encoding for.
-    pub fn new(newest: Version) -> StreamWriter {
+    pub fn new(newest: RdbVersion) -> StreamWriter {
         StreamWriter {
             newest,
             ..StreamWriter::default()
@@ -133,7 +133,7 @@ impl StreamWriter {
     }
 
     /// The value.
-    pub fn finish(mut self, state: &StreamState) -> Value {
+    pub fn finish(mut self, state: &StreamState) -> EncodedValue {
         self.close_node();
         let mut consumers = state
             .groups
@@ -142,17 +142,17 @@ impl StreamWriter {
         // A server that finds no time of activity takes the time at which the consumer was seen.
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
         let (encoding, version) = match self.newest {
-            Version::Redis5 => (STREAM_WITHOUT_COUNTERS, Version::Redis5),
-            _ if has_activity && self.newest >= Version::Redis72 => {
-                (STREAM_WITH_ACTIVITY, Version::Redis72)
+            RdbVersion::Redis5 => (STREAM_WITHOUT_COUNTERS, RdbVersion::Redis5),
+            _ if has_activity && self.newest >= RdbVersion::Redis72 => {
+                (STREAM_WITH_ACTIVITY, RdbVersion::Redis72)
             }
-            _ => (STREAM_WITH_COUNTERS, Version::Redis7),
+            _ => (STREAM_WITH_COUNTERS, RdbVersion::Redis7),
         };
         let added = state.added.max(self.length);
         let out = &mut self.body;
         put_length(out, self.length);
         put_id(out, state.last.max(self.last));
-        if version >= Version::Redis7 {
+        if version >= RdbVersion::Redis7 {
             put_id(out, self.first.unwrap_or(0));
             put_id(out, state.deleted);
             put_length(out, added);
@@ -161,13 +161,13 @@ impl StreamWriter {
         for (name, group) in &state.groups {
             put_string(out, name);
             put_id(out, group.last);
-            if version >= Version::Redis7 {
+            if version >= RdbVersion::Redis7 {
                 put_length(out, group.read.map_or(u64::MAX, |read| read.min(added)));
             }
             put_deliveries(out, group, version);
         }
-        let value = Value::new(encoding, version, self.nodes, self.body.into());
-        Value {
+        let value = EncodedValue::new(encoding, version, self.nodes, self.body.into());
+        EncodedValue {
             has_legacy_listpack: self.has_legacy_listpack,
             ..value
         }
@@ -200,7 +200,7 @@ impl Node {
 }
 
 /// The group's pending entries, then its consumers with the ids of theirs.
-fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: Version) {
+fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
     let mut pending: Vec<&Delivery> = group
         .consumers
         .values()
@@ -217,7 +217,7 @@ fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: Version) {
     for (name, consumer) in &group.consumers {
         put_string(out, name);
         out.put_u64_le(consumer.seen_ms);
-        if version >= Version::Redis72 {
+        if version >= RdbVersion::Redis72 {
             out.put_i64_le(consumer.active_ms.map_or(-1, u64::cast_signed));
         }
         put_length(out, consumer.pending.len() as u64);

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::base::id::Db;
-use crate::model::view::Usage;
+use crate::model::view::KeyUsage;
 
 /// Keys that can be known; a power of two.
 const PLACES: usize = 1 << 15;
@@ -94,7 +94,7 @@ impl Uses {
     }
 
     /// Takes over the frequency of a key if frequencies are counted, else the time of its last use.
-    pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: Usage) {
+    pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
         let (Some(place), tag) = self.place(db, key) else {
             return;
         };
@@ -117,13 +117,13 @@ impl Uses {
     }
 
     /// What is known of a key.
-    pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> Usage {
+    pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let (place, tag) = self.place(db, key);
         let known = place
             .map(|place| Place::of(place.load(Relaxed)))
             .filter(|known| known.tag == tag && known.at > 0);
         let frequency = || known.map_or(0, |known| known.counter_at(seconds(now_ms)));
-        Usage {
+        KeyUsage {
             last_ms: known.map(|known| u64::from(known.at).saturating_mul(1000)),
             frequency: self.counted.load(Relaxed).then(frequency),
             backdated: known.is_some_and(|known| known.counter == BACKDATED),
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn the_last_use_of_a_key_is_known() {
         let uses = Uses::default();
-        assert_eq!(uses.of(Db(0), b"k", 9_000), Usage::default());
+        assert_eq!(uses.of(Db(0), b"k", 9_000), KeyUsage::default());
         uses.note(Db(0), b"k", 7_500);
         assert_eq!(uses.of(Db(0), b"k", 9_000).last_ms, Some(7_000));
         assert_eq!(uses.of(Db(1), b"k", 9_000).last_ms, None);

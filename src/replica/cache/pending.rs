@@ -11,7 +11,7 @@ use crate::storage::Ticket;
 
 /// Rows that were submitted and, when last looked, not committed.
 #[derive(Debug, Default)]
-pub struct Pending {
+pub struct PendingRows {
     /// As they were submitted; none for one that was removed.
     submitted: VecDeque<(Ticket, Bytes, Option<Arc<Cell>>)>,
     /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in when a range is asked
@@ -20,7 +20,7 @@ pub struct Pending {
     sorted: usize,
 }
 
-impl Pending {
+impl PendingRows {
     /// A row was submitted with `ticket`; none if it was removed. What was `committed` by now is let go.
     pub fn put(&mut self, row: Bytes, cell: Option<Arc<Cell>>, ticket: Ticket, committed: Ticket) {
         while self
@@ -74,14 +74,14 @@ impl Pending {
 mod tests {
     use super::*;
 
-    fn names(pending: &mut Pending, latest: u64) -> Vec<(Bytes, bool)> {
+    fn names(pending: &mut PendingRows, latest: u64) -> Vec<(Bytes, bool)> {
         let rows = pending.range(b"a", b"z", Ticket(latest)).into_iter();
         rows.map(|(row, cell)| (row, cell.is_some())).collect()
     }
 
     #[test]
     fn rows_stay_until_what_they_were_last_submitted_with_is_committed() {
-        let (mut pending, cell) = (Pending::default(), Arc::<Cell>::default());
+        let (mut pending, cell) = (PendingRows::default(), Arc::<Cell>::default());
         pending.put("b".into(), Some(cell.clone()), Ticket(1), Ticket(0));
         pending.put("a".into(), Some(cell.clone()), Ticket(2), Ticket(0));
         pending.put("b".into(), None, Ticket(3), Ticket(0));

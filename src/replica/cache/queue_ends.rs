@@ -28,7 +28,7 @@ pub const FEW: usize = READ.1;
 
 /// An end of an order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum QueueEnd {
     /// Where rows are least.
     First,
     /// Where they are greatest.
@@ -37,23 +37,23 @@ pub enum Side {
 
 /// Ends of the orders of a region's collections.
 #[derive(Debug, Default)]
-pub struct Edges {
+pub struct QueueEndCache {
     /// By what the keys of their rows begin with.
-    known: BTreeMap<Bytes, Ends>,
+    known: BTreeMap<Bytes, BothEnds>,
     clock: u64,
 }
 
 #[derive(Debug)]
-struct Ends {
-    first: Edge,
-    last: Edge,
+struct BothEnds {
+    first: CachedEnd,
+    last: CachedEnd,
     used: u64,
 }
 
 /// Rows from one end inwards: all there are before `rest`.
 #[derive(Debug)]
-pub struct Edge {
-    side: Side,
+pub struct CachedEnd {
+    side: QueueEnd,
     rows: VecDeque<Bytes>,
     /// Where others may begin, that one included; for the last end, the first row behind them. None when there are no
     /// others.
@@ -70,16 +70,16 @@ pub type Taken = (Vec<Bytes>, Option<Bytes>);
 /// What has to be read before anything can be taken: from where to where, and how many rows.
 pub type Lacks = (Bytes, Bytes, usize);
 
-impl Edges {
+impl QueueEndCache {
     /// What is remembered of the end of an order to which `[from, to)` reaches; none if it does not, or nothing is.
-    pub fn of(&mut self, side: Side, from: &[u8], to: &[u8]) -> Option<&mut Edge> {
+    pub fn of(&mut self, side: QueueEnd, from: &[u8], to: &[u8]) -> Option<&mut CachedEnd> {
         if self.known.is_empty() {
             return None;
         }
         self.clock += 1;
         let ends = self.known.get_mut(RowKey::kin(from)?)?;
         ends.used = self.clock;
-        let edge = if side == Side::First {
+        let edge = if side == QueueEnd::First {
             &mut ends.first
         } else {
             &mut ends.last
@@ -88,11 +88,11 @@ impl Edges {
     }
 
     /// The outermost row at an end of an order, whose row keys begin with `kin`, if it is remembered.
-    pub fn outermost(&mut self, side: Side, kin: &[u8]) -> Option<Bytes> {
+    pub fn outermost(&mut self, side: QueueEnd, kin: &[u8]) -> Option<Bytes> {
         let ends = self.known.get_mut(kin)?;
         self.clock += 1;
         ends.used = self.clock;
-        let edge = if side == Side::First {
+        let edge = if side == QueueEnd::First {
             &ends.first
         } else {
             &ends.last
@@ -132,11 +132,11 @@ impl Edges {
         let Some((kin, end)) = RowKey::kin_of(&Bytes::copy_from_slice(kin)) else {
             return;
         };
-        let first = Edge::new(Side::First, kin.clone(), end.clone());
-        let last = Edge::new(Side::Last, end, kin.clone());
+        let first = CachedEnd::new(QueueEnd::First, kin.clone(), end.clone());
+        let last = CachedEnd::new(QueueEnd::Last, end, kin.clone());
         self.known.insert(
             kin,
-            Ends {
+            BothEnds {
                 first,
                 last,
                 used: self.clock,
@@ -151,9 +151,9 @@ fn is_eaten(kin: &[u8]) -> bool {
     tag.is_some_and(|tag| [Kind::List.tag(), Kind::Stream.tag(), Tag::ZSET_INDEX].contains(&tag))
 }
 
-impl Edge {
-    fn new(side: Side, near: Bytes, far: Bytes) -> Edge {
-        Edge {
+impl CachedEnd {
+    fn new(side: QueueEnd, near: Bytes, far: Bytes) -> CachedEnd {
+        CachedEnd {
             side,
             rows: VecDeque::new(),
             rest: Some(near),
@@ -165,8 +165,8 @@ impl Edge {
     /// Whether a row lies nearer to this end than a place does, or at it.
     fn is_before(&self, row: &[u8], place: &[u8]) -> bool {
         match self.side {
-            Side::First => row < place,
-            Side::Last => row >= place,
+            QueueEnd::First => row < place,
+            QueueEnd::Last => row >= place,
         }
     }
 
@@ -174,8 +174,8 @@ impl Edge {
     fn is_within(&self, from: &[u8], to: &[u8]) -> bool {
         let (first, rest) = (self.rows.front(), self.rest.as_ref());
         match self.side {
-            Side::First => first.or(rest).is_none_or(|row| from <= &row[..]),
-            Side::Last => first.map_or_else(
+            QueueEnd::First => first.or(rest).is_none_or(|row| from <= &row[..]),
+            QueueEnd::Last => first.map_or_else(
                 || rest.is_none_or(|rest| to >= &rest[..]),
                 |row| to > &row[..],
             ),
@@ -196,7 +196,7 @@ impl Edge {
             return Ok((taken, next));
         }
         let is_over = |rest: &Bytes| {
-            if self.side == Side::First {
+            if self.side == QueueEnd::First {
                 rest[..] >= *end
             } else {
                 rest[..] <= *end
@@ -206,7 +206,7 @@ impl Edge {
             Some(rest) if taken.len() == self.rows.len() && !is_over(rest) => {
                 let count = self.reads.max(limit - taken.len());
                 let (rest, far) = (rest.clone(), self.far.clone());
-                Err(if self.side == Side::First {
+                Err(if self.side == QueueEnd::First {
                     (rest, far, count)
                 } else {
                     (far, rest, count)
@@ -219,7 +219,7 @@ impl Edge {
     /// From where on a range has to be read that begins at this end; none if nothing is there.
     pub fn outermost(&self) -> Option<Bytes> {
         let first = self.rows.front().map(|row| {
-            if self.side == Side::First {
+            if self.side == QueueEnd::First {
                 row.clone()
             } else {
                 after(row)
@@ -245,8 +245,8 @@ impl Edge {
         }
         let side = self.side;
         let place = self.rows.binary_search_by(|known| match side {
-            Side::First => known[..].cmp(row),
-            Side::Last => row.cmp(&known[..]),
+            QueueEnd::First => known[..].cmp(row),
+            QueueEnd::Last => row.cmp(&known[..]),
         });
         match (place, there) {
             (Ok(at), false) => drop(self.rows.remove(at)),
@@ -256,7 +256,7 @@ impl Edge {
         while self.rows.len() > LONGEST
             && let Some(inmost) = self.rows.pop_back()
         {
-            self.rest = Some(if side == Side::First {
+            self.rest = Some(if side == QueueEnd::First {
                 inmost
             } else {
                 after(&inmost)
@@ -266,7 +266,7 @@ impl Edge {
 
     /// Where to go on behind a row.
     fn inwards(&self, row: &Bytes) -> Bytes {
-        if self.side == Side::First {
+        if self.side == QueueEnd::First {
             after(row)
         } else {
             row.clone()
@@ -293,8 +293,8 @@ mod tests {
 
     /// Takes rows, reading what is lacking as the store would.
     fn take(
-        edges: &mut Edges,
-        side: Side,
+        edges: &mut QueueEndCache,
+        side: QueueEnd,
         there: &BTreeSet<Bytes>,
         (from, to): (&Bytes, &Bytes),
         limit: usize,
@@ -302,14 +302,14 @@ mod tests {
         loop {
             let edge = edges.of(side, from, to)?;
             let (from, to, count) =
-                match edge.take(if side == Side::First { to } else { from }, limit) {
+                match edge.take(if side == QueueEnd::First { to } else { from }, limit) {
                     Ok(taken) => return Some(taken),
                     Err(lacks) => lacks,
                 };
             let within = there.range(from..to);
             let read: Vec<Bytes> = match side {
-                Side::First => within.take(count).cloned().collect(),
-                Side::Last => within.rev().take(count).cloned().collect(),
+                QueueEnd::First => within.take(count).cloned().collect(),
+                QueueEnd::Last => within.rev().take(count).cloned().collect(),
             };
             let rest = read
                 .last()
@@ -325,8 +325,8 @@ mod tests {
             changes in proptest::collection::vec((0u8..200, any::<bool>(), 0usize..6, 0u8..=200), 0..200),
             last: bool,
         ) {
-            let side = if last { Side::Last } else { Side::First };
-            let (mut edges, mut there) = (Edges::default(), BTreeSet::new());
+            let side = if last { QueueEnd::Last } else { QueueEnd::First };
+            let (mut edges, mut there) = (QueueEndCache::default(), BTreeSet::new());
             let kin = row(b"k", b"");
             edges.changed(&row(b"k", &[0]), false);
             for (name, is_there, limit, end) in changes {
@@ -341,8 +341,8 @@ mod tests {
                 let (taken, next) = take(&mut edges, side, &there, (&from, &to), limit).unwrap();
                 let within: Vec<Bytes> = there.range(from..to).cloned().collect();
                 let expected: Vec<Bytes> = match side {
-                    Side::First => within.iter().take(limit).cloned().collect(),
-                    Side::Last => within.iter().rev().take(limit).cloned().collect(),
+                    QueueEnd::First => within.iter().take(limit).cloned().collect(),
+                    QueueEnd::Last => within.iter().rev().take(limit).cloned().collect(),
                 };
                 prop_assert_eq!(&taken, &expected);
                 prop_assert!(next.is_some() || taken.len() == within.len());
@@ -353,26 +353,26 @@ mod tests {
     #[test]
     fn only_what_reaches_to_an_end_is_answered_from_it() {
         let (mut edges, there) = (
-            Edges::default(),
+            QueueEndCache::default(),
             (0..9)
                 .map(|name| row(b"k", &[name]))
                 .collect::<BTreeSet<_>>(),
         );
         let (kin, end) = (row(b"k", b""), end_of(&row(b"k", b"")));
         assert!(
-            edges.of(Side::First, &kin, &end).is_none(),
+            edges.of(QueueEnd::First, &kin, &end).is_none(),
             "nothing was removed yet"
         );
         edges.changed(&row(b"k", &[9]), false);
-        let first = take(&mut edges, Side::First, &there, (&kin, &end), 1).unwrap();
+        let first = take(&mut edges, QueueEnd::First, &there, (&kin, &end), 1).unwrap();
         assert_eq!(
             first,
             (vec![row(b"k", &[0])], Some(after(&row(b"k", &[0]))))
         );
-        assert!(edges.of(Side::First, &row(b"k", &[1]), &end).is_none());
-        assert!(edges.of(Side::Last, &kin, &row(b"k", &[8])).is_none());
+        assert!(edges.of(QueueEnd::First, &row(b"k", &[1]), &end).is_none());
+        assert!(edges.of(QueueEnd::Last, &kin, &row(b"k", &[8])).is_none());
         assert_eq!(
-            take(&mut edges, Side::Last, &there, (&kin, &end), 1)
+            take(&mut edges, QueueEnd::Last, &there, (&kin, &end), 1)
                 .unwrap()
                 .0,
             [row(b"k", &[8])]
@@ -381,13 +381,13 @@ mod tests {
 
     #[test]
     fn the_orders_used_last_are_remembered() {
-        let mut edges = Edges::default();
+        let mut edges = QueueEndCache::default();
         for n in 0..100u8 {
             edges.changed(&row(&[n], b"a"), false);
             edges.changed(&row(b"hot", b"a"), false);
             assert!(
                 edges
-                    .of(Side::First, &row(b"hot", b""), &row(b"hot", b"z"))
+                    .of(QueueEnd::First, &row(b"hot", b""), &row(b"hot", b"z"))
                     .is_some()
             );
         }

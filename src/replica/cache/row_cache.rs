@@ -29,17 +29,17 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::Uses;
 use super::prefetch::AT_ONCE;
-use super::queue_ends::Side;
+use super::queue_ends::QueueEnd;
 use super::ranks::LARGE;
 use crate::base::codec::Reader;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::lanes::Lanes;
-use crate::causality::{Cell, Clock, Local, Payload};
+use crate::causality::{Cell, Clock, KeySummary, Payload};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::look::RowPage;
-use crate::model::view::{Scroll, Usage};
-use crate::model::{Fault, Heads, RowKey, Touched, rank, summarize};
+use crate::model::view::{CellScroll, KeyUsage};
+use crate::model::{Fault, Heads, RowKey, TouchedRow, rank, summarize};
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::{Committer, Space, Store, Ticket};
 
@@ -366,15 +366,19 @@ impl Heads for RegionHeads<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.page(Side::First, from, to, limit)
+        self.page(QueueEnd::First, from, to, limit)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.page(Side::Last, from, to, limit)
+        self.page(QueueEnd::Last, from, to, limit)
     }
 
     fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        let side = if last { Side::Last } else { Side::First };
+        let side = if last {
+            QueueEnd::Last
+        } else {
+            QueueEnd::First
+        };
         // After a failure more is remembered than may be told.
         let known = !self.cache.committer.has_failed();
         let Some(row) = known
@@ -403,11 +407,11 @@ impl Heads for RegionHeads<'_> {
         }
     }
 
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<Scroll, Fault> {
+    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         self.scrolled(from, to, false)
     }
 
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<Scroll, Fault> {
+    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         self.scrolled(from, to, true)
     }
 
@@ -420,11 +424,11 @@ impl Heads for RegionHeads<'_> {
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.cache.seed) as u64
     }
 
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> Usage {
+    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
         self.cache.uses.of(db, key, now)
     }
 
-    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: Usage) {
+    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
         self.cache.uses.restore(db, key, now, usage);
     }
 
@@ -462,7 +466,7 @@ impl RegionHeads<'_> {
             .iter()
             .all(|part| part.lies_within(clear, &self.state.clock))
         {
-            Local {
+            KeySummary {
                 parts: SmallVec::new(),
                 ..local.clone()
             }
@@ -480,8 +484,8 @@ impl RegionHeads<'_> {
         row: &Bytes,
         before: &Cell,
         after: &Cell,
-        touched: &[Touched],
-    ) -> Result<Local, Fault> {
+        touched: &[TouchedRow],
+    ) -> Result<KeySummary, Fault> {
         let fresh = summarize::fresh_clears(before, after).fold(Clock::new(), |mut all, clear| {
             all.join(clear);
             all
@@ -502,7 +506,7 @@ impl RegionHeads<'_> {
         loop {
             let (page, next) = self.shown(
                 before,
-                self.stored(Side::First, &from, &end, RECOUNTED_AT_ONCE)?,
+                self.stored(QueueEnd::First, &from, &end, RECOUNTED_AT_ONCE)?,
             );
             page.iter()
                 .filter(|(row, _)| !changes.contains(row))

@@ -8,13 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::causality::expiry::{of_key, of_whole};
-use crate::causality::{Cell, Local};
+use crate::causality::{Cell, KeySummary};
 use crate::model::Visible;
 use crate::ring::slot::Token;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Ends {
+pub struct ExpiryIndex {
     /// How many keys of a token end at a time: two keys may share both.
     keys: BTreeMap<(u64, Token), u32>,
     sum: EndsSum,
@@ -29,7 +29,7 @@ pub struct EndsSum {
     pub ms: u128,
 }
 
-impl Ends {
+impl ExpiryIndex {
     /// A row of `token` ended with `before` and ends with `after`, in milliseconds since the epoch.
     pub fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
         if before == after {
@@ -83,7 +83,7 @@ pub fn end_of(row: &Cell) -> Option<u64> {
 }
 
 /// What was written after the end of its key is never hidden: such a collection stays, and what is hidden of it.
-fn end_of_collections(row: &Cell, local: &Local) -> Option<u64> {
+fn end_of_collections(row: &Cell, local: &KeySummary) -> Option<u64> {
     let there = || local.parts.iter().filter(|part| part.is_there());
     let whole = of_whole(row.versions())
         .ms()

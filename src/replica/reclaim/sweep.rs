@@ -8,8 +8,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::base::id::Region;
-use crate::base::kind::{Kind, Role, Tag};
-use crate::causality::{Cell, Clock, Dot, Local, Part};
+use crate::base::kind::{Kind, RowRole, Tag};
+use crate::causality::{Cell, Clock, Dot, KeySummary, KindSummary};
 use crate::model::look::{PAGE, kind_of_head};
 use crate::model::{Fault, Heads, Look, RowKey};
 use crate::replica::apply::Passing;
@@ -78,7 +78,7 @@ impl Replica {
         let (mut keys, mut doubtful) = (Vec::new(), Vec::new());
         for token in due {
             self.walk(region, token.raw(), token.raw() + 1, |_, key, cell| {
-                let is_due = |part: &Part| part.ending > 0 && part.next_end < now;
+                let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
                 if kind_of_head(cell, now).is_none() && kind_of_head(cell, 0).is_some() {
                     keys.push(Expired {
                         key,
@@ -286,7 +286,7 @@ impl Replica {
         else {
             return Ok(());
         };
-        let local = Local {
+        let local = KeySummary {
             hidden: None,
             ..local.clone()
         };
@@ -320,7 +320,7 @@ impl Replica {
         row: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index) {
+        if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
             return self.rewrite_index(state, row, hidden);
         }
         let cell = self.heads.of_region(&*self.store, state).head(row)?;

@@ -27,7 +27,7 @@ pub type DueRows = Vec<(Bytes, Vec<Dot>)>;
 
 /// What a peer holds of versions that were due.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Held {
+pub struct HeldVersions {
     /// Ascending.
     pub rows: DueRows,
     /// The row that the page ends before.
@@ -44,7 +44,7 @@ impl Replica {
         leaves: &BTreeSet<u16>,
         from: &Bytes,
         due: &Clock,
-    ) -> Result<Held, Fault> {
+    ) -> Result<HeldVersions, Fault> {
         let (mut rows, mut next, mut left) = (DueRows::new(), None, READ);
         for leaf in leaves {
             let stretch = self.stretch_of_leaf(region, *leaf);
@@ -68,7 +68,7 @@ impl Replica {
             }
         }
         // Read last: see [`Replica::compare`].
-        Ok(Held {
+        Ok(HeldVersions {
             rows,
             next,
             incarnation: self.incarnation(region),

@@ -44,7 +44,7 @@ pub struct Stretch {
 
 /// What one side says of its rows in a stretch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Said {
+pub enum RangeContents {
     /// The hash of each.
     Rows(Vec<u128>),
     /// They are so many, and this is the exclusive or of their hashes.
@@ -57,21 +57,21 @@ pub struct Described {
     /// Which.
     pub stretch: Stretch,
     /// What is there.
-    pub said: Said,
+    pub said: RangeContents,
 }
 
 /// How many rows are said to be in some stretches.
 pub fn rows_said(stretches: &[Described]) -> usize {
     let rows = |described: &Described| match &described.said {
-        Said::Rows(hashes) => hashes.len(),
-        Said::Digest(rows, _) => *rows as usize,
+        RangeContents::Rows(hashes) => hashes.len(),
+        RangeContents::Digest(rows, _) => *rows as usize,
     };
     stretches.iter().map(rows).sum()
 }
 
 /// How far a page came: stretches before this one were compared as a whole, those behind it not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reached {
+pub struct PageEnd {
     /// The stretch that it ends in, by its place among those asked about. Programs of before name the row alone.
     pub stretch: Option<u32>,
     /// The row that it ends before.
@@ -80,7 +80,7 @@ pub struct Reached {
 
 /// What a peer finds when it compares stretches with its own rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Found {
+pub struct RangeFindings {
     /// Its rows that are not among those named one by one.
     pub rows: LeafRows,
     /// Which of those it does not have, by their place among all that were named. They tell of rows on this page only.
@@ -90,17 +90,17 @@ pub struct Found {
     /// The same where it has nothing.
     pub empty: Vec<u32>,
     /// What the page came to, if not to the end: of all behind it nothing was said.
-    pub reached: Option<Reached>,
+    pub reached: Option<PageEnd>,
     /// The region's incarnation after all that was read: rows of another one than the sync began with say nothing, nor do
     /// those that are missing.
     pub incarnation: u64,
 }
 
-impl Found {
+impl RangeFindings {
     /// The same for a program that concludes from the row which a page ended before that all in front of it was compared. One
     /// that has not asked in order would take for equal, and in the end for gone, what the page did not come to: it is told
     /// that the region is another one now, and so begins anew, without the rows that it has got meanwhile.
-    pub fn by_row(mut self, asked: &[Described]) -> Found {
+    pub fn by_row(mut self, asked: &[Described]) -> RangeFindings {
         let in_order = asked.is_sorted_by(|one, next| one.stretch.to <= next.stretch.from);
         if let Some(reached) = &mut self.reached {
             reached.stretch = None;
@@ -206,8 +206,8 @@ impl Piece {
 
     fn described(&self) -> Described {
         let said = match &self.named {
-            Some(named) => Said::Rows(named.iter().map(|(_, hash)| *hash).collect()),
-            None => Said::Digest(self.rows, self.digest),
+            Some(named) => RangeContents::Rows(named.iter().map(|(_, hash)| *hash).collect()),
+            None => RangeContents::Digest(self.rows, self.digest),
         };
         Described {
             stretch: self.stretch.clone(),
@@ -295,7 +295,7 @@ impl Comparison {
 
     /// Takes in an answer: what is to be merged, ascending. None if it is about something else than what was asked, or the
     /// peer does not get on, which would go on for ever.
-    pub fn hear(&mut self, found: Found) -> Option<LeafRows> {
+    pub fn hear(&mut self, found: RangeFindings) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match found.reached {
             Some(reached) => Some(End::of(reached, &asked)?),
@@ -358,7 +358,7 @@ struct End {
 
 impl End {
     /// None if that is no place in what was asked, or nothing was compared.
-    fn of(Reached { stretch, row }: Reached, asked: &[Piece]) -> Option<End> {
+    fn of(PageEnd { stretch, row }: PageEnd, asked: &[Piece]) -> Option<End> {
         // Questions ascend, so the row tells the stretch where nobody names it.
         let at = stretch.map_or_else(
             || asked.partition_point(|piece| piece.stretch.to <= row),
@@ -410,17 +410,19 @@ impl Replica {
         region: Region,
         asked: &[Described],
         limit: usize,
-    ) -> Result<Found, Fault> {
-        let (mut found, mut size, mut named) = (Found::default(), 0usize, 0u32);
+    ) -> Result<RangeFindings, Fault> {
+        let (mut found, mut size, mut named) = (RangeFindings::default(), 0usize, 0u32);
         for (at, Described { stretch, said }) in (0..).zip(asked) {
             let range = (&stretch.from[..], &stretch.to[..]);
             match said {
-                Said::Digest(rows, digest) => match self.digest_of(region, range, *rows)? {
-                    Some((0, _)) => found.empty.push(at),
-                    Some(here) if here == (*rows, *digest) => {}
-                    _ => found.apart.push(at),
-                },
-                Said::Rows(hashes) => {
+                RangeContents::Digest(rows, digest) => {
+                    match self.digest_of(region, range, *rows)? {
+                        Some((0, _)) => found.empty.push(at),
+                        Some(here) if here == (*rows, *digest) => {}
+                        _ => found.apart.push(at),
+                    }
+                }
+                RangeContents::Rows(hashes) => {
                     let mut lacking: BTreeMap<u128, u32> =
                         hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
@@ -439,7 +441,7 @@ impl Replica {
                         ControlFlow::Continue(())
                     })?;
                     found.lacking.extend(lacking.into_values());
-                    found.reached = stopped.map(|row| Reached {
+                    found.reached = stopped.map(|row| PageEnd {
                         stretch: Some(at),
                         row,
                     });

@@ -16,7 +16,7 @@ use crate::commands::dump::changes::Changes;
 use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
-use crate::rdb::write::Version;
+use crate::rdb::write::RdbVersion;
 use crate::replica::Tap;
 use crate::replication::Coordinator;
 use crate::replication::quorum::to_meet_all;
@@ -235,7 +235,7 @@ impl Output {
     fn read_changes(
         &mut self,
         coordinator: &Coordinator,
-        version: Option<Version>,
+        version: Option<RdbVersion>,
     ) -> Result<(Bytes, bool), ExportError> {
         let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;
         if self.round.is_empty() && self.unsent.is_empty() {
@@ -271,7 +271,7 @@ fn changes_of(
     view: &mut View,
     tap: &Tap,
     region: Region,
-    version: Option<Version>,
+    version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {
     // A view that did not get the region's lock fails here, before anything is taken from the tap.
     view.cell(b"")?;

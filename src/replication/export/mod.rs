@@ -18,9 +18,9 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::{sleep, timeout};
 
 pub(super) use self::feed::Feeds;
-pub use self::summary::Summary;
+pub use self::summary::ExportSummary;
 use super::Coordinator;
-use super::multi_key::scan::{Scope, is_asked};
+use super::multi_key::scan::{ScanScope, is_asked};
 use crate::base::id::{NodeId, Partition};
 use crate::cluster::EXPORTS;
 use crate::commands::node::follow::Follower;
@@ -89,7 +89,7 @@ impl Export {
     /// Takes the snapshot that a follower has asked for.
     pub async fn begin(
         coordinator: &Arc<Coordinator>,
-        scope: Scope,
+        scope: ScanScope,
         wants: &Follower,
     ) -> Result<Export, ExportError> {
         for _ in 1..TRIES {
@@ -104,7 +104,7 @@ impl Export {
 
     async fn try_begin(
         coordinator: &Arc<Coordinator>,
-        scope: Scope,
+        scope: ScanScope,
         wants: &Follower,
     ) -> Result<Export, ExportError> {
         let shares = coordinator.shares(scope)?;
@@ -137,16 +137,16 @@ impl Export {
     }
 
     /// Has all nodes read their snapshots once, side by side.
-    pub async fn measure(&self) -> Result<Summary, ExportError> {
+    pub async fn measure(&self) -> Result<ExportSummary, ExportError> {
         let parts = self.sources.iter().map(|node| async {
             loop {
                 match self.ask(*node, FeedStep::Measure).await? {
                     Reply::Nil => {}
-                    reply => return Summary::from_reply(&reply).ok_or(ExportError::Lost),
+                    reply => return ExportSummary::from_reply(&reply).ok_or(ExportError::Lost),
                 }
             }
         });
-        let mut sum = Summary::default();
+        let mut sum = ExportSummary::default();
         try_join_all(parts)
             .await?
             .iter()
@@ -217,7 +217,7 @@ impl Round<'_> {
 
 impl Coordinator {
     /// The partitions of a scope, by coordinator.
-    fn shares(&self, scope: Scope) -> Result<BTreeMap<NodeId, Vec<Partition>>, ExportError> {
+    fn shares(&self, scope: ScanScope) -> Result<BTreeMap<NodeId, Vec<Partition>>, ExportError> {
         let view = self.view.load();
         let mut shares: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in view

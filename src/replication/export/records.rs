@@ -5,27 +5,27 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{CHUNK_BYTES, Summary};
+use super::{CHUNK_BYTES, ExportSummary};
 use crate::base::id::Db;
 use crate::commands::dump::KeyEncoder;
 use crate::model::{Fault, RowKey};
-use crate::rdb::write::{Version, put_database};
+use crate::rdb::write::{RdbVersion, put_database};
 use crate::replica::CopiedRows;
 
 /// Yields the same bytes for the same copies, time and version.
 pub(super) struct Records {
     rows: Peekable<CopiedRows>,
     now: u64,
-    version: Option<Version>,
+    version: Option<RdbVersion>,
     db: Option<Db>,
     /// What is left of the last value.
     rest: Bytes,
     /// Of what was read so far.
-    pub summary: Summary,
+    pub summary: ExportSummary,
 }
 
 impl Records {
-    pub fn new(copies: Vec<CopiedRows>, now: u64, version: Option<Version>) -> Records {
+    pub fn new(copies: Vec<CopiedRows>, now: u64, version: Option<RdbVersion>) -> Records {
         let rows: CopiedRows = Box::new(copies.into_iter().flatten());
         Records {
             rows: rows.peekable(),
@@ -33,7 +33,7 @@ impl Records {
             version,
             db: None,
             rest: Bytes::new(),
-            summary: Summary::default(),
+            summary: ExportSummary::default(),
         }
     }
 
@@ -70,13 +70,13 @@ impl Records {
         let Some(encoded) = encoder.finish() else {
             return Ok(true);
         };
-        self.summary.add(&Summary {
+        self.summary.add(&ExportSummary {
             version: encoded.value.version,
             keys: 1,
             legacy_streams: encoded.value.has_legacy_listpack.into(),
             with_siblings: encoded.had_siblings.into(),
             dropped_expiries: encoded.dropped_expiries,
-            ..Summary::default()
+            ..ExportSummary::default()
         });
         if self.db.replace(db) != Some(db) {
             put_database(out, db.0);

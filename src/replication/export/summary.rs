@@ -1,14 +1,14 @@
 //! What a snapshot holds, and what it leaves out.
 
-use crate::rdb::write::Version;
+use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 use crate::resp::parts::{field, int};
 
 /// The figures of a snapshot, or of one node's part of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct ExportSummary {
     /// Its version of RDB.
-    pub version: Version,
+    pub version: RdbVersion,
     /// Its length.
     pub bytes: u64,
     /// Keys.
@@ -23,8 +23,8 @@ pub struct Summary {
     pub legacy_streams: u64,
 }
 
-impl Summary {
-    pub(super) fn add(&mut self, other: &Summary) {
+impl ExportSummary {
+    pub(super) fn add(&mut self, other: &ExportSummary) {
         self.version = self.version.max(other.version);
         self.bytes += other.bytes;
         self.keys += other.keys;
@@ -70,11 +70,11 @@ impl Summary {
         Reply::map(figures.map(|(name, figure)| (name, Reply::Int(figure.cast_signed()))))
     }
 
-    /// Reads what [`Summary::to_reply`] made.
-    pub fn from_reply(reply: &Reply) -> Option<Summary> {
+    /// Reads what [`ExportSummary::to_reply`] made.
+    pub fn from_reply(reply: &Reply) -> Option<ExportSummary> {
         let figure = |name| u64::try_from(int(field(reply, name))?).ok();
-        Some(Summary {
-            version: Version::from_number(figure("version")?)?,
+        Some(ExportSummary {
+            version: RdbVersion::from_number(figure("version")?)?,
             bytes: figure("bytes")?,
             keys: figure("keys")?,
             with_siblings: figure("with-siblings")?,

@@ -8,7 +8,7 @@ use crate::base::kind::Tag;
 use crate::base::num::parse_i64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::SYNTAX;
-use crate::commands::core::spec::{Group, Keys, Run, Spec};
+use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
 use crate::model::look::Parcel;
 use crate::model::{Draft, Image, Look, View};
@@ -17,28 +17,33 @@ use crate::replication::scripts::{script, transaction};
 use crate::resp::Reply;
 
 static INTERNAL: [Spec; 8] = [
-    Spec::new(".DUMP", "key", Group::Dynamo, Run::Read(migrate::dump))
+    Spec::new(".DUMP", "key", Group::Dynamo, Handler::Read(migrate::dump))
         .arity(2)
         .keys(Keys::FIRST),
     Spec::new(
         ".DELIF",
         "key fingerprint",
         Group::Dynamo,
-        Run::Write(migrate::delete_if),
+        Handler::Write(migrate::delete_if),
     )
     .arity(3)
     .keys(Keys::FIRST),
-    Spec::new(".IMAGE", "key", Group::Dynamo, Run::Read(image))
+    Spec::new(".IMAGE", "key", Group::Dynamo, Handler::Read(image))
         .arity(2)
         .keys(Keys::FIRST),
-    Spec::new(".PARCELS", "key from", Group::Dynamo, Run::Read(parcels))
-        .arity(3)
-        .keys(Keys::FIRST),
+    Spec::new(
+        ".PARCELS",
+        "key from",
+        Group::Dynamo,
+        Handler::Read(parcels),
+    )
+    .arity(3)
+    .keys(Keys::FIRST),
     Spec::new(
         ".PUT",
         "key nx [value deadline ...]",
         Group::Dynamo,
-        Run::Write(put),
+        Handler::Write(put),
     )
     .arity(-3)
     .keys(Keys::FIRST),
@@ -46,7 +51,7 @@ static INTERNAL: [Spec; 8] = [
         ".FILL",
         "key over deadline text [parcel ...]",
         Group::Dynamo,
-        Run::Write(fill),
+        Handler::Write(fill),
     )
     .arity(-5)
     .keys(Keys::FIRST),
@@ -54,13 +59,18 @@ static INTERNAL: [Spec; 8] = [
         ".PFMERGE",
         "key value",
         Group::Dynamo,
-        Run::Write(hyperloglog::merge_given),
+        Handler::Write(hyperloglog::merge_given),
     )
     .arity(3)
     .keys(Keys::FIRST),
-    Spec::new(".REMOVE", "key context", Group::Dynamo, Run::Write(remove))
-        .arity(3)
-        .keys(Keys::FIRST),
+    Spec::new(
+        ".REMOVE",
+        "key context",
+        Group::Dynamo,
+        Handler::Write(remove),
+    )
+    .arity(3)
+    .keys(Keys::FIRST),
 ];
 
 /// The internal command of this name.
@@ -83,7 +93,7 @@ pub fn may_run_scripts(args: &[Bytes]) -> bool {
 
 /// What was read of a key in one go: all but its collections' rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Read {
+pub struct KeyOutline {
     /// The context of having read it.
     pub context: Bytes,
     /// Its string.
@@ -117,7 +127,7 @@ fn image(call: &Call, view: &mut View) -> Answer {
 }
 
 /// What [`image`] answered.
-pub fn read_of(parts: Vec<Reply>) -> Option<Read> {
+pub fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     let mut parts = parts.into_iter();
     let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
         (parts.next(), parts.next(), parts.next())
@@ -133,7 +143,7 @@ pub fn read_of(parts: Vec<Reply>) -> Option<Read> {
         winner,
         siblings: values.collect(),
     });
-    Some(Read {
+    Some(KeyOutline {
         context,
         image,
         more: more != 0,

@@ -21,10 +21,10 @@ use crate::env::blocking;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::write::fan_out::{Gathered, Under};
+use crate::replication::write::fan_out::{FanOutResult, Under};
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
-use crate::ring::{Role, Slot, Token};
+use crate::ring::{MemberRole, Slot, Token};
 
 /// Keys that one step of a scan of everything asks for.
 const PAGE: u32 = 10_000;
@@ -35,7 +35,7 @@ const CLEARING: u32 = 15;
 
 /// Which partitions a sweep goes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum ScanScope {
     /// All: a client of the plain face asks one node.
     Everywhere,
     /// Those of the slots that this node answers for: a client of the cluster face asks each node and adds up.
@@ -43,16 +43,16 @@ pub enum Scope {
 }
 
 /// A page of keys, ascending by token, and where to go on.
-pub type Page = (Vec<(u64, Bytes)>, Option<u64>);
+pub type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
 
 /// Whether a sweep goes over a partition: no partition has slots of two nodes.
 pub(in crate::replication) fn is_asked(
-    scope: Scope,
+    scope: ScanScope,
     view: &ClusterView,
     partition: Partition,
 ) -> bool {
     let first = view.ring.partitions().slots(partition).start;
-    scope == Scope::Everywhere || view.slots.node_of(first) == Some(view.me)
+    scope == ScanScope::Everywhere || view.slots.node_of(first) == Some(view.me)
 }
 
 impl Coordinator {
@@ -63,13 +63,14 @@ impl Coordinator {
         task: Task,
         wrote: Option<(Region, crate::causality::Dot)>,
     ) -> Finished {
-        self.sweep_in(Scope::Everywhere, call, task, wrote).await
+        self.sweep_in(ScanScope::Everywhere, call, task, wrote)
+            .await
     }
 
     /// The same over the partitions of a scope.
     pub async fn sweep_in(
         self: &Arc<Self>,
-        scope: Scope,
+        scope: ScanScope,
         call: ClusterCall,
         task: Task,
         wrote: Option<(Region, crate::causality::Dot)>,
@@ -104,7 +105,7 @@ impl Coordinator {
             ClusterCall::Status => {
                 Err("only whoever serves a connection knows how all nodes are".into())
             }
-            ClusterCall::Listening(asked) if scope == Scope::OwnSlots => {
+            ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
                 Ok(asked.combine(vec![self.listening_here(&asked)]))
             }
             ClusterCall::Listening(asked) => Ok(self.listening(&asked).await),
@@ -146,7 +147,7 @@ impl Coordinator {
 
     async fn scan(
         self: &Arc<Self>,
-        scope: Scope,
+        scope: ScanScope,
         db: Db,
         cursor: u64,
         pattern: Option<Bytes>,
@@ -193,7 +194,7 @@ impl Coordinator {
 
     async fn keys(
         self: &Arc<Self>,
-        scope: Scope,
+        scope: ScanScope,
         db: Db,
         pattern: &Bytes,
     ) -> Result<Reply, String> {
@@ -214,11 +215,11 @@ impl Coordinator {
     /// Some visible keys, or those of a kind, from a token on, as the coordinator of its partition has them; about so many.
     async fn page(
         self: &Arc<Self>,
-        scope: Scope,
+        scope: ScanScope,
         db: Db,
         token: u64,
         (count, of): (u32, Option<Kind>),
-    ) -> Result<Page, String> {
+    ) -> Result<KeyPage, String> {
         let partitions = self.replica.partitions();
         let Some(first) = Token::from_raw(token) else {
             return Ok((Vec::new(), None));
@@ -274,7 +275,7 @@ impl Coordinator {
         token: u64,
         count: u32,
         of: Option<Kind>,
-    ) -> Result<Page, String> {
+    ) -> Result<KeyPage, String> {
         let _pinned = self.pin(&[region]);
         self.catch_up(&[region], false).await?;
         let now = self.env.now_ms();
@@ -314,7 +315,7 @@ impl Coordinator {
         let (mut from, mut found) = (Some(Token::first_of(slot).raw()), Vec::new());
         while let Some(token) = from.filter(|token| *token <= last && found.len() < count) {
             let (keys, next) = self
-                .page(Scope::Everywhere, db, token, (PAGE, None))
+                .page(ScanScope::Everywhere, db, token, (PAGE, None))
                 .await?;
             found.extend(
                 keys.into_iter()
@@ -327,7 +328,7 @@ impl Coordinator {
         Ok(found)
     }
 
-    async fn random_key(self: &Arc<Self>, scope: Scope, db: Db) -> Result<Reply, String> {
+    async fn random_key(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Reply, String> {
         const TRIES: u64 = 64;
         let start = self.env.random() & Token::MAX.raw();
         let (mut from, mut wrapped) = (start, false);
@@ -350,10 +351,10 @@ impl Coordinator {
 
     /// Local facts of a database, summed over all partitions.
     pub async fn db_tally(self: &Arc<Self>, db: Db) -> Result<Tally, String> {
-        self.tally_of(Scope::Everywhere, db).await
+        self.tally_of(ScanScope::Everywhere, db).await
     }
 
-    async fn tally_of(self: &Arc<Self>, scope: Scope, db: Db) -> Result<Tally, String> {
+    async fn tally_of(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Tally, String> {
         let (mut sum, _era) = (Tally::default(), self.view.load().era.clone());
         let asked =
             self.by_coordinator(scope, [db])?
@@ -389,7 +390,7 @@ impl Coordinator {
         }))
     }
 
-    async fn flush(self: &Arc<Self>, scope: Scope, which: Option<Db>) -> Result<Reply, String> {
+    async fn flush(self: &Arc<Self>, scope: ScanScope, which: Option<Db>) -> Result<Reply, String> {
         let dbs: Vec<Db> = match which {
             Some(db) => vec![db],
             None => (0..self.databases).map(|db| Db(db as u8)).collect(),
@@ -505,15 +506,15 @@ impl Coordinator {
                 .quorums
                 .write_all(region.db, self.view.load().ring.owner_count(region));
             match telling.gather(self, need, deadline).await {
-                Gathered::Enough => self.tell_rest(telling),
-                Gathered::Doubted => {
+                FanOutResult::Enough => self.tell_rest(telling),
+                FanOutResult::Doubted => {
                     telling
                         .deposed()
                         .into_iter()
                         .for_each(|term| self.adopt(region.partition, term));
                     deposed.push(region);
                 }
-                Gathered::Short => {
+                FanOutResult::Short => {
                     let have = telling.have(0, need.strict);
                     return Err(format!(
                         "{have} of {} replicas cleared {region} in time",
@@ -539,7 +540,7 @@ impl Coordinator {
     /// The regions of some databases, by who coordinates them.
     fn by_coordinator(
         &self,
-        scope: Scope,
+        scope: ScanScope,
         dbs: impl IntoIterator<Item = Db>,
     ) -> Result<BTreeMap<NodeId, Vec<Region>>, String> {
         let view = self.view.load();
@@ -573,7 +574,7 @@ impl Coordinator {
         let nodes = view.ring.roles(region).map(|(node, role)| {
             let view = view.clone();
             async move {
-                let held = if role == Role::Owner {
+                let held = if role == MemberRole::Owner {
                     self.held_at(node, region, key).await
                 } else {
                     None
@@ -589,7 +590,7 @@ impl Coordinator {
                     ("zone", Reply::bulk(zone)),
                     (
                         "role",
-                        Reply::bulk(if role == Role::Owner {
+                        Reply::bulk(if role == MemberRole::Owner {
                             "owner"
                         } else {
                             "stand-in"

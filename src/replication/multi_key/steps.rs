@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::element_export::{self, Read, internal, read_of};
+use super::element_export::{self, KeyOutline, internal, read_of};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Clock, Dot, Moment, Payload, Stamp, Value, Version};
 use crate::commands::core::errors::{NO_SUCH_KEY, SYNTAX, WRONG_TYPE};
-use crate::commands::core::spec::{Flags, Run};
+use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::events::Classes;
 use crate::commands::set::{Operation, combine};
 use crate::commands::stream::Reading;
@@ -271,7 +271,7 @@ impl Coordinator {
     /// Runs a command that changes nothing over what all its keys hold.
     async fn read_gathered(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let mut rows = self.gather_rows(task, self.keys_of(task)).await?;
-        let Run::Read(command) = task.spec.run else {
+        let Handler::Read(command) = task.spec.run else {
             return Ok(Reply::error(SYNTAX).into());
         };
         let call = Call {
@@ -360,7 +360,7 @@ impl Coordinator {
         source: &Bytes,
         db: Db,
         target: &Bytes,
-        read: &Read,
+        read: &KeyOutline,
         only_new: bool,
     ) -> Result<Finished, Finished> {
         let put = self
@@ -499,7 +499,7 @@ impl Coordinator {
         task: &Task,
         db: Db,
         key: &Bytes,
-    ) -> Result<Option<Read>, Finished> {
+    ) -> Result<Option<KeyOutline>, Finished> {
         let done = self.step(task, db, ".IMAGE", vec![key.clone()]).await?;
         match done.reply {
             Reply::Nil => Ok(None),
@@ -536,7 +536,7 @@ impl Coordinator {
         self: &Arc<Self>,
         task: &Task,
         key: &Bytes,
-        read: &Read,
+        read: &KeyOutline,
     ) -> Result<Finished, Finished> {
         let removed = self
             .step(

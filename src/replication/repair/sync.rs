@@ -22,7 +22,7 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, LeafRows, Pinned, Pulling, Snapshot, Stretch, weigh};
-use crate::replication::{Coordinator, Hold};
+use crate::replication::{Coordinator, GrantedTerm};
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Partitions whose roots are asked for in one message.
@@ -144,7 +144,7 @@ impl Coordinator {
         self: &Arc<Self>,
         partitions: &[Partition],
         asked: &[Region],
-        holds: &BTreeMap<Partition, Hold>,
+        holds: &BTreeMap<Partition, GrantedTerm>,
     ) -> bool {
         let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
         for partition in partitions {

@@ -24,7 +24,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::lanes::Lanes;
-use crate::base::latency::{Counts, Latencies, Window};
+use crate::base::latency::{BucketCounts, DecayingWindow, Latencies};
 use crate::replica::ROW_COST;
 
 /// How often the slice is decided anew.
@@ -137,7 +137,7 @@ impl Default for Rules {
 
 /// Why the slice is what it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum ThrottleReason {
     /// Nobody asks for any.
     Idle,
     /// There is room.
@@ -152,26 +152,26 @@ pub enum Reason {
     Unlimited,
 }
 
-impl Reason {
+impl ThrottleReason {
     /// Every reason.
-    pub const ALL: [Reason; 6] = [
-        Reason::Idle,
-        Reason::Growing,
-        Reason::Latency,
-        Reason::Floor,
-        Reason::Listening,
-        Reason::Unlimited,
+    pub const ALL: [ThrottleReason; 6] = [
+        ThrottleReason::Idle,
+        ThrottleReason::Growing,
+        ThrottleReason::Latency,
+        ThrottleReason::Floor,
+        ThrottleReason::Listening,
+        ThrottleReason::Unlimited,
     ];
 
     /// In one word.
     pub const fn name(self) -> &'static str {
         match self {
-            Reason::Idle => "idle",
-            Reason::Growing => "growing",
-            Reason::Latency => "latency",
-            Reason::Floor => "floor",
-            Reason::Listening => "listening",
-            Reason::Unlimited => "unlimited",
+            ThrottleReason::Idle => "idle",
+            ThrottleReason::Growing => "growing",
+            ThrottleReason::Latency => "latency",
+            ThrottleReason::Floor => "floor",
+            ThrottleReason::Listening => "listening",
+            ThrottleReason::Unlimited => "unlimited",
         }
     }
 }
@@ -182,7 +182,7 @@ pub struct Slice {
     /// Bytes a second.
     pub bytes_per_s: u64,
     /// Why.
-    pub reason: Reason,
+    pub reason: ThrottleReason,
     /// The foreground's 99th percentile lately; none if there is too little of it.
     pub foreground: Option<Duration>,
     /// The same without background work; none if that is not known yet.
@@ -196,9 +196,9 @@ pub struct Slice {
 pub struct Controller {
     rules: Rules,
     slice: f64,
-    reason: Reason,
+    reason: ThrottleReason,
     /// The latest times of the foreground.
-    lately: Window,
+    lately: DecayingWindow,
     /// What is taken for its percentile in calm.
     calm: Calm,
     /// Intervals in a row that saw no work.
@@ -240,7 +240,7 @@ impl Pace {
 #[derive(Debug, Default)]
 struct Calm {
     /// Times of the measurement that is being made, and of how many intervals.
-    times: Window,
+    times: DecayingWindow,
     intervals: u32,
     /// The latest measurements.
     latest: VecDeque<Duration>,
@@ -249,7 +249,7 @@ struct Calm {
 
 impl Calm {
     /// An interval without work saw these times; what is believed rises by `rise` at most.
-    fn learn(&mut self, seen: &Counts, rise: f64) {
+    fn learn(&mut self, seen: &BucketCounts, rise: f64) {
         self.times.add(seen);
         self.intervals += 1;
         let enough = self.times.weight() >= MEASURE || self.intervals >= MEASURE_INTERVALS;
@@ -276,8 +276,8 @@ impl Controller {
         Controller {
             rules,
             slice: START as f64,
-            reason: Reason::Idle,
-            lately: Window::default(),
+            reason: ThrottleReason::Idle,
+            lately: DecayingWindow::default(),
             calm: Calm::default(),
             quiet: 0,
             worked: 0,
@@ -294,7 +294,7 @@ impl Controller {
 
     /// An interval is over: these times of the foreground were seen in it, background work took `used` bytes, and it
     /// `wanted` any.
-    pub fn step(&mut self, seen: &Counts, used: u64, wanted: bool) {
+    pub fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
         let fresh = self.look(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);
         self.quiet = if calm {
@@ -310,7 +310,7 @@ impl Controller {
     }
 
     /// Takes in the foreground's times; answers which part of what is known is new.
-    fn look(&mut self, seen: &Counts) -> f64 {
+    fn look(&mut self, seen: &BucketCounts) -> f64 {
         let (new, old) = (seen.total() as f32, self.lately.weight());
         let keep = if old > 0.0 {
             ((SAMPLE - new) / old).clamp(0.0, KEEP)
@@ -322,20 +322,20 @@ impl Controller {
         f64::from((new / self.lately.weight().max(1.0)).clamp(1.0 - KEEP, 1.0))
     }
 
-    fn decide(&mut self, used: u64, wanted: bool, fresh: f64) -> Reason {
+    fn decide(&mut self, used: u64, wanted: bool, fresh: f64) -> ThrottleReason {
         if !self.rules.throttle {
             self.listen = 0;
-            return Reason::Unlimited;
+            return ThrottleReason::Unlimited;
         }
         if !wanted && self.listen == 0 {
             if self.quiet >= STALE {
                 self.slice = self.slice.min(START as f64);
                 (self.worked, self.listened) = (0, 0);
             }
-            return Reason::Idle;
+            return ThrottleReason::Idle;
         }
         if self.listens() {
-            return Reason::Listening;
+            return ThrottleReason::Listening;
         }
         self.worked += 1;
         self.adjust(used, fresh)
@@ -370,10 +370,10 @@ impl Controller {
 
     /// Whether work begins without anything being known of calm.
     fn is_new(&self) -> bool {
-        self.calm.believed.is_none() && self.worked == 0 && self.reason != Reason::Listening
+        self.calm.believed.is_none() && self.worked == 0 && self.reason != ThrottleReason::Listening
     }
 
-    fn adjust(&mut self, used: u64, fresh: f64) -> Reason {
+    fn adjust(&mut self, used: u64, fresh: f64) -> ThrottleReason {
         let change = match (self.foreground(), self.limit()) {
             (Some(now), Some(limit)) => {
                 let room = 1.0 - now.as_secs_f64() / limit.as_secs_f64().max(1e-6);
@@ -398,9 +398,9 @@ impl Controller {
             .max(grown.min(free))
             .clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
         match change < 1.0 {
-            true if self.slice <= floor.max(free) => Reason::Floor,
-            true => Reason::Latency,
-            false => Reason::Growing,
+            true if self.slice <= floor.max(free) => ThrottleReason::Floor,
+            true => ThrottleReason::Latency,
+            false => ThrottleReason::Growing,
         }
     }
 
@@ -433,8 +433,8 @@ impl Controller {
     /// What may be taken now.
     pub fn slice(&self) -> Slice {
         let bytes_per_s = match self.reason {
-            Reason::Unlimited => u64::MAX,
-            Reason::Listening => 0,
+            ThrottleReason::Unlimited => u64::MAX,
+            ThrottleReason::Listening => 0,
             _ => self.slice as u64,
         };
         let (foreground, calm, limit) = (self.foreground(), self.calm.believed, self.limit());
@@ -557,7 +557,7 @@ impl Admission {
         if work == Work::Settling {
             due = due.min(self::due(state.settling, SETTLING));
         }
-        if slice.reason == Reason::Unlimited || due.is_zero() {
+        if slice.reason == ThrottleReason::Unlimited || due.is_zero() {
             state.spend(work, bytes);
             return None;
         }

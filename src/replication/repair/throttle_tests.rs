@@ -54,7 +54,7 @@ impl Machine {
             0 => truth.mul_f64(0.4 + self.rng.below(80) as f64 / 100.0),
             _ => truth / 4,
         });
-        let seen: Counts = times.collect();
+        let seen: BucketCounts = times.collect();
         self.controller.step(&seen, used, wants);
         Seen { slice, used, truth }
     }
@@ -73,7 +73,7 @@ fn the_slice_settles_where_the_foreground_keeps_its_limit_and_stays_near() {
         let steady = machine.run(500, true);
         let working: Vec<_> = steady
             .iter()
-            .filter(|seen| seen.slice.reason != Reason::Listening)
+            .filter(|seen| seen.slice.reason != ThrottleReason::Listening)
             .collect();
         let over = working
             .iter()
@@ -103,10 +103,10 @@ fn it_shrinks_within_two_seconds_when_the_foreground_slows_down() {
     let seen = machine.run(10, true);
     let slice = machine.controller.slice();
     assert!(slice.bytes_per_s < before / 8, "{before} to {slice:?}");
-    assert!(
-        seen.iter()
-            .any(|seen| matches!(seen.slice.reason, Reason::Latency | Reason::Floor))
-    );
+    assert!(seen.iter().any(|seen| matches!(
+        seen.slice.reason,
+        ThrottleReason::Latency | ThrottleReason::Floor
+    )));
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn there_is_a_floor_however_slow_the_foreground_is() {
     let last = seen.last().unwrap();
     assert_eq!(
         (last.slice.bytes_per_s, last.slice.reason),
-        (rules.floor, Reason::Floor)
+        (rules.floor, ThrottleReason::Floor)
     );
     assert!(last.used > 0, "and work goes on");
 }
@@ -134,7 +134,7 @@ fn there_is_a_floor_however_slow_the_foreground_is() {
 fn idling(busy: Duration, rules: Rules) -> Controller {
     let mut controller = Controller::new(rules);
     controller.pace.note(40 * MIB, Duration::from_secs(1));
-    let times = |took: Duration| std::iter::repeat_n(took, 50).collect::<Counts>();
+    let times = |took: Duration| std::iter::repeat_n(took, 50).collect::<BucketCounts>();
     (0..50).for_each(|_| controller.step(&times(Duration::from_micros(300)), 0, false));
     for _ in 0..100 {
         let slice = controller.slice().bytes_per_s;
@@ -180,10 +180,14 @@ fn a_quarter_of_the_processors_is_free_until_clients_suffer() {
 fn without_a_foreground_it_grows_as_far_as_it_is_used() {
     let mut machine = Machine::new(100 * MIB, 0, Rules::default());
     machine.run(100, true);
-    assert_eq!(machine.controller.slice().reason, Reason::Growing);
+    assert_eq!(machine.controller.slice().reason, ThrottleReason::Growing);
     assert!(machine.controller.slice().bytes_per_s > 500 * MIB);
     let mut machine = Machine::new(100 * MIB, 0, Rules::default());
-    (0..100).for_each(|_| machine.controller.step(&Counts::default(), 1000, true));
+    (0..100).for_each(|_| {
+        machine
+            .controller
+            .step(&BucketCounts::default(), 1000, true)
+    });
     assert_eq!(
         machine.controller.slice().bytes_per_s,
         START,
@@ -197,12 +201,12 @@ fn long_work_is_held_back_to_listen_and_seldom() {
     let seen = machine.run(1000, true);
     assert_eq!(
         seen.get(1).map(|seen| seen.slice.reason),
-        Some(Reason::Listening),
+        Some(ThrottleReason::Listening),
         "nothing is known of calm yet"
     );
     let listening = seen
         .iter()
-        .filter(|seen| seen.slice.reason == Reason::Listening)
+        .filter(|seen| seen.slice.reason == ThrottleReason::Listening)
         .count();
     assert!((50..200).contains(&listening), "{listening} of 1000");
     let calm = machine.controller.slice().calm.unwrap();
@@ -248,7 +252,7 @@ fn a_time_of_hardship_before_the_work_is_not_taken_for_calm_for_long() {
 fn work_begins_anew_after_a_pause_and_idleness_is_said() {
     let mut machine = Machine::new(500 * MIB, 400, Rules::default());
     machine.run(50, false);
-    assert_eq!(machine.controller.slice().reason, Reason::Idle);
+    assert_eq!(machine.controller.slice().reason, ThrottleReason::Idle);
     machine.run(100, true);
     assert!(machine.controller.slice().bytes_per_s > START);
     machine.run(STALE as usize + 1, false);
@@ -257,7 +261,7 @@ fn work_begins_anew_after_a_pause_and_idleness_is_said() {
             machine.controller.slice().bytes_per_s,
             machine.controller.slice().reason
         ),
-        (START, Reason::Idle)
+        (START, ThrottleReason::Idle)
     );
 }
 
@@ -273,14 +277,16 @@ fn it_can_be_turned_off() {
     );
     machine.run(10, true);
     assert_eq!(machine.controller.slice().bytes_per_s, u64::MAX);
-    assert_eq!(machine.controller.slice().reason, Reason::Unlimited);
+    assert_eq!(machine.controller.slice().reason, ThrottleReason::Unlimited);
 }
 
 #[test]
 fn reasons_have_names_of_their_own() {
-    let names: std::collections::BTreeSet<_> =
-        Reason::ALL.iter().map(|reason| reason.name()).collect();
-    assert_eq!(names.len(), Reason::ALL.len());
+    let names: std::collections::BTreeSet<_> = ThrottleReason::ALL
+        .iter()
+        .map(|reason| reason.name())
+        .collect();
+    assert_eq!(names.len(), ThrottleReason::ALL.len());
 }
 
 proptest! {
@@ -295,7 +301,7 @@ proptest! {
             let seen = std::iter::repeat_n(Duration::from_micros(us), commands as usize).collect();
             controller.step(&seen, used, wanted);
             let slice = controller.slice();
-            prop_assert!(slice.reason == Reason::Listening || slice.bytes_per_s >= rules.floor);
+            prop_assert!(slice.reason == ThrottleReason::Listening || slice.bytes_per_s >= rules.floor);
             prop_assert!(slice.bytes_per_s <= MOST);
         }
     }
@@ -344,7 +350,7 @@ async fn the_gate_lets_through_a_slice_a_second_and_no_more() {
         }
     });
     take_all(&admission, Work::Repair, 100, MIB / 4).await;
-    assert_eq!(admission.slice().reason, Reason::Floor);
+    assert_eq!(admission.slice().reason, ThrottleReason::Floor);
     let took = take_all(&admission, Work::Repair, 80, MIB / 4).await;
     assert!(
         (19.0..22.0).contains(&took.as_secs_f64()),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::script::{Found, OWN_QUORUM};
+use super::script::{OWN_QUORUM, ResolvedScript};
 use super::transaction;
 use crate::base::glob;
 use crate::base::id::Db;
@@ -17,7 +17,7 @@ use crate::commands::dump::BAD_FOOTER;
 use crate::commands::scripting::functions::{AboutFunctions, Policy};
 use crate::lua::functions::{Function, read_library};
 use crate::lua::{self, Overseer, Program};
-use crate::rdb::Payload;
+use crate::rdb::DumpPayload;
 use crate::rdb::write::functions_payload;
 use crate::replication::{Coordinator, arguments};
 use crate::resp::{Arguments, Reply};
@@ -92,7 +92,7 @@ impl Libraries {
     }
 
     /// A function, if what is kept is still so. Their names are the same in upper and lower case.
-    pub fn find(&self, name: &Bytes) -> Option<Found> {
+    pub fn find(&self, name: &Bytes) -> Option<ResolvedScript> {
         let known = {
             let kept = self.0.lock();
             kept.read?;
@@ -102,14 +102,14 @@ impl Libraries {
     }
 }
 
-fn find(known: &Known, name: &Bytes) -> Option<Found> {
+fn find(known: &Known, name: &Bytes) -> Option<ResolvedScript> {
     known.values().find_map(|library| {
         let function = library
             .functions
             .iter()
             .find(|function| function.name.eq_ignore_ascii_case(name))?;
         let (program, permissions) = (library.program.clone(), function.permissions);
-        Some(Found {
+        Some(ResolvedScript {
             program,
             function: Some(function.name.clone()),
             permissions,
@@ -117,9 +117,9 @@ fn find(known: &Known, name: &Bytes) -> Option<Found> {
     })
 }
 
-struct Patience(Instant);
+struct LoadTimeout(Instant);
 
-impl Overseer for Patience {
+impl Overseer for LoadTimeout {
     fn must_end(&self) -> Option<&'static str> {
         (Instant::now() > self.0).then_some("It takes too long.")
     }
@@ -131,7 +131,7 @@ fn command(words: &[&[u8]]) -> Arguments {
 
 fn load(code: &Bytes) -> Result<Library, String> {
     let (name, program) = read_library(code)?;
-    let functions = lua::load(&program, Arc::new(Patience(Instant::now() + LOADING)))?;
+    let functions = lua::load(&program, Arc::new(LoadTimeout(Instant::now() + LOADING)))?;
     Ok(Library {
         name,
         program: Arc::new(program),
@@ -166,7 +166,7 @@ fn exists(library: &Library) -> Reply {
 
 impl Coordinator {
     /// The function of this name, if there is one.
-    pub async fn find_function(self: &Arc<Self>, name: &Bytes) -> Result<Found, Reply> {
+    pub async fn find_function(self: &Arc<Self>, name: &Bytes) -> Result<ResolvedScript, Reply> {
         find(&*self.read_libraries().await?, name)
             .ok_or_else(|| Reply::error("ERR Function not found"))
     }
@@ -387,7 +387,7 @@ fn dump(known: &Known) -> Bytes {
 /// The texts in a dump.
 fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, String> {
     const CUT: &str = "ERR failed loading the given functions payload";
-    let (body, _) = Payload::verify(payload).map_err(|_| BAD_FOOTER)?;
+    let (body, _) = DumpPayload::verify(payload).map_err(|_| BAD_FOOTER)?;
     let (mut at, mut codes) = (0, Vec::new());
     while at < body.len() {
         if body.get(at) != Some(&OPCODE) {

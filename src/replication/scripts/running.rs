@@ -68,9 +68,9 @@ struct All {
 pub struct Runnings(Arc<All>);
 
 /// Ends with the script.
-pub struct Run(pub Arc<Running>);
+pub struct RunGuard(pub Arc<Running>);
 
-impl Drop for Run {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         let all = &self.0.all;
         all.running
@@ -155,7 +155,7 @@ impl Runnings {
         given: &[Bytes],
         is_function: bool,
         region: Option<Region>,
-    ) -> Run {
+    ) -> RunGuard {
         let running = Arc::new(Running {
             began: Instant::now(),
             name,
@@ -175,7 +175,7 @@ impl Runnings {
             env: env.clone(),
         });
         self.0.running.lock().push(running.clone());
-        Run(running)
+        RunGuard(running)
     }
 
     /// Whether any holds a region now, slow or not.

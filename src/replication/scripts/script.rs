@@ -20,10 +20,10 @@ use tokio::time::timeout;
 use super::running::{NOT_BUSY, Runnings};
 use crate::base::id::{Db, Region};
 use crate::base::num::parse_i64;
-use crate::commands::acl::{Context, Denial};
+use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::single_partition::{self, Around, What};
 use crate::commands::scripting::verify::Caller;
@@ -43,7 +43,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
     ".EVAL",
     "sha rights code text place numkeys [key ...] [arg ...]",
     Group::Scripting,
-    Run::Write(eval),
+    Handler::Write(eval),
 )
 .arity(-7)
 .keys(Keys::Found(keys))];
@@ -83,7 +83,7 @@ pub struct Scripts {
 
 /// A script, or a function, as it is to be run.
 #[derive(Clone)]
-pub struct Found {
+pub struct ResolvedScript {
     /// Its text, or that of its library.
     pub program: Arc<Program>,
     /// The function's name, if it is one.
@@ -92,9 +92,9 @@ pub struct Found {
     pub permissions: Permissions,
 }
 
-impl From<Arc<Program>> for Found {
+impl From<Arc<Program>> for ResolvedScript {
     fn from(program: Arc<Program>) -> Self {
-        Found {
+        ResolvedScript {
             permissions: program.permissions,
             program,
             function: None,
@@ -158,13 +158,13 @@ impl Overseer for Unwatched {
 pub fn task(
     db: Db,
     quorum: Quorum,
-    found: &Found,
+    found: &ResolvedScript,
     read_only: bool,
     caller: Option<Bytes>,
     place: &Bytes,
     (keys, args): (&[Bytes], &[Bytes]),
 ) -> Task {
-    let Found {
+    let ResolvedScript {
         program, function, ..
     } = found;
     let number = |count: usize| Bytes::from(count.to_string());
@@ -328,7 +328,7 @@ impl Coordinator {
             && let Some(access) = self.access()
             && let Some((session, command)) = Session::of_caller(caller, access.all_users())
         {
-            let deny = |denial: &Denial| access.deny(&session, &command, denial, Context::Script);
+            let deny = |denial: &Denial| access.deny(&session, &command, denial, CallSite::Script);
             return perform(
                 call,
                 draft,
@@ -348,9 +348,12 @@ impl Coordinator {
     ///
     /// # Errors
     /// What is wrong with its first line; none at all if others must be asked for it.
-    pub fn known_script(self: &Arc<Self>, script: &Script) -> Result<Found, Option<Reply>> {
+    pub fn known_script(
+        self: &Arc<Self>,
+        script: &Script,
+    ) -> Result<ResolvedScript, Option<Reply>> {
         match script {
-            Script::Sha(sha) => self.scripts.get(sha).map(Found::from).ok_or(None),
+            Script::Sha(sha) => self.scripts.get(sha).map(ResolvedScript::from).ok_or(None),
             Script::Text(text) => {
                 let program = Program::new(text.clone()).map_err(|why| Some(Reply::error(why)))?;
                 let known = self.scripts.get(&program.sha);
@@ -367,7 +370,7 @@ impl Coordinator {
     }
 
     /// The same, and others are asked for one that this node does not know.
-    pub async fn find_script(self: &Arc<Self>, script: &Script) -> Result<Found, Reply> {
+    pub async fn find_script(self: &Arc<Self>, script: &Script) -> Result<ResolvedScript, Reply> {
         match self.known_script(script) {
             Err(None) => {}
             known => return known.map_err(|refused| refused.unwrap_or(Reply::Nil)),
@@ -547,7 +550,7 @@ mod tests {
 
     #[test]
     fn a_script_names_its_keys_and_what_is_none_of_ours_is_refused() {
-        let program: Found = Arc::new(Program::new("return 1".into()).unwrap()).into();
+        let program: ResolvedScript = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let (keys_of_it, args) = (["a".into(), "b".into()], ["c".into()]);
         let task = task(
             Db(0),

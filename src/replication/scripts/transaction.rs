@@ -18,10 +18,10 @@ use super::script;
 use crate::base::id::{Db, Region};
 use crate::base::num::parse_i64;
 use crate::causality::dot::put_dots;
-use crate::causality::{Cell, Dot, Local, Payload};
+use crate::causality::{Cell, Dot, KeySummary, Payload};
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Group, Keys, Run, Spec};
+use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::model::look::kind_of_head;
@@ -36,11 +36,11 @@ pub(in crate::replication) static INTERNAL: [Spec; 2] = [
         ".EXEC",
         "watched [key seen ...] [count arg ...]",
         Group::Transactions,
-        Run::Write(exec),
+        Handler::Write(exec),
     )
     .arity(-2)
     .keys(Keys::Found(keys)),
-    Spec::new(".SEEN", "key", Group::Transactions, Run::Read(seen))
+    Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
         .arity(2)
         .keys(Keys::FIRST),
 ];
@@ -155,8 +155,8 @@ pub(in crate::replication) fn perform(
         let answer = inner(args).and_then(|spec| {
             let call = Call { spec, args };
             match spec.run {
-                Run::Read(read) => draft.read(|view| read(&call, view)),
-                Run::Write(write) => change(&call, write, draft),
+                Handler::Read(read) => draft.read(|view| read(&call, view)),
+                Handler::Write(write) => change(&call, write, draft),
                 _ => Err(SYNTAX.into()),
             }
         });
@@ -194,7 +194,7 @@ pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, apart: u128) ->
     let mut out = Vec::new();
     put_dots(&mut out, &dots);
     // Of a collection the other rows count as well.
-    out.put_u128(cell.local().map_or(0, Local::digest) ^ apart);
+    out.put_u128(cell.local().map_or(0, KeySummary::digest) ^ apart);
     Bytes::copy_from_slice(&xxh3_128(&out).to_be_bytes())
 }
 

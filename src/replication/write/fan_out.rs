@@ -79,7 +79,7 @@ pub(in crate::replication) struct Telling {
 
 /// What telling came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum Gathered {
+pub(in crate::replication) enum FanOutResult {
     /// Enough have it.
     Enough,
     /// Somebody knows better.
@@ -165,7 +165,7 @@ impl Coordinator {
             let deadline = telling.began + this.patience;
             // Nobody waits any more: there is time to see who only was slow.
             telling.hurried = true;
-            while let Gathered::Doubted = telling.gather(&this, Need::MORE, deadline).await {
+            while let FanOutResult::Doubted = telling.gather(&this, Need::MORE, deadline).await {
                 telling.acquit();
             }
             telling.hurry(&this);
@@ -201,14 +201,14 @@ impl Telling {
         coordinator: &Coordinator,
         need: Need,
         deadline: Instant,
-    ) -> Gathered {
+    ) -> FanOutResult {
         loop {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
-                return Gathered::Doubted;
+                return FanOutResult::Doubted;
             }
             let enough = need.is_met(self.owners, |side| self.have(side, need.strict));
             if enough && (need.zones <= 1 || !self.reach_zones(coordinator, need)) {
-                return Gathered::Enough;
+                return FanOutResult::Enough;
             }
             let until = if self.hurried {
                 deadline
@@ -217,9 +217,9 @@ impl Telling {
             };
             match timeout_at(until, self.asked.next()).await {
                 Ok(Some(said)) => self.take(coordinator, said),
-                Ok(None) => return Gathered::Short,
+                Ok(None) => return FanOutResult::Short,
                 Err(_) if until < deadline => self.hurry(coordinator),
-                Err(_) => return Gathered::Short,
+                Err(_) => return FanOutResult::Short,
             }
         }
     }

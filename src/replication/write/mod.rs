@@ -27,8 +27,8 @@ use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
-use self::fan_out::{Gathered, Nodes, Telling, Under};
-use self::term::Hold;
+use self::fan_out::{FanOutResult, Nodes, Telling, Under};
+use self::term::GrantedTerm;
 use super::load::Entered;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
@@ -41,7 +41,7 @@ use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
-use crate::cluster::view::{Seat, Seats, Side};
+use crate::cluster::view::{QuorumRole, Seat, Seats};
 use crate::commands::{Answer, Call, CommandError};
 use crate::metrics::{self, Acknowledged};
 use crate::model::{Delta, Draft, Fault};
@@ -399,7 +399,13 @@ impl Coordinator {
 
     /// Whom to hear before a write is evaluated: those who granted the term; where stand-ins count, and owners are too few,
     /// those that sit.
-    fn to_hear(&self, hold: &Hold, others: usize, writing: &Writing, also: &[NodeId]) -> Asking {
+    fn to_hear(
+        &self,
+        hold: &GrantedTerm,
+        others: usize,
+        writing: &Writing,
+        also: &[NodeId],
+    ) -> Asking {
         let mut candidates: Nodes = also.iter().copied().collect();
         let (view, region) = (self.view.load(), writing.region);
         let mut granted = self.live_of(region.partition, hold);
@@ -408,7 +414,9 @@ impl Coordinator {
         candidates.extend(granted);
         if !writing.need.strict {
             let seats = view.seats(region);
-            let sitting = seats.iter().filter(|seat| seat.sides[0] != Side::Neither);
+            let sitting = seats
+                .iter()
+                .filter(|seat| seat.sides[0] != QuorumRole::Neither);
             let sitting = sitting.map(|seat| seat.node);
             let more: Nodes = sitting
                 .filter(|node| *node != view.me && !candidates.contains(node))
@@ -556,7 +564,7 @@ impl Coordinator {
             node: me,
             stands_in_for: None,
             counted: false,
-            sides: [Side::Neither; 2],
+            sides: [QuorumRole::Neither; 2],
         };
         seats
             .iter()
@@ -580,8 +588,8 @@ impl Coordinator {
                 .gather(&self, writing.need, writing.deadline)
                 .await
             {
-                Gathered::Enough => break,
-                Gathered::Short => {
+                FanOutResult::Enough => break,
+                FanOutResult::Short => {
                     let have = attempt.telling.have(0, strict);
                     let lacks = writing.need.lacks_zones(
                         &self.view.load(),
@@ -593,7 +601,7 @@ impl Coordinator {
                         format!("{have} of {replicas} replicas{zones} acknowledged it in time");
                     return self.give_up(writing, attempt, why);
                 }
-                Gathered::Doubted => {
+                FanOutResult::Doubted => {
                     trace::note(Step::Reconsiders);
                     let again = self.reconsider(&writing, &mut attempt, tried);
                     match timeout_at(writing.deadline, again).await {

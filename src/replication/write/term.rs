@@ -5,7 +5,7 @@
 //! earlier coordinator that reaches one of them afterwards is answered with "deposed". It must be in this order: a read
 //! before the claim would miss what was acknowledged in between.
 //!
-//! A [`Hold`] is a term with those who granted it. It serves all commands of the partition until a later term becomes
+//! A [`GrantedTerm`] is a term with those who granted it. It serves all commands of the partition until a later term becomes
 //! known; commands that come while it is being claimed wait for it. A partition whose every row was pulled from those
 //! owners since is *settled*: its commands are evaluated at once.
 //!
@@ -47,7 +47,7 @@ const STEP_BACK: Duration = Duration::from_millis(5);
 
 /// A term of this node, and who granted it.
 #[derive(Debug, Clone)]
-pub struct Hold {
+pub struct GrantedTerm {
     /// The term.
     pub term: Term,
     /// The other owners that granted it.
@@ -57,9 +57,9 @@ pub struct Hold {
     owners: Nodes,
 }
 
-impl Hold {
-    fn new(term: Term, granted: Nodes) -> Hold {
-        Hold {
+impl GrantedTerm {
+    fn new(term: Term, granted: Nodes) -> GrantedTerm {
+        GrantedTerm {
             term,
             granted,
             asked: Instant::now(),
@@ -70,8 +70,8 @@ impl Hold {
 
 /// By what this node coordinates a partition.
 #[derive(Default)]
-struct Place {
-    hold: Option<Hold>,
+struct PartitionTerm {
+    hold: Option<GrantedTerm>,
     /// The term that is being claimed, or was: it is not claimed again while it is the latest.
     claimed: Option<Term>,
     settled: bool,
@@ -84,7 +84,7 @@ struct Place {
 
 /// By what this node coordinates partitions.
 pub(in crate::replication) struct Terms {
-    places: Vec<Mutex<Place>>,
+    places: Vec<Mutex<PartitionTerm>>,
     /// Held by whoever claims for all who wait.
     turns: Vec<tokio::sync::Mutex<()>>,
 }
@@ -101,7 +101,11 @@ impl Terms {
         }
     }
 
-    fn with<T>(&self, partition: Partition, look: impl FnOnce(&mut Place) -> T) -> Option<T> {
+    fn with<T>(
+        &self,
+        partition: Partition,
+        look: impl FnOnce(&mut PartitionTerm) -> T,
+    ) -> Option<T> {
         self.places
             .get(usize::from(partition.0))
             .map(|place| look(&mut place.lock()))
@@ -154,7 +158,7 @@ impl Coordinator {
         self.terms.with(partition, |place| {
             let hold = place
                 .hold
-                .get_or_insert_with(|| Hold::new(term, Nodes::new()));
+                .get_or_insert_with(|| GrantedTerm::new(term, Nodes::new()));
             place.settled |= hold.term == term;
             place.caught_up = true;
         });
@@ -236,9 +240,12 @@ impl Coordinator {
     }
 
     /// Claims terms of partitions that this node is about to settle as their coordinator, and answers by what it holds
-    /// them then. Those to pull from are [`Hold::granted`]; those to pull from before [`Coordinator::set_settled`] are
+    /// them then. Those to pull from are [`GrantedTerm::granted`]; those to pull from before [`Coordinator::set_settled`] are
     /// as many of them as [`Coordinator::is_enough`] wants.
-    pub async fn claim(self: &Arc<Self>, partitions: &[Partition]) -> BTreeMap<Partition, Hold> {
+    pub async fn claim(
+        self: &Arc<Self>,
+        partitions: &[Partition],
+    ) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |partition: &Partition| match self.held(*partition) {
             Some(hold) => !self.is_enough(*partition, &self.live_of(*partition, &hold)),
             None => true,
@@ -271,7 +278,7 @@ impl Coordinator {
     /// Whether somebody who came up has not been asked yet for what is held. Of whom a later term is heard only once
     /// something is written, that write may have to be answered by "unknown".
     pub(super) fn has_unheard(&self, partition: Partition) -> bool {
-        let came_up_since = |place: &mut Place| {
+        let came_up_since = |place: &mut PartitionTerm| {
             let asked = place.hold.as_ref().map(|hold| hold.asked);
             !place.unheard.is_empty() && place.came_up >= asked
         };
@@ -335,7 +342,12 @@ impl Coordinator {
     /// By what this node coordinates a region, claimed if need be. With fewer than `others` owners that granted it,
     /// which only those may go on with whose quorums are not strict.
     /// With `strict` everybody who answers soon is heard before it is claimed, see [`Coordinator::has_unheard`].
-    pub(super) async fn hold(&self, region: Region, others: usize, strict: bool) -> Option<Hold> {
+    pub(super) async fn hold(
+        &self,
+        region: Region,
+        others: usize,
+        strict: bool,
+    ) -> Option<GrantedTerm> {
         let partition = region.partition;
         let grace = if strict {
             self.patience / GRACE
@@ -371,7 +383,7 @@ impl Coordinator {
     }
 
     /// Whether those who own the partition now were asked a moment ago: to ask them again is of no use.
-    fn was_asked_for(&self, partition: Partition, hold: &Hold) -> bool {
+    fn was_asked_for(&self, partition: Partition, hold: &GrantedTerm) -> bool {
         hold.asked.elapsed() < self.patience
             && hold.owners[..] == *self.view.load().ring.owners(partition)
     }
@@ -383,7 +395,7 @@ impl Coordinator {
     }
 
     /// Its hold, if no later term is known.
-    pub(in crate::replication) fn held(&self, partition: Partition) -> Option<Hold> {
+    pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
         let hold = self.terms.with(partition, |place| place.hold.clone())??;
         (self.replica.term(partition) == hold.term).then_some(hold)
     }
@@ -434,7 +446,7 @@ impl Coordinator {
 
     /// Those who granted what is held of a partition, are live, and own some of it still: by another layout others do, who
     /// know nothing of the term.
-    pub(super) fn live_of(&self, partition: Partition, hold: &Hold) -> Nodes {
+    pub(super) fn live_of(&self, partition: Partition, hold: &GrantedTerm) -> Nodes {
         let view = self.view.load();
         let owns =
             |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
@@ -572,7 +584,7 @@ impl Coordinator {
     }
 }
 
-impl Place {
+impl PartitionTerm {
     fn grant(&mut self, term: Term, by: Nodes) {
         self.unheard.retain(|node| !by.contains(node));
         match &mut self.hold {
@@ -585,7 +597,7 @@ impl Place {
             }
             Some(hold) if hold.term > term => {}
             _ => {
-                self.hold = Some(Hold::new(term, by));
+                self.hold = Some(GrantedTerm::new(term, by));
                 self.settled = false;
             }
         }

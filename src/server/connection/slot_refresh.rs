@@ -17,7 +17,7 @@ use super::Connection;
 use crate::commands::Spec;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Notices;
-use crate::commands::core::spec::{Group, Run};
+use crate::commands::core::spec::{Group, Handler};
 use crate::metrics;
 use crate::node::Node;
 use crate::resp::{Reply, encode};
@@ -88,7 +88,7 @@ impl Connection {
             return None;
         }
         let plain = |spec: &&Spec| {
-            matches!(spec.run, Run::Read(_) | Run::Write(_)) && spec.group != Group::Dynamo
+            matches!(spec.run, Handler::Read(_) | Handler::Write(_)) && spec.group != Group::Dynamo
         };
         let spec = spec
             .filter(plain)

@@ -20,7 +20,7 @@ use crate::base::num::parse_i64;
 use crate::commands::core::errors::miscounted;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{Face, Quorum};
-use crate::commands::core::spec::{Flags, Run};
+use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::node::Node;
@@ -62,7 +62,7 @@ impl Queued {
         };
         !self.denied
             && (self.held.is_some()
-                || (matches!(self.spec.run, Run::Read(_) | Run::Write(_)) && !strays()))
+                || (matches!(self.spec.run, Handler::Read(_) | Handler::Write(_)) && !strays()))
     }
 
     fn data(&self) -> &Arguments {
@@ -71,7 +71,7 @@ impl Queued {
 
     /// Whether it is done on the connection or on this node, at once.
     fn is_local(&self) -> bool {
-        self.denied || matches!(self.spec.run, Run::Session(_) | Run::Node(_))
+        self.denied || matches!(self.spec.run, Handler::Session(_) | Handler::Node(_))
     }
 
     fn keys(&self) -> impl Iterator<Item = (Db, &bytes::Bytes)> {
@@ -246,7 +246,7 @@ impl Connection {
         let mut any = false;
         for queued in queue
             .iter_mut()
-            .filter(|queued| !queued.denied && matches!(queued.spec.run, Run::Script(_)))
+            .filter(|queued| !queued.denied && matches!(queued.spec.run, Handler::Script(_)))
         {
             let session = Session {
                 db: queued.db,

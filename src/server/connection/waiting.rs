@@ -8,16 +8,16 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
-use crate::commands::acl::Context;
-use crate::commands::core::spec::Run;
-use crate::commands::core::waiting::Patience;
+use crate::commands::acl::CallSite;
+use crate::commands::core::spec::Handler;
+use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::replication::access::Access;
 use crate::replication::blocking::waiting;
 use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
-use crate::server::observe::slow::Held;
+use crate::server::observe::slow::HeldArguments;
 use crate::tls::Stream;
 
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
@@ -28,14 +28,14 @@ pub(super) struct Waiting {
     /// As it was called, with its prefix if it has one.
     spec: &'static Spec,
     task: Task,
-    patience: Patience,
+    patience: BlockTimeout,
     /// For the slow log, which hears of it once it has been served.
-    held: Option<Held>,
+    held: Option<HeldArguments>,
 }
 
 impl Waiting {
     /// The same once it has found nothing.
-    pub(super) fn after(self, found: Reply, held: Option<Held>) -> Waiting {
+    pub(super) fn after(self, found: Reply, held: Option<HeldArguments>) -> Waiting {
         Waiting {
             task: waiting::from_then_on(self.task, found),
             held,
@@ -52,9 +52,9 @@ impl Connection {
         args: &Arguments,
     ) -> Option<Waiting> {
         let spec =
-            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Run::Prefix(_)))?;
+            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Handler::Prefix(_)))?;
         let (inner, args, quorum) = match spec.run {
-            Run::Prefix(run) => {
+            Handler::Prefix(run) => {
                 let (quorum, at) = run(&Call { spec, args }).ok()?;
                 let args: Arguments = args.iter().skip(at).cloned().collect();
                 (resolve(&args).ok()?, args, quorum.or(self.session.quorum))
@@ -134,12 +134,12 @@ impl Connection {
     }
 }
 
-async fn patience_is_over(patience: Patience) {
+async fn patience_is_over(patience: BlockTimeout) {
     /// Nobody lives to see its end, and a timer can hold it.
     const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
     match patience {
-        Patience::Endless => std::future::pending().await,
-        Patience::For(time) => sleep(time.min(LONGEST)).await,
+        BlockTimeout::Endless => std::future::pending().await,
+        BlockTimeout::For(time) => sleep(time.min(LONGEST)).await,
     }
 }
 
@@ -156,7 +156,12 @@ async fn forbidden(server: &Server, mut session: Session, task: Task) -> String 
             task.db,
         ) {
             server.stats.rejected(task.spec);
-            return server.deny(&session, &task.spec.full_name(), &denial, Context::TopLevel);
+            return server.deny(
+                &session,
+                &task.spec.full_name(),
+                &denial,
+                CallSite::TopLevel,
+            );
         }
         // The sender lives as long as the server.
         let _ = changes.changed().await;

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::progress::Progress;
+pub use self::progress::FollowerProgress;
 use super::clients::Client;
 use super::{Server, run_id};
 use crate::base::crc64;
@@ -22,10 +22,10 @@ use crate::commands::core::session::Face;
 use crate::commands::node::follow::Follower;
 use crate::commands::node::info::{OWN_VERSION, REDIS_VERSION};
 use crate::commands::{Call, Session, find};
-use crate::rdb::write::{END, Version, functions_payload, put_aux, put_header, put_library};
+use crate::rdb::write::{END, RdbVersion, functions_payload, put_aux, put_header, put_library};
 use crate::replication::Coordinator;
-use crate::replication::export::{Export, ExportError, Summary};
-use crate::replication::multi_key::scan::Scope;
+use crate::replication::export::{Export, ExportError, ExportSummary};
+use crate::replication::multi_key::scan::ScanScope;
 use crate::resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
 use crate::tls::Stream;
 
@@ -74,13 +74,13 @@ impl Server {
         stream: &mut Stream,
     ) {
         tracing::info!("Follower {} asks for a snapshot", session.addr);
-        client.state.lock().progress = Some(Box::new(Progress::new()));
+        client.state.lock().progress = Some(Box::new(FollowerProgress::new()));
         let wants = session.follower;
         // Tools for a Redis Cluster ask each of its nodes.
         let scope = if session.face == Face::Cluster && !wants.exports {
-            Scope::OwnSlots
+            ScanScope::OwnSlots
         } else {
-            Scope::Everywhere
+            ScanScope::Everywhere
         };
         let (reader, writer) = tokio::io::split(stream);
         let heard = AtomicBool::new(false);
@@ -164,7 +164,7 @@ async fn listen(
     Err(FollowError::Closed)
 }
 
-fn note(client: &Client, change: impl FnOnce(&mut Progress)) {
+fn note(client: &Client, change: impl FnOnce(&mut FollowerProgress)) {
     let mut state = client.state.lock();
     state.active = Instant::now();
     if let Some(progress) = &mut state.progress {
@@ -173,7 +173,7 @@ fn note(client: &Client, change: impl FnOnce(&mut Progress)) {
 }
 
 impl Sender<'_> {
-    async fn run(&mut self, scope: Scope) -> Result<(), FollowError> {
+    async fn run(&mut self, scope: ScanScope) -> Result<(), FollowError> {
         let (coordinator, wants) = (self.coordinator.clone(), self.wants);
         let export = self
             .while_waiting(Export::begin(&coordinator, scope, &wants))
@@ -238,7 +238,7 @@ impl Sender<'_> {
             checksum = crc64::extend(checksum, &bytes);
             self.send(&bytes).await?;
         }
-        let Summary {
+        let ExportSummary {
             keys,
             with_siblings,
             bytes,
@@ -252,7 +252,7 @@ impl Sender<'_> {
     }
 
     /// What stands before the keys. Settles the version.
-    fn preamble(&self, summary: &mut Summary) -> Vec<u8> {
+    fn preamble(&self, summary: &mut ExportSummary) -> Vec<u8> {
         let libraries = if self.wants.without_functions {
             &[]
         } else {
@@ -261,7 +261,7 @@ impl Sender<'_> {
         let least = if libraries.is_empty() {
             summary.version
         } else {
-            summary.version.max(Version::Redis7)
+            summary.version.max(RdbVersion::Redis7)
         };
         summary.version = self.wants.version.unwrap_or(least);
         let mut out = Vec::new();
@@ -273,7 +273,7 @@ impl Sender<'_> {
             "ctime",
             &(self.coordinator.env.now_ms() / 1000).to_string(),
         );
-        if summary.version < Version::Redis7 {
+        if summary.version < RdbVersion::Redis7 {
             summary.dropped_libraries = libraries.len() as u64;
         } else {
             libraries

@@ -12,7 +12,7 @@ const MAX_ROUNDS: usize = 4096;
 
 /// What a follower was sent, and what it has acknowledged. Offsets count the bytes after the snapshot.
 #[derive(Debug)]
-pub struct Progress {
+pub struct FollowerProgress {
     /// Redis' word for the stage.
     pub(super) state: &'static str,
     sent: u64,
@@ -23,9 +23,9 @@ pub struct Progress {
     complete_until: Instant,
 }
 
-impl Progress {
-    pub(super) fn new() -> Progress {
-        Progress {
+impl FollowerProgress {
+    pub(super) fn new() -> FollowerProgress {
+        FollowerProgress {
             state: "wait_bgsave",
             sent: 0,
             acknowledged: None,

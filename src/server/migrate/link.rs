@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::MigrateError;
-use crate::commands::dump::migrate::{Migration, Target};
+use crate::commands::dump::migrate::{MigrateTarget, Migration};
 use crate::resp::encode_command;
 use crate::tls::{Stream, Tls};
 
@@ -24,7 +24,7 @@ const MAX_REPLY_BYTES: u64 = 4096;
 
 /// The unused connections of a node.
 #[derive(Default)]
-pub struct Links(Arc<Mutex<Idle>>);
+pub struct LinkPool(Arc<Mutex<Idle>>);
 
 #[derive(Default)]
 struct Idle {
@@ -34,12 +34,12 @@ struct Idle {
 
 /// A connection that has logged in and chosen its database.
 pub(super) struct Link {
-    target: Target,
+    target: MigrateTarget,
     stream: BufReader<Stream>,
     timeout: Duration,
 }
 
-impl Links {
+impl LinkPool {
     /// How many there are.
     pub fn count(&self) -> usize {
         self.0.lock().links.len()
@@ -103,7 +103,7 @@ async fn close_old(idle: Arc<Mutex<Idle>>) {
     }
 }
 
-async fn connect(target: &Target, tls: Option<&Tls>) -> Option<Stream> {
+async fn connect(target: &MigrateTarget, tls: Option<&Tls>) -> Option<Stream> {
     let port: u16 = str::from_utf8(&target.port).ok()?.parse().ok()?;
     let socket = TcpStream::connect((str::from_utf8(&target.host).ok()?, port))
         .await

@@ -17,7 +17,7 @@ use crate::metrics::{self, BUCKETS_US};
 use crate::node::Node;
 use crate::replica::HintStats;
 use crate::server::Server;
-use crate::storage::Usage;
+use crate::storage::StoreUsage;
 
 /// Everything.
 pub fn of(server: &Server) -> Facts {
@@ -175,7 +175,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
     }
 }
 
-fn persistence(server: &Server, usage: &Usage) -> PersistenceFacts {
+fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
     let committer = server.node().replica().committer().clone();
     PersistenceFacts {
         loading: server.is_starting(),
@@ -311,7 +311,7 @@ fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> 
 /// This store's own section.
 fn own(
     server: &Server,
-    usage: &Usage,
+    usage: &StoreUsage,
     process: &Process,
     keyspace: &[KeyspaceFacts],
 ) -> Vec<(&'static str, String)> {
@@ -397,7 +397,7 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn disk(server: &Server, usage: &Usage, process: &Process) -> Vec<(&'static str, String)> {
+fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static str, String)> {
     let replica = server.node().replica().clone();
     let (totals, room) = (replica.committer().totals(), server.disk.lock().clone());
     let numbers = [

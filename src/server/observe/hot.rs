@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::lanes::Lanes;
 use crate::commands::Spec;
-use crate::commands::core::spec::Run;
+use crate::commands::core::spec::Handler;
 use crate::metrics::COUNTS_ANYTHING;
 use crate::resp::Arguments;
 
@@ -55,7 +55,8 @@ impl HotKeys {
             .fetch_add(1, Ordering::Relaxed)
             .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         if number >> (u64::BITS - ONE_IN.trailing_zeros()) == 0
-            && let Some(spec) = spec.filter(|spec| matches!(spec.run, Run::Read(_) | Run::Write(_)))
+            && let Some(spec) =
+                spec.filter(|spec| matches!(spec.run, Handler::Read(_) | Handler::Write(_)))
         {
             let positions = spec.keys.positions(args);
             self.note(

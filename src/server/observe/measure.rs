@@ -12,10 +12,10 @@ use crate::commands::Spec;
 use crate::commands::core::host::Host;
 use crate::commands::core::spec::Flags;
 use crate::commands::node::info::OWN_VERSION;
-use crate::metrics::{self as m, BUCKETS_US, Page, Timings};
-use crate::replication::repair::throttle::Reason;
-use crate::server::{Disk, Server};
-use crate::storage::Usage;
+use crate::metrics::{self as m, BUCKETS_US, MetricsPage, Timings};
+use crate::replication::repair::throttle::ThrottleReason;
+use crate::server::{DiskSpace, Server};
+use crate::storage::StoreUsage;
 
 /// What commands are told apart by in the histogram of their times.
 const CLASSES: [&str; 3] = ["read", "write", "other"];
@@ -23,7 +23,7 @@ const CLASSES: [&str; 3] = ["read", "write", "other"];
 impl Server {
     /// Everything that Prometheus may know. Looks at files and takes locks: off the threads that serve sockets.
     pub fn metrics(&self) -> String {
-        let mut page = Page::new();
+        let mut page = MetricsPage::new();
         m::COUNTS
             .iter()
             .for_each(|count| page.count(count.metric(), &[], count.get()));
@@ -54,7 +54,7 @@ impl Server {
         page.render()
     }
 
-    fn identity(&self, page: &mut Page) {
+    fn identity(&self, page: &mut MetricsPage) {
         let member = self.node().member();
         let (name, zone) = member
             .map(|member| (member.name, member.zone))
@@ -71,7 +71,7 @@ impl Server {
         page.whole(&m::MEMORY_ALLOCATED, &[], system::allocated());
     }
 
-    fn commands(&self, page: &mut Page) {
+    fn commands(&self, page: &mut MetricsPage) {
         for (spec, stats) in self.stats.commands() {
             let (name, failed) = (spec.full_name(), stats.failed.get());
             let outcomes = [
@@ -118,7 +118,7 @@ impl Server {
         Timings::of(&counts, micros)
     }
 
-    fn connections(&self, page: &mut Page) {
+    fn connections(&self, page: &mut MetricsPage) {
         let stats = &self.stats;
         page.whole(&m::CONNECTIONS, &[], self.clients.len() as u64);
         page.whole(
@@ -150,7 +150,7 @@ impl Server {
         );
     }
 
-    fn backup_age(&self, page: &mut Page) {
+    fn backup_age(&self, page: &mut MetricsPage) {
         let (last, now) = (self.node().last_backup(), self.now_ms() / 1000);
         let good = last.good_ms.map(|ms| ms / 1000);
         // The backup of the latest scheduled time may still be running, so the one before it sets the limit.
@@ -176,7 +176,7 @@ impl Server {
         page.whole(&m::BACKUP_FAILED, &[], last.failed.into());
     }
 
-    fn cluster(&self, page: &mut Page) {
+    fn cluster(&self, page: &mut MetricsPage) {
         let census = Census::of(self);
         let ring = self.node().coordinator.view.load().ring.clone();
         page.whole(&m::NODES, &["live"], census.live);
@@ -217,12 +217,12 @@ impl Server {
         page.whole(&m::LAYOUT_LEFT, &[], members.left().len() as u64);
     }
 
-    fn background(&self, page: &mut Page) {
+    fn background(&self, page: &mut MetricsPage) {
         let admission = &self.node().coordinator.admission;
         let slice = admission.slice();
         let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
         page.whole(&m::ADMISSION_SLICE, &[], slice.bytes_per_s);
-        for reason in Reason::ALL {
+        for reason in ThrottleReason::ALL {
             page.whole(
                 &m::ADMISSION_REASON,
                 &[reason.name()],
@@ -236,7 +236,7 @@ impl Server {
     }
 
     /// How this node is, to itself.
-    fn standing(&self, page: &mut Page) {
+    fn standing(&self, page: &mut MetricsPage) {
         let node = self.node();
         page.whole(&m::COUNTED, &[], node.health().counted.into());
         page.whole(&m::AMNESIAC, &[], node.replica().is_amnesiac().into());
@@ -265,7 +265,7 @@ impl Server {
     }
 
     /// Series by node: as many as there are members, under the names that the operator gave them.
-    fn peers(&self, page: &mut Page) {
+    fn peers(&self, page: &mut MetricsPage) {
         let view = self.node().coordinator.view.load_full();
         let (hints, opinions) = (self.node().replica().hint_stats(), self.node().opinions());
         for standing in view
@@ -309,7 +309,7 @@ impl Server {
     }
 
     /// The first database is always there, so that an empty store shows 0 and not nothing.
-    fn keys(&self, page: &mut Page) {
+    fn keys(&self, page: &mut MetricsPage) {
         let keyspace = self.keyspace();
         let empty = keyspace
             .iter()
@@ -325,14 +325,14 @@ impl Server {
         }
     }
 
-    fn disk(&self, page: &mut Page) {
-        let Disk { free, size, least } = self.disk.lock().clone();
+    fn disk(&self, page: &mut MetricsPage) {
+        let DiskSpace { free, size, least } = self.disk.lock().clone();
         page.whole(&m::DISK_FREE_BYTES, &[], free);
         page.whole(&m::DISK_SIZE_BYTES, &[], size);
         page.whole(&m::DISK_LEAST_BYTES, &[], least);
     }
 
-    fn commits(&self, page: &mut Page) {
+    fn commits(&self, page: &mut MetricsPage) {
         let replica = self.node().replica().clone();
         let committer = replica.committer();
         let totals = committer.totals();
@@ -366,7 +366,7 @@ fn age_s(since_ms: u64, now_ms: u64) -> f64 {
     }
 }
 
-fn storage(usage: &Usage, page: &mut Page) {
+fn storage(usage: &StoreUsage, page: &mut MetricsPage) {
     let gauges = [
         (&m::STORAGE_DISK_BYTES, usage.disk_bytes),
         (&m::STORAGE_JOURNAL_BYTES, usage.journal_bytes),
@@ -388,7 +388,7 @@ fn storage(usage: &Usage, page: &mut Page) {
     );
 }
 
-fn process(process: &Process, page: &mut Page) {
+fn process(process: &Process, page: &mut MetricsPage) {
     page.fractions(
         &m::PROCESS_CPU_SECONDS,
         process.user_us.saturating_add(process.system_us) as f64 / 1e6,

@@ -44,7 +44,7 @@ struct Kept {
 
 /// A command's arguments, held while it runs.
 #[derive(Debug)]
-pub struct Held {
+pub struct HeldArguments {
     spec: &'static Spec,
     args: Arguments,
     /// How many there were.
@@ -72,13 +72,13 @@ impl SlowLog {
     }
 
     /// Holds the arguments of a command that may turn out slow.
-    pub fn hold(&self, spec: Option<&'static Spec>, args: &Arguments) -> Option<Held> {
+    pub fn hold(&self, spec: Option<&'static Spec>, args: &Arguments) -> Option<HeldArguments> {
         let spec = spec.filter(|spec| !spec.flags.has(Flags::SKIP_SLOWLOG))?;
         if self.threshold.load(Ordering::Relaxed) == u64::MAX {
             return None;
         }
         let args_held = args.iter().take(MAX_ARGUMENTS).cloned().collect();
-        Some(Held {
+        Some(HeldArguments {
             spec,
             args: args_held,
             count: args.len(),
@@ -93,7 +93,7 @@ impl SlowLog {
     /// Keeps a command that has run, if it was slow, with what became of it if that is known.
     pub fn note(
         &self,
-        held: Held,
+        held: HeldArguments,
         took: Duration,
         session: &Session,
         steps: impl FnOnce() -> Vec<TracedStep>,
@@ -147,7 +147,7 @@ impl SlowLog {
     }
 }
 
-impl Held {
+impl HeldArguments {
     /// The arguments, shortened, without secrets, in memory of their own.
     fn shown(&self) -> Vec<Bytes> {
         let secret = secrets(self.spec, &self.args);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::base::lanes::Lanes;
-use crate::commands::core::spec::{Across, Combine, Run};
+use crate::commands::core::spec::{Across, Combine, Handler};
 use crate::commands::{Spec, everything, place};
 use crate::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
 use crate::resp::Reply;
@@ -65,14 +65,14 @@ pub struct CommandStats {
 #[derive(Debug)]
 pub struct Stats {
     specs: Vec<&'static Spec>,
-    counts: Lanes<Counts>,
+    counts: Lanes<ThreadCounts>,
     /// Error replies, by their code; beyond so many codes those that are not ours under one.
     pub errors: dashmap::DashMap<String, u64>,
 }
 
 /// What one thread has counted.
 #[derive(Debug)]
-pub struct Counts {
+pub struct ThreadCounts {
     commands: Box<[CommandStats]>,
     /// Connections accepted.
     pub connections: Sum,
@@ -94,9 +94,9 @@ pub struct Counts {
     pub unknown_commands: Sum,
 }
 
-impl Default for Counts {
+impl Default for ThreadCounts {
     fn default() -> Self {
-        Counts {
+        ThreadCounts {
             commands: everything().map(|_| CommandStats::default()).collect(),
             connections: Sum::default(),
             rejected_connections: Sum::default(),
@@ -135,12 +135,12 @@ impl Stats {
     }
 
     /// Where this thread counts.
-    pub fn here(&self) -> &Counts {
+    pub fn here(&self) -> &ThreadCounts {
         self.counts.mine()
     }
 
     /// What all threads have counted of something.
-    pub fn total(&self, what: impl Fn(&Counts) -> &Sum) -> u64 {
+    pub fn total(&self, what: impl Fn(&ThreadCounts) -> &Sum) -> u64 {
         self.counts.all().map(|counts| what(counts).get()).sum()
     }
 
@@ -163,7 +163,7 @@ impl Stats {
     /// Counts the keys that a read found, as far as its reply tells: values there and not there. What answers a number
     /// (EXISTS, STRLEN) tells nothing.
     pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
-        if !matches!(spec.run, Run::Read(_)) {
+        if !matches!(spec.run, Handler::Read(_)) {
             return;
         }
         let counts = self.here();

@@ -24,12 +24,12 @@ pub struct Survey {
     /// When it was asked.
     pub at: Instant,
     /// Every member, by its name.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<SurveyedNode>,
 }
 
 /// A member: as the node that was asked first knows it, and as it says itself.
 #[derive(Debug, Clone)]
-pub struct Node {
+pub struct SurveyedNode {
     /// Its name.
     pub name: String,
     /// `host:port` for clients.
@@ -74,16 +74,16 @@ pub struct Peer {
 
 impl Survey {
     /// Those that answered, with what they said.
-    pub fn answered(&self) -> impl Iterator<Item = (&Node, &Own)> {
+    pub fn answered(&self) -> impl Iterator<Item = (&SurveyedNode, &Own)> {
         self.nodes
             .iter()
             .filter_map(|node| Some((node, node.own.as_ref().ok()?)))
     }
 }
 
-impl Node {
+impl SurveyedNode {
     /// A member as `DYNAMO.NODES` tells of it. What it says itself is to be asked.
-    pub fn of(reply: &Reply) -> Node {
+    pub fn of(reply: &Reply) -> SurveyedNode {
         let said = |name| text(field(reply, name));
         let number = |name| int(field(reply, name)).unwrap_or(0);
         let opinion = if said("myself") == "true" {
@@ -91,7 +91,7 @@ impl Node {
         } else {
             said("opinion")
         };
-        Node {
+        SurveyedNode {
             name: said("name"),
             address: said("address"),
             tls_address: said("tls-address"),
@@ -194,7 +194,7 @@ impl Server {
         let at = Instant::now();
         let mut said = node.descriptions().await;
         let members = self.nodes();
-        let mut nodes: Vec<Node> = items(&members)
+        let mut nodes: Vec<SurveyedNode> = items(&members)
             .iter()
             .map(|member| {
                 let own = said
@@ -204,9 +204,9 @@ impl Server {
                     [info, settings, members] => Own::of(info, settings, members),
                     _ => Own::default(),
                 });
-                Node {
+                SurveyedNode {
                     own,
-                    ..Node::of(member)
+                    ..SurveyedNode::of(member)
                 }
             })
             .collect();

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Location, Summary};
+use super::{FileSummary, Location};
 use crate::base::id::{ClusterId, NodeId};
 
 /// The end of a data file's name.
@@ -33,7 +33,7 @@ pub struct Manifest {
     /// The name of its data file.
     pub file: String,
     /// Size and checksum of that file.
-    pub summary: Summary,
+    pub summary: FileSummary,
 }
 
 impl Manifest {
@@ -85,7 +85,7 @@ impl Manifest {
             write_quorum: fields["write-quorum"].as_u64()?,
             began_ms: fields["began-ms"].as_u64()?,
             file: fields["file"].as_str()?.to_owned(),
-            summary: Summary {
+            summary: FileSummary {
                 bytes: fields["bytes"].as_u64()?,
                 checksum: hex(&fields["checksum"])?,
             },
@@ -95,7 +95,7 @@ impl Manifest {
 
 /// What a location holds of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct CatalogEntry {
     /// The backup's name.
     pub name: String,
     /// Its data files, with or without a manifest.
@@ -104,9 +104,9 @@ pub struct Entry {
     pub manifests: Vec<Manifest>,
 }
 
-impl Entry {
+impl CatalogEntry {
     /// Looks a backup up. It has no files if it does not exist.
-    pub fn read(location: &dyn Location, name: &str) -> io::Result<Entry> {
+    pub fn read(location: &dyn Location, name: &str) -> io::Result<CatalogEntry> {
         let (mut files, mut manifests) = (location.files(name)?, Vec::new());
         files.sort();
         for file in files.iter().filter(|file| file.ends_with(MANIFEST)) {
@@ -123,7 +123,7 @@ impl Entry {
         }
         files.retain(|file| file.ends_with(DATA));
         manifests.retain(|manifest| files.contains(&manifest.file));
-        Ok(Entry {
+        Ok(CatalogEntry {
             name: name.to_owned(),
             files,
             manifests,
@@ -172,7 +172,7 @@ pub fn expire(
     location: &dyn Location,
     cluster: ClusterId,
     keep: usize,
-    is_good: impl Fn(&Entry) -> bool,
+    is_good: impl Fn(&CatalogEntry) -> bool,
 ) -> io::Result<()> {
     if keep == 0 {
         return Ok(());
@@ -182,7 +182,7 @@ pub fn expire(
     names.sort();
     for name in names.iter().rev() {
         if kept < keep {
-            kept += usize::from(is_good(&Entry::read(location, name)?));
+            kept += usize::from(is_good(&CatalogEntry::read(location, name)?));
         } else {
             location
                 .files(name)?
@@ -201,7 +201,7 @@ pub fn expire(
 
 #[cfg(test)]
 mod tests {
-    use super::super::Directory;
+    use super::super::BackupDirectory;
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
@@ -214,14 +214,14 @@ mod tests {
             write_quorum: 2,
             began_ms: 1,
             file: format!("{node}{DATA}"),
-            summary: Summary {
+            summary: FileSummary {
                 bytes: 5,
                 checksum: u64::MAX,
             },
         }
     }
 
-    fn store(location: &Directory, name: &str, nodes: u64) {
+    fn store(location: &BackupDirectory, name: &str, nodes: u64) {
         for manifest in (0..nodes).map(manifest) {
             location
                 .create(name, &manifest.file)
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn only_complete_backups_push_older_ones_out_and_only_scheduled_ones_of_this_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let location = Directory::new(dir.path().to_owned());
+        let location = BackupDirectory::new(dir.path().to_owned());
         let of_day = |day: u64| scheduled_name(CLUSTER, day * 86_400);
         assert_eq!(of_day(1), "auto-19700102T000000Z-0000000000000007");
         for (day, nodes) in (0..).zip([3, 1, 3, 2, 1, 2]) {
@@ -245,9 +245,9 @@ mod tests {
         let foreign = scheduled_name(ClusterId(8), 0);
         store(&location, &foreign, 3);
         store(&location, "a-manual-one", 3);
-        expire(&location, CLUSTER, 0, Entry::is_complete).unwrap();
+        expire(&location, CLUSTER, 0, CatalogEntry::is_complete).unwrap();
         assert_eq!(location.backups().unwrap().len(), 8);
-        expire(&location, CLUSTER, 2, Entry::is_complete).unwrap();
+        expire(&location, CLUSTER, 2, CatalogEntry::is_complete).unwrap();
         let mut left = location.backups().unwrap();
         left.sort();
         assert_eq!(

@@ -12,19 +12,19 @@ use super::{Location, Upload};
 
 /// A directory of backups.
 #[derive(Debug, Clone)]
-pub struct Directory {
+pub struct BackupDirectory {
     root: PathBuf,
     reserve: u64,
 }
 
-impl Directory {
+impl BackupDirectory {
     /// The directory at `root`, which is made with its first file.
-    pub fn new(root: PathBuf) -> Directory {
-        Directory { root, reserve: 0 }
+    pub fn new(root: PathBuf) -> BackupDirectory {
+        BackupDirectory { root, reserve: 0 }
     }
 
     /// Leaves `bytes` free if the directory is on the same disk as `data`: a backup must not stop the node's writes.
-    pub fn sparing(self, data: &Path, bytes: u64) -> Directory {
+    pub fn sparing(self, data: &Path, bytes: u64) -> BackupDirectory {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;
             path.ancestors()
@@ -36,7 +36,7 @@ impl Directory {
         } else {
             0
         };
-        Directory { reserve, ..self }
+        BackupDirectory { reserve, ..self }
     }
 
     /// Renames a file of a backup, durably.
@@ -47,13 +47,13 @@ impl Directory {
     }
 }
 
-impl fmt::Display for Directory {
+impl fmt::Display for BackupDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.root.display().fmt(f)
     }
 }
 
-impl Location for Directory {
+impl Location for BackupDirectory {
     fn backups(&self) -> io::Result<Vec<String>> {
         names_in(&self.root, Path::is_dir)
     }
@@ -108,7 +108,7 @@ fn names_in(directory: &Path, wanted: fn(&Path) -> bool) -> io::Result<Vec<Strin
 
 struct NewFile {
     file: File,
-    directory: Directory,
+    directory: BackupDirectory,
     backup: String,
     name: String,
     temporary: String,
@@ -116,7 +116,7 @@ struct NewFile {
 
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Directory { root, reserve } = &self.directory;
+        let BackupDirectory { root, reserve } = &self.directory;
         if *reserve > 0 && Room::at(root)?.free < reserve.saturating_add(bytes.len() as u64) {
             let why = "the disk is too full: the node needs the remaining space for its data (disk-free-min)";
             return Err(io::Error::new(ErrorKind::StorageFull, why));

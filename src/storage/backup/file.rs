@@ -24,23 +24,23 @@ const HEADER_BYTES: u64 = 12;
 
 /// Identifies the contents of a whole file. Unlike the checksums of frames it also shows frames that changed places.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Summary {
+pub struct FileSummary {
     /// The file's size.
     pub bytes: u64,
     /// The checksums of its frames, chained.
     pub checksum: u64,
 }
 
-impl Default for Summary {
-    fn default() -> Summary {
-        Summary {
+impl Default for FileSummary {
+    fn default() -> FileSummary {
+        FileSummary {
             bytes: MAGIC.len() as u64 + HEADER_BYTES,
             checksum: 0,
         }
     }
 }
 
-impl Summary {
+impl FileSummary {
     fn add(&mut self, len: usize, checksum: u64) {
         self.bytes += HEADER_BYTES + len as u64;
         self.checksum = xxh3_64_with_seed(&checksum.to_be_bytes(), self.checksum);
@@ -51,7 +51,7 @@ impl Summary {
 pub struct BackupWriter {
     file: Box<dyn Upload>,
     frames: u64,
-    summary: Summary,
+    summary: FileSummary,
 }
 
 impl BackupWriter {
@@ -61,7 +61,7 @@ impl BackupWriter {
         Ok(BackupWriter {
             file,
             frames: 0,
-            summary: Summary::default(),
+            summary: FileSummary::default(),
         })
     }
 
@@ -89,7 +89,7 @@ impl BackupWriter {
     }
 
     /// Ends the file and commits it.
-    pub fn finish(mut self) -> io::Result<Summary> {
+    pub fn finish(mut self) -> io::Result<FileSummary> {
         self.header(0, self.frames)?;
         self.file.commit()?;
         Ok(self.summary)
@@ -103,7 +103,7 @@ impl BackupWriter {
 
 /// Where a frame begins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct FramePosition {
     /// Bytes before it; 0 before the first.
     pub at: u64,
     /// Frames before it.
@@ -113,8 +113,8 @@ pub struct Place {
 /// A backup that is being read.
 pub struct BackupReader {
     file: Box<dyn Read + Send>,
-    place: Place,
-    summary: Summary,
+    place: FramePosition,
+    summary: FileSummary,
 }
 
 impl BackupReader {
@@ -124,17 +124,17 @@ impl BackupReader {
         Ok(BackupReader {
             file,
             place,
-            summary: Summary::default(),
+            summary: FileSummary::default(),
         })
     }
 
     /// Opens a backup on the disk.
     pub fn open(path: &Path) -> io::Result<BackupReader> {
-        Self::resume(path, Place::default())
+        Self::resume(path, FramePosition::default())
     }
 
     /// Opens a backup on the disk to read on from a place.
-    pub fn resume(path: &Path, place: Place) -> io::Result<BackupReader> {
+    pub fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
         let mut file = File::open(path)?;
         let first = read_magic(&mut file)?;
         let place = if place.at > 0 { place } else { first };
@@ -142,17 +142,17 @@ impl BackupReader {
         Ok(BackupReader {
             file: Box::new(BufReader::new(file)),
             place,
-            summary: Summary::default(),
+            summary: FileSummary::default(),
         })
     }
 
     /// The summary of the frames that this reader has read.
-    pub fn summary(&self) -> Summary {
+    pub fn summary(&self) -> FileSummary {
         self.summary
     }
 
     /// Where the next frame begins.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> FramePosition {
         self.place
     }
 
@@ -185,7 +185,7 @@ impl BackupReader {
             return Err(damage("a frame does not fit its checksum"));
         }
         self.summary.add(len, sum);
-        self.place = Place {
+        self.place = FramePosition {
             at: self.place.at + HEADER_BYTES + len as u64,
             frames: self.place.frames + 1,
         };
@@ -193,11 +193,11 @@ impl BackupReader {
     }
 }
 
-fn read_magic(file: &mut impl Read) -> io::Result<Place> {
+fn read_magic(file: &mut impl Read) -> io::Result<FramePosition> {
     if read_array::<{ MAGIC.len() }>(file)? != MAGIC {
         return Err(damage("it is no backup, or one of a later program"));
     }
-    Ok(Place {
+    Ok(FramePosition {
         at: MAGIC.len() as u64,
         frames: 0,
     })
@@ -222,19 +222,19 @@ pub fn damage(what: &str) -> io::Error {
 mod tests {
     use std::fs;
 
-    use super::super::{Directory, Location};
+    use super::super::{BackupDirectory, Location};
     use super::*;
 
     fn create(root: &Path) -> BackupWriter {
         BackupWriter::new(
-            Directory::new(root.to_owned())
+            BackupDirectory::new(root.to_owned())
                 .create("nightly", "a.backup")
                 .unwrap(),
         )
         .unwrap()
     }
 
-    fn write(root: &Path, frames: &[&[u8]]) -> Summary {
+    fn write(root: &Path, frames: &[&[u8]]) -> FileSummary {
         let mut writer = create(root);
         frames.iter().for_each(|frame| writer.put(frame).unwrap());
         writer.finish().unwrap()

@@ -108,7 +108,7 @@ impl Store for Gated {
     fn fingerprint(&self) -> crate::storage::Fingerprint {
         self.rows.fingerprint()
     }
-    fn usage(&self) -> crate::storage::Usage {
+    fn usage(&self) -> crate::storage::StoreUsage {
         self.rows.usage()
     }
     fn tend(&self) -> Result<(), StoreError> {

@@ -8,7 +8,7 @@ use std::process::Output;
 use std::thread;
 
 use bytes::BytesMut;
-use redynamo::replication::export::Summary;
+use redynamo::replication::export::ExportSummary;
 use redynamo::resp::{Protocol, encode};
 
 use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};
@@ -282,9 +282,9 @@ fn node_that_sends(snapshot: &'static [u8]) -> u16 {
         let (mut socket, _) = listener.accept().unwrap();
         let mut replies = BytesMut::from("+OK\r\n+OK\r\n\n\n");
         encode(
-            &Summary {
+            &ExportSummary {
                 bytes: 18,
-                ..Summary::default()
+                ..ExportSummary::default()
             }
             .to_reply(),
             Protocol::Resp3,

@@ -4,7 +4,7 @@ use std::fs;
 use std::slice::from_ref;
 
 use redynamo::base::rng::Rng;
-use redynamo::rdb::{self, Reader};
+use redynamo::rdb::{self, SnapshotReader};
 
 use super::data::{NOT_LOGGED, assert_equal, change, fill};
 use super::rig::{Importer, Redis, run};
@@ -180,8 +180,8 @@ fn the_reader_notices_every_cut_and_every_changed_byte() {
     };
     fill(from_ref(&source), 10);
     source.run("DEL user:0:hash user:0:set user:0:zset user:0:list user:0:stream user:1:lengths user:2:long");
-    let read = |bytes: &[u8]| -> Result<u64, rdb::Error> {
-        let mut reader = Reader::open(bytes)?;
+    let read = |bytes: &[u8]| -> Result<u64, rdb::RdbError> {
+        let mut reader = SnapshotReader::open(bytes)?;
         while reader.next_record()?.is_some() {}
         Ok(reader.position())
     };
@@ -191,7 +191,7 @@ fn the_reader_notices_every_cut_and_every_changed_byte() {
         read(&sound).unwrap();
         (0..sound.len()).for_each(|end| {
             assert!(
-                matches!(read(&sound[..end]), Err(rdb::Error::Truncated)),
+                matches!(read(&sound[..end]), Err(rdb::RdbError::Truncated)),
                 "{end}"
             )
         });

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use super::{AT_ONCE, RegionHeads, after, decode, without_hidden};
 use crate::causality::Cell;
 use crate::model::look::RowPage;
-use crate::model::view::Scroll;
+use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};
-use crate::replica::cache::queue_ends::{FEW, Side};
+use crate::replica::cache::queue_ends::{FEW, QueueEnd};
 use crate::storage::{Space, StoreError, Ticket};
 
 impl RegionHeads<'_> {
     /// Rows of a range from one of its ends on, without what clears hide.
     pub(super) fn page(
         &self,
-        side: Side,
+        side: QueueEnd,
         from: &Bytes,
         to: &Bytes,
         limit: usize,
@@ -38,7 +38,13 @@ impl RegionHeads<'_> {
     }
 
     /// What is remembered of the end of an order at which a range begins; else where it has to be read.
-    fn near_edge(&self, side: Side, from: &Bytes, to: &Bytes, limit: usize) -> Result<Near, Fault> {
+    fn near_edge(
+        &self,
+        side: QueueEnd,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<Near, Fault> {
         let mut edges = self.state.edges.borrow_mut();
         // After a failure more is remembered than may be told.
         let known = if self.cache.committer.has_failed() {
@@ -49,7 +55,10 @@ impl RegionHeads<'_> {
         let Some(edge) = known else {
             return Ok(Near::Range(from.clone(), to.clone()));
         };
-        let (end, few) = (if side == Side::First { to } else { from }, limit <= FEW);
+        let (end, few) = (
+            if side == QueueEnd::First { to } else { from },
+            limit <= FEW,
+        );
         let (rows, next) = loop {
             match edge.take(end, if few { limit } else { 1 }) {
                 Ok(taken) => break taken,
@@ -65,8 +74,8 @@ impl RegionHeads<'_> {
             }
         };
         Ok(match (edge.outermost(), side) {
-            (Some(first), Side::First) if !few => Near::Range(first, to.clone()),
-            (Some(behind), Side::Last) if !few => Near::Range(from.clone(), behind),
+            (Some(first), QueueEnd::First) if !few => Near::Range(first, to.clone()),
+            (Some(behind), QueueEnd::Last) if !few => Near::Range(from.clone(), behind),
             _ => Near::Rows(rows, next),
         })
     }
@@ -75,7 +84,7 @@ impl RegionHeads<'_> {
     /// where to go on if there may be more.
     pub(super) fn stored(
         &self,
-        side: Side,
+        side: QueueEnd,
         from: &Bytes,
         to: &Bytes,
         limit: usize,
@@ -87,14 +96,14 @@ impl RegionHeads<'_> {
             .pending
             .borrow_mut()
             .range(start, end, self.latest());
-        if side == Side::Last {
+        if side == QueueEnd::Last {
             pending.reverse();
         }
         let rows = lay_over(
             stored.into_iter().map(Ok),
             pending.into_iter(),
             |cell| cell,
-            side == Side::Last,
+            side == QueueEnd::Last,
         );
         let rows = rows.collect::<Result<_, _>>()?;
         Ok((rows, next))
@@ -103,7 +112,7 @@ impl RegionHeads<'_> {
     /// The same without what they say: keys of their own, which keep nothing else in memory.
     fn names(
         &self,
-        side: Side,
+        side: QueueEnd,
         from: &Bytes,
         to: &Bytes,
         limit: usize,
@@ -115,7 +124,7 @@ impl RegionHeads<'_> {
             .map(|(row, _)| row)
             .filter(|row| !RowKey::is_head(row));
         let mut names: Vec<Bytes> = names.map(|row| Bytes::copy_from_slice(row)).collect();
-        if side == Side::Last {
+        if side == QueueEnd::Last {
             names.reverse();
         }
         for (row, cell) in self
@@ -130,17 +139,23 @@ impl RegionHeads<'_> {
                 _ => {}
             }
         }
-        if side == Side::Last {
+        if side == QueueEnd::Last {
             names.reverse();
         }
         Ok((names, next))
     }
 
     /// Rows as the store has them. To be called before a look at what is pending: what is committed in between is in both.
-    fn raw(&self, side: Side, from: &Bytes, to: &Bytes, limit: usize) -> Result<RawPage, Fault> {
+    fn raw(
+        &self,
+        side: QueueEnd,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<RawPage, Fault> {
         let stored = match side {
-            Side::First => self.store.range(Space::Data, from, to, limit),
-            Side::Last => self.store.range_back(Space::Data, from, to, limit),
+            QueueEnd::First => self.store.range(Space::Data, from, to, limit),
+            QueueEnd::Last => self.store.range_back(Space::Data, from, to, limit),
         };
         let stored = stored.map_err(|error| Fault::Store(error.to_string()))?;
         let last = stored
@@ -148,7 +163,7 @@ impl RegionHeads<'_> {
             .filter(|_| stored.len() >= limit)
             .map(|(row, _)| row);
         let next = last.map(|row| {
-            if side == Side::First {
+            if side == QueueEnd::First {
                 after(row)
             } else {
                 Bytes::copy_from_slice(row)
@@ -170,7 +185,12 @@ impl RegionHeads<'_> {
         (rows, next)
     }
 
-    pub(super) fn scrolled(&self, from: &Bytes, to: &Bytes, back: bool) -> Result<Scroll, Fault> {
+    pub(super) fn scrolled(
+        &self,
+        from: &Bytes,
+        to: &Bytes,
+        back: bool,
+    ) -> Result<CellScroll, Fault> {
         let head = RowKey::head_of(from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
         let head = self.cache.load(self.store, &head)?;
         let stored = match back {
@@ -245,14 +265,14 @@ type RawPage = (Vec<(Bytes, Bytes)>, Option<Bytes>);
 
 /// The range of which a page that ends before `next` is all there is.
 fn bounds<'a>(
-    side: Side,
+    side: QueueEnd,
     from: &'a Bytes,
     to: &'a Bytes,
     next: &'a Option<Bytes>,
 ) -> (&'a Bytes, &'a Bytes) {
     match (side, next) {
-        (Side::First, Some(next)) => (from, next),
-        (Side::Last, Some(next)) => (next, to),
+        (QueueEnd::First, Some(next)) => (from, next),
+        (QueueEnd::Last, Some(next)) => (next, to),
         (_, None) => (from, to),
     }
 }

@@ -3,13 +3,13 @@
 use crate::base::id::Db;
 use crate::commands::core::facts::{CommandFacts, Facts};
 use crate::commands::node::info::REDIS_VERSION;
-use crate::metrics::Page;
+use crate::metrics::MetricsPage;
 use crate::metrics::redis as r;
 use crate::ring::slot::SLOTS;
 use crate::server::Server;
 
 /// Puts all of it on the page.
-pub fn show(server: &Server, page: &mut Page) {
+pub fn show(server: &Server, page: &mut MetricsPage) {
     let facts = super::super::facts::of(server);
     identity(server, &facts, page);
     clients(&facts, page);
@@ -21,7 +21,7 @@ pub fn show(server: &Server, page: &mut Page) {
     page.whole(&r::SLOWLOG_LENGTH, &[], server.slow.len() as u64);
 }
 
-fn identity(server: &Server, facts: &Facts, page: &mut Page) {
+fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
     let mode = if server.settings.config().cluster_port.is_some() {
         "cluster"
     } else {
@@ -43,7 +43,7 @@ fn identity(server: &Server, facts: &Facts, page: &mut Page) {
     page.whole(&r::CONNECTED_SLAVES, &[], 0);
 }
 
-fn clients(Facts { clients, stats, .. }: &Facts, page: &mut Page) {
+fn clients(Facts { clients, stats, .. }: &Facts, page: &mut MetricsPage) {
     page.whole(&r::CONNECTED_CLIENTS, &[], clients.connected);
     page.whole(&r::BLOCKED_CLIENTS, &[], clients.blocked);
     page.whole(&r::MAXCLIENTS, &[], clients.max);
@@ -57,7 +57,7 @@ fn commands(
     Facts {
         commands, stats, ..
     }: &Facts,
-    page: &mut Page,
+    page: &mut MetricsPage,
 ) {
     page.count(&r::COMMANDS_PROCESSED, &[], stats.commands);
     page.count(&r::KEYSPACE_HITS, &[], stats.keyspace_hits);
@@ -80,7 +80,7 @@ fn commands(
     page.fractions_by(&r::COMMANDS_DURATION, took);
 }
 
-fn memory(Facts { memory, .. }: &Facts, page: &mut Page) {
+fn memory(Facts { memory, .. }: &Facts, page: &mut MetricsPage) {
     page.whole(&r::MEMORY_USED, &[], memory.used);
     page.whole(&r::MEMORY_RSS, &[], memory.rss);
     page.whole(&r::MEMORY_PEAK, &[], memory.peak);
@@ -94,7 +94,7 @@ fn memory(Facts { memory, .. }: &Facts, page: &mut Page) {
 }
 
 /// The first database is always there, as in the exporter. Dashboards add up what all nodes say, so each counts its own.
-fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut Page) {
+fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut MetricsPage) {
     let mut keyspace = server.coordinated_keyspace();
     keyspace.entry(Db(0)).or_default();
     for (db, tally) in keyspace {
@@ -106,13 +106,13 @@ fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut Page) {
     page.count(&r::EVICTED_KEYS, &[], 0);
 }
 
-fn persistence(Facts { persistence, .. }: &Facts, page: &mut Page) {
+fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
     page.whole(&r::LAST_SAVE, &[], persistence.last_sync_s);
     page.whole(&r::LAST_SAVE_STATUS, &[], persistence.writable.into());
 }
 
 /// Slots as any node serves them, whichever face its clients use.
-fn cluster(server: &Server, page: &mut Page) {
+fn cluster(server: &Server, page: &mut MetricsPage) {
     let view = server.node().coordinator.view.load_full();
     let partitions = view.ring.partitions();
     let covered = partitions

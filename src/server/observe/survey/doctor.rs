@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{Node, Own, Survey};
+use super::{Own, Survey, SurveyedNode};
 
 /// Settings that have to be the same on every node.
 pub(super) const ALIKE: [&str; 11] = [
@@ -130,7 +130,7 @@ fn doubtful(what: String, advice: &str) -> Finding {
 
 fn certificates(survey: &Survey) -> Vec<Finding> {
     let advice = "write a new one to the same files: redynamo help RedynamoCertificateExpiring";
-    let finding = |(node, own): (&Node, &Own)| match own
+    let finding = |(node, own): (&SurveyedNode, &Own)| match own
         .text("certificate_seconds_left")
         .parse::<i64>()
         .ok()?
@@ -355,7 +355,10 @@ fn repairs(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Names of nodes by what they say of something.
-fn by_value(survey: &Survey, of: impl Fn(&Node, &Own) -> String) -> BTreeMap<String, Vec<&str>> {
+fn by_value(
+    survey: &Survey,
+    of: impl Fn(&SurveyedNode, &Own) -> String,
+) -> BTreeMap<String, Vec<&str>> {
     let mut all: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     survey
         .answered()
@@ -403,7 +406,7 @@ pub(crate) mod tests {
                 .collect(),
             hot_keys: vec![("user:1".to_owned(), 40.0)],
         };
-        let node = |name: &&str| Node {
+        let node = |name: &&str| SurveyedNode {
             name: (*name).to_owned(),
             tls_address: String::new(),
             address: "127.0.0.1:1".to_owned(),

@@ -5,10 +5,10 @@ use std::fmt::Write;
 use serde_json::{Value, json};
 
 use super::doctor::{Grade, findings};
-use super::{Node, Own, Survey};
+use super::{Own, Survey, SurveyedNode};
 
 /// A title, and what stands below it.
-type Column = (&'static str, fn(&Node, &Own) -> String);
+type Column = (&'static str, fn(&SurveyedNode, &Own) -> String);
 
 /// What is shown of each node.
 pub const COLUMNS: [Column; 11] = [
@@ -46,7 +46,7 @@ fn state(own: &Own) -> &'static str {
 }
 
 /// One line for a node, by columns; of one that does not answer what is believed of it.
-pub fn line(node: &Node) -> Vec<String> {
+pub fn line(node: &SurveyedNode) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
@@ -141,7 +141,7 @@ pub fn text(survey: &Survey) -> String {
 
 /// The same for programs.
 pub fn to_json(survey: &Survey) -> Value {
-    let node = |node: &Node| {
+    let node = |node: &SurveyedNode| {
         let own = node.own.as_ref().ok();
         json!({
             "name": node.name, "address": node.address, "zone": node.zone, "weight": node.weight,
