@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Local(plan)) => ended(cli::local::run_until_signal(&plan)),
         Ok(Invocation::Export(export, entrance)) => ended(export.run(&entrance)),
         Ok(Invocation::Ping(entrance)) => ping(&entrance),
-        Ok(Invocation::Wait(entrance, patience)) => ended(cli::ping::wait(&entrance, patience)),
+        Ok(Invocation::Wait(entrance, timeout)) => ended(cli::ping::wait(&entrance, timeout)),
         Ok(Invocation::Import(import, entrance)) => ended(import.run(entrance)),
         Ok(Invocation::Show(view, entrance)) => cli::show(view, &entrance),
         Ok(Invocation::Explain(text)) => {

@@ -287,7 +287,7 @@ mod local {
     use tokio::sync::oneshot;
 
     /// More than any step takes on a busy machine.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     type Said = Arc<Mutex<Vec<u8>>>;
 
@@ -389,7 +389,7 @@ mod local {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        if tokio::time::timeout(PATIENCE, heard).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, heard).await.is_err() {
             panic!("'{wanted}' was not said in:\n{}", text(said));
         }
     }
@@ -438,7 +438,7 @@ mod local {
 
         stop.send(()).unwrap();
         assert_eq!(
-            tokio::time::timeout(PATIENCE, running)
+            tokio::time::timeout(TIMEOUT, running)
                 .await
                 .unwrap()
                 .unwrap(),
@@ -458,7 +458,7 @@ mod local {
                         address: format!("127.0.0.1:{}", port + node),
                         ..Entrance::default()
                     },
-                    PATIENCE
+                    TIMEOUT
                 )
                 .is_err(),
                 "node {node} still answers"
@@ -472,7 +472,7 @@ mod local {
         let said = Said::default();
         let output = Arc::clone(&said);
         let result = tokio::time::timeout(
-            PATIENCE,
+            TIMEOUT,
             run(&plan, &program(), std::future::pending(), output),
         )
         .await;
@@ -497,7 +497,7 @@ mod real_local {
     use redynamo::cli::ping::ping;
     use redynamo::cli::survey::Entrance;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// The program, ended with the test however that ends; its nodes end with it.
     struct Local {
@@ -542,7 +542,7 @@ mod real_local {
             let began = Instant::now();
             while !self.text().contains(wanted) {
                 assert!(
-                    began.elapsed() < PATIENCE,
+                    began.elapsed() < TIMEOUT,
                     "'{wanted}' was not said in:\n{}",
                     self.text()
                 );
@@ -567,7 +567,7 @@ mod real_local {
                     return status;
                 }
                 assert!(
-                    began.elapsed() < PATIENCE,
+                    began.elapsed() < TIMEOUT,
                     "it does not end:\n{}",
                     self.text()
                 );
@@ -583,11 +583,11 @@ mod real_local {
                         address: format!("127.0.0.1:{}", self.port + node),
                         ..Entrance::default()
                     },
-                    PATIENCE,
+                    TIMEOUT,
                 )
                 .is_ok()
                 {
-                    assert!(began.elapsed() < PATIENCE, "node {node} still answers");
+                    assert!(began.elapsed() < TIMEOUT, "node {node} still answers");
                     sleep(Duration::from_millis(10));
                 }
             }
@@ -650,11 +650,11 @@ mod real_local {
                 address: format!("127.0.0.1:{}", local.port + 1),
                 ..Entrance::default()
             },
-            PATIENCE,
+            TIMEOUT,
         )
         .is_err()
         {
-            assert!(began.elapsed() < PATIENCE, "it does not return: {command}");
+            assert!(began.elapsed() < TIMEOUT, "it does not return: {command}");
             sleep(Duration::from_millis(10));
         }
         let pid = local.child.id().to_string();

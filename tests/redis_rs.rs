@@ -18,7 +18,7 @@ use redis::{
 use tempfile::TempDir;
 
 /// More than any step takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a node is called that joins the others.
 const JOINED: &str = "joined";
@@ -32,8 +32,8 @@ struct Nodes {
     /// Dropped first.
     _lifeline: Option<ChildStdin>,
     ports: Vec<u16>,
-    /// Ports of the cluster faces; none of a node by itself.
-    faces: Vec<u16>,
+    /// Ports of cluster mode; none of a node by itself.
+    modes: Vec<u16>,
     _dir: TempDir,
 }
 
@@ -50,7 +50,7 @@ impl Nodes {
 
     /// Addresses that a cluster client begins with.
     fn cluster(&self) -> Vec<String> {
-        self.faces
+        self.modes
             .iter()
             .map(|port| format!("redis://127.0.0.1:{port}/"))
             .collect()
@@ -76,12 +76,12 @@ impl Nodes {
     /// One node more, which owns its part when this returns.
     fn join(&self) -> Nodes {
         let peer = format!("127.0.0.1:{}", self.ports[0] + 10_000);
-        let face = free_ports(1).to_string();
+        let mode = free_ports(1).to_string();
         let words = [
             "--join",
             &peer,
             "--cluster-port",
-            &face,
+            &mode,
             "--node-name",
             JOINED,
         ];
@@ -100,7 +100,7 @@ impl Nodes {
     fn change_layout(&self, change: impl FnOnce()) {
         let before = self.layout().0;
         change();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !matches!(self.layout(), (version, true) if version > before) {
             assert!(Instant::now() < deadline, "the layout does not change");
             std::thread::sleep(Duration::from_millis(50));
@@ -120,16 +120,16 @@ impl Nodes {
 
     /// Which slots belong to which node, once all of them have some.
     fn slots(&self, connection: &mut Connection) -> Vec<Run> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let slots: Vec<Run> = redis::cmd("CLUSTER")
                 .arg("SLOTS")
                 .query(connection)
                 .unwrap();
             if self
-                .faces
+                .modes
                 .iter()
-                .all(|face| slots.iter().any(|(.., (_, port, ..))| port == face))
+                .all(|mode| slots.iter().any(|(.., (_, port, ..))| port == mode))
             {
                 return slots;
             }
@@ -139,7 +139,7 @@ impl Nodes {
     }
 
     fn start(count: u16, words: impl FnOnce(&mut Command) -> &mut Command) -> Nodes {
-        let (base, faces, dir) = (
+        let (base, modes, dir) = (
             free_ports(count),
             free_ports(count),
             tempfile::tempdir().unwrap(),
@@ -150,7 +150,7 @@ impl Nodes {
                 "local",
                 &count.to_string(),
                 "--cluster-port",
-                &faces.to_string(),
+                &modes.to_string(),
             ]);
         }
         command.args([
@@ -179,8 +179,8 @@ impl Nodes {
         );
         // Somebody has to read on, or they block.
         std::thread::spawn(move || lines.for_each(drop));
-        let faces = if count > 1 {
-            (faces..faces + count).collect()
+        let modes = if count > 1 {
+            (modes..modes + count).collect()
         } else {
             Vec::new()
         };
@@ -188,7 +188,7 @@ impl Nodes {
             process,
             _lifeline: lifeline,
             ports: (base..base + count).collect(),
-            faces,
+            modes,
             _dir: dir,
         };
         nodes.await_each_other();
@@ -197,7 +197,7 @@ impl Nodes {
 
     /// Waits until every node knows that all of them are there.
     fn await_each_other(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let all = i64::try_from(self.ports.len()).unwrap();
         for port in &self.ports {
             while !written_by_all(*port, all).unwrap_or(true) {
@@ -427,9 +427,9 @@ struct Seen {
 impl Seen {
     /// Nothing yet. Of its keys every third belongs to each of three nodes.
     fn nothing(nodes: &Nodes) -> Seen {
-        let mut connection = connect(nodes.faces[0], ProtocolVersion::RESP2);
+        let mut connection = connect(nodes.modes[0], ProtocolVersion::RESP2);
         let slots = nodes.slots(&mut connection);
-        let mut face_of = |key: &String| {
+        let mut mode_of = |key: &String| {
             let slot: u16 = redis::cmd("CLUSTER")
                 .arg("KEYSLOT")
                 .arg(key)
@@ -442,10 +442,10 @@ impl Seen {
                 .2
                 .1
         };
-        let mut keys: Vec<Vec<String>> = vec![Vec::new(); nodes.faces.len()];
+        let mut keys: Vec<Vec<String>> = vec![Vec::new(); nodes.modes.len()];
         for key in (0..1_000).map(|n| format!("cluster:{n}")) {
-            let face = face_of(&key);
-            keys[nodes.faces.iter().position(|known| *known == face).unwrap()].push(key);
+            let mode = mode_of(&key);
+            keys[nodes.modes.iter().position(|known| *known == mode).unwrap()].push(key);
         }
         Seen {
             keys: (0..KEYS).map(|n| keys[n % 3][n / 3].clone()).collect(),

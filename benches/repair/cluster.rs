@@ -20,7 +20,7 @@ const LOADERS: usize = 4;
 /// How often it is looked whether something holds.
 const LOOK: Duration = Duration::from_millis(500);
 /// What starting, joining and catching up may take.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Three nodes, all owners of everything. They end with this value.
 pub struct Cluster {
@@ -259,7 +259,7 @@ pub fn says(info: &BTreeMap<String, String>, name: &str, value: &str) -> bool {
 }
 
 pub async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds().await {
         assert!(Instant::now() < deadline, "it took too long");
         sleep(LOOK).await;

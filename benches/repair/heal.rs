@@ -19,7 +19,7 @@ const AT_ONCE: usize = 500;
 /// Of the keys that did not diverge, every how-manieth is looked at as well.
 const SAMPLE: usize = 97;
 /// What equality may take before this gives up.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn run(options: &Options) {
     let cluster = Cluster::start(&[
@@ -154,7 +154,7 @@ async fn until_equal(cluster: &Cluster, keys: &[u64]) -> (Duration, usize) {
             return (began.elapsed(), looks);
         }
         assert!(
-            began.elapsed() < PATIENCE,
+            began.elapsed() < TIMEOUT,
             "replicas differ after {:?}",
             began.elapsed()
         );

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The first: what a full repair does to clients. The third node is emptied; the latency of a steady load while it pulls
-//! everything, against the same load a moment later without, in turns; with admission control and without. Nodes and load
+//! everything, against the same load a moment later without, in turns; with throttling and without. Nodes and load
 //! share one machine: read the ratios of the middle rounds, and take a rate that leaves most of the machine idle. The last
 //! column is of the 99th percentiles of all seconds the middle one, which a single stall does not touch.
 //!

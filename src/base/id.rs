@@ -29,7 +29,7 @@ impl Db {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Partition(pub u16);
 
-/// One database's share of a partition: the unit of locking, clock and hash tree. Databases have clocks of their own so
+/// One database's share of a partition: the unit of locking, clock and Merkle tree. Databases have clocks of their own so
 /// that flushing one is one message, and so that each may have its own number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Region {

@@ -67,9 +67,9 @@ pub const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
 pub const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
 
 /// Most changes that are told on behind their replies, and their bytes: what is beyond, syncs heal.
-pub const MAX_TOLD_BEHIND: usize = 65_536;
+pub const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 
-/// See [`MAX_TOLD_BEHIND`].
+/// See [`MAX_FAN_OUTS_BEHIND`].
 pub const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
 
 /// Most siblings a client's write may leave in one row. Merging never refuses: limits hold at the client's edge only.

@@ -53,11 +53,11 @@ pub fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C
         .collect()
 }
 
-/// The live versions of a row, ascending by dot. With a head row ride the local facts of its key.
+/// The live versions of a row, ascending by dot. With a head row rides the summary of its key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cell {
     versions: SmallVec<[Version; 1]>,
-    local: Option<Box<KeySummary>>,
+    summary: Option<Box<KeySummary>>,
 }
 
 /// What one command, or one repair, changes in a row.
@@ -135,27 +135,27 @@ impl Cell {
 
     /// True when the row need not be stored.
     pub fn is_blank(&self) -> bool {
-        self.versions.is_empty() && self.local.is_none()
+        self.versions.is_empty() && self.summary.is_none()
     }
 
     /// What is known here of the key's collections, if this is a head row.
-    pub fn local(&self) -> Option<&KeySummary> {
-        self.local.as_deref()
+    pub fn summary(&self) -> Option<&KeySummary> {
+        self.summary.as_deref()
     }
 
-    /// The same versions with other local facts.
-    pub fn with_local(&self, local: KeySummary) -> Cell {
+    /// The same versions with another key summary.
+    pub fn with_summary(&self, summary: KeySummary) -> Cell {
         let mut cell = Cell {
             versions: self.versions.clone(),
-            local: None,
+            summary: None,
         };
-        cell.set_local(Some(Box::new(local)));
+        cell.set_summary(Some(Box::new(summary)));
         cell
     }
 
     /// Replaces that; nothing is as good as none.
-    pub fn set_local(&mut self, local: Option<Box<KeySummary>>) {
-        self.local = local.filter(|local| !local.is_empty());
+    pub fn set_summary(&mut self, summary: Option<Box<KeySummary>>) {
+        self.summary = summary.filter(|summary| !summary.is_empty());
     }
 
     /// The contexts of what ended the key's collections and is not forgotten yet.
@@ -163,14 +163,17 @@ impl Cell {
         self.versions
             .iter()
             .filter_map(|version| match &version.payload {
-                Payload::Cleared(clock) => Some((version.dot, clock)),
+                Payload::RangeTombstone(clock) => Some((version.dot, clock)),
                 _ => None,
             })
     }
 
     /// Of a head row: all that it hides of the key's other rows, which nearly always is nothing.
     pub fn hides(&self) -> Option<Cow<'_, Clock>> {
-        let hidden = self.local.as_ref().and_then(|local| local.hidden.as_ref());
+        let hidden = self
+            .summary
+            .as_ref()
+            .and_then(|summary| summary.hidden.as_ref());
         let mut all = hidden
             .into_iter()
             .chain(self.cleared().map(|(_, clock)| clock));
@@ -183,7 +186,10 @@ impl Cell {
 
     /// Of a head row: whether there is something to be done about what ended its collections.
     pub fn is_ended(&self) -> bool {
-        self.local.as_ref().is_some_and(|local| local.remembers) || self.hides().is_some()
+        self.summary
+            .as_ref()
+            .is_some_and(|summary| summary.remembers)
+            || self.hides().is_some()
     }
 
     /// The versions, ascending by dot.
@@ -283,7 +289,7 @@ impl Cell {
     pub fn answer(&self, known: Known<'_>, theirs: &[Dot]) -> RowAnswer {
         let lacking = |mine: &&Version| !theirs.contains(&mine.dot) && !known.clears(mine.dot);
         let mut answer = RowAnswer {
-            digest: self.local.as_ref().map_or(0, |local| local.digest()),
+            digest: self.summary.as_ref().map_or(0, |summary| summary.digest()),
             ..RowAnswer::default()
         };
         answer
@@ -322,8 +328,8 @@ impl Cell {
     /// Appends the cell as it is stored.
     pub fn put_stored(&self, out: &mut impl BufMut) {
         put_versions(out, &self.versions);
-        if let Some(local) = &self.local {
-            local.put(out);
+        if let Some(summary) = &self.summary {
+            summary.put(out);
         }
     }
 
@@ -331,7 +337,7 @@ impl Cell {
     pub fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
         let mut cell = Cell::read(reader)?;
         if reader.remaining() > 0 {
-            cell.local = Some(Box::new(KeySummary::read(reader)?));
+            cell.summary = Some(Box::new(KeySummary::read(reader)?));
         }
         Ok(cell)
     }
@@ -570,7 +576,7 @@ mod tests {
     fn one_dot_is_one_version_whatever_comes_under_its_name() {
         let mut cell = cell([1]);
         cell.insert(Version {
-            payload: Payload::Run(CounterShare::of(None, 1)),
+            payload: Payload::Share(CounterShare::of(None, 1)),
             ..version(1)
         });
         assert_eq!(cell.versions(), [version(1)]);

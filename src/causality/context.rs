@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::cell::Version;
 use super::clock::Clock;
-use super::counter::{Seen, run_of, seen_over};
+use super::counter::{Seen, seen_over, share_of};
 use super::dot::{Dot, put_dots, read_dots};
 use super::payload::Payload;
 use crate::base::codec::{Decoded, Reader};
@@ -57,7 +57,7 @@ pub enum ContextError {
 pub struct Context {
     /// Dots of all versions it saw.
     pub dots: Vec<Dot>,
-    /// Sums of the counter runs it saw.
+    /// Sums of the counter shares it saw.
     pub seen: Seen,
     /// Of a key with collections: all that was known of the region. What of the key's rows it names has been seen.
     pub clear: Option<Clock>,
@@ -68,13 +68,13 @@ impl Context {
     pub fn of(versions: &[Version]) -> Context {
         let mut seen = seen_over(versions.iter());
         for version in versions {
-            if let Some((run, state)) = run_of(version) {
-                seen.note(run, version.dot.counter, state.sum);
+            if let Some((share, state)) = share_of(version) {
+                seen.note(share, version.dot.counter, state.sum);
             }
         }
         let named = versions
             .iter()
-            .filter(|version| !matches!(version.payload, Payload::Cleared(_)));
+            .filter(|version| !matches!(version.payload, Payload::RangeTombstone(_)));
         Context {
             dots: named.map(|version| version.dot).collect(),
             seen,

@@ -1,12 +1,12 @@
 //! Rule 3 (counters): every increment counts once, also against a concurrent SET or DEL.
 //!
-//! An actor's increments form a *run*: a version whose sum it raises while it holds that version live. SET, DEL and PUT
-//! note the sums they replace, so that a run which went on elsewhere counts only for what came after.
+//! An actor's increments form a *share*: a version whose sum it raises while it holds that version live. SET, DEL and PUT
+//! note the sums they replace, so that a share which went on elsewhere counts only for what came after.
 //!
-//! `value = base + Σ over runs (sum − latest seen sum)`, where of several live versions of a run the highest dot
+//! `value = base + Σ over shares (sum − latest seen sum)`, where of several live versions of a share the highest dot
 //! counts, and a version that the seen dot covers counts nothing.
 //!
-//! With one coordinator per key, SET and DEL leave nothing behind. What they record of other actors' runs (a void, or a
+//! With one coordinator per key, SET and DEL leave nothing behind. What they record of other actors' shares (a counter tombstone, or a
 //! value's `seen`) is never collected.
 
 use bytes::BufMut;
@@ -17,36 +17,36 @@ use super::dot::Dot;
 use super::payload::{CounterShare, Payload};
 use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
 
-/// Sums of runs that a version replaced: run → counter of the dot that had the sum, and the sum. Runs are named by the
-/// dot that began them, whose actor gave every later dot of the run.
+/// Sums of shares that a version replaced: share → counter of the dot that had the sum, and the sum. Shares are named by the
+/// dot that began them, whose actor gave every later dot of the share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
     #[expect(
         clippy::box_collection,
         reason = "nearly every value has seen no run, and values are many"
     )]
-    runs: Option<Box<Vec<(Dot, u64, i128)>>>,
+    shares: Option<Box<Vec<(Dot, u64, i128)>>>,
 }
 
 impl Seen {
-    /// True when no run was seen.
+    /// True when no share was seen.
     pub fn is_empty(&self) -> bool {
-        self.runs.is_none()
+        self.shares.is_none()
     }
 
-    /// Run, counter, sum; ascending by run.
+    /// Share, counter, sum; ascending by share.
     pub fn iter(&self) -> impl Iterator<Item = &(Dot, u64, i128)> {
-        self.runs.iter().flat_map(|runs| runs.iter())
+        self.shares.iter().flat_map(|shares| shares.iter())
     }
 
-    /// Remembers that `run` stood at `sum` with the dot `counter`. The later dot wins, never the larger sum: a run that
+    /// Remembers that `share` stood at `sum` with the dot `counter`. The later dot wins, never the larger sum: a share that
     /// was decremented is later and smaller.
-    pub fn note(&mut self, run: Dot, counter: u64, sum: i128) {
-        let runs = self.runs.get_or_insert_default();
-        match runs.binary_search_by_key(&run, |(name, ..)| *name) {
-            Ok(at) if runs[at].1 < counter => runs[at] = (run, counter, sum),
+    pub fn note(&mut self, share: Dot, counter: u64, sum: i128) {
+        let shares = self.shares.get_or_insert_default();
+        match shares.binary_search_by_key(&share, |(name, ..)| *name) {
+            Ok(at) if shares[at].1 < counter => shares[at] = (share, counter, sum),
             Ok(_) => {}
-            Err(at) => runs.insert(at, (run, counter, sum)),
+            Err(at) => shares.insert(at, (share, counter, sum)),
         }
     }
 
@@ -54,31 +54,31 @@ impl Seen {
     pub fn merge(&mut self, other: &Seen) {
         other
             .iter()
-            .for_each(|(run, counter, sum)| self.note(*run, *counter, *sum));
+            .for_each(|(share, counter, sum)| self.note(*share, *counter, *sum));
     }
 
-    /// What was seen of `run`: counter and sum.
-    pub fn of(&self, run: Dot) -> Option<(u64, i128)> {
+    /// What was seen of `share`: counter and sum.
+    pub fn of(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
-            .find(|(name, ..)| *name == run)
+            .find(|(name, ..)| *name == share)
             .map(|(_, counter, sum)| (*counter, *sum))
     }
 
     /// Lets go of what `keep` does not ask for.
     pub fn retain(&mut self, mut keep: impl FnMut(Dot) -> bool) {
-        if let Some(runs) = &mut self.runs {
-            runs.retain(|(run, ..)| keep(*run));
-            if runs.is_empty() {
-                self.runs = None;
+        if let Some(shares) = &mut self.shares {
+            shares.retain(|(share, ..)| keep(*share));
+            if shares.is_empty() {
+                self.shares = None;
             }
         }
     }
 
-    /// Appends a count, then run, counter and sum of each.
+    /// Appends a count, then share, counter and sum of each.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.iter().count() as u64);
-        for (run, counter, sum) in self.iter() {
-            run.put(out);
+        for (share, counter, sum) in self.iter() {
+            share.put(out);
             put_varint(out, *counter);
             put_i128(out, *sum);
         }
@@ -94,20 +94,20 @@ impl Seen {
     }
 }
 
-/// The run that a version belongs to, if it is one of a run.
-pub fn run_of(version: &Version) -> Option<(Dot, &CounterShare)> {
+/// The share that a version belongs to, if it is one of a share.
+pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
     match &version.payload {
-        Payload::Run(run) => Some((run.first.unwrap_or(version.dot), run)),
+        Payload::Share(share) => Some((share.first.unwrap_or(version.dot), share)),
         _ => None,
     }
 }
 
-/// What a version remembers of runs, if anything.
+/// What a version remembers of shares, if anything.
 pub fn seen_in(version: &Version) -> Option<&Seen> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
-        Payload::Void(seen) => seen,
-        Payload::Run(_) | Payload::Expiry(_) | Payload::Cleared(_) => return None,
+        Payload::CounterTombstone(seen) => seen,
+        Payload::Share(_) | Payload::Expiry(_) | Payload::RangeTombstone(_) => return None,
     };
     Some(seen).filter(|seen| !seen.is_empty())
 }
@@ -116,14 +116,14 @@ pub fn seen_in(version: &Version) -> Option<&Seen> {
 pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone) -> Seen {
     let mut seen = seen_over(versions.clone());
     for version in versions {
-        if let Some((run, CounterShare { sum, .. })) = run_of(version) {
-            seen.note(run, version.dot.counter, *sum);
+        if let Some((share, CounterShare { sum, .. })) = share_of(version) {
+            seen.note(share, version.dot.counter, *sum);
         }
     }
     seen
 }
 
-/// What the values and voids among `versions` have seen, together.
+/// What the values and counter tombstones among `versions` have seen, together.
 pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     let mut seen = Seen::default();
     versions
@@ -132,11 +132,11 @@ pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     seen
 }
 
-/// What the live runs among `runs` add to the base, given what all live values and voids have `seen`; none when no run
-/// counts, so that a key of nothing but spent runs is absent.
-pub fn total<'a>(runs: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option<i128> {
+/// What the live shares among `shares` add to the base, given what all live values and counter tombstones have `seen`; none when no share
+/// counts, so that a key of nothing but spent shares is absent.
+pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option<i128> {
     let mut total = None;
-    for (sum, replaced) in counted(runs, seen) {
+    for (sum, replaced) in counted(shares, seen) {
         // Saturating, because a peer's bytes are not to be trusted with a panic; increments cannot come near.
         let added = sum.saturating_sub(replaced.unwrap_or(0));
         total = Some(added.saturating_add(total.unwrap_or(0)));
@@ -144,26 +144,26 @@ pub fn total<'a>(runs: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option
     total
 }
 
-/// The runs that count, in the order of their dots: what each has added up to, and what of that had been replaced.
+/// The shares that count, in the order of their dots: what each has added up to, and what of that had been replaced.
 pub fn counted<'a>(
-    runs: impl Iterator<Item = &'a Version>,
+    shares: impl Iterator<Item = &'a Version>,
     seen: &Seen,
 ) -> impl Iterator<Item = (i128, Option<i128>)> {
     let mut live: SmallVec<[(Dot, u64, i128); 4]> = SmallVec::new();
-    for version in runs {
-        let Some((run, CounterShare { sum, .. })) = run_of(version) else {
+    for version in shares {
+        let Some((share, CounterShare { sum, .. })) = share_of(version) else {
             continue;
         };
-        match live.iter_mut().find(|(name, ..)| *name == run) {
+        match live.iter_mut().find(|(name, ..)| *name == share) {
             Some(known) if known.1 < version.dot.counter => {
-                *known = (run, version.dot.counter, *sum)
+                *known = (share, version.dot.counter, *sum)
             }
             Some(_) => {}
-            None => live.push((run, version.dot.counter, *sum)),
+            None => live.push((share, version.dot.counter, *sum)),
         }
     }
     live.into_iter()
-        .filter_map(move |(run, counter, sum)| match seen.of(run) {
+        .filter_map(move |(share, counter, sum)| match seen.of(share) {
             Some((covered, _)) if counter <= covered => None,
             replaced => Some((sum, replaced.map(|(_, sum)| sum))),
         })
@@ -192,17 +192,18 @@ mod tests {
         }
     }
 
-    fn run(counter: u64, first: Option<u64>, sum: i128) -> Version {
+    fn share(counter: u64, first: Option<u64>, sum: i128) -> Version {
         version(
             dot(counter),
-            Payload::Run(CounterShare::of(first.map(dot), sum)),
+            Payload::Share(CounterShare::of(first.map(dot), sum)),
         )
     }
 
-    fn seen(runs: &[(u64, u64, i128)]) -> Seen {
+    fn seen(shares: &[(u64, u64, i128)]) -> Seen {
         let mut seen = Seen::default();
-        runs.iter()
-            .for_each(|(run, counter, sum)| seen.note(dot(*run), *counter, *sum));
+        shares
+            .iter()
+            .for_each(|(share, counter, sum)| seen.note(dot(*share), *counter, *sum));
         seen
     }
 
@@ -217,20 +218,24 @@ mod tests {
     }
 
     #[test]
-    fn runs_add_up_and_without_one_that_counts_there_is_no_total() {
+    fn shares_add_up_and_without_one_that_counts_there_is_no_total() {
         let none = Seen::default();
         assert_eq!(total([].iter(), &none), None);
-        assert_eq!(total([run(1, None, 0)].iter(), &none), Some(0));
+        assert_eq!(total([share(1, None, 0)].iter(), &none), Some(0));
         assert_eq!(
-            total([run(1, None, 5), run(7, Some(2), -2)].iter(), &none),
+            total([share(1, None, 5), share(7, Some(2), -2)].iter(), &none),
             Some(3)
         );
         assert_eq!(total([value(1, Seen::default())].iter(), &none), None);
     }
 
     #[test]
-    fn of_several_versions_of_a_run_the_last_counts_in_whatever_order_they_lie() {
-        let versions = [run(3, Some(1), 9), run(1, None, 5), run(4, Some(1), 2)];
+    fn of_several_versions_of_a_share_the_last_counts_in_whatever_order_they_lie() {
+        let versions = [
+            share(3, Some(1), 9),
+            share(1, None, 5),
+            share(4, Some(1), 2),
+        ];
         assert_eq!(total(versions.iter(), &Seen::default()), Some(2));
         assert_eq!(total(versions.iter().rev(), &Seen::default()), Some(2));
     }
@@ -238,21 +243,21 @@ mod tests {
     #[test]
     fn what_was_seen_counts_no_more_and_what_came_after_does() {
         assert_eq!(
-            total([run(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])),
+            total([share(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])),
             Some(5)
         );
         assert_eq!(
-            total([run(3, Some(1), 4)].iter(), &seen(&[(1, 3, 4)])),
+            total([share(3, Some(1), 4)].iter(), &seen(&[(1, 3, 4)])),
             None,
             "covered"
         );
         assert_eq!(
-            total([run(2, Some(1), 3)].iter(), &seen(&[(1, 3, 4)])),
+            total([share(2, Some(1), 3)].iter(), &seen(&[(1, 3, 4)])),
             None,
             "covered by a later one"
         );
         assert_eq!(
-            total([run(5, Some(1), 9)].iter(), &seen(&[(2, 3, 4)])),
+            total([share(5, Some(1), 9)].iter(), &seen(&[(2, 3, 4)])),
             Some(9),
             "another run"
         );
@@ -274,9 +279,12 @@ mod tests {
     fn who_replaces_versions_remembers_their_sums_and_all_that_they_had_seen() {
         let versions = [
             value(5, seen(&[(1, 3, 4)])),
-            version(dot(6), Payload::Void(seen(&[(2, 2, 1), (1, 1, 1)]))),
-            run(8, Some(1), 7),
-            run(9, None, 1),
+            version(
+                dot(6),
+                Payload::CounterTombstone(seen(&[(2, 2, 1), (1, 1, 1)])),
+            ),
+            share(8, Some(1), 7),
+            share(9, None, 1),
         ];
         assert_eq!(seen_over(versions.iter()), seen(&[(1, 3, 4), (2, 2, 1)]));
         assert_eq!(
@@ -286,18 +294,21 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_named_by_its_first_dot() {
-        assert_eq!(run_of(&run(4, None, 1)).map(|(name, _)| name), Some(dot(4)));
+    fn a_share_is_named_by_its_first_dot() {
         assert_eq!(
-            run_of(&run(4, Some(2), 1)).map(|(name, _)| name),
+            share_of(&share(4, None, 1)).map(|(name, _)| name),
+            Some(dot(4))
+        );
+        assert_eq!(
+            share_of(&share(4, Some(2), 1)).map(|(name, _)| name),
             Some(dot(2))
         );
-        assert_eq!(run_of(&value(4, Seen::default())), None);
+        assert_eq!(share_of(&value(4, Seen::default())), None);
     }
 
     #[test]
     fn sums_from_untrusted_bytes_saturate() {
-        let row = [run(2, None, i128::MAX), run(4, Some(3), i128::MAX)];
+        let row = [share(2, None, i128::MAX), share(4, Some(3), i128::MAX)];
         assert_eq!(
             total(row.iter(), &seen(&[(3, 3, i128::MIN)])),
             Some(i128::MAX)
@@ -307,7 +318,7 @@ mod tests {
     #[test]
     fn what_is_let_go_is_as_if_never_seen() {
         let mut seen = seen(&[(1, 1, 1), (2, 2, 2)]);
-        seen.retain(|run| run == dot(2));
+        seen.retain(|share| share == dot(2));
         assert_eq!(seen.iter().count(), 1);
         seen.retain(|_| false);
         assert!(seen.is_empty());
@@ -318,12 +329,12 @@ mod tests {
         proptest::collection::vec((any_dot(), 1u64..20), 0..12)
     }
 
-    /// A run has one sum at each of its dots.
+    /// A share has one sum at each of its dots.
     fn noted(notes: &[(Dot, u64)]) -> Seen {
         let mut seen = Seen::default();
-        notes
-            .iter()
-            .for_each(|(run, counter)| seen.note(*run, *counter, i128::from(*counter * 7 % 5) - 2));
+        notes.iter().for_each(|(share, counter)| {
+            seen.note(*share, *counter, i128::from(*counter * 7 % 5) - 2)
+        });
         seen
     }
 

@@ -1,10 +1,10 @@
-//! Local facts: what this replica knows of a key's collections without looking at their rows. They ride with the head row
-//! in memory and in the store, are made at the one door through which rows change, and are neither sent nor merged nor
+//! Key summaries: what this replica knows of a key's collections without looking at their rows. They ride with the head row
+//! in memory and in the store, are made in the apply path, and are neither sent nor merged nor
 //! digested: two replicas with the same rows may well differ in the bounds.
 //!
 //! They make HLEN and SCARD one lookup, and an absent element as cheap as an absent key. A key's digest is the XOR of
 //! its rows' hashes, so the Merkle tree is updated from the head row alone. Checks that replicas are equal must leave
-//! local facts out.
+//! key summaries out.
 
 use std::sync::Arc;
 
@@ -41,8 +41,8 @@ pub struct KindSummary {
     pub count: u64,
     /// Side rows to be seen.
     pub side: u64,
-    /// Rows in which a counter has run.
-    pub runs: u64,
+    /// Rows in which a counter has share.
+    pub shares: u64,
     /// Elements that end by themselves.
     pub ending: u64,
     /// None of those ends before this time, in milliseconds since the epoch.
@@ -143,7 +143,7 @@ impl KindSummary {
             rows: 0,
             count: 0,
             side: 0,
-            runs: 0,
+            shares: 0,
             ending: 0,
             next_end: u64::MAX,
             latest: 0,
@@ -155,13 +155,14 @@ impl KindSummary {
 
     /// Whether all that is left of it is what a removal remembers of others' counters.
     pub fn is_spent(&self) -> bool {
-        !self.is_there() && self.rows == self.runs
+        !self.is_there() && self.rows == self.shares
     }
 
     /// Whether others than `actor` may have counted there, or a life of its own that was lost and had given dots up to `forgot`:
-    /// what turns up of it later must not bring back what is removed now. The highest dot does not tell when the first run began.
-    pub fn has_foreign_runs(&self, actor: Option<ActorId>, forgot: u64) -> bool {
-        self.runs > 0 && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
+    /// what turns up of it later must not bring back what is removed now. The highest dot does not tell when the first share began.
+    pub fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
+        self.shares > 0
+            && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
     }
 
     /// Whether the key is there because of it, all deadlines aside.
@@ -216,7 +217,7 @@ impl KindSummary {
             self.rows,
             self.count,
             self.side,
-            self.runs,
+            self.shares,
             self.ending,
             self.latest,
         ] {
@@ -244,7 +245,7 @@ impl KindSummary {
         part.rows = reader.varint()?;
         part.count = reader.varint()?;
         part.side = reader.varint()?;
-        part.runs = reader.varint()?;
+        part.shares = reader.varint()?;
         part.ending = reader.varint()?;
         part.latest = reader.varint()?;
         if part.ending > 0 {
@@ -291,7 +292,7 @@ mod tests {
             proptest::collection::vec(1u8.., 0..4),
         )
             .prop_map(
-                |([rows, count, side, runs, ending, latest], digest, end, dots, names)| {
+                |([rows, count, side, shares, ending, latest], digest, end, dots, names)| {
                     let next_end = if ending > 0 { end } else { u64::MAX };
                     let kind = if names.is_empty() {
                         Kind::Hash
@@ -302,7 +303,7 @@ mod tests {
                         rows,
                         count,
                         side,
-                        runs,
+                        shares,
                         ending,
                         next_end,
                         latest,
@@ -320,29 +321,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn local_facts_survive_their_encoding(part in any_part(), hidden: bool, under: u64) {
+        fn key_summaries_survive_their_encoding(part in any_part(), hidden: bool, under: u64) {
             let hidden = hidden.then(|| [Dot::new(ActorId(1), 2)].into_iter().collect());
-            let local = KeySummary { parts: [part].into_iter().collect(), hidden, remembers: under % 2 == 1, under };
+            let summary = KeySummary { parts: [part].into_iter().collect(), hidden, remembers: under % 2 == 1, under };
             let mut out = Vec::new();
-            local.put(&mut out);
+            summary.put(&mut out);
             let mut reader = Reader::new(out.into());
-            prop_assert_eq!(KeySummary::read(&mut reader), Ok(local));
+            prop_assert_eq!(KeySummary::read(&mut reader), Ok(summary));
             prop_assert_eq!(reader.finish(), Ok(()));
         }
 
         #[test]
-        fn any_bytes_decode_to_local_facts_or_an_error(raw: Vec<u8>) {
+        fn any_bytes_decode_to_key_summaries_or_an_error(raw: Vec<u8>) {
             let _ = KeySummary::read(&mut Reader::new(raw.into()));
         }
     }
 
     #[test]
     fn parts_stand_in_the_order_of_their_kinds() {
-        let mut local = KeySummary::default();
+        let mut summary = KeySummary::default();
         for kind in [Kind::Set, Kind::Stream, Kind::Hash, Kind::Set] {
-            local.part_mut(kind).rows += 1;
+            summary.part_mut(kind).rows += 1;
         }
-        let kinds: Vec<_> = local
+        let kinds: Vec<_> = summary
             .parts
             .iter()
             .map(|part| (part.kind, part.rows))

@@ -1,4 +1,4 @@
-//! What a version says. One row may hold versions of several sorts side by side (a value, counter runs, an expiry):
+//! What a version says. One row may hold versions of several sorts side by side (a value, counter shares, an expiry):
 //! each is superseded on its own, so that sharing a row costs nothing in meaning and saves reads.
 //!
 //! Tags are on disk and on the wire: explicit, only ever appended.
@@ -19,15 +19,15 @@ pub enum Payload {
     /// A string's bytes.
     Value(Value),
     /// One actor's part of a counter.
-    Run(CounterShare),
+    Share(CounterShare),
     /// What remains of a deleted counter: the sums its deletion had seen (see rule 3 (counters)).
-    Void(Seen),
+    CounterTombstone(Seen),
     /// A deadline, or the word "none", that binds to what it names (see rule 10 (expiry)).
     Expiry(Expiry),
     /// The end of a collection (see rule 2 (range tombstones)): all versions of the key's elements that this clock
     /// contains are superseded. It stays in the head row until every owner's clock has what it names, and only another
     /// that names as much, or who knows that, supersedes it.
-    Cleared(Clock),
+    RangeTombstone(Clock),
 }
 
 impl Payload {
@@ -35,7 +35,10 @@ impl Payload {
     pub fn data_len(&self) -> usize {
         match self {
             Payload::Value(value) => value.data.len(),
-            Payload::Run(_) | Payload::Void(_) | Payload::Expiry(_) | Payload::Cleared(_) => 0,
+            Payload::Share(_)
+            | Payload::CounterTombstone(_)
+            | Payload::Expiry(_)
+            | Payload::RangeTombstone(_) => 0,
         }
     }
 }
@@ -49,7 +52,7 @@ pub struct Value {
     pub deadline: Option<u64>,
     /// The write that last reset the time to live; none when it is this one. APPEND and kin carry it on.
     pub generation: Option<Dot>,
-    /// The sums of counter runs that this value replaced.
+    /// The sums of counter shares that this value replaced.
     pub seen: Seen,
 }
 
@@ -65,10 +68,10 @@ impl Value {
     }
 }
 
-/// A run: what one actor has added since the run began.
+/// A share: what one actor has added since the share began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CounterShare {
-    /// The run's name: the dot of its first increment; none when it is this one.
+    /// The share's name: the dot of its first increment; none when it is this one.
     pub first: Option<Dot>,
     /// What it has added so far. Wide, so that no order of merging can overflow it. Of a score: the bits of a double.
     pub sum: i128,
@@ -77,7 +80,7 @@ pub struct CounterShare {
 }
 
 impl CounterShare {
-    /// A run of integers.
+    /// A share of integers.
     pub fn of(first: Option<Dot>, sum: i128) -> Self {
         CounterShare {
             first,
@@ -99,22 +102,22 @@ pub struct Expiry {
 
 const VALUE: u8 = 1;
 const VALUE_WITH_MORE: u8 = 2;
-const RUN_FIRST: u8 = 3;
-const RUN: u8 = 4;
-const RUN_WIDE: u8 = 5;
-const VOID: u8 = 6;
+const SHARE_FIRST: u8 = 3;
+const SHARE: u8 = 4;
+const SHARE_WIDE: u8 = 5;
+const COUNTER_TOMBSTONE: u8 = 6;
 const EXPIRY: u8 = 7;
-const CLEARED: u8 = 8;
-const RUN_OF_SCORE: u8 = 9;
+const RANGE_TOMBSTONE: u8 = 8;
+const SHARE_OF_SCORE: u8 = 9;
 
 impl Payload {
     /// Appends tag and content.
     pub fn put(&self, out: &mut impl BufMut) {
         match self {
             Payload::Value(value) => put_value(value, out),
-            Payload::Run(run) => put_run(run, out),
-            Payload::Void(seen) => {
-                out.put_u8(VOID);
+            Payload::Share(share) => put_share(share, out),
+            Payload::CounterTombstone(seen) => {
+                out.put_u8(COUNTER_TOMBSTONE);
                 seen.put(out);
             }
             Payload::Expiry(expiry) => {
@@ -122,8 +125,8 @@ impl Payload {
                 put_deadline(expiry.deadline, out);
                 put_dots(out, &expiry.generations);
             }
-            Payload::Cleared(clock) => {
-                out.put_u8(CLEARED);
+            Payload::RangeTombstone(clock) => {
+                out.put_u8(RANGE_TOMBSTONE);
                 clock.put(out);
             }
         }
@@ -139,30 +142,32 @@ impl Payload {
                 generation: read_optional_dot(reader)?,
                 seen: Seen::read(reader)?,
             }),
-            RUN_FIRST => Payload::Run(CounterShare::of(None, reader.signed()?.into())),
-            RUN => Payload::Run(CounterShare::of(
+            SHARE_FIRST => Payload::Share(CounterShare::of(None, reader.signed()?.into())),
+            SHARE => Payload::Share(CounterShare::of(
                 Some(Dot::read(reader)?),
                 reader.signed()?.into(),
             )),
-            RUN_WIDE => Payload::Run(CounterShare::of(read_optional_dot(reader)?, reader.i128()?)),
-            RUN_OF_SCORE => {
+            SHARE_WIDE => {
+                Payload::Share(CounterShare::of(read_optional_dot(reader)?, reader.i128()?))
+            }
+            SHARE_OF_SCORE => {
                 let (first, sum) = (read_optional_dot(reader)?, reader.u64()?.into());
                 let reached = Some(ScoreReached {
                     score: reader.u64()?,
                     beside: reader.u64()?,
                 });
-                Payload::Run(CounterShare {
+                Payload::Share(CounterShare {
                     first,
                     sum,
                     reached,
                 })
             }
-            VOID => Payload::Void(Seen::read(reader)?),
+            COUNTER_TOMBSTONE => Payload::CounterTombstone(Seen::read(reader)?),
             EXPIRY => Payload::Expiry(Expiry {
                 deadline: read_deadline(reader)?,
                 generations: read_dots(reader)?,
             }),
-            CLEARED => Payload::Cleared(Clock::read(reader)?),
+            RANGE_TOMBSTONE => Payload::RangeTombstone(Clock::read(reader)?),
             _ => return Err(DecodeError::Unknown("payload")),
         })
     }
@@ -179,29 +184,29 @@ fn put_value(value: &Value, out: &mut impl BufMut) {
     }
 }
 
-fn put_run(run: &CounterShare, out: &mut impl BufMut) {
-    if let Some(ScoreReached { score, beside }) = run.reached {
-        out.put_u8(RUN_OF_SCORE);
-        put_optional_dot(run.first, out);
-        [run.sum as u64, score, beside]
+fn put_share(share: &CounterShare, out: &mut impl BufMut) {
+    if let Some(ScoreReached { score, beside }) = share.reached {
+        out.put_u8(SHARE_OF_SCORE);
+        put_optional_dot(share.first, out);
+        [share.sum as u64, score, beside]
             .into_iter()
             .for_each(|bits| out.put_u64(bits));
         return;
     }
-    match (i64::try_from(run.sum), run.first) {
+    match (i64::try_from(share.sum), share.first) {
         (Ok(sum), None) => {
-            out.put_u8(RUN_FIRST);
+            out.put_u8(SHARE_FIRST);
             put_signed(out, sum);
         }
         (Ok(sum), Some(first)) => {
-            out.put_u8(RUN);
+            out.put_u8(SHARE);
             first.put(out);
             put_signed(out, sum);
         }
         (Err(_), first) => {
-            out.put_u8(RUN_WIDE);
+            out.put_u8(SHARE_WIDE);
             put_optional_dot(first, out);
-            put_i128(out, run.sum);
+            put_i128(out, share.sum);
         }
     }
 }
@@ -246,7 +251,7 @@ pub(crate) mod tests {
             proptest::collection::vec((any_dot(), 1u64..50, -5i128..5), 0..3).prop_map(|all| {
                 let mut seen = Seen::default();
                 all.into_iter()
-                    .for_each(|(run, counter, sum)| seen.note(run, counter, sum));
+                    .for_each(|(share, counter, sum)| seen.note(share, counter, sum));
                 seen
             })
         };
@@ -264,19 +269,19 @@ pub(crate) mod tests {
                     seen
                 })),
             (proptest::option::of(any_dot()), any::<i128>())
-                .prop_map(|(first, sum)| Payload::Run(CounterShare::of(first, sum))),
+                .prop_map(|(first, sum)| Payload::Share(CounterShare::of(first, sum))),
             (proptest::option::of(any_dot()), any::<i64>())
-                .prop_map(|(first, sum)| Payload::Run(CounterShare::of(first, sum.into()))),
+                .prop_map(|(first, sum)| Payload::Share(CounterShare::of(first, sum.into()))),
             (proptest::option::of(any_dot()), any::<[u64; 3]>()).prop_map(
                 |(first, [sum, score, beside])| {
-                    Payload::Run(CounterShare {
+                    Payload::Share(CounterShare {
                         first,
                         sum: sum.into(),
                         reached: Some(ScoreReached { score, beside }),
                     })
                 }
             ),
-            seen().prop_map(Payload::Void),
+            seen().prop_map(Payload::CounterTombstone),
             (
                 proptest::option::of(0u64..99),
                 proptest::collection::vec(any_dot(), 0..3)
@@ -286,7 +291,7 @@ pub(crate) mod tests {
                     generations
                 })),
             proptest::collection::vec(any_dot(), 0..6)
-                .prop_map(|dots| Payload::Cleared(dots.into_iter().collect())),
+                .prop_map(|dots| Payload::RangeTombstone(dots.into_iter().collect())),
         ]
     }
 

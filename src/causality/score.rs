@@ -1,24 +1,24 @@
 //! Scores of sorted sets: a register that is also a counter, in doubles.
 //!
-//! ZADD writes a value, ZINCRBY extends a run as INCR does (see [`super::counter`]). So increments made at several places all
+//! ZADD writes a value, ZINCRBY extends a share as INCR does (see [`super::counter`]). So increments made at several places all
 //! count, also beside a ZADD, and one that a ZADD had seen counts for nothing more.
 //!
-//! Doubles added up in another order have another last digit. So a run says as well which score it has come to, and beside
+//! Doubles added up in another order have another last digit. So a share says as well which score it has come to, and beside
 //! which other versions that was: as long as those are there and no others, that is the score, to the bit what one Redis
 //! would have. Where increments were concurrent the sums are added up, in one order everywhere.
 
 use xxhash_rust::xxh3::Xxh3;
 
 use super::cell::Version;
-use super::counter::{counted, run_of, seen_over};
+use super::counter::{counted, seen_over, share_of};
 use super::dot::Dot;
 
-/// What a member's score had come to when its run was last extended.
+/// What a member's score had come to when its share was last extended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScoreReached {
     /// The score: the bits of a double.
     pub score: u64,
-    /// The hash of the dots that were in the row beside the run: see [`beside`].
+    /// The hash of the dots that were in the row beside the share: see [`beside`].
     pub beside: u64,
 }
 
@@ -38,14 +38,14 @@ pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
 
 /// The score of a member of which `row` has the versions and `base` the value that wins, if there is any.
 pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
-    let mut runs = row
+    let mut shares = row
         .iter()
-        .filter_map(|version| Some((version.dot, run_of(version)?.1.reached?)))
+        .filter_map(|version| Some((version.dot, share_of(version)?.1.reached?)))
         .peekable();
-    if runs.peek().is_none() {
+    if shares.peek().is_none() {
         return base.unwrap_or(0.0);
     }
-    let reached = runs.find(|(dot, reached)| reached.beside == beside(row, Some(*dot)));
+    let reached = shares.find(|(dot, reached)| reached.beside == beside(row, Some(*dot)));
     if let Some((_, reached)) = reached {
         return f64::from_bits(reached.score);
     }
@@ -71,8 +71,8 @@ mod tests {
     use super::*;
     use crate::base::id::ActorId;
 
-    fn run(actor: u64, counter: u64, sum: f64, reached: ScoreReached) -> Version {
-        let run = CounterShare {
+    fn share(actor: u64, counter: u64, sum: f64, reached: ScoreReached) -> Version {
+        let share = CounterShare {
             first: None,
             sum: sum.to_bits().into(),
             reached: Some(reached),
@@ -80,12 +80,12 @@ mod tests {
         Version {
             dot: Dot::new(ActorId(actor), counter),
             stamp: Stamp::default(),
-            payload: Payload::Run(run),
+            payload: Payload::Share(share),
         }
     }
 
     #[test]
-    fn a_score_is_what_its_run_came_to_as_long_as_nothing_else_is_beside_it() {
+    fn a_score_is_what_its_share_came_to_as_long_as_nothing_else_is_beside_it() {
         let base = Payload::Value(Value::plain("0.1".into()));
         let mut row = Cell::of([Version {
             dot: Dot::new(ActorId(1), 1),
@@ -96,10 +96,10 @@ mod tests {
             score: score.to_bits(),
             beside: beside(row.versions(), None),
         };
-        // 0.1 + 0.2 + 0.3 from the left; the run alone has 0.2 + 0.3.
+        // 0.1 + 0.2 + 0.3 from the left; the share alone has 0.2 + 0.3.
         let (mine, theirs) = (
-            run(1, 4, 0.5, reached(0.1 + 0.2 + 0.3)),
-            run(2, 7, 1.0, reached(1.1)),
+            share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3)),
+            share(2, 7, 1.0, reached(1.1)),
         );
         row.insert(mine);
         assert_eq!(score_of(row.versions(), Some(0.1)), 0.600_000_000_000_000_1);

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
 
 /// How long to wait for a node that starts. One that has much to read, or that waits for a node to join, goes on alone.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the node in the background if it is to be there, and this process is not it; none if this process is the node.
 /// `words` are the words of the command line after the program's name, `stdin` what was read from the standard input.
@@ -37,7 +37,7 @@ pub fn begin(
         );
         return None;
     }
-    let started = start(words, stdin).and_then(|child| see_through(child, PATIENCE));
+    let started = start(words, stdin).and_then(|child| see_through(child, TIMEOUT));
     Some(started.map_err(|error| format!("The node did not start in the background: {error}")))
 }
 
@@ -57,8 +57,8 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
     Ok(child)
 }
 
-/// Passes on what a node says until it is ready, has ended, or `patience` is over.
-fn see_through(mut child: Child, patience: Duration) -> io::Result<()> {
+/// Passes on what a node says until it is ready, has ended, or `timeout` is over.
+fn see_through(mut child: Child, timeout: Duration) -> io::Result<()> {
     let (tell, told) = channel();
     let said = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
     std::thread::spawn(move || {
@@ -66,7 +66,7 @@ fn see_through(mut child: Child, patience: Duration) -> io::Result<()> {
             .map_while(Result::ok)
             .try_for_each(|line| tell.send(line))
     });
-    let until = Instant::now() + patience;
+    let until = Instant::now() + timeout;
     loop {
         match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(line) if line == READY => return Ok(()),
@@ -89,7 +89,7 @@ fn see_through(mut child: Child, patience: Duration) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn seen_through(script: &str, patience: Duration) -> io::Result<()> {
+    fn seen_through(script: &str, timeout: Duration) -> io::Result<()> {
         let mut command = Command::new("sh");
         see_through(
             command
@@ -97,7 +97,7 @@ mod tests {
                 .stderr(Stdio::piped())
                 .spawn()
                 .unwrap(),
-            patience,
+            timeout,
         )
     }
 

@@ -22,21 +22,21 @@ pub trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
 
-/// A socket on which nothing may take longer than `patience`.
-pub fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
+/// A socket on which nothing may take longer than `timeout`.
+pub fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let mut connected = Err(Error::new(ErrorKind::NotFound, "no such address"));
     for candidate in address.to_socket_addrs()? {
-        connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, patience));
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, timeout));
     }
     let socket = connected?;
-    socket.set_read_timeout(Some(patience))?;
-    socket.set_write_timeout(Some(patience))?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.set_write_timeout(Some(timeout))?;
     Ok(socket)
 }
 
-/// Connects to a node; nothing may take longer than `patience`.
-pub fn open(entrance: &Entrance, patience: Duration) -> io::Result<Box<dyn Duplex>> {
-    let socket = dial(&entrance.address, patience)?;
+/// Connects to a node; nothing may take longer than `timeout`.
+pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Box<dyn Duplex>> {
+    let socket = dial(&entrance.address, timeout)?;
     let Some(tls) = &entrance.tls else {
         return Ok(Box::new(socket));
     };
@@ -62,15 +62,15 @@ pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
 /// A connection to a node.
 pub struct NodeClient {
     stream: BufReader<Box<dyn Duplex>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl NodeClient {
-    /// Connects and logs in; nothing may take longer than `patience`.
-    pub fn connect(entrance: &Entrance, patience: Duration) -> io::Result<NodeClient> {
+    /// Connects and logs in; nothing may take longer than `timeout`.
+    pub fn connect(entrance: &Entrance, timeout: Duration) -> io::Result<NodeClient> {
         let mut client = NodeClient {
-            stream: BufReader::new(open(entrance, patience)?),
-            patience,
+            stream: BufReader::new(open(entrance, timeout)?),
+            timeout,
         };
         let mut words = vec!["HELLO", "3"];
         let (user, password) = (entrance.user.as_deref(), entrance.password.as_deref());
@@ -101,7 +101,7 @@ impl NodeClient {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 let why = format!(
                     "it takes connections, and is silent for {} s",
-                    self.patience.as_secs()
+                    self.timeout.as_secs()
                 );
                 Err(Error::new(ErrorKind::TimedOut, why))
             }

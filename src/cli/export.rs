@@ -19,7 +19,7 @@ use crate::replication::export::ExportSummary;
 use crate::server::observe::survey::status::bytes;
 
 /// How long the node may be silent: it may have to read a very large collection.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const STDOUT: &str = "-";
 
 const DETAILS: &str = "\
@@ -101,7 +101,7 @@ impl ExportOptions {
     }
 
     fn ask(&self, entrance: &Entrance) -> io::Result<(ExportSummary, impl BufRead)> {
-        let mut client = NodeClient::connect(entrance, PATIENCE)?;
+        let mut client = NodeClient::connect(entrance, TIMEOUT)?;
         let version = self
             .version
             .map_or(ANY_VERSION.to_owned(), RdbVersion::name);

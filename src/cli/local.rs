@@ -27,13 +27,13 @@ use crate::tls::Tls;
 use crate::tls::authority::Authority;
 
 /// How long a node may take from its start to its first answer.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long nodes may take to stop before they are killed, beside the time that they give their clients.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting node is asked whether it answers.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 /// How long one such question may take.
-const ASK_PATIENCE: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings that every node must have for itself: whoever gives one to all of them is told so.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
@@ -54,7 +54,7 @@ pub const MOST_NODES: u16 = 32;
 pub struct Plan {
     nodes: Vec<Node>,
     /// How long nodes may take to stop before they are killed.
-    stop_patience: Duration,
+    stop_timeout: Duration,
 }
 
 /// One node of a plan.
@@ -101,7 +101,7 @@ impl Plan {
         let nodes = (0..count).map(node).collect::<Result<_, _>>()?;
         Ok(Plan {
             nodes,
-            stop_patience: first.config().shutdown_timeout + STOP_PATIENCE,
+            stop_timeout: first.config().shutdown_timeout + STOP_TIMEOUT,
         })
     }
 }
@@ -426,7 +426,7 @@ impl<'p> Cluster<'p> {
 
     /// Waits for all nodes to answer, then tells of deaths until none is left.
     async fn serve(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         for node in &self.plan.nodes {
             tokio::select! {
                 answered = timeout_at(deadline, answers(&node.entrance)) => {
@@ -490,7 +490,7 @@ impl<'p> Cluster<'p> {
     /// Tells nodes to stop, kills those that do not, and prints what they still say.
     async fn stop(mut self) {
         self.lifelines.clear();
-        let deadline = Instant::now() + self.plan.stop_patience;
+        let deadline = Instant::now() + self.plan.stop_timeout;
         while self.alive > 0 {
             match timeout_at(deadline, self.deaths.recv()).await {
                 Ok(Some(_)) => self.alive -= 1,
@@ -508,7 +508,7 @@ impl<'p> Cluster<'p> {
         }
         for reader in self.readers {
             // A node's own child may hold the other end for longer: then its words are not waited for.
-            let _ = timeout(ASK_PATIENCE, reader).await;
+            let _ = timeout(ASK_TIMEOUT, reader).await;
         }
         say(&self.output, "All nodes have stopped.");
     }
@@ -564,7 +564,7 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
 async fn answers(entrance: &Entrance) {
     loop {
         let asked = entrance.clone();
-        let answer = spawn_blocking(move || ping(&asked, ASK_PATIENCE)).await;
+        let answer = spawn_blocking(move || ping(&asked, ASK_TIMEOUT)).await;
         if matches!(answer, Ok(Ok(answer)) if is_serving(&answer)) {
             return;
         }

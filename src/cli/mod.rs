@@ -212,7 +212,7 @@ pub fn read(
             let import = (name == "import")
                 .then(|| import::Import::take(&mut flags))
                 .transpose()?;
-            let patience = if name == "wait" {
+            let timeout = if name == "wait" {
                 take_seconds(&mut flags)?
             } else {
                 Duration::ZERO
@@ -255,7 +255,7 @@ pub fn read(
             Ok(match (order, name) {
                 (Some(order), _) => Invocation::Order(order, entrance),
                 (None, "ping") => Invocation::Ping(entrance),
-                (None, "wait") => Invocation::Wait(entrance, patience),
+                (None, "wait") => Invocation::Wait(entrance, timeout),
                 _ => Invocation::Show(view, entrance),
             })
         }
@@ -646,10 +646,10 @@ mod tests {
         }
         assert!(run(&["top", "--json"]).is_err());
         for (words, seconds) in [(&["wait"][..], 60), (&["wait", "5", "--port", "7000"], 5)] {
-            let Ok(Invocation::Wait(_, patience)) = run(words) else {
+            let Ok(Invocation::Wait(_, timeout)) = run(words) else {
                 panic!("{words:?}")
             };
-            assert_eq!(patience, Duration::from_secs(seconds));
+            assert_eq!(timeout, Duration::from_secs(seconds));
         }
         assert!(matches!(run(&["wait", "long"]), Err(Refusal::Other(_))));
     }

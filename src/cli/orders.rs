@@ -20,7 +20,7 @@ use crate::server::observe::survey::status::{bytes, duration, table};
 /// How often to ask how a change gets on.
 const LOOK: Duration = Duration::from_millis(300);
 /// How long a node that has just come may take until the change begins that gives it its part.
-const JOIN_PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Characters of the bar that shows it.
 const BAR: usize = 30;
 
@@ -165,7 +165,7 @@ impl Order {
         let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         match words[..] {
             ["transfers"] if !self.json => {
-                let until = Instant::now() + JOIN_PATIENCE;
+                let until = Instant::now() + JOIN_TIMEOUT;
                 loop {
                     self.follow(client).await?;
                     let layout = client.ask(&["DYNAMO.LAYOUT"])?;

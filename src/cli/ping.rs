@@ -12,8 +12,8 @@ use crate::resp::Reply;
 const MAX_ANSWER_BYTES: u64 = 1024;
 
 /// What a node answers to PING: a line of RESP without its end, as `+PONG`.
-pub fn ping(entrance: &Entrance, patience: Duration) -> io::Result<String> {
-    ask(open(entrance, patience)?).map_err(|error| hung_up(entrance, error))
+pub fn ping(entrance: &Entrance, timeout: Duration) -> io::Result<String> {
+    ask(open(entrance, timeout)?).map_err(|error| hung_up(entrance, error))
 }
 
 /// How often to ask a node that is awaited.
@@ -21,8 +21,8 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Waits until a node serves, holds what it should and takes writes: then the next one may be restarted. Asks at least
 /// once; the error is what it lacked in the end.
-pub fn wait(entrance: &Entrance, patience: Duration) -> Result<(), String> {
-    let until = Instant::now() + patience;
+pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
+    let until = Instant::now() + timeout;
     loop {
         let lacks = match connect(entrance).and_then(|mut client| client.ask(&["INFO", "redynamo"]))
         {

@@ -15,7 +15,7 @@ pub use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
 
 /// How long a node may take for an answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Settings that `doctor` compares.
 const SETTINGS: &str = "*";
@@ -92,7 +92,7 @@ impl Survey {
 }
 
 pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
-    let client = NodeClient::connect(entrance, PATIENCE);
+    let client = NodeClient::connect(entrance, TIMEOUT);
     client.map_err(|error| {
         let refuses = if error.kind() == io::ErrorKind::PermissionDenied {
             "refuses"
@@ -107,7 +107,7 @@ pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
 }
 
 fn ask(entrance: &Entrance) -> io::Result<Own> {
-    let mut client = NodeClient::connect(entrance, PATIENCE)?;
+    let mut client = NodeClient::connect(entrance, TIMEOUT)?;
     let info = client.ask(&["INFO", "everything"])?;
     let (settings, members) = (
         client.ask(&["CONFIG", "GET", SETTINGS])?,

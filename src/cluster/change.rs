@@ -26,7 +26,7 @@
 //! Everything merges: in any order, however often (the laws are tested below). The experiment is `tests/causality`'s.
 //!
 //! A quorum of members would not do in place of all: a member that slept through the change could go on with the old
-//! layout. Every command holds a reference to the era in which it began, which is how a member knows that earlier
+//! layout. Every command holds a reference to the ownership epoch in which it began, which is how a member knows that earlier
 //! commands have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +103,7 @@ impl LayoutChange {
         }
     }
 
-    /// Whether the new owners of a partition are in force, as far as is known here. Heirs of those who were are not before one
+    /// Whether the new owners of a partition are in force, as far as is known here. Replacements of those who were are not before one
     /// of them holds it.
     pub fn has_flipped(&self, partition: Partition, course: &Course) -> bool {
         let owners = course.next.owners(partition);

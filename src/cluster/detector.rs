@@ -36,19 +36,19 @@ pub struct Health {
     pub ready: bool,
     /// It counts in quorums: it has lost nothing that it acknowledged, and its store has not failed (see
     /// rule 6 (amnesia)).
-    pub counted: bool,
+    pub votes: bool,
 }
 
 impl Health {
     /// Of a node that serves.
     pub const WELL: Health = Health {
         ready: true,
-        counted: true,
+        votes: true,
     };
 
     /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
-        out.put_u8(u8::from(self.ready) | u8::from(self.counted) << 1);
+        out.put_u8(u8::from(self.ready) | u8::from(self.votes) << 1);
     }
 
     /// Reads what [`Health::put`] wrote.
@@ -56,7 +56,7 @@ impl Health {
         let bits = reader.u8()?;
         Ok(Health {
             ready: bits & 1 != 0,
-            counted: bits & 2 != 0,
+            votes: bits & 2 != 0,
         })
     }
 }
@@ -153,15 +153,15 @@ struct Peer {
 #[derive(Debug)]
 pub struct Detector {
     /// Silence that is forgiven at most.
-    patience: Duration,
+    timeout: Duration,
     peers: BTreeMap<NodeId, Peer>,
 }
 
 impl Detector {
-    /// A detector that takes a peer for away after a silence of `patience` at the latest.
-    pub fn new(patience: Duration) -> Detector {
+    /// A detector that takes a peer for away after a silence of `timeout` at the latest.
+    pub fn new(timeout: Duration) -> Detector {
         Detector {
-            patience,
+            timeout,
             peers: BTreeMap::new(),
         }
     }
@@ -184,14 +184,14 @@ impl Detector {
 
     /// `node` is there at `now`: it answered, whatever it was asked.
     pub fn heard(&mut self, node: NodeId, now: Duration) {
-        let patience = self.patience;
+        let timeout = self.timeout;
         let peer = self.peer(node);
         let interval = peer
             .at
             .replace(now)
             .map(|before| now.saturating_sub(before));
         // A return is no interval of a peer that is well.
-        if let Some(interval) = interval.filter(|interval| *interval <= patience) {
+        if let Some(interval) = interval.filter(|interval| *interval <= timeout) {
             peer.intervals.push_back(interval.as_millis() as u64);
             peer.rhythm.set(None);
             if peer.intervals.len() > WINDOW {
@@ -226,7 +226,7 @@ impl Detector {
         let knows = |at: Duration| refused.is_none_or(|refused| at > refused + 2 * self.period());
         let reaches = |other: &NodeId| {
             let said = self.peers.get(other).and_then(|peer| peer.misses.as_ref());
-            let fresh = |at: Duration| now.saturating_sub(at) <= self.patience && knows(at);
+            let fresh = |at: Duration| now.saturating_sub(at) <= self.timeout && knows(at);
             said.is_some_and(|(at, misses)| fresh(*at) && !misses.contains(&node))
         };
         others.find(|other| *other != node && self.is_live(*other, now) && reaches(other))
@@ -249,10 +249,10 @@ impl Detector {
         }
     }
 
-    /// Whether `node` said within the patience that it takes this node for live.
+    /// Whether `node` said within the timeout that it takes this node for live.
     pub fn has_asked(&self, node: NodeId, now: Duration) -> bool {
         let asked = self.peers.get(&node).and_then(|peer| peer.asked);
-        asked.is_some_and(|at| now.saturating_sub(at) <= self.patience)
+        asked.is_some_and(|at| now.saturating_sub(at) <= self.timeout)
     }
 
     /// The same since a moment.
@@ -291,7 +291,7 @@ impl Detector {
 
     /// Whether nothing is known of `node`, neither that it is there nor that it is not. `now` is the age of this detector.
     pub fn is_unknown(&self, node: NodeId, now: Duration) -> bool {
-        now < self.patience && !self.peers.get(&node).is_some_and(|peer| peer.tried)
+        now < self.timeout && !self.peers.get(&node).is_some_and(|peer| peer.tried)
     }
 
     /// `witness` was asked at `now` about `node`; it last heard of it so long ago, if ever.
@@ -302,7 +302,7 @@ impl Detector {
         now: Duration,
         ago: Option<Duration>,
     ) {
-        let reached = ago.is_some_and(|ago| ago <= self.patience);
+        let reached = ago.is_some_and(|ago| ago <= self.timeout);
         self.peer(node).testimony.insert(witness, (now, reached));
     }
 
@@ -311,7 +311,7 @@ impl Detector {
         let (mut due, mut wait) = (Vec::new(), self.period());
         for node in nodes {
             let pace = if self.is_suspect(*node, now) {
-                self.patience / PINGS.1
+                self.timeout / PINGS.1
             } else {
                 self.period()
             };
@@ -330,7 +330,7 @@ impl Detector {
 
     /// Who of `nodes` is away or suspect, so that others are to be asked at `now` when they last heard of it.
     pub fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
-        let again = self.patience * 2;
+        let again = self.timeout * 2;
         let is_due = |detector: &Detector, node: &NodeId| {
             let probed = detector.peers.get(node).and_then(|peer| peer.probed);
             probed.is_none_or(|at| now.saturating_sub(at) >= again)
@@ -349,7 +349,7 @@ impl Detector {
     /// Whether `node` is there, as far as this node can tell.
     pub fn is_live(&self, node: NodeId, now: Duration) -> bool {
         self.silence(node, now)
-            .is_some_and(|silence| silence <= self.patience)
+            .is_some_and(|silence| silence <= self.timeout)
             && self.phi(node, now) < AWAY
     }
 
@@ -386,7 +386,7 @@ impl Detector {
 
     /// What is believed of `node`, and why.
     pub fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
-        let fresh = |at: Duration| now.saturating_sub(at) <= self.patience * 4;
+        let fresh = |at: Duration| now.saturating_sub(at) <= self.timeout * 4;
         let testimony = self
             .peers
             .get(&node)
@@ -429,7 +429,7 @@ impl Detector {
 
     /// Time between two pings to a peer that is well.
     fn period(&self) -> Duration {
-        self.patience / PINGS.0
+        self.timeout / PINGS.0
     }
 
     fn peer(&mut self, node: NodeId) -> &mut Peer {

@@ -4,7 +4,7 @@ use super::*;
 use crate::base::rng::Rng;
 
 const NODE: NodeId = NodeId(1);
-const PATIENCE: Duration = Duration::from_millis(2000);
+const TIMEOUT: Duration = Duration::from_millis(2000);
 
 fn at(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -22,7 +22,7 @@ struct Watch {
 
 impl Watch {
     fn new(seed: u64, loss: f64) -> Watch {
-        let mut detector = Detector::new(PATIENCE);
+        let mut detector = Detector::new(TIMEOUT);
         detector.answered(NODE, at(0), Health::WELL);
         Watch {
             detector,
@@ -108,7 +108,7 @@ fn silence_is_noticed_within_three_seconds_whatever_the_network_was_like() {
 
 #[test]
 fn a_call_without_an_answer_makes_suspect_and_an_answer_clears() {
-    let mut detector = Detector::new(PATIENCE);
+    let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(1_000), Health::WELL);
     assert!(!detector.is_suspect(NODE, at(1_010)));
     let pace = detector.due(&[NODE], at(1_010)).1;
@@ -132,7 +132,7 @@ fn a_call_without_an_answer_makes_suspect_and_an_answer_clears() {
 
 #[test]
 fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses() {
-    let mut detector = Detector::new(PATIENCE);
+    let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(1_000), Health::WELL);
     detector.doubted(NODE, at(1_001), Doubt::Unsent);
     detector.doubted(NODE, at(1_002), Doubt::Unsent);
@@ -157,7 +157,7 @@ fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses
 
 #[test]
 fn a_node_that_asks_can_reach_this_one_but_need_not_be_reachable() {
-    let mut detector = Detector::new(PATIENCE);
+    let mut detector = Detector::new(TIMEOUT);
     assert!(!detector.has_asked(NODE, at(0)));
     detector.asked(NODE, at(900), Health::WELL, false);
     assert!(
@@ -175,7 +175,7 @@ fn a_node_that_asks_can_reach_this_one_but_need_not_be_reachable() {
 #[test]
 fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
     let (x, y) = (NodeId(7), NodeId(8));
-    let mut detector = Detector::new(PATIENCE);
+    let mut detector = Detector::new(TIMEOUT);
     let verdict = |detector: &Detector, now| detector.opinion(NODE, at(now)).verdict;
     assert_eq!(verdict(&detector, 0), Verdict::Away);
     detector.answered(NODE, at(1_000), Health::WELL);
@@ -203,7 +203,7 @@ fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
 
 #[test]
 fn others_are_asked_about_whoever_is_in_doubt_now_and_then() {
-    let mut detector = Detector::new(PATIENCE);
+    let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(0), Health::WELL);
     let asked: Vec<u64> = (0..100)
         .map(|n| n * 100)
@@ -228,7 +228,7 @@ fn phi_is_the_power_of_ten() {
 
 #[test]
 fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused_a_connection() {
-    let (mut detector, other, third) = (Detector::new(PATIENCE), NodeId(70), NodeId(71));
+    let (mut detector, other, third) = (Detector::new(TIMEOUT), NodeId(70), NodeId(71));
     let way =
         |detector: &Detector, now| detector.way_to(NODE, at(now), [NODE, other, third].into_iter());
     [NODE, other]

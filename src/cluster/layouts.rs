@@ -68,7 +68,7 @@ pub struct InForce {
     pub layout: Layout,
     /// Owners of whom writes must reach a quorum as well: the new ones of a partition, or the former ones once the new
     /// ones are in force.
-    pub also: BTreeMap<Partition, Vec<NodeId>>,
+    pub pending_owners: BTreeMap<Partition, Vec<NodeId>>,
     /// The change that is on its way.
     pub change: Option<u128>,
 }
@@ -233,10 +233,10 @@ impl Membership {
         if !next.has_orphans(is_left) {
             return Some(next.clone());
         }
-        let heirs = next
-            .inherited(is_left)
+        let replacements = next
+            .with_replacements(is_left)
             .unwrap_or_else(|| self.settled().instead_of(next));
-        Some(Arc::new(heirs))
+        Some(Arc::new(replacements))
     }
 
     /// The change on its way, and how those go through it who are left.
@@ -285,19 +285,19 @@ impl Membership {
         let Some((change, course)) = self.course() else {
             return InForce {
                 layout: Layout::clone(&self.settled()),
-                also: BTreeMap::new(),
+                pending_owners: BTreeMap::new(),
                 change: None,
             };
         };
         let (settled, next) = (&course.settled, &course.next);
         let kept: BTreeSet<Partition> = course.left(change).collect();
-        let also = course.changing.iter().map(|at| {
+        let pending_owners = course.changing.iter().map(|at| {
             let others = if kept.contains(at) { next } else { settled };
             (*at, others.owners(*at).to_vec())
         });
         InForce {
             layout: settled.between(next, &kept),
-            also: also.collect(),
+            pending_owners: pending_owners.collect(),
             change: Some(next.hash()),
         }
     }

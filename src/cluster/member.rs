@@ -28,9 +28,9 @@ pub const FEATURES: u64 = 0b1
     | OWN_REPLICAS
     | ZONES
     | DESCRIBES
-    | STRETCHES
+    | RANGE_DIGESTS
     | NAMED_PARTS
-    | ERRANDS
+    | IDEMPOTENT_WRITES
     | NAMED_ENDS
     | USERS
     | EXPORTS;
@@ -48,16 +48,16 @@ pub const ZONES: u64 = 0b100;
 /// It tells other nodes how it is.
 pub const DESCRIBES: u64 = 0b1000;
 
-/// It compares stretches of rows; earlier programs compare whole leaves.
-pub const STRETCHES: u64 = 0b1_0000;
+/// It compares key ranges; earlier programs compare whole leaves.
+pub const RANGE_DIGESTS: u64 = 0b1_0000;
 
 /// It asks for parts of several long replies, each under a name; earlier programs are told all of it at once.
 pub const NAMED_PARTS: u64 = 0b10_0000;
 
 /// It remembers writes that are to be done once ([`crate::replication::write::idempotency`]).
-pub const ERRANDS: u64 = 0b100_0000;
+pub const IDEMPOTENT_WRITES: u64 = 0b100_0000;
 
-/// It says in which stretch a page of a comparison ended; earlier programs name a row alone.
+/// It says in which key range a page of a comparison ended; earlier programs name a row alone.
 pub const NAMED_ENDS: u64 = 0b1000_0000;
 
 /// It says with each ping whom it reaches and what its clock shows, and of a command until when it may be begun. Programs learnt
@@ -116,7 +116,7 @@ pub struct Member {
     pub host: String,
     /// Port for clients.
     pub port: u16,
-    /// Port for cluster clients; 0: it has no such face.
+    /// Port for cluster clients; 0: it has no cluster mode.
     pub cluster_port: u16,
     /// Port for clients that speak TLS; 0: none.
     pub tls_port: u16,
@@ -277,7 +277,7 @@ fn join_host(host: &str, port: u16) -> String {
 pub struct Membership {
     /// The cluster's random id.
     pub cluster: ClusterId,
-    /// What contexts and hash trees are keyed by; never shown.
+    /// What contexts and Merkle trees are keyed by; never shown.
     pub key: [u8; 32],
     /// How the slots are cut; fixed for ever.
     pub partitions: Partitions,

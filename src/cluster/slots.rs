@@ -1,5 +1,5 @@
-//! Who answers for which slots on the cluster face: one node for each, the first live one of its preference list that has
-//! such a face. Clients that know Redis Cluster go there by themselves.
+//! Who answers for which slots in cluster mode: one node for each, the first live one of its preference list that has
+//! cluster mode. Clients that know Redis Cluster go there by themselves.
 //!
 //! No replicas are named, although every owner could answer: a node that is master of one slot and replica of another
 //! is more than several client libraries can hold.
@@ -39,12 +39,12 @@ impl SlotMap {
         nodes: &BTreeMap<NodeId, Standing>,
         coordinator: impl Fn(Partition) -> Option<NodeId>,
     ) -> SlotMap {
-        let has_face = |id: &NodeId| {
+        let has_cluster_mode = |id: &NodeId| {
             nodes
                 .get(id)
                 .is_some_and(|standing| standing.member.cluster_port > 0)
         };
-        if !nodes.keys().any(has_face) {
+        if !nodes.keys().any(has_cluster_mode) {
             return SlotMap::default();
         }
         let is_live = |id: &NodeId| nodes.get(id).is_some_and(|standing| standing.live);
@@ -58,7 +58,7 @@ impl SlotMap {
             let Some(node) = coordinator(partition)
                 .into_iter()
                 .chain(others)
-                .find(|id| has_face(id))
+                .find(|id| has_cluster_mode(id))
             else {
                 continue;
             };

@@ -27,18 +27,18 @@ pub struct Standing {
 
 /// One place among the replicas that a command uses now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seat {
+pub struct ReplicaSlot {
     /// Who sits there.
     pub node: NodeId,
     /// The owner that a stand-in sits for; none for an owner.
     pub stands_in_for: Option<NodeId>,
     /// Whether it counts in quorums.
-    pub counted: bool,
+    pub votes: bool,
     /// What it is to the owners in force, and to the others that writes must reach while owners change.
-    pub sides: [QuorumRole; 2],
+    pub roles: [QuorumRole; 2],
 }
 
-/// What a seat is to a set of owners.
+/// What a replica slot is to a set of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QuorumRole {
     /// It is none of them, nor sits for one.
@@ -49,9 +49,9 @@ pub enum QuorumRole {
     Owner,
 }
 
-impl Seat {
+impl ReplicaSlot {
     /// That of an owner, by who the owners are on both sides.
-    fn of_owner(node: NodeId, counted: bool, sides: [&[NodeId]; 2]) -> Seat {
+    fn of_owner(node: NodeId, votes: bool, owner_sets: [&[NodeId]; 2]) -> ReplicaSlot {
         let is_in = |owners: &[NodeId]| {
             if owners.contains(&node) {
                 QuorumRole::Owner
@@ -59,65 +59,68 @@ impl Seat {
                 QuorumRole::Neither
             }
         };
-        Seat {
+        ReplicaSlot {
             node,
             stands_in_for: None,
-            counted,
-            sides: sides.map(is_in),
+            votes,
+            roles: owner_sets.map(is_in),
         }
     }
 
-    /// Who sits for the owner of this seat, or for whom this one sits.
-    pub fn taken_by(&self, node: NodeId) -> Seat {
+    /// Who sits for the owner of this replica slot, or for whom this one sits.
+    pub fn taken_by(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
-        let sides = self.sides.map(|side| {
+        let roles = self.roles.map(|side| {
             if side == QuorumRole::Neither {
                 side
             } else {
                 QuorumRole::StandIn
             }
         });
-        Seat {
+        ReplicaSlot {
             node,
             stands_in_for: Some(owner),
-            counted: true,
-            sides,
+            votes: true,
+            roles,
         }
     }
 
     /// Whether it counts among the owners in force (0), or the others (1); with `strict` only as one of them.
     pub fn counts(&self, side: usize, strict: bool) -> bool {
-        let side = self.sides.get(side).copied().unwrap_or(QuorumRole::Neither);
-        self.counted && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
+        let side = self.roles.get(side).copied().unwrap_or(QuorumRole::Neither);
+        self.votes && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
     }
 }
 
 /// The replicas that a command uses now.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seats {
-    list: SmallVec<[Seat; 4]>,
+pub struct ReplicaSlots {
+    list: SmallVec<[ReplicaSlot; 4]>,
     /// How many owners are in force, and how many others writes must reach a quorum of as well: 0 unless owners change.
     pub owners: [usize; 2],
 }
 
-impl Seats {
+impl ReplicaSlots {
     /// Where nobody else is left, those who own only on one side sit for owners of the other.
-    fn let_others_sit(&mut self, vacant: impl Iterator<Item = Seat>) {
-        let one_sided = |seat: &&mut Seat| {
-            seat.counted && seat.stands_in_for.is_none() && seat.sides[0] != seat.sides[1]
+    fn let_others_sit(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
+        let one_sided = |replica_slot: &&mut ReplicaSlot| {
+            replica_slot.votes
+                && replica_slot.stands_in_for.is_none()
+                && replica_slot.roles[0] != replica_slot.roles[1]
         };
         let mut free = self.list.iter_mut().filter(one_sided);
         for vacant in vacant {
-            let mut lacks = |seat: &&mut Seat| {
-                seat.sides
+            let mut lacks = |replica_slot: &&mut ReplicaSlot| {
+                replica_slot
+                    .roles
                     .iter()
-                    .zip(vacant.sides)
+                    .zip(vacant.roles)
                     .any(|(side, other)| *side == QuorumRole::Neither && other == QuorumRole::Owner)
             };
-            let Some(seat) = free.by_ref().find(&mut lacks) else {
+            let Some(replica_slot) = free.by_ref().find(&mut lacks) else {
                 return;
             };
-            for (side, other) in seat.sides.iter_mut().zip(vacant.sides) {
+            for (side, other) in replica_slot.roles.iter_mut().zip(vacant.roles) {
                 if *side == QuorumRole::Neither && other == QuorumRole::Owner {
                     *side = QuorumRole::StandIn;
                 }
@@ -126,36 +129,36 @@ impl Seats {
     }
 }
 
-impl std::ops::Deref for Seats {
-    type Target = [Seat];
+impl std::ops::Deref for ReplicaSlots {
+    type Target = [ReplicaSlot];
 
-    fn deref(&self) -> &[Seat] {
+    fn deref(&self) -> &[ReplicaSlot] {
         &self.list
     }
 }
 
-/// Who owned what for a while. What begins in an era holds on to it, so it is known when nothing of it is under way.
+/// Who owned what for a while. What begins in an ownership epoch holds on to it, so it is known when nothing of it is under way.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Era {
+pub struct OwnershipEpoch {
     /// Owners in force, and who stands in.
     pub ring: Arc<Ring>,
-    /// See [`InForce::also`].
-    also: BTreeMap<Partition, Vec<NodeId>>,
+    /// See [`InForce::pending_owners`].
+    pending_owners: BTreeMap<Partition, Vec<NodeId>>,
     /// The change that is on its way.
     change: Option<u128>,
 }
 
-impl Era {
-    /// The era of what is in force. `former` lends its ring if that is the same.
-    pub fn new(force: InForce, former: Option<&Era>) -> Era {
+impl OwnershipEpoch {
+    /// The ownership epoch of what is in force. `former` lends its ring if that is the same.
+    pub fn new(force: InForce, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
         let ring = former
-            .map(|era| &era.ring)
+            .map(|epoch| &epoch.ring)
             .filter(|ring| *ring.layout() == force.layout)
             .cloned();
         let ring = ring.unwrap_or_else(|| Arc::new(Ring::new(force.layout)));
-        Era {
+        OwnershipEpoch {
             ring,
-            also: force.also,
+            pending_owners: force.pending_owners,
             change: force.change,
         }
     }
@@ -173,21 +176,21 @@ pub struct ClusterView {
     /// Who owns what.
     pub ring: Arc<Ring>,
     /// The same, and whom writes must reach besides.
-    pub era: Arc<Era>,
+    pub epoch: Arc<OwnershipEpoch>,
     /// Everyone, this node included.
     pub nodes: BTreeMap<NodeId, Standing>,
     /// Who coordinates each partition, by its number; none when nobody is live.
     coordinators: Vec<Option<NodeId>>,
-    /// Who answers for which slots on the cluster face.
+    /// Who answers for which slots in cluster mode.
     pub slots: SlotMap,
-    /// By partition: up to which N this node is the only owner, and has the only seat.
+    /// By partition: up to which N this node is the only owner, and has the only replica slot.
     sole: Vec<u8>,
 }
 
 impl ClusterView {
     /// The view of `me`, given everyone's standing.
-    pub fn new(me: NodeId, era: Arc<Era>, nodes: BTreeMap<NodeId, Standing>) -> Self {
-        let ring = era.ring.clone();
+    pub fn new(me: NodeId, epoch: Arc<OwnershipEpoch>, nodes: BTreeMap<NodeId, Standing>) -> Self {
+        let ring = epoch.ring.clone();
         let coordinators = ring.partitions().iter().map(|partition| {
             let live = |id: NodeId| {
                 nodes
@@ -203,15 +206,15 @@ impl ClusterView {
             };
             let ready =
                 |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
-            let counted = |id: NodeId| live(id).is_some_and(|health| health.counted);
+            let votes = |id: NodeId| live(id).is_some_and(|health| health.votes);
             let (owners, stand_ins) = (ring.owners(partition), ring.stand_ins(partition));
             let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| {
                 list.iter().copied().find(|id| fits(*id))
             };
             // One that came back with gaps coordinates only if nobody else can.
             first(owners, &ready)
-                .or_else(|| first(owners, &counted))
-                .or_else(|| first(stand_ins, &counted))
+                .or_else(|| first(owners, &votes))
+                .or_else(|| first(stand_ins, &votes))
                 .or_else(|| first(owners, &|id| live(id).is_some()))
         });
         let coordinators: Vec<Option<NodeId>> = coordinators.collect();
@@ -226,7 +229,7 @@ impl ClusterView {
             me,
             coordinators,
             ring,
-            era,
+            epoch,
             nodes,
             sole: Vec::new(),
             slots,
@@ -252,7 +255,9 @@ impl ClusterView {
         let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
         match self.ring.owners(partition) {
             [first, more @ ..]
-                if *first == self.me && sits_alone && !self.era.also.contains_key(&partition) =>
+                if *first == self.me
+                    && sits_alone
+                    && !self.epoch.pending_owners.contains_key(&partition) =>
             {
                 if more.is_empty() {
                     u8::MAX
@@ -291,9 +296,9 @@ impl ClusterView {
     }
 
     /// Owners of a region of whom writes must reach a quorum as well, while owners change.
-    pub fn also(&self, region: Region) -> &[NodeId] {
-        self.era
-            .also
+    pub fn pending_owners(&self, region: Region) -> &[NodeId] {
+        self.epoch
+            .pending_owners
             .get(&region.partition)
             .map_or(&[], |others| self.ring.others_of(region, others))
     }
@@ -301,13 +306,16 @@ impl ClusterView {
     /// Everyone who holds a region, or is to hold it: its owners and, while they change, the others.
     pub fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners_of(region);
-        let others = self.also(region).iter().filter(|id| !owners.contains(id));
+        let others = self
+            .pending_owners(region)
+            .iter()
+            .filter(|id| !owners.contains(id));
         owners.iter().chain(others).copied().collect()
     }
 
     /// Whether this node is one of them.
     pub fn holds(&self, region: Region) -> bool {
-        self.owns_region(region) || self.also(region).contains(&self.me)
+        self.owns_region(region) || self.pending_owners(region).contains(&self.me)
     }
 
     /// Those of them that are live, but for this node.
@@ -319,78 +327,92 @@ impl ClusterView {
 
     /// Everyone who holds a region of `partition`, or is to hold one.
     pub fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
-        let (owners, also) = (self.ring.owners(partition), self.era.also.get(&partition));
-        let others = also.into_iter().flatten().filter(|id| !owners.contains(id));
+        let (owners, pending_owners) = (
+            self.ring.owners(partition),
+            self.epoch.pending_owners.get(&partition),
+        );
+        let others = pending_owners
+            .into_iter()
+            .flatten()
+            .filter(|id| !owners.contains(id));
         owners.iter().chain(others).copied().collect()
     }
 
     /// The replicas that a command of a region uses now: its live owners in order, then a live stand-in for each owner
     /// that is away, or does not count, as far as there are any (paper §4.6). While owners change there are two sets of
     /// them, and one of the others may stand in for an owner.
-    pub fn seats(&self, region: Region) -> Seats {
-        let (owners, also) = (self.ring.owners_of(region), self.also(region));
-        let mut seats = Seats {
+    pub fn replica_slots(&self, region: Region) -> ReplicaSlots {
+        let (owners, pending_owners) = (self.ring.owners_of(region), self.pending_owners(region));
+        let mut replica_slots = ReplicaSlots {
             list: SmallVec::new(),
-            owners: [owners.len(), also.len()],
+            owners: [owners.len(), pending_owners.len()],
         };
-        let mut vacant: SmallVec<[Seat; 4]> = SmallVec::new();
-        let newcomers = also.iter().filter(|id| !owners.contains(id));
+        let mut vacant: SmallVec<[ReplicaSlot; 4]> = SmallVec::new();
+        let newcomers = pending_owners.iter().filter(|id| !owners.contains(id));
         for owner in owners.iter().chain(newcomers) {
             let standing = self.nodes.get(owner).filter(|standing| standing.live);
-            let counted = standing.is_some_and(|standing| standing.health.counted);
-            let seat = Seat::of_owner(*owner, counted, [owners, also]);
+            let votes = standing.is_some_and(|standing| standing.health.votes);
+            let replica_slot = ReplicaSlot::of_owner(*owner, votes, [owners, pending_owners]);
             if standing.is_some() {
-                seats.list.push(seat);
+                replica_slots.list.push(replica_slot);
             }
-            if !counted {
-                vacant.push(seat);
+            if !votes {
+                vacant.push(replica_slot);
             }
         }
         let stand_ins = self
             .ring
             .stand_ins_of(region)
             .iter()
-            .filter(|id| self.counts(**id) && !also.contains(id));
+            .filter(|id| self.counts(**id) && !pending_owners.contains(id));
         let mut vacant = vacant.into_iter();
-        seats.list.extend(
+        replica_slots.list.extend(
             stand_ins
                 .zip(vacant.by_ref())
-                .map(|(node, seat)| seat.taken_by(*node)),
+                .map(|(node, replica_slot)| replica_slot.taken_by(*node)),
         );
-        seats.let_others_sit(vacant);
-        seats
+        replica_slots.let_others_sit(vacant);
+        replica_slots
     }
 
     /// Everyone who could take a write of a region now: those who sit, and all who could in their places.
-    pub fn takers(&self, region: Region, seats: &Seats) -> Vec<Seat> {
-        let sits = |node: NodeId| seats.iter().any(|seat| seat.node == node);
+    pub fn takers(&self, region: Region, replica_slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
+        let sits = |node: NodeId| {
+            replica_slots
+                .iter()
+                .any(|replica_slot| replica_slot.node == node)
+        };
         let others = self
             .ring
             .stand_ins_of(region)
             .iter()
             .filter(|node| self.counts(**node) && !sits(**node));
-        let seat = |node: &NodeId| Seat {
+        let replica_slot = |node: &NodeId| ReplicaSlot {
             node: *node,
             stands_in_for: None,
-            counted: true,
-            sides: [QuorumRole::StandIn; 2],
+            votes: true,
+            roles: [QuorumRole::StandIn; 2],
         };
-        seats.iter().copied().chain(others.map(seat)).collect()
+        replica_slots
+            .iter()
+            .copied()
+            .chain(others.map(replica_slot))
+            .collect()
     }
 
-    /// A stand-in from an owner's zone that counts and has no other part, with its seat.
+    /// A stand-in from an owner's zone that counts and has no other part, with its replica slot.
     pub fn stand_in_beside(
         &self,
         region: Region,
         owner: NodeId,
         is_free: impl Fn(NodeId) -> bool,
-    ) -> Option<Seat> {
+    ) -> Option<ReplicaSlot> {
         let fits = |node: &NodeId| {
             self.counts(*node) && self.zone_of(*node) == self.zone_of(owner) && is_free(*node)
         };
         let node = self.ring.stand_ins_of(region).iter().copied().find(fits)?;
-        let sides = [self.ring.owners_of(region), self.also(region)];
-        Some(Seat::of_owner(owner, false, sides).taken_by(node))
+        let owner_sets = [self.ring.owners_of(region), self.pending_owners(region)];
+        Some(ReplicaSlot::of_owner(owner, false, owner_sets).taken_by(node))
     }
 
     /// What a node may fail together with: as the layout has it, or as it says itself if it has no place there.
@@ -425,7 +447,7 @@ impl ClusterView {
     pub fn counts(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
-            .is_some_and(|standing| standing.live && standing.health.counted)
+            .is_some_and(|standing| standing.live && standing.health.votes)
     }
 
     /// Whether this node owns a region of `partition`.
@@ -477,7 +499,7 @@ mod tests {
     use crate::ring::partition::Partitions;
     use crate::ring::{LayoutMember, plan};
 
-    fn standing(id: u64, live: bool, counted: bool) -> (NodeId, Standing) {
+    fn standing(id: u64, live: bool, votes: bool) -> (NodeId, Standing) {
         let member = Member {
             id: NodeId(id),
             incarnation: 1,
@@ -499,7 +521,7 @@ mod tests {
                 member,
                 live,
                 health: Health {
-                    counted,
+                    votes,
                     ..Health::default()
                 },
                 via: None,
@@ -518,15 +540,15 @@ mod tests {
             })
             .collect();
         let layout = plan(&members, Partitions::new(16).unwrap(), replicas, None);
-        let era = Era::new(
+        let epoch = OwnershipEpoch::new(
             InForce {
                 layout,
-                also: BTreeMap::new(),
+                pending_owners: BTreeMap::new(),
                 change: None,
             },
             None,
         );
-        let view = ClusterView::new(nodes[0].0, Arc::new(era), nodes.iter().cloned().collect());
+        let view = ClusterView::new(nodes[0].0, Arc::new(epoch), nodes.iter().cloned().collect());
         view.ring
             .partitions()
             .iter()

@@ -110,7 +110,7 @@ fn rows(title: &str, reasons: &'static [(&str, &str)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::session::Face;
+    use crate::commands::core::session::ClientMode;
     use crate::commands::harness::TestReplica;
     use crate::commands::{by_full_name, everything};
     use crate::resp::Reply;
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn what_is_said_to_be_refused_is() {
         let mut replica = TestReplica::new(1);
-        replica.session.face = Face::Cluster;
+        replica.session.mode = ClientMode::Cluster;
         for (name, _) in REFUSED {
             let spec =
                 by_full_name(name.as_bytes()).unwrap_or_else(|| panic!("{name} is not known"));

@@ -287,7 +287,7 @@ fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
             .collect();
     }
     let count = |cell: &Cell, kind| {
-        cell.local()
+        cell.summary()
             .and_then(|local| local.part(kind))
             .map_or(0, |part| part.count)
     };

@@ -11,7 +11,7 @@ use redynamo::base::kind::Kind;
 use redynamo::causality::context::{ContextKey, Sealer};
 use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
 use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
-use redynamo::commands::core::session::Face;
+use redynamo::commands::core::session::ClientMode;
 use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
@@ -20,7 +20,9 @@ use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall}
 use redynamo::commands::{Call, CommandError, Session, list, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
-use redynamo::model::{Draft, DraftContext, Fault, Heads, Look, RowKey, View, reindex, summarize};
+use redynamo::model::{
+    Draft, DraftContext, Fault, Look, RowKey, RowSource, View, reindex, summarize,
+};
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;
 
@@ -38,7 +40,7 @@ struct Rows {
     draws: u64,
 }
 
-impl Heads for Rows {
+impl RowSource for Rows {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         Ok(self.shown(row))
     }
@@ -84,7 +86,7 @@ impl Rows {
         cell
     }
 
-    /// A door without locks: takes in a change of rows, heads before others, and counts their keys anew.
+    /// An apply path without locks: takes in a change of rows, heads before others, and counts their keys anew.
     fn take_in(&mut self, changes: &[(Bytes, RowChange)]) {
         let (heads, others): (Vec<_>, Vec<_>) =
             changes.iter().partition(|(row, _)| RowKey::is_head(row));
@@ -112,11 +114,11 @@ impl Rows {
                         false => self.cells.insert(row, cell),
                     };
                 }
-                let mut local = summarize::recount(&before, &cell);
-                local.hidden = local
+                let mut summary = summarize::recount(&before, &cell);
+                summary.hidden = summary
                     .hidden
                     .filter(|_| self.rows_of(&head).next().is_some());
-                cell.set_local(Some(Box::new(local)));
+                cell.set_summary(Some(Box::new(summary)));
             }
             if let Some((tag, _)) = RowKey::split(row) {
                 let index = |cell: &Cell| summarize::index_of(&head, tag, row, cell);
@@ -145,11 +147,11 @@ impl Rows {
 
     fn count(&mut self, head: Bytes) {
         let mut cell = Cell::clone(&self.shown(&head));
-        let mut local = summarize::recount(&cell, &cell);
+        let mut summary = summarize::recount(&cell, &cell);
         for row in self.rows_of(&head).cloned().collect::<Vec<_>>() {
-            summarize::count_row(&mut local, &row, &self.shown(&row), |_, _| 0);
+            summarize::count_row(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
-        cell.set_local(Some(Box::new(local)));
+        cell.set_summary(Some(Box::new(summary)));
         match cell.is_blank() {
             true => self.cells.remove(&head),
             false => self.cells.insert(head, Arc::new(cell)),
@@ -289,14 +291,19 @@ impl TestReplica {
         let spec = resolve(args)?;
         let call = Call { spec, args };
         match spec.run {
-            _ if spec.strays.is_some_and(|strays| strays(&call)) => self.sort(&call),
+            _ if spec
+                .reads_undeclared_keys
+                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(&call)) =>
+            {
+                self.sort(&call)
+            }
             Handler::Read(run) => self.view(self.session.db, |view| run(&call, view)),
             Handler::Write(run) => {
                 let reply = self.edit(self.session.db, |draft| run(&call, draft))?;
                 // Nobody else is there to bring something: its time passes.
                 let waits = spec.waits.filter(|_| self.session.multi.is_none());
                 let waits =
-                    waits.is_some_and(|waits| matches!((waits.patience)(&call), Ok(Some(_))));
+                    waits.is_some_and(|waits| matches!((waits.timeout)(&call), Ok(Some(_))));
                 Ok(if waits && reply == Reply::Nil {
                     Reply::NilArray
                 } else {
@@ -468,7 +475,11 @@ impl TestReplica {
             Script::Function(_) => return Err("ERR Function not found".into()),
         };
         self.scripts.insert(program.sha.clone(), program.clone());
-        if let Some(refused) = forbidden(program.permissions, called.read_only, Face::Plain) {
+        if let Some(refused) = forbidden(
+            program.permissions,
+            called.read_only,
+            ClientMode::Standalone,
+        ) {
             return Ok(refused);
         }
         let read_only = called.read_only || program.permissions.no_writes;
@@ -591,11 +602,11 @@ impl TestReplica {
         if holds.kind().is_none() {
             return Ok(false);
         }
-        let (image, mut parcels) = (self.view(db, |view| view.image(key))?, Vec::new());
+        let (image, mut exported_elements) = (self.view(db, |view| view.image(key))?, Vec::new());
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (page, next) = self.view(db, |view| view.parcels(key, &first))?;
-            parcels.extend(page);
+            let (page, next) = self.view(db, |view| view.exported_elements(key, &first))?;
+            exported_elements.extend(page);
             from = next;
         }
         self.edit(to, |draft| {
@@ -607,7 +618,7 @@ impl TestReplica {
                 draft.put_image(name, image)?;
             }
             draft.end_at(name, holds.text, holds.ends)?;
-            draft.put_parcels(name, parcels)?;
+            draft.put_exported_elements(name, exported_elements)?;
             Ok(true)
         })
     }

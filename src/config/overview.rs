@@ -23,12 +23,12 @@ impl Config {
                 "In database {db} reads need {read}, writes need {write}"
             ));
         }
-        let faces = [
+        let modes = [
             ("clients", self.port),
             ("clients with TLS", self.tls.port),
             ("cluster clients", self.cluster_port),
         ];
-        for (who, port) in faces
+        for (who, port) in modes
             .into_iter()
             .filter_map(|(who, port)| Some((who, port?)))
         {
@@ -60,7 +60,7 @@ impl Config {
         ))
     }
 
-    /// `host:port` at which a program on this machine reaches the plain face, or the cluster face if that is all.
+    /// `host:port` at which a program on this machine reaches standalone mode, or cluster mode if that is all.
     pub fn client_address(&self) -> String {
         join_port(self.local_host(), self.client_port())
     }

@@ -33,11 +33,11 @@ pub struct KeyFiles {
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// Port of the plain face over TLS.
+    /// Port of standalone mode over TLS.
     pub port: Option<u16>,
     /// TLS between nodes.
     pub cluster: Requirement,
-    /// TLS on the port of the cluster face.
+    /// TLS on the port of cluster mode.
     pub cluster_port: Requirement,
     /// TLS on the admin port.
     pub admin_port: Requirement,

@@ -160,9 +160,9 @@ impl Unfit {
 pub struct Config {
     /// Addresses for clients and for the admin port.
     pub bind: Vec<Bind>,
-    /// Port of the plain face; `None`: not served.
+    /// Port of standalone mode; `None`: not served.
     pub port: Option<u16>,
-    /// Port of the cluster face; `None`: not served.
+    /// Port of cluster mode; `None`: not served.
     pub cluster_port: Option<u16>,
     /// Addresses for other nodes.
     pub peer_bind: Vec<Bind>,
@@ -174,7 +174,7 @@ pub struct Config {
     pub needs_admin_port: bool,
     /// Address that others are told to use for this node; `None`: the one they see.
     pub announce_ip: Option<String>,
-    /// Port that cluster clients are told to use; `None`: the one of the cluster face.
+    /// Port that cluster clients are told to use; `None`: the one of cluster mode.
     pub announce_port: Option<u16>,
     /// Connections that the kernel may hold before they are accepted.
     pub tcp_backlog: u32,
@@ -275,7 +275,7 @@ pub struct Config {
     /// How many entries of a stream go at a time where a trimming allows that; 0: not bounded by their number.
     pub stream_block: u64,
     /// Whether it is counted how often keys are used: `maxmemory-policy` names an LFU policy.
-    pub counts_uses: bool,
+    pub counts_accesses: bool,
     /// Milliseconds from which LATENCY keeps what took long; 0: nothing.
     pub latency_threshold_ms: u64,
     /// Whether it is shown how long calls of each command took.
@@ -408,7 +408,7 @@ impl Config {
             trace_one_in: values.number("trace-one-in")?,
             slowlog_max_len: values.number("slowlog-max-len")?,
             stream_block: values.number("stream-node-max-entries")?,
-            counts_uses: values.named("maxmemory-policy").ends_with("lfu"),
+            counts_accesses: values.named("maxmemory-policy").ends_with("lfu"),
             latency_threshold_ms: values.number("latency-monitor-threshold")?,
             latency_tracking: values.yes("latency-tracking"),
             latency_percentiles: values.owned("latency-tracking-info-percentiles"),

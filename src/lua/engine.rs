@@ -62,7 +62,7 @@ pub fn check(program: &Program) -> Result<(), String> {
 /// Loads a library and answers what it registers, in the order of the names.
 ///
 /// # Errors
-/// What is wrong with it, as Redis says it; also that `overseer` has lost patience.
+/// What is wrong with it, as Redis says it; also that `overseer` has timed out.
 pub fn load(
     program: &Program,
     overseer: Arc<dyn Overseer>,

@@ -19,7 +19,7 @@ const USUAL: u64 = 5_000;
 /// How many one script is fed with.
 const BATCH: u64 = 1_000;
 /// Longer than any batch takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Texts that decoders know, to be changed a little: JSON, then MessagePack, then what C would lay out.
 const TEXTS: &[&[u8]] = &[
@@ -135,7 +135,7 @@ struct RunTimeout(Instant);
 
 impl Overseer for RunTimeout {
     fn must_end(&self) -> Option<&'static str> {
-        (self.0.elapsed() > PATIENCE).then_some("It hangs.")
+        (self.0.elapsed() > TIMEOUT).then_some("It hangs.")
     }
 }
 
@@ -215,14 +215,14 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
         loop {
             let left = inputs.left;
             let overseer = Arc::new(RunTimeout(Instant::now()));
-            let run_of = ScriptInput {
+            let share_of = ScriptInput {
                 program: &program,
                 function: None,
                 keys: &[],
                 args: &functions,
                 overseer,
             };
-            let answer = run(&run_of, &mut inputs);
+            let answer = run(&share_of, &mut inputs);
             if answer == Reply::bulk("done") {
                 break;
             }

@@ -191,7 +191,7 @@ pub enum Acknowledged {
     /// A stand-in, in an owner's place.
     StandIn,
     /// Somebody who does not count in quorums.
-    Uncounted,
+    NonVoting,
 }
 
 /// Somebody had a write when it was answered.
@@ -262,7 +262,7 @@ use families;
 counts! {
     FORWARDS = "redynamo_forwards_total", "Commands sent on to their coordinator.";
     SECOND_HOPS = "redynamo_second_hops_total", "Of these, commands that had been sent on once before, by a node that did not know better.";
-    NUDGES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
+    SLOT_REFRESHES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
     TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections that were refused for their TLS, or for the lack of it.";
     PUBLISHED = "redynamo_published_total", "Messages published at this node, keyspace events among them.";
     HEDGED_READS = "redynamo_hedged_reads_total", "Replicas asked in addition because another took long.";
@@ -351,9 +351,9 @@ families! {
     TRANSFERS_ETA: Gauge = "redynamo_transfer_eta_seconds" [], "How long that will take if it goes on as it did; 0 if nothing is left or nothing is known.";
     LAYOUT_LEFT: Gauge = "redynamo_layout_partitions_left" [], "Partitions whose owners are to change and have not yet.";
 
-    ADMISSION_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Bytes a second that background work may take now.";
-    ADMISSION_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for why background work may take that: idle, growing, latency, floor, listening, unlimited.";
-    ADMISSION_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Time that background work was held back for, all of it together.";
+    THROTTLE_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Bytes a second that background work may take now.";
+    THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for why background work may take that: idle, growing, latency, floor, listening, unlimited.";
+    THROTTLE_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Time that background work was held back for, all of it together.";
     FOREGROUND: Gauge = "redynamo_foreground_p99_seconds" [], "What 99 of 100 commands did not exceed lately; 0 if there were few.";
     FOREGROUND_CALM: Gauge = "redynamo_foreground_calm_p99_seconds" [], "The same without background work; 0 if that is not known.";
     FOREGROUND_LIMIT: Gauge = "redynamo_foreground_limit_p99_seconds" [], "What background work leaves to the foreground; 0 if that is not known.";
@@ -389,8 +389,8 @@ families! {
     COMMIT_UNSYNCED: Gauge = "redynamo_commit_unsynced_submissions" [], "Changes that are in the store and not forced to disk yet.";
 
     STORAGE_DISK_BYTES: Gauge = "redynamo_storage_disk_bytes" [], "Bytes on disk, journals included.";
-    STORAGE_JOURNAL_BYTES: Gauge = "redynamo_storage_journal_bytes" [], "Bytes of journals on disk.";
-    STORAGE_JOURNALS: Gauge = "redynamo_storage_journals" [], "Journals on disk.";
+    STORAGE_WAL_BYTES: Gauge = "redynamo_storage_journal_bytes" [], "Bytes of journals on disk.";
+    STORAGE_WAL_SEGMENTS: Gauge = "redynamo_storage_journals" [], "Journals on disk.";
     STORAGE_MEMTABLE_BYTES: Gauge = "redynamo_storage_memtable_bytes" [], "Bytes of rows in memory that are not in sorted files yet.";
     STORAGE_FLUSHES_PENDING: Gauge = "redynamo_storage_flushes_pending" [], "Full journals whose rows wait to be written into sorted files.";
     STORAGE_TABLES: Gauge = "redynamo_storage_tables" [], "Sorted files on disk.";

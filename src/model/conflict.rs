@@ -1,15 +1,15 @@
 //! What lives in a row beside what a command wrote: whether another command, of which it knew nothing, wrote there too
 //! (see rule 7 (terms)).
 
-use super::delta::{Delta, adds_runs};
+use super::delta::{Delta, adds_shares};
 use super::visible::Visible;
-use crate::causality::counter::{run_of, seen_over};
+use crate::causality::counter::{seen_over, share_of};
 use crate::causality::expiry::of_key;
 use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
 
 /// What became of the versions that an attempt at a command wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
+pub enum WriteOutcome {
     /// They live, and nothing that a reader sees lives beside them of which the command did not know.
     Stands,
     /// Not all of them live: somebody who had seen them replaced them. Whether something else had been written beside
@@ -36,7 +36,7 @@ impl Delta {
             Visible::of(cell.versions(), now)
                 .is_some_and(|v| v.values().any(|(version, _)| unknown(&version)))
         };
-        let runs = || {
+        let shares = || {
             cell.versions()
                 .iter()
                 .filter(unknown)
@@ -48,13 +48,17 @@ impl Delta {
                 .filter(unknown)
                 .any(|version| matches!(version.payload, Payload::Expiry(_)))
         };
-        values() || (!adds_runs(change) && runs()) || (sets_values(change) && deadlines())
+        values() || (!adds_shares(change) && shares()) || (sets_values(change) && deadlines())
     }
 
     /// What became of what `change` of this delta wrote, now that its row is `cell`.
-    pub fn fate(&self, change: &RowChange, cell: &Cell, now: u64) -> Fate {
-        let removes =
-            |version: &&Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
+    pub fn outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
+        let removes = |version: &&Version| {
+            matches!(
+                version.payload,
+                Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
+            )
+        };
         let mut written = change
             .new
             .iter()
@@ -62,10 +66,10 @@ impl Delta {
             .peekable();
         if written.peek().is_none() {
             // What only removes has written nothing that could be beside anything.
-            return Fate::Stands;
+            return WriteOutcome::Stands;
         }
         if written.any(|version| !cell.holds(version.dot)) {
-            return Fate::Replaced;
+            return WriteOutcome::Replaced;
         }
         match self.conflicts(change, cell, now) {
             // What was between them has not arrived yet; whoever wrote that had seen this.
@@ -74,10 +78,10 @@ impl Delta {
                 .iter()
                 .any(|version| goes_on_from(version, change)) =>
             {
-                Fate::Replaced
+                WriteOutcome::Replaced
             }
-            true => Fate::Contested,
-            false => Fate::Stands,
+            true => WriteOutcome::Contested,
+            false => WriteOutcome::Stands,
         }
     }
 }
@@ -101,20 +105,20 @@ fn goes_on_from(version: &Version, change: &RowChange) -> bool {
 fn sets_values(change: &RowChange) -> bool {
     let ends = |version: &Version| matches!(version.payload, Payload::Expiry(_));
     let only_ends = !change.new.is_empty() && change.new.iter().all(ends);
-    !only_ends && !adds_runs(change)
+    !only_ends && !adds_shares(change)
 }
 
-/// Whether a version is a live part of a counter's sum: the last of its run that is here, and not spent.
+/// Whether a version is a live part of a counter's sum: the last of its share that is here, and not spent.
 fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
-    let Some((run, _)) = run_of(version) else {
+    let Some((share, _)) = share_of(version) else {
         return false;
     };
     let counter = version.dot.counter;
     let later = |other: &Version| {
-        run_of(other).is_some_and(|(name, _)| name == run) && other.dot.counter > counter
+        share_of(other).is_some_and(|(name, _)| name == share) && other.dot.counter > counter
     };
     let spent = seen_over(cell.versions().iter())
-        .of(run)
+        .of(share)
         .is_some_and(|(covered, _)| counter <= covered);
     !spent
         && !cell.versions().iter().any(later)

@@ -30,7 +30,7 @@ pub struct Delta {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answered {
     /// The number by which the write is known again.
-    pub errand: u64,
+    pub idempotency_id: u64,
     /// Encoded.
     pub reply: Bytes,
 }
@@ -58,10 +58,10 @@ impl Delta {
 
     /// Whether it consists of increments. Those are never withdrawn: they count wherever they stand in the order of
     /// things, and only what was replied is to be computed again.
-    pub fn only_runs(&self) -> bool {
+    pub fn only_shares(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
-            && self.rows.iter().all(|(_, change)| adds_runs(change))
+            && self.rows.iter().all(|(_, change)| adds_shares(change))
     }
 
     /// The counters that it increments, if its command saw a version that `clock` lacks. The number that the client
@@ -73,7 +73,7 @@ impl Delta {
             &self.rows[..]
         };
         rows.iter()
-            .filter(|(_, change)| adds_runs(change))
+            .filter(|(_, change)| adds_shares(change))
             .map(|(row, _)| row)
     }
 
@@ -156,11 +156,12 @@ impl Delta {
 const ROW_BYTES: usize = 64;
 
 /// Whether a change adds to counters and sets nothing.
-pub(super) fn adds_runs(change: &RowChange) -> bool {
-    let run = |version: &Version| matches!(version.payload, Payload::Run(_));
-    let run_or_void =
-        |version: &Version| run(version) || matches!(version.payload, Payload::Void(_));
-    change.new.iter().any(run) && change.new.iter().all(run_or_void)
+pub(super) fn adds_shares(change: &RowChange) -> bool {
+    let share = |version: &Version| matches!(version.payload, Payload::Share(_));
+    let share_or_tombstone = |version: &Version| {
+        share(version) || matches!(version.payload, Payload::CounterTombstone(_))
+    };
+    change.new.iter().any(share) && change.new.iter().all(share_or_tombstone)
 }
 
 /// Appends database (1 byte) and partition (2 bytes).

@@ -21,12 +21,12 @@ use super::delta::Delta;
 use super::image::Image;
 use super::look::Look;
 use super::row::RowKey;
-use super::view::{Fault, Heads, KeyUsage, UNBORN};
+use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextError, Sealer};
-use crate::causality::counter::{Seen, run_of, seen_by_replacing, seen_in, seen_over};
+use crate::causality::counter::{Seen, seen_by_replacing, seen_in, seen_over, share_of};
 use crate::causality::expiry::{self, Deadline};
 use crate::causality::{
     Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Value, Version,
@@ -48,7 +48,7 @@ pub struct DraftContext {
     pub actor: ActorId,
     /// The last counter given in the region: its first dot is the next one.
     pub counter: u64,
-    /// Runs that began at or before this counter are not to be extended: the region was dropped since (see
+    /// Shares that began at or before this counter are not to be extended: the region was dropped since (see
     /// rule 3 (counters)).
     pub forgot: u64,
 }
@@ -81,7 +81,7 @@ impl From<Fault> for IncrError {
 
 /// Rows of one region being changed.
 pub struct Draft<'a> {
-    heads: &'a mut dyn Heads,
+    row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
     context: DraftContext,
     rows: SmallVec<[Row; 1]>,
@@ -90,7 +90,7 @@ pub struct Draft<'a> {
     /// Keys whose collections the draft has changed.
     touched: SmallVec<[Collections; 1]>,
     looked: bool,
-    names_unborn: bool,
+    names_unissued: bool,
     /// It took back what a former attempt wrote.
     withdrew: bool,
     saved: Option<Savepoint>,
@@ -143,13 +143,13 @@ impl Changed {
         }
     }
 
-    /// Whether it ended runs of a counter, rather than going on with them.
+    /// Whether it ended shares of a counter, rather than going on with them.
     pub fn takes_sums(&self) -> bool {
         let goes_on = |name: Dot| {
             self.after
                 .versions()
                 .iter()
-                .filter_map(run_of)
+                .filter_map(share_of)
                 .any(|(other, _)| other == name)
         };
         let taken = self
@@ -157,7 +157,7 @@ impl Changed {
             .versions()
             .iter()
             .filter(|version| self.superseded.contains(&version.dot));
-        taken.filter_map(run_of).any(|(name, _)| !goes_on(name))
+        taken.filter_map(share_of).any(|(name, _)| !goes_on(name))
     }
 
     /// Dots that were there before and still are: what the change saw and left.
@@ -168,19 +168,23 @@ impl Changed {
 
 impl<'a> Draft<'a> {
     /// A draft without changes.
-    pub fn new(heads: &'a mut dyn Heads, sealer: &'a Sealer, context: DraftContext) -> Self {
+    pub fn new(
+        row_source: &'a mut dyn RowSource,
+        sealer: &'a Sealer,
+        context: DraftContext,
+    ) -> Self {
         let (rows, touched, places) = (SmallVec::new(), SmallVec::new(), HashMap::new());
-        let (looked, names_unborn, withdrew) = (false, false, false);
+        let (looked, names_unissued, withdrew) = (false, false, false);
         let (saved, saves) = (None, 0);
         Draft {
-            heads,
+            row_source,
             sealer,
             context,
             rows,
             places,
             touched,
             looked,
-            names_unborn,
+            names_unissued,
             withdrew,
             saved,
             saves,
@@ -194,8 +198,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Whether a client's context named a dot of this actor that it has not given yet: rule 6 (amnesia).
-    pub fn names_unborn(&self) -> bool {
-        self.names_unborn
+    pub fn names_unissued(&self) -> bool {
+        self.names_unissued
     }
 
     /// Takes back what a former attempt at the same command wrote: as if somebody who had seen it had deleted it. Its
@@ -219,7 +223,7 @@ impl<'a> Draft<'a> {
         self.looked = true;
         let (sealer, db) = (self.sealer, self.context.region.db);
         let more = !self.known(key)?.parts().is_empty();
-        let clear = more.then(|| self.heads.clock());
+        let clear = more.then(|| self.row_source.clock());
         Ok(Context {
             clear,
             ..Context::of(self.row(key)?.cell.versions())
@@ -244,14 +248,14 @@ impl<'a> Draft<'a> {
 
     /// How many entries of a stream go at a time where somebody allows that.
     pub fn stream_block(&self) -> u64 {
-        self.heads.stream_block()
+        self.row_source.stream_block()
     }
 
     /// Has `OBJECT IDLETIME` or `OBJECT FREQ` go on from what another server knew of a key.
     pub fn restore_usage(&self, key: &[u8], idle_seconds: Option<u64>, frequency: Option<u8>) {
         let last_ms =
             idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
-        self.heads.restore_usage(
+        self.row_source.restore_usage(
             self.db(),
             key,
             self.now(),
@@ -430,8 +434,12 @@ impl<'a> Draft<'a> {
         if row.row.more {
             return self.reap_collections(key, &may);
         }
-        let spent =
-            |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
+        let spent = |version: &Version| {
+            matches!(
+                version.payload,
+                Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
+            )
+        };
         if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {
             return Ok(false);
         }
@@ -481,19 +489,19 @@ impl<'a> Draft<'a> {
     /// Refuses a context that knows of this node what this node does not.
     fn check_born(&mut self, context: &Context) -> Result<(), Fault> {
         let DraftContext { actor, counter, .. } = self.context;
-        let runs = context
+        let shares = context
             .seen
             .iter()
-            .map(|(run, counter, _)| Dot::new(run.actor, *counter));
-        self.names_unborn |= context
+            .map(|(share, counter, _)| Dot::new(share.actor, *counter));
+        self.names_unissued |= context
             .clear
             .as_ref()
             .is_some_and(|clear| clear.highest(actor) > counter);
-        self.names_unborn |= runs
+        self.names_unissued |= shares
             .chain(context.dots.iter().copied())
             .any(|dot| dot.actor == actor && dot.counter > counter);
-        if self.names_unborn {
-            Err(Fault::NoDots(UNBORN))
+        if self.names_unissued {
+            Err(Fault::NoDots(UNISSUED))
         } else {
             Ok(())
         }
@@ -532,7 +540,7 @@ impl<'a> Draft<'a> {
         if self.is_cleared(key) {
             Ok(Arc::default())
         } else {
-            self.heads.head(key)
+            self.row_source.head(key)
         }
     }
 
@@ -549,7 +557,7 @@ impl<'a> Draft<'a> {
             }
             self.places.insert(key.clone(), self.rows.len());
         }
-        let more = cell.local().is_some();
+        let more = cell.summary().is_some();
         self.rows.push(Row {
             key,
             before: cell.clone(),
@@ -596,7 +604,7 @@ impl Row {
     /// [`Row::supersede_clears`].
     fn supersede(&mut self, replaced: impl Fn(&Version) -> bool) {
         let replaced = |version: &Version| {
-            !matches!(version.payload, Payload::Cleared(_)) && replaced(version)
+            !matches!(version.payload, Payload::RangeTombstone(_)) && replaced(version)
         };
         let before = self.superseded.len();
         self.superseded.extend(
@@ -609,7 +617,7 @@ impl Row {
         match self.superseded.len() - before {
             0 => {}
             // All of them: nothing of a cell that readers share need be copied.
-            all if all == self.cell.versions().len() && self.cell.local().is_none() => {
+            all if all == self.cell.versions().len() && self.cell.summary().is_none() => {
                 self.cell = Arc::default()
             }
             _ => Arc::make_mut(&mut self.cell).retain(|version| !replaced(version)),
@@ -670,8 +678,8 @@ impl Edit<'_> {
             (self.time_to_carry(), self.deadline().min(self.key_ends));
         let seen = self.replace(|version| match version.payload {
             Payload::Value(_) => version.dot == winner,
-            Payload::Expiry(_) | Payload::Cleared(_) => false,
-            Payload::Run(_) | Payload::Void(_) => true,
+            Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
+            Payload::Share(_) | Payload::CounterTombstone(_) => true,
         });
         // It goes on being what a reader sees, however far ahead the clock was that wrote what it replaces.
         stamp = stamp.next().max(self.context.moment.stamp);
@@ -690,12 +698,12 @@ impl Edit<'_> {
     fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
         let Some(visible) = self.visible() else {
             self.clear_out();
-            self.write(Payload::Run(CounterShare::of(None, by.into())));
+            self.write(Payload::Share(CounterShare::of(None, by.into())));
             return Ok(by);
         };
         let current = visible.integer().ok_or(IncrError::NotAnInteger)?;
         let sum = current.checked_add(by).ok_or(IncrError::Overflow)?;
-        self.extend_run(by);
+        self.extend_share(by);
         Ok(sum)
     }
 
@@ -758,7 +766,7 @@ impl Edit<'_> {
 
     fn remove_with_context(&mut self, context: &Context) {
         self.supersede_named(context);
-        self.leave_void(self.still_needed(context.seen.clone()));
+        self.leave_counter_tombstone(self.still_needed(context.seen.clone()));
     }
 
     fn write(&mut self, payload: Payload) {
@@ -795,54 +803,54 @@ impl Edit<'_> {
         (visible.values().count() > 1).then_some(winner)
     }
 
-    /// Takes out what `replaced` names, which is every value, run and void; answers what its successor must remember.
+    /// Takes out what `replaced` names, which is every value, share and counter tombstone; answers what its successor must remember.
     fn replace(&mut self, replaced: impl Fn(&Version) -> bool) -> Seen {
         let seen = seen_by_replacing(self.row.cell.versions().iter());
         self.row.supersede(replaced);
         self.still_needed(seen)
     }
 
-    /// Without the runs of this actor that are no longer live: nobody else extends them, and every dot of theirs is in this
-    /// clock, so wherever one is left, merging takes it away. Only others' runs may have gone on unseen, and those of a
+    /// Without the shares of this actor that are no longer live: nobody else extends them, and every dot of theirs is in this
+    /// clock, so wherever one is left, merging takes it away. Only others' shares may have gone on unseen, and those of a
     /// former life, which may have known more than is left of it here.
     fn still_needed(&self, mut seen: Seen) -> Seen {
-        let live = |run: Dot| {
+        let live = |share: Dot| {
             self.row
                 .cell
                 .versions()
                 .iter()
-                .filter_map(run_of)
-                .any(|(name, _)| name == run)
+                .filter_map(share_of)
+                .any(|(name, _)| name == share)
         };
         let DraftContext { actor, forgot, .. } = *self.context;
-        seen.retain(|run| run.actor != actor || run.counter <= forgot || live(run));
+        seen.retain(|share| share.actor != actor || share.counter <= forgot || live(share));
         seen
     }
 
-    /// Replaces everything by nothing: but for the void that others' counter runs leave.
+    /// Replaces everything by nothing: but for the counter tombstone that others' counter shares leave.
     fn clear_out(&mut self) {
         let seen = self.replace(|_| true);
-        self.leave_void(seen);
+        self.leave_counter_tombstone(seen);
     }
 
-    /// Remembers the sums of runs that had been removed and went on.
+    /// Remembers the sums of shares that had been removed and went on.
     fn take_off(&mut self, seen: &Seen) {
         let (versions, mut torn) = (self.row.cell.versions(), seen.clone());
         let known = seen_over(versions.iter());
-        torn.retain(|run| {
-            let removed = seen.of(run).map_or(0, |(counter, _)| counter);
+        torn.retain(|share| {
+            let removed = seen.of(share).map_or(0, |(counter, _)| counter);
             let went_on = versions.iter().any(|version| {
                 version.dot.counter > removed
-                    && run_of(version).is_some_and(|(name, _)| name == run)
+                    && share_of(version).is_some_and(|(name, _)| name == share)
             });
-            went_on && known.of(run).is_none_or(|(counter, _)| counter < removed)
+            went_on && known.of(share).is_none_or(|(counter, _)| counter < removed)
         });
-        self.leave_void(torn);
+        self.leave_counter_tombstone(torn);
     }
 
-    fn leave_void(&mut self, seen: Seen) {
+    fn leave_counter_tombstone(&mut self, seen: Seen) {
         if !seen.is_empty() {
-            self.write(Payload::Void(seen));
+            self.write(Payload::CounterTombstone(seen));
         }
     }
 
@@ -869,36 +877,36 @@ impl Edit<'_> {
             .map_or(Deadline::Never, |visible| visible.deadline())
     }
 
-    /// Adds `by` to this actor's live run, or begins one.
-    fn extend_run(&mut self, by: i64) {
+    /// Adds `by` to this actor's live share, or begins one.
+    fn extend_share(&mut self, by: i64) {
         let until = expiry::of_key(self.row.cell.versions());
-        let (first, sum) = self.take_run().unzip();
+        let (first, sum) = self.take_share().unzip();
         self.write_until(
             until,
-            Payload::Run(CounterShare::of(
+            Payload::Share(CounterShare::of(
                 first,
                 sum.unwrap_or(0).saturating_add(by.into()),
             )),
         );
     }
 
-    /// Takes out this actor's live run, if there is one, for it to be extended: its name and its sum.
-    fn take_run(&mut self) -> Option<(Dot, i128)> {
+    /// Takes out this actor's live share, if there is one, for it to be extended: its name and its sum.
+    fn take_share(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
-        let runs = self
+        let shares = self
             .row
             .cell
             .versions()
             .iter()
             .filter(|version| version.dot.actor == actor)
-            .filter_map(run_of);
+            .filter_map(share_of);
         // Ascending by dot: the last is the latest.
-        let own = runs
-            .filter(|(run, _)| run.actor == actor && run.counter > forgot)
+        let own = shares
+            .filter(|(share, _)| share.actor == actor && share.counter > forgot)
             .last();
-        let (name, sum) = own.map(|(name, run)| (name, run.sum))?;
+        let (name, sum) = own.map(|(name, share)| (name, share.sum))?;
         self.row.supersede(|version| {
-            version.dot.actor == actor && run_of(version).is_some_and(|(run, _)| run == name)
+            version.dot.actor == actor && share_of(version).is_some_and(|(share, _)| share == name)
         });
         Some((name, sum))
     }
@@ -913,7 +921,7 @@ impl Edit<'_> {
     fn withdraw(&mut self, change: &RowChange) {
         // What a clearing hid may be gone from the store: it cannot be brought back.
         let stays = |version: &Version| {
-            run_of(version).is_some() || matches!(version.payload, Payload::Cleared(_))
+            share_of(version).is_some() || matches!(version.payload, Payload::RangeTombstone(_))
         };
         let withdrawn: SmallVec<[Dot; 2]> = change
             .new
@@ -935,7 +943,7 @@ impl Edit<'_> {
                 .into_iter()
                 .chain(change.superseded.iter().copied()),
         );
-        self.leave_void(self.still_needed(seen));
+        self.leave_counter_tombstone(self.still_needed(seen));
     }
 }
 

@@ -23,7 +23,7 @@ struct Rows {
     broken: bool,
 }
 
-impl Heads for Rows {
+impl RowSource for Rows {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         if self.broken {
             return Err(Fault::Store("gone".into()));
@@ -52,16 +52,16 @@ impl Rows {
         }
     }
 
-    /// Runs a draft and commits it; the changes are for the other replica.
-    fn edit(&mut self, run: impl FnOnce(&mut Draft)) -> Vec<Changed> {
-        self.edit_at(NOW, run)
+    /// Shares a draft and commits it; the changes are for the other replica.
+    fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<Changed> {
+        self.edit_at(NOW, share)
     }
 
-    fn edit_at(&mut self, now: u64, run: impl FnOnce(&mut Draft)) -> Vec<Changed> {
+    fn edit_at(&mut self, now: u64, share: impl FnOnce(&mut Draft)) -> Vec<Changed> {
         let sealer = sealer();
         let context = self.context(now);
         let mut draft = Draft::new(self, &sealer, context);
-        run(&mut draft);
+        share(&mut draft);
         let (changed, counter) = draft.finish();
         self.counter = counter;
         for row in &changed {
@@ -96,10 +96,10 @@ impl Rows {
         cell.apply(&mut self.clock, None, &changed.change());
     }
 
-    fn read<T>(&mut self, run: impl FnOnce(&mut Draft) -> T) -> T {
+    fn read<T>(&mut self, share: impl FnOnce(&mut Draft) -> T) -> T {
         let mut answer = None;
         assert!(
-            self.edit(|draft| answer = Some(run(draft))).is_empty(),
+            self.edit(|draft| answer = Some(share(draft))).is_empty(),
             "reading changes nothing"
         );
         answer.unwrap()
@@ -221,16 +221,16 @@ fn an_increment_refuses_words_and_what_does_not_fit() {
     });
 }
 
-/// After an unclean stop the stored sum may be lower than the one that peers have, so the run must not be extended.
+/// After an unclean stop the stored sum may be lower than the one that peers have, so the share must not be extended.
 #[test]
-fn an_actor_extends_its_own_run_and_begins_one_after_it_forgot() {
+fn an_actor_extends_its_own_share_and_begins_one_after_it_forgot() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 2), Ok(2)));
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 3), Ok(5)));
     let first = Dot::new(ActorId(1), 1);
     assert_eq!(
         rows.payloads("k"),
-        [Payload::Run(CounterShare::of(Some(first), 5))]
+        [Payload::Share(CounterShare::of(Some(first), 5))]
     );
     rows.forgot = rows.counter;
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 1), Ok(6)));
@@ -239,7 +239,7 @@ fn an_actor_extends_its_own_run_and_begins_one_after_it_forgot() {
 }
 
 #[test]
-fn a_deleted_counter_leaves_a_void_only_for_the_runs_of_others() {
+fn a_deleted_counter_leaves_a_counter_tombstone_only_for_the_shares_of_others() {
     let (mut mine, mut theirs) = (Rows::new(1), Rows::new(2));
     mine.edit(|draft| {
         draft.increment(b"k", 2).unwrap();
@@ -261,7 +261,7 @@ fn a_deleted_counter_leaves_a_void_only_for_the_runs_of_others() {
 }
 
 #[test]
-fn a_counter_that_is_set_again_and_again_remembers_nothing_of_its_own_runs() {
+fn a_counter_that_is_set_again_and_again_remembers_nothing_of_its_own_shares() {
     let mut rows = Rows::new(1);
     for _ in 0..50 {
         rows.edit(|draft| {
@@ -322,7 +322,7 @@ fn keeping_the_time_to_live_of_a_counter_moves_it_into_the_value() {
 #[test]
 fn what_is_amended_leaves_its_siblings_and_stays_in_front_of_them() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));
-    // The other's clock runs a minute ahead.
+    // The other's clock shares a minute ahead.
     let ahead = other.edit_at(NOW + 60_000, |draft| set(draft, "k", "ahead;"));
     one.edit(|draft| set(draft, "k", "behind;"));
     ahead.iter().for_each(|changed| one.apply(changed));

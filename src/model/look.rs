@@ -64,8 +64,8 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = of_whole(head.versions()).ms().filter(|ms| *ms < now);
     let there = |part: &&KindSummary| part.is_there() && past.is_none_or(|past| part.latest > past);
     let last = head
-        .local()
-        .and_then(|local| local.parts.iter().rfind(there));
+        .summary()
+        .and_then(|summary| summary.parts.iter().rfind(there));
     let text = || Visible::of(head.versions(), now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
 }
@@ -86,10 +86,10 @@ pub fn has_ended(head: &Cell, now: u64) -> bool {
 /// When something of a key ends next, as far as its head row tells.
 pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
-    let Some(local) = head.local() else {
+    let Some(summary) = head.summary() else {
         return text;
     };
-    let there = || local.parts.iter().filter(|part| part.is_there());
+    let there = || summary.parts.iter().filter(|part| part.is_there());
     let whole = of_whole(head.versions())
         .ms()
         .filter(|_| there().next().is_some());
@@ -145,7 +145,7 @@ pub type Elements = (Vec<Element>, Option<Bytes>);
 
 /// A row of a collection, to be written under another name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parcel {
+pub struct ExportedElement {
     /// What it is.
     pub tag: Tag,
     /// Its element.
@@ -161,20 +161,24 @@ pub type Parts = SmallVec<[KindSummary; 1]>;
 pub struct HeadFacts {
     /// The row.
     pub head: Arc<Cell>,
-    /// What is known of the key's collections, where a draft has changed them: else it is what the row's local facts say.
+    /// What is known of the key's collections, where a draft has changed them: else it is what the row's key summary says.
     pub changed: Option<Parts>,
 }
 
 impl HeadFacts {
     /// What is known of the key's collections, all deadlines aside.
     pub fn parts(&self) -> &[KindSummary] {
-        let stored = || self.head.local().map_or(&[][..], |local| &local.parts);
+        let stored = || {
+            self.head
+                .summary()
+                .map_or(&[][..], |summary| &summary.parts)
+        };
         self.changed.as_deref().unwrap_or_else(stored)
     }
 }
 
-/// Parcels of a page, and where to go on if there may be more.
-pub type Parcels = (Vec<Parcel>, Option<Bytes>);
+/// Exported elements of a page, and where to go on if there may be more.
+pub type ExportedElements = (Vec<ExportedElement>, Option<Bytes>);
 
 /// Reading a key's rows.
 pub trait Look {
@@ -197,17 +201,17 @@ pub trait Look {
     /// The same from the end: descending, and with them, if there may be more, the row before which to go on.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// See [`Heads::outermost`](super::Heads::outermost).
+    /// See [`RowSource::outermost`](super::RowSource::outermost).
     fn outermost_row(
         &mut self,
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault>;
 
-    /// See [`Heads::rank`](super::Heads::rank).
+    /// See [`RowSource::rank`](super::RowSource::rank).
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
 
-    /// See [`Heads::at_rank`](super::Heads::at_rank).
+    /// See [`RowSource::at_rank`](super::RowSource::at_rank).
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// A key's head row, and what is known of its collections.
@@ -514,7 +518,7 @@ pub trait Look {
 
     /// All that is to be seen of a key's collections, of every kind, a page at a time: `from` is where the one before said
     /// to go on, empty to begin with. Those of a page are in the order in which they were put: what is made of them has it too.
-    fn parcels(&mut self, key: &[u8], from: &Bytes) -> Result<Parcels, Fault> {
+    fn exported_elements(&mut self, key: &[u8], from: &Bytes) -> Result<ExportedElements, Fault> {
         let (holds, head, now) = (self.holds(key)?, self.head_row(key), self.now());
         let first = if from.is_empty() {
             RowKey::element(&head, Kind::Hash.tag(), b"")
@@ -523,19 +527,19 @@ pub trait Look {
         };
         let (mut rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
         order::as_put(&mut rows, |(_, cell)| cell);
-        let parcels = rows.into_iter().filter_map(|(row, cell)| {
+        let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, name) = RowKey::split(&row)?;
             let held = holds
                 .part(tag.kind()?)
                 .filter(|_| tag.role() != RowRole::Index)?;
             let image = Image::of(&*seen(cell, held, now)?, now)?;
-            Some(Parcel {
+            Some(ExportedElement {
                 tag,
                 name: Bytes::copy_from_slice(name),
                 image,
             })
         });
-        Ok((parcels.collect(), next))
+        Ok((exported_elements.collect(), next))
     }
 
     /// Calls `each` with every element of what was opened, in order.
@@ -591,7 +595,7 @@ impl View<'_> {
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.rows(&self.head_row(key), tag);
-        let rows = self.heads().scroll(&from, &to)?;
+        let rows = self.row_source().scroll(&from, &to)?;
         Ok(elements(rows, held, View::now(self)))
     }
 
@@ -604,7 +608,7 @@ impl View<'_> {
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.rows(&self.head_row(key), tag);
-        let rows = self.heads().scroll_back(&from, &to)?;
+        let rows = self.row_source().scroll_back(&from, &to)?;
         Ok(elements(rows, held, View::now(self)))
     }
 }
@@ -630,7 +634,7 @@ impl Look for View<'_> {
     }
 
     fn chance(&mut self) -> u64 {
-        self.heads().chance()
+        self.row_source().chance()
     }
 
     fn head_row(&self, key: &[u8]) -> Bytes {
@@ -638,15 +642,15 @@ impl Look for View<'_> {
     }
 
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.heads().head(row)
+        self.row_source().head(row)
     }
 
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.heads().range(from, to, limit)
+        self.row_source().range(from, to, limit)
     }
 
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.heads().range_back(from, to, limit)
+        self.row_source().range_back(from, to, limit)
     }
 
     fn outermost_row(
@@ -654,15 +658,15 @@ impl Look for View<'_> {
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.heads().outermost(kin, last)
+        self.row_source().outermost(kin, last)
     }
 
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        self.heads().rank(row)
+        self.row_source().rank(row)
     }
 
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.heads().at_rank(kin, rank)
+        self.row_source().at_rank(kin, rank)
     }
 
     fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {

@@ -1,7 +1,7 @@
 //! What a key is made of: rows, what is visible of them at a moment, drafts that change them, and the delta that says
 //! what changed.
 //!
-//! Knows nothing of disks and networks: rows are looked up through [`Heads`]. Knows no command either.
+//! Knows nothing of disks and networks: rows are looked up through [`RowSource`]. Knows no command either.
 
 pub mod conflict;
 pub mod delta;
@@ -19,12 +19,12 @@ pub mod summarize;
 pub mod view;
 pub mod visible;
 
-pub use conflict::Fate;
+pub use conflict::WriteOutcome;
 pub use delta::Delta;
 pub use draft::{Became, Changed, Draft, DraftContext, IncrError, Ttl};
 pub use image::Image;
 pub use look::{Element, HeldKind, KeyContents, Look, Span};
 pub use row::RowKey;
 pub use summarize::TouchedRow;
-pub use view::{Fault, Heads, View};
+pub use view::{Fault, RowSource, View};
 pub use visible::Visible;

@@ -22,7 +22,7 @@ pub fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
 fn first_write(version: &Version) -> Option<(Dot, Stamp)> {
     let first = match &version.payload {
         Payload::Value(value) => value.generation,
-        Payload::Run(run) => run.first,
+        Payload::Share(share) => share.first,
         _ => return None,
     };
     Some((first.unwrap_or(version.dot), version.stamp))

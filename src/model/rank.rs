@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::look::PAGE;
 use super::row::RowKey;
-use super::view::{Fault, Heads};
+use super::view::{Fault, RowSource};
 use super::visible::Visible;
 use crate::causality::Cell;
 
@@ -19,17 +19,17 @@ pub fn has_place(cell: &Cell) -> bool {
 
 /// Calls `each` with the rows of `[from, to)` that have a place, in order, until it breaks.
 pub fn walk(
-    heads: &mut (impl Heads + ?Sized),
+    row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
     each: impl FnMut(&Bytes) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    walk_by(heads, from, to, PAGE, each)
+    walk_by(row_source, from, to, PAGE, each)
 }
 
 /// The same, so many rows at a time.
 fn walk_by(
-    heads: &mut (impl Heads + ?Sized),
+    row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
     page: usize,
@@ -37,7 +37,7 @@ fn walk_by(
 ) -> Result<(), Fault> {
     let mut from = Some(from.clone());
     while let Some(first) = from {
-        let (rows, next) = heads.range(&first, to, page)?;
+        let (rows, next) = row_source.range(&first, to, page)?;
         if rows
             .iter()
             .filter(|(_, cell)| has_place(cell))
@@ -51,41 +51,41 @@ fn walk_by(
     Ok(())
 }
 
-/// [`Heads::rank`] by a walk.
-pub fn walked(heads: &mut (impl Heads + ?Sized), row: &Bytes) -> Result<u64, Fault> {
+/// [`RowSource::rank`] by a walk.
+pub fn walked(row_source: &mut (impl RowSource + ?Sized), row: &Bytes) -> Result<u64, Fault> {
     let Some((first, _)) = RowKey::kin_of(row) else {
         return Ok(0);
     };
     let mut rank = 0;
-    walk(heads, &first, row, |_| {
+    walk(row_source, &first, row, |_| {
         rank += 1;
         ControlFlow::Continue(())
     })?;
     Ok(rank)
 }
 
-/// [`Heads::at_rank`] by a walk.
+/// [`RowSource::at_rank`] by a walk.
 pub fn found(
-    heads: &mut (impl Heads + ?Sized),
+    row_source: &mut (impl RowSource + ?Sized),
     kin: &Bytes,
     rank: u64,
 ) -> Result<Option<Bytes>, Fault> {
     let Some((first, end)) = RowKey::kin_of(kin) else {
         return Ok(None);
     };
-    find(heads, &first, &end, rank)
+    find(row_source, &first, &end, rank)
 }
 
 /// The row of `[from, to)` that has `skipped` others of it before it.
 pub fn find(
-    heads: &mut (impl Heads + ?Sized),
+    row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
     skipped: u64,
 ) -> Result<Option<Bytes>, Fault> {
     let (mut left, mut found) = (skipped, None);
     let page = usize::try_from(skipped).map_or(PAGE, |skipped| PAGE.min(skipped + 1));
-    walk_by(heads, from, to, page, |row| {
+    walk_by(row_source, from, to, page, |row| {
         if left == 0 {
             found = Some(row.clone());
             return ControlFlow::Break(());
@@ -96,7 +96,7 @@ pub fn find(
     Ok(found)
 }
 
-/// Rows that came (1) or went (-1) since those were counted that `heads` knows.
+/// Rows that came (1) or went (-1) since those were counted that `row_source` knows.
 pub type Moves = BTreeMap<Bytes, i64>;
 
 /// The row that has `rank` rows before it once `moves` are made: `stored` says how many there were before one, `find` which
@@ -105,7 +105,7 @@ pub type Moves = BTreeMap<Bytes, i64>;
 /// Of the moved rows the last is sought that will stand at `rank` or before it. It is the one, or the one lies behind it
 /// and before the next moved row: there places differ by what has moved so far.
 pub fn at_rank_after<H: ?Sized>(
-    heads: &mut H,
+    row_source: &mut H,
     moves: &Moves,
     rank: u64,
     stored: impl Fn(&mut H, &Bytes) -> Result<u64, Fault>,
@@ -121,7 +121,7 @@ pub fn at_rank_after<H: ?Sized>(
     while low < high {
         let middle = low.midpoint(high);
         let (row, by, shift) = moved[middle];
-        let place = stored(heads, row)?.saturating_add_signed(shift);
+        let place = stored(row_source, row)?.saturating_add_signed(shift);
         if place <= rank {
             (low, last) = (middle + 1, Some((row, by, shift, place)));
         } else {
@@ -130,7 +130,7 @@ pub fn at_rank_after<H: ?Sized>(
     }
     match last {
         Some((row, 1.., _, place)) if place == rank => Ok(Some(row.clone())),
-        Some((_, by, shift, _)) => find(heads, rank.saturating_add_signed(-(shift + by))),
-        None => find(heads, rank),
+        Some((_, by, shift, _)) => find(row_source, rank.saturating_add_signed(-(shift + by))),
+        None => find(row_source, rank),
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::look::PAGE;
 use super::row::RowKey;
 use super::summarize::{TouchedRow, index_of, indexed_by, without};
-use super::view::{Fault, Heads};
+use super::view::{Fault, RowSource};
 use crate::base::kind::{RowRole, Tag};
 use crate::causality::{Cell, Clock};
 
@@ -19,7 +19,7 @@ type Rows = Vec<(Bytes, Arc<Cell>)>;
 /// What becomes of the index rows of the key of `head` when `clear` takes a part of it. Those of `touched` elements are for
 /// the caller.
 pub fn of_key(
-    heads: &mut impl Heads,
+    row_source: &mut impl RowSource,
     head: &Bytes,
     clear: Option<&Clock>,
     touched: &[TouchedRow],
@@ -32,10 +32,10 @@ pub fn of_key(
             RowKey::after_tag(head, tag),
         );
         while let Some(first) = from {
-            let (rows, next) = heads.range(&first, &end, PAGE)?;
+            let (rows, next) = row_source.range(&first, &end, PAGE)?;
             for (row, _) in rows {
                 if !indexed_by(head, &row).is_some_and(|element| changes.contains(&element)) {
-                    anew.extend(of_row(heads, &row, clear)?);
+                    anew.extend(of_row(row_source, &row, clear)?);
                 }
             }
             from = next;
@@ -45,7 +45,11 @@ pub fn of_key(
 }
 
 /// The same of one row; nothing of one that is right, or no index row.
-pub fn of_row(heads: &mut impl Heads, row: &Bytes, clear: Option<&Clock>) -> Result<Rows, Fault> {
+pub fn of_row(
+    row_source: &mut impl RowSource,
+    row: &Bytes,
+    clear: Option<&Clock>,
+) -> Result<Rows, Fault> {
     let is_index = RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
     let Some(head) = RowKey::head_of(row).filter(|_| is_index) else {
         return Ok(Vec::new());
@@ -54,10 +58,10 @@ pub fn of_row(heads: &mut impl Heads, row: &Bytes, clear: Option<&Clock>) -> Res
         return Ok(Vec::new());
     };
     let clears: Vec<&Clock> = clear.into_iter().collect();
-    if without(&*heads.head(row)?, &clears).is_empty() {
+    if without(&*row_source.head(row)?, &clears).is_empty() {
         return Ok(Vec::new());
     }
-    let cell = heads.head(&element)?;
+    let cell = row_source.head(&element)?;
     let cell = without(&cell, &clears);
     let right = RowKey::split(&element).and_then(|(tag, _)| index_of(&head, tag, &element, &cell));
     let is_right = right.as_ref().is_some_and(|(right, _)| right == row);

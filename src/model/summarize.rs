@@ -1,4 +1,4 @@
-//! What a change of rows makes of the local facts of their key, and of its index rows. The one door calls it; a replica
+//! What a change of rows makes of the summary of their key, and of its index rows. The apply path calls it; a replica
 //! in a test does likewise.
 //!
 //! An element has at most one index row. It carries the dots and stamps of the element's versions, so a tombstone or
@@ -14,7 +14,7 @@ use super::row::RowKey;
 use super::score::{SCORE_BYTES, place_of};
 use super::visible::Visible;
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::counter::{Seen, run_of, seen_in};
+use crate::causality::counter::{Seen, seen_in, share_of};
 use crate::causality::key_summary::{KeySummary, KindSummary};
 use crate::causality::{Cell, Clock, Dot, Payload, Value, Version};
 
@@ -31,29 +31,29 @@ pub struct TouchedRow {
     pub after: Arc<Cell>,
 }
 
-/// The local facts of a key whose head row was `before` and will have the versions of `after`, and of whose other rows
+/// The summary of a key whose head row was `before` and will have the versions of `after`, and of whose other rows
 /// these are `touched`. `clock` is the region's before the change, `hash` digests a row. None when a clearing came that
 /// may have left something: then the rows have to be counted anew, beginning with [`recount`].
-pub fn settle(
+pub fn summarize(
     before: &Cell,
     after: &Cell,
     touched: &[TouchedRow],
     clock: &Clock,
     hash: impl Fn(&[u8], &Cell) -> u128,
 ) -> Option<KeySummary> {
-    let mut local = before.local().cloned().unwrap_or_default();
+    let mut summary = before.summary().cloned().unwrap_or_default();
     let fresh: Vec<&Clock> = fresh_clears(before, after).collect();
     for clear in &fresh {
-        if !local
+        if !summary
             .parts
             .iter()
             .all(|part| part.lies_within(clear, clock))
         {
             return None;
         }
-        if !local.parts.is_empty() {
-            local.parts.clear();
-            local.hidden.get_or_insert_default().join(clear);
+        if !summary.parts.is_empty() {
+            summary.parts.clear();
+            summary.hidden.get_or_insert_default().join(clear);
         }
     }
     for TouchedRow {
@@ -65,35 +65,35 @@ pub fn settle(
     {
         let Some(kind) = tag.kind() else { continue };
         let (before, after) = (without(before, &fresh), without(after, &fresh));
-        let part = local.part_mut(kind);
+        let part = summary.part_mut(kind);
         move_row(part, *tag, called(row), &before, &after);
         part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
     }
-    local.parts.retain(|part| part.rows > 0);
-    Some(local)
+    summary.parts.retain(|part| part.rows > 0);
+    Some(summary)
 }
 
-/// The local facts of a key whose head row was `before` and will be `after`, its other rows not counted yet: see
+/// The summary of a key whose head row was `before` and will be `after`, its other rows not counted yet: see
 /// [`count_row`].
 pub fn recount(before: &Cell, after: &Cell) -> KeySummary {
     let (hidden, remembers) = before
-        .local()
-        .map(|local| (local.hidden.clone(), local.remembers))
+        .summary()
+        .map(|summary| (summary.hidden.clone(), summary.remembers))
         .unwrap_or_default();
-    let mut local = KeySummary {
+    let mut summary = KeySummary {
         hidden,
         remembers,
         ..KeySummary::default()
     };
     for clear in fresh_clears(before, after) {
-        local.hidden.get_or_insert_default().join(clear);
+        summary.hidden.get_or_insert_default().join(clear);
     }
-    local
+    summary
 }
 
 /// Counts one of a key's other rows, without what is hidden of it.
 pub fn count_row(
-    local: &mut KeySummary,
+    summary: &mut KeySummary,
     row: &[u8],
     cell: &Cell,
     hash: impl Fn(&[u8], &Cell) -> u128,
@@ -104,7 +104,7 @@ pub fn count_row(
     let Some((tag, kind)) = tag.and_then(|tag| Some((tag, tag.kind()?))) else {
         return;
     };
-    let part = local.part_mut(kind);
+    let part = summary.part_mut(kind);
     move_row(part, tag, called(row), &Cell::default(), cell);
     part.digest ^= hash(row, cell);
 }
@@ -146,7 +146,8 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
         ]
         .concat(),
     };
-    let says = |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Run(_));
+    let says =
+        |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
     let stands_for = cell
         .versions()
         .iter()
@@ -206,7 +207,7 @@ pub fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
 struct Adds {
     count: u64,
     side: u64,
-    runs: u64,
+    shares: u64,
     end: Option<u64>,
 }
 
@@ -216,7 +217,7 @@ impl Adds {
             return Adds {
                 count: 0,
                 side: 0,
-                runs: 0,
+                shares: 0,
                 end: None,
             };
         }
@@ -226,10 +227,10 @@ impl Adds {
         Adds {
             count: there(RowRole::Element),
             side: there(RowRole::Side),
-            runs: cell
+            shares: cell
                 .versions()
                 .iter()
-                .any(|version| run_of(version).is_some() || seen_in(version).is_some())
+                .any(|version| share_of(version).is_some() || seen_in(version).is_some())
                 .into(),
             end: visible.as_ref().and_then(|visible| visible.deadline().ms()),
         }
@@ -247,7 +248,7 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
     );
     part.count = moved(part.count, old.count, new.count);
     part.side = moved(part.side, old.side, new.side);
-    part.runs = moved(part.runs, old.runs, new.runs);
+    part.shares = moved(part.shares, old.shares, new.shares);
     part.ending = moved(
         part.ending,
         old.end.is_some().into(),
@@ -268,7 +269,7 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
         .iter()
         .filter_map(seen_in)
         .flat_map(Seen::iter);
-    seen.for_each(|(run, counter, _)| part.note(Dot::new(run.actor, *counter), 0));
+    seen.for_each(|(share, counter, _)| part.note(Dot::new(share.actor, *counter), 0));
     if part.kind == Kind::List && !after.is_empty() {
         part.reach(name);
     }

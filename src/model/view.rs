@@ -42,13 +42,13 @@ pub enum Fault {
 }
 
 /// Why there are no dots when somebody knows of one that this node has not given.
-pub const UNBORN: &str = "somebody names a change of this node that its disk does not have";
+pub const UNISSUED: &str = "somebody names a change of this node that its disk does not have";
 
 /// Rows in order, read when they are asked for.
 pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
 
 /// Where rows come from. A row that is not there is an empty cell.
-pub trait Heads {
+pub trait RowSource {
     /// The cell of an encoded row key, without what a clear of the region or of its key hides.
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
@@ -147,7 +147,7 @@ pub struct KeyUsage {
 
 /// Rows of one database at one moment.
 pub struct View<'a> {
-    heads: &'a mut dyn Heads,
+    row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
     db: Db,
     moment: Moment,
@@ -155,9 +155,14 @@ pub struct View<'a> {
 
 impl<'a> View<'a> {
     /// A view of `db` at `moment`.
-    pub fn new(heads: &'a mut dyn Heads, sealer: &'a Sealer, db: Db, moment: Moment) -> Self {
+    pub fn new(
+        row_source: &'a mut dyn RowSource,
+        sealer: &'a Sealer,
+        db: Db,
+        moment: Moment,
+    ) -> Self {
         View {
-            heads,
+            row_source,
             sealer,
             db,
             moment,
@@ -166,8 +171,10 @@ impl<'a> View<'a> {
 
     /// The context of having read `cell` under `key`, as text for the client.
     pub fn seal(&self, key: &[u8], cell: &Cell) -> String {
-        let more = cell.local().is_some_and(|local| !local.parts.is_empty());
-        let clear = more.then(|| self.heads.clock());
+        let more = cell
+            .summary()
+            .is_some_and(|summary| !summary.parts.is_empty());
+        let clear = more.then(|| self.row_source.clock());
         Context {
             clear,
             ..Context::of(cell.versions())
@@ -185,8 +192,8 @@ impl<'a> View<'a> {
         self.db
     }
 
-    pub(super) fn heads(&mut self) -> &mut dyn Heads {
-        self.heads
+    pub(super) fn row_source(&mut self) -> &mut dyn RowSource {
+        self.row_source
     }
 
     /// Wall time of the view, in milliseconds since the epoch.
@@ -196,12 +203,12 @@ impl<'a> View<'a> {
 
     /// The cell of a key, hidden versions and all.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        self.heads.head(&RowKey::head(self.db, key))
+        self.row_source.head(&RowKey::head(self.db, key))
     }
 
     /// When and how often `key` was used.
     pub fn usage(&self, key: &[u8]) -> KeyUsage {
-        self.heads.usage(self.db, key, self.moment.now)
+        self.row_source.usage(self.db, key, self.moment.now)
     }
 
     /// The string at `key`, if the key is there.
@@ -210,7 +217,7 @@ impl<'a> View<'a> {
     /// [`Fault::WrongKind`] for a collection.
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let cell = self.cell(key)?;
-        if cell.local().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
+        if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
         Ok(Visible::of(cell.versions(), self.now()).map(|visible| visible.text()))
@@ -225,14 +232,14 @@ impl<'a> View<'a> {
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).is_some();
-        Ok(text || (cell.local().is_some() && self.kind(key)?.is_some()))
+        Ok(text || (cell.summary().is_some() && self.kind(key)?.is_some()))
     }
 
     /// When `key` ends; none when it is absent.
     pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).map(|visible| visible.deadline());
-        if cell.local().is_none() {
+        if cell.summary().is_none() {
             return Ok(text);
         }
         let holds = self.holds(key)?;

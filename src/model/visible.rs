@@ -1,11 +1,11 @@
-//! What a reader may see of a string key at a moment: the winner among its values, what its counter runs add, and when
+//! What a reader may see of a string key at a moment: the winner among its values, what its counter shares add, and when
 //! it ends.
 
 use bytes::Bytes;
 
 use super::score;
 use crate::base::num::parse_i64;
-use crate::causality::counter::{run_of, seen_over, total};
+use crate::causality::counter::{seen_over, share_of, total};
 use crate::causality::expiry::{Deadline, of_key, of_value};
 use crate::causality::{Payload, Value, Version};
 
@@ -15,7 +15,7 @@ pub struct Visible<'a> {
     row: &'a [Version],
     now: u64,
     winner: Option<(&'a Version, &'a Value)>,
-    runs: Option<i128>,
+    shares: Option<i128>,
 }
 
 impl<'a> Visible<'a> {
@@ -34,25 +34,25 @@ impl<'a> Visible<'a> {
                 row,
                 now,
                 winner: Some((only, value)),
-                runs: None,
+                shares: None,
             });
         }
         let mut visible = Visible {
             row,
             now,
             winner: None,
-            runs: None,
+            shares: None,
         };
         visible.winner = visible
             .values()
             .max_by_key(|(version, _)| (version.stamp, version.dot));
         let end = of_key(row);
         let seen = seen_over(row.iter());
-        visible.runs = total(
+        visible.shares = total(
             row.iter().filter(|version| !end.hides(version.stamp, now)),
             &seen,
         );
-        (visible.winner.is_some() || visible.runs.is_some()).then_some(visible)
+        (visible.winner.is_some() || visible.shares.is_some()).then_some(visible)
     }
 
     /// The live values: siblings when there are several. In the order of their dots.
@@ -79,25 +79,25 @@ impl<'a> Visible<'a> {
         self.row
     }
 
-    /// What the counter runs add; none when there is no live run.
-    pub fn runs(&self) -> Option<i128> {
-        self.runs
+    /// What the counter shares add; none when there is no live share.
+    pub fn shares(&self) -> Option<i128> {
+        self.shares
     }
 
-    /// The string: the winner, with what the runs add if it is a number. Of a score that was raised: its value.
+    /// The string: the winner, with what the shares add if it is a number. Of a score that was raised: its value.
     pub fn text(&self) -> Bytes {
         let of_score = || {
             self.row
                 .iter()
-                .filter_map(run_of)
-                .any(|(_, run)| run.reached.is_some())
+                .filter_map(share_of)
+                .any(|(_, share)| share.reached.is_some())
         };
-        match (self.winner, self.runs) {
+        match (self.winner, self.shares) {
             (_, Some(_)) if of_score() => score::to_value(self.score()),
             (Some((_, value)), None) => value.data.clone(),
-            (None, runs) => runs.unwrap_or(0).to_string().into(),
-            (Some((_, value)), Some(runs)) => match parse_i64(&value.data) {
-                Some(base) => runs.saturating_add(base.into()).to_string().into(),
+            (None, shares) => shares.unwrap_or(0).to_string().into(),
+            (Some((_, value)), Some(shares)) => match parse_i64(&value.data) {
+                Some(base) => shares.saturating_add(base.into()).to_string().into(),
                 // A concurrent SET made it a word: increments have nothing to add to.
                 None => value.data.clone(),
             },
@@ -106,11 +106,11 @@ impl<'a> Visible<'a> {
 
     /// The string as the integer that it spells, without spelling it out first.
     pub fn integer(&self) -> Option<i64> {
-        match (self.winner, self.runs) {
+        match (self.winner, self.shares) {
             (Some((_, value)), None) => parse_i64(&value.data),
-            (None, runs) => i64::try_from(runs.unwrap_or(0)).ok(),
-            (Some((_, value)), Some(runs)) => {
-                i64::try_from(runs.saturating_add(parse_i64(&value.data)?.into())).ok()
+            (None, shares) => i64::try_from(shares.unwrap_or(0)).ok(),
+            (Some((_, value)), Some(shares)) => {
+                i64::try_from(shares.saturating_add(parse_i64(&value.data)?.into())).ok()
             }
         }
     }

@@ -21,7 +21,7 @@ use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::{Delta, Fault};
-use crate::peer::{Errand, FeedStep, Request, Response};
+use crate::peer::{FeedStep, IdempotencyId, Request, Response};
 use crate::replica::{Applied, Described, LeafHashes, rows_said};
 use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
@@ -95,13 +95,13 @@ impl Node {
                 self.found(&mut members);
                 now(Response::Members(members))
             }
-            Request::Will(about) => now(Response::Reply {
-                reply: self.coordinator.heed_will(from, about),
+            Request::FailoverLog(about) => now(Response::Reply {
+                reply: self.coordinator.apply_failover_update(from, about),
                 wrote: None,
             }),
             Request::Users { records, digest } => self.exchange_users(&records, digest),
             Request::Feed { number, step } => self.feed(number, step),
-            Request::Errand(number) => now(self.coordinator.errand(number)),
+            Request::IdempotencyId(number) => now(self.coordinator.idempotency_id(number)),
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }
                 if self.is_too_late(until_ms) =>
             {
@@ -114,10 +114,11 @@ impl Node {
                 db,
                 quorum,
                 args,
-                errand,
+                idempotency_id,
                 until_ms,
             } => {
-                let answer = self.execute(from, (db, args), quorum, (hops, errand, until_ms));
+                let answer =
+                    self.execute(from, (db, args), quorum, (hops, idempotency_id, until_ms));
                 self.answer_late(answer)
             }
             Request::Apply {
@@ -138,7 +139,7 @@ impl Node {
             Request::Claim(claims) => self.grant(&claims),
             Request::Row { region, row, dots } => match self.replica().knows(region) {
                 // What it lacks would look as if it had never been.
-                true if self.replica().is_amnesiac() => now(Response::Uncounted),
+                true if self.replica().is_amnesiac() => now(Response::NonVoting),
                 true => match self.replica().answer(region, &row, &dots) {
                     // Who asks may count this node among those that have it.
                     Ok(answer) => {
@@ -154,7 +155,7 @@ impl Node {
                     .flat_map(|p| self.replica().digests(self.options.databases, *p));
                 now(Response::Roots {
                     regions: all.collect(),
-                    counted: self.health().counted,
+                    votes: self.health().votes,
                 })
             }
             Request::Snapshot(region) => self.snapshot(region),
@@ -166,10 +167,10 @@ impl Node {
             }
             Request::Compare {
                 region,
-                stretches,
-                settling,
+                key_ranges,
+                catch_up,
                 names_end,
-            } => self.stretches(region, stretches, Work::of(settling), names_end),
+            } => self.key_ranges(region, key_ranges, Work::of(catch_up), names_end),
             Request::Held {
                 region,
                 leaves,
@@ -180,8 +181,8 @@ impl Node {
                 region,
                 leaves,
                 from,
-                settling,
-            } => self.leaf_rows(region, leaves, from, Work::of(settling)),
+                catch_up,
+            } => self.leaf_rows(region, leaves, from, Work::of(catch_up)),
             Request::Backup {
                 name,
                 number,
@@ -223,7 +224,7 @@ impl Node {
             } => {
                 let coordinator = self.coordinator.clone();
                 async move {
-                    let limit = tokio::time::Instant::now() + coordinator.patience;
+                    let limit = tokio::time::Instant::now() + coordinator.timeout;
                     let replica = &coordinator.replica;
                     let has = replica.has(region, dot)
                         && replica
@@ -357,7 +358,7 @@ impl Node {
         from: NodeId,
         (db, args): (Db, Vec<Bytes>),
         quorum: Quorum,
-        (hops, errand, until_ms): (u8, Option<Errand>, Option<u64>),
+        (hops, idempotency_id, until_ms): (u8, Option<IdempotencyId>, Option<u64>),
     ) -> Answer {
         let name = args.first().map(|name| &name[..]).unwrap_or_default();
         let found = element_export::internal(name).or_else(|| crate::commands::resolve(&args).ok());
@@ -371,7 +372,7 @@ impl Node {
         let args = args.into_iter().collect();
         let task = Task {
             hops: hops.max(1),
-            errand,
+            idempotency_id,
             until_ms,
             ..Task::new(spec, args, db, quorum)
         };
@@ -426,7 +427,8 @@ impl Node {
             Ok(applied) => applied,
             Err(fault) => return now(refused(fault)),
         };
-        self.coordinator.note_errand(delta.answered.as_deref());
+        self.coordinator
+            .note_idempotent_write(delta.answered.as_deref());
         if let Some(term) = term.filter(|_| exact) {
             self.coordinator.note_written(&delta, term);
         }
@@ -459,7 +461,8 @@ impl Node {
             .keep(owner, &delta, self.env.now_ms(), conditional)
         {
             Ok(applied) => {
-                self.coordinator.note_errand(delta.answered.as_deref());
+                self.coordinator
+                    .note_idempotent_write(delta.answered.as_deref());
                 self.applied((from, &delta), applied, None, began)
             }
             Err(fault) => now(refused(fault)),
@@ -474,11 +477,14 @@ impl Node {
         deposed: Option<Response>,
         began: Instant,
     ) -> Answer {
-        let (region, missing) = (delta.region, self.gaps.note(delta, applied.gaps));
+        let (region, missing) = (
+            delta.region,
+            self.missed_updates.note(delta, applied.missed_updates),
+        );
         let done = match deposed {
             Some(deposed) => deposed,
             None if applied.conflict => Response::Conflict,
-            None if self.replica().is_amnesiac() => Response::Uncounted,
+            None if self.replica().is_amnesiac() => Response::NonVoting,
             None => Response::Done,
         };
         let this = self.clone();
@@ -489,7 +495,7 @@ impl Node {
                 let done = if is_whole || !matches!(done, Response::Done) {
                     done
                 } else {
-                    Response::Uncounted
+                    Response::NonVoting
                 };
                 this.stored(this.replica().submitted(region), done).await
             }
@@ -508,7 +514,7 @@ impl Node {
     fn grant(&self, claims: &[(Partition, Term)]) -> Answer {
         match self.replica().grant(claims) {
             Ok((_, ticket)) if self.replica().is_amnesiac() => {
-                self.stored(ticket, Response::Uncounted)
+                self.stored(ticket, Response::NonVoting)
             }
             Ok((terms, ticket)) => self.stored(ticket, Response::Terms(terms)),
             Err(fault) => now(refused(fault)),
@@ -549,10 +555,10 @@ impl Node {
     }
 
     /// Background work of another node, and so of this one.
-    fn stretches(
+    fn key_ranges(
         self: &Arc<Self>,
         region: Region,
-        stretches: Vec<Described>,
+        key_ranges: Vec<Described>,
         work: Work,
         names_end: bool,
     ) -> Answer {
@@ -561,25 +567,25 @@ impl Node {
         }
         let this = self.clone();
         async move {
-            let (replica, read) = (this.replica().clone(), to_read(rows_said(&stretches)));
-            let hands = this.coordinator.admission.hands(work).await;
-            let page = this.coordinator.admission.page(work);
+            let (replica, read) = (this.replica().clone(), to_read(rows_said(&key_ranges)));
+            let permit = this.coordinator.throttle.permit(work).await;
+            let page = this.coordinator.throttle.page(work);
             let compare = move || {
-                let found = replica.compare(region, &stretches, page)?;
+                let found = replica.compare(region, &key_ranges, page)?;
                 Ok(if names_end {
                     found
                 } else {
-                    found.by_row(&stretches)
+                    found.by_row(&key_ranges)
                 })
             };
             let found = blocking(&*this.env, compare).await;
             match found {
                 Some(Ok(found)) => {
                     let (rows, bytes) = found.weight();
-                    let (admission, bytes) = (&this.coordinator.admission, bytes + read);
-                    hands.moved(rows, bytes);
+                    let (throttle, bytes) = (&this.coordinator.throttle, bytes + read);
+                    permit.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
-                    admission
+                    throttle
                         .take_rows_within(work, rows, bytes, this.options.peer_timeout)
                         .await;
                     Response::Compared(found)
@@ -653,17 +659,17 @@ impl Node {
         let this = self.clone();
         async move {
             let replica = this.replica().clone();
-            let page = this.coordinator.admission.page(work);
+            let page = this.coordinator.throttle.page(work);
             let read = move || replica.difference(region, &leaves, &from, page);
-            let hands = this.coordinator.admission.hands(work).await;
+            let permit = this.coordinator.throttle.permit(work).await;
             let found = blocking(&*this.env, read).await;
             match found {
                 Some(Ok(found)) => {
                     let (rows, bytes) = found.weight();
-                    hands.moved(rows, bytes);
+                    permit.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
                     this.coordinator
-                        .admission
+                        .throttle
                         .take_rows_within(work, rows, bytes, this.options.peer_timeout)
                         .await;
                     Response::LeafRows(found)
@@ -711,7 +717,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Publish(_)
             | Request::Listening(_)
             | Request::Scripts(_)
-            | Request::Will(_)
+            | Request::FailoverLog(_)
             | Request::Users { .. }
             | Request::Leave(_)
             | Request::Enough(_)

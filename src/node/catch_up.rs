@@ -1,9 +1,9 @@
-//! Settling: before this node coordinates a partition on its own word, it pulls what enough other owners have; and before
+//! Catch-up: before this node coordinates a partition on its own word, it pulls what enough other owners have; and before
 //! it counts in quorums and gives dots after it may have forgotten something, it pulls from enough of them to know
 //! everything that it ever acknowledged (see rule 6 (amnesia)).
 //!
 //! With N − W others heard, at least one of them is in every write's quorum, so nothing that was acknowledged is missing.
-//! Who coordinates claims a term from those others before it pulls (see rule 7 (terms)). Until it is settled, a
+//! Who coordinates claims a term from those others before it pulls (see rule 7 (terms)). Until it is authoritative, a
 //! coordinator claims and asks for each key before it evaluates (see the write path), and a node that has just started
 //! leaves coordinating to others if it can: it catches up, which claims nothing, and takes its place then.
 //!
@@ -30,7 +30,7 @@ use crate::replication::repair::throttle::Work;
 
 /// How often to look when nobody rings.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long this node may go on with catching up before it tries again to settle.
+/// How long this node may go on with catching up before it tries again to become authoritative.
 const RETRY: Duration = Duration::from_secs(5);
 /// Partitions that are pulled from all their owners before the next ones are.
 const AT_ONCE: usize = 32;
@@ -62,12 +62,12 @@ impl Recollection {
         self.heard
             .get(&partition)
             .and_then(|heard| heard.get(&peer))
-            .is_some_and(|counted| *counted)
+            .is_some_and(|votes| *votes)
     }
 }
 
 impl Node {
-    pub(super) async fn settle_loop(self: Arc<Self>) {
+    pub(super) async fn catch_up_loop(self: Arc<Self>) {
         let mut recollection = Recollection::new();
         while !self.is_stopping() {
             if self.replica().is_doubted() || self.outlived.swap(false, Ordering::Relaxed) {
@@ -77,8 +77,8 @@ impl Node {
                 }
                 recollection = Recollection::new();
             }
-            self.settle(&mut recollection).await;
-            if timeout(PAUSE, self.unsettled.notified()).await.is_ok() {
+            self.catch_up(&mut recollection).await;
+            if timeout(PAUSE, self.catch_up_due.notified()).await.is_ok() {
                 // Changes come in bunches.
                 sleep(Duration::from_millis(10)).await;
             }
@@ -115,12 +115,12 @@ impl Node {
     /// Pulls from every live co-owner of partitions that this node has not caught up with, and from all that it needs to
     /// trust itself again. First those that it coordinates: it claims them, so that what was pulled is all there is, and
     /// nothing else is waited for. The others may take long; when there is another to coordinate, they wait.
-    async fn settle(self: &Arc<Self>, recollection: &mut Recollection) {
+    async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
         if !self.replica().takes(Intake::Removals) || self.is_looking_around() {
             return;
         }
-        self.coordinator.settle_doubts(&self.coordinated()).await;
-        let (behind, coordinated) = self.unsettled_partitions();
+        self.coordinator.resolve_doubts(&self.coordinated()).await;
+        let (behind, coordinated) = self.partitions_to_catch_up();
         let trusts_itself = self.trusts_itself();
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
             return self.become_ready();
@@ -130,16 +130,16 @@ impl Node {
             return self.be_someone(recollection).await;
         }
         let holds = self.coordinator.claim(&coordinated).await;
-        self.pull_all(&coordinated, &holds, Work::Settling, recollection)
+        self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = match trusts_itself {
-            true => self.unsettled_partitions().0.into_iter().collect(),
+            true => self.partitions_to_catch_up().0.into_iter().collect(),
             false => self.held().into_iter().collect(),
         };
         let (left, unclaimed): (Vec<Partition>, _) = (left.into_iter().collect(), BTreeMap::new());
         tokio::select! {
             biased;
-            () = self.until_there_is_more(&coordinated) => return self.unsettled.notify_one(),
+            () = self.until_there_is_more(&coordinated) => return self.catch_up_due.notify_one(),
             () = self.pull_all(&left, &unclaimed, Work::Repair, recollection) => {}
         }
         self.recollect(recollection).await;
@@ -156,20 +156,24 @@ impl Node {
             .any(|id| detector.is_unknown(id, now))
     }
 
-    /// Until this node coordinates a partition that it is not settled in, beside these; or it is time to try these again.
+    /// Until this node coordinates a partition that it is not authoritative in, beside these; or it is time to try these again.
     async fn until_there_is_more(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
-            let unsettled = self.unsettled_partitions().1;
-            let again = began.elapsed() >= RETRY && !unsettled.is_empty();
-            if again || unsettled.iter().any(|partition| !tried.contains(partition)) {
+            let catch_up_due = self.partitions_to_catch_up().1;
+            let again = began.elapsed() >= RETRY && !catch_up_due.is_empty();
+            if again
+                || catch_up_due
+                    .iter()
+                    .any(|partition| !tried.contains(partition))
+            {
                 return;
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// Pulls partitions from all their live owners, some after the others, and settles them as far as that allows.
+    /// Pulls partitions from all their live owners, some after the others, and catches up on them as far as that allows.
     async fn pull_all(
         self: &Arc<Self>,
         partitions: &[Partition],
@@ -206,14 +210,14 @@ impl Node {
                         .heard
                         .entry(partition)
                         .or_default()
-                        .insert(peer, pulled.counted);
-                    if pulled.counted {
+                        .insert(peer, pulled.votes);
+                    if pulled.votes {
                         heard.entry(partition).or_default().push(peer);
                     }
                 }
-                self.settle_heard(&heard, holds);
+                self.finish_catch_up(&heard, holds);
             }
-            self.settle_heard(&heard, holds);
+            self.finish_catch_up(&heard, holds);
         }
     }
 
@@ -222,7 +226,7 @@ impl Node {
         holds.contains_key(&partition) || !self.coordinator.is_caught_up(partition)
     }
 
-    fn settle_heard(
+    fn finish_catch_up(
         &self,
         heard: &BTreeMap<Partition, Vec<NodeId>>,
         holds: &BTreeMap<Partition, GrantedTerm>,
@@ -231,16 +235,17 @@ impl Node {
             if self.coordinator.is_enough(*partition, others) {
                 self.coordinator.set_caught_up(*partition, true);
             }
-            let Some(hold) = holds.get(partition) else {
+            let Some(granted_term) = holds.get(partition) else {
                 continue;
             };
             let granted: Vec<NodeId> = others
                 .iter()
                 .copied()
-                .filter(|peer| hold.granted.contains(peer))
+                .filter(|peer| granted_term.granted.contains(peer))
                 .collect();
             if self.coordinator.is_enough(*partition, &granted) {
-                self.coordinator.set_settled(*partition, hold.term);
+                self.coordinator
+                    .set_authoritative(*partition, granted_term.term);
             }
         }
     }
@@ -297,7 +302,7 @@ impl Node {
         let counts = |peer: &NodeId| {
             view.nodes
                 .get(peer)
-                .is_some_and(|standing| standing.health.counted)
+                .is_some_and(|standing| standing.health.votes)
         };
         others.iter().all(has_told) || others.iter().any(|peer| has_told(peer) && counts(peer))
     }
@@ -321,8 +326,8 @@ impl Node {
         };
         let kinds = |partition| self.coordinator.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {
-            let sides = [view.ring.owners_of(kind.0), view.also(kind.0)];
-            sides
+            let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
+            owner_sets
                 .into_iter()
                 .all(|owners| !owners.contains(&self.me) || enough(kind, owners))
         })
@@ -333,16 +338,16 @@ impl Node {
         let view = self.coordinator.view.load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
-            let counted = owners
+            let votes = owners
                 .iter()
                 .filter(|id| recollection.has_heard(**id, region.partition))
                 .count();
-            counted < need && owners.iter().any(|id| !view.nodes.contains_key(id))
+            votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
         let kinds = |partition| self.coordinator.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).any(|kind| {
-            let sides = [view.ring.owners_of(kind.0), view.also(kind.0)];
-            sides
+            let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
+            owner_sets
                 .into_iter()
                 .any(|owners| owners.contains(&self.me) && lacks(kind, owners))
         })
@@ -391,7 +396,7 @@ impl Node {
     }
 
     fn become_ready(self: &Arc<Self>) {
-        let is_whole = self.trusts_itself() && self.unsettled_partitions().0.is_empty();
+        let is_whole = self.trusts_itself() && self.partitions_to_catch_up().0.is_empty();
         if is_whole && !self.ready.swap(true, Ordering::Relaxed) {
             tracing::info!("This node holds what it should and coordinates its partitions");
             // Who coordinated them until now is to hear of it before it hears of claims: as long as two take themselves for
@@ -402,17 +407,17 @@ impl Node {
         }
     }
 
-    /// Partitions that this node owns and has not caught up with, and those that it coordinates and is not settled in.
-    fn unsettled_partitions(&self) -> (Vec<Partition>, Vec<Partition>) {
+    /// Partitions that this node owns and has not caught up with, and those that it coordinates and is not authoritative in.
+    fn partitions_to_catch_up(&self) -> (Vec<Partition>, Vec<Partition>) {
         let behind = self
             .owned()
             .into_iter()
             .filter(|at| !self.coordinator.is_caught_up(*at));
-        let unsettled = self
+        let catch_up_due = self
             .coordinated()
             .into_iter()
-            .filter(|at| !self.coordinator.is_settled(*at));
-        (behind.collect(), unsettled.collect())
+            .filter(|at| !self.coordinator.is_authoritative(*at));
+        (behind.collect(), catch_up_due.collect())
     }
 
     /// Partitions that this node owns and coordinates.

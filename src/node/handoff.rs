@@ -32,8 +32,8 @@ const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::fr
 /// All rows of a region are forgotten in one batch, for which every other write has to wait. After each, this node forgets
 /// nothing for so many times as long as that took, so that it is no matter of one command in a hundred; at most for so long.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
-/// How many times an answer's patience an owner may take to pull a region at the first attempt.
-const PULL_PATIENCE: u32 = 30;
+/// How many times an answer's timeout an owner may take to pull a region at the first attempt.
+const PULL_TIMEOUT: u32 = 30;
 /// How often that is doubled at most: to hours.
 const DOUBLINGS: u32 = 10;
 
@@ -156,7 +156,7 @@ impl Node {
             (sum.0 + delta.rows.len(), sum.1 + delta.weight())
         });
         self.coordinator
-            .admission
+            .throttle
             .take_rows(Work::Repair, rows, bytes)
             .await;
         // All leave before the first is waited for, in their order.
@@ -164,10 +164,10 @@ impl Node {
             .into_iter()
             .map(|(number, _, delta)| (number, self.send_hint(owner, delta)))
             .collect();
-        let patience = self.coordinator.patience * 5;
+        let time_limit = self.coordinator.timeout * 5;
         let arrived = sent.into_iter().map(|(number, calls)| async move {
             // Nobody is asked where this node alone owns it by now: it has it.
-            let answers = timeout(patience, join_all(calls)).await;
+            let answers = timeout(time_limit, join_all(calls)).await;
             answers
                 .is_ok_and(|answers| answers.iter().all(has_it))
                 .then_some(number)
@@ -249,7 +249,7 @@ impl Node {
                 .iter()
                 .any(|partition| view.owns(partition))
         };
-        match self.coordinator.admission.slice().foreground.is_some() && owns_any() {
+        match self.coordinator.throttle.slice().foreground.is_some() && owns_any() {
             true => (took * REST.0).min(REST.1),
             false => Duration::ZERO,
         }
@@ -329,24 +329,24 @@ impl Node {
         let live: BTreeMap<NodeId, u64> = live
             .map(|owner| (owner.member.id, owner.member.incarnation))
             .collect();
-        let counted = live.keys().filter(|owner| view.counts(**owner)).count();
+        let votes = live.keys().filter(|owner| view.counts(**owner)).count();
         let need =
             usize::from(self.coordinator.quorums.write_of(region.db)).clamp(1, owners.len().max(1));
-        (counted >= need).then_some(live)
+        (votes >= need).then_some(live)
     }
 
     async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
-        let patience = self.coordinator.patience * (PULL_PATIENCE << given.timeouts.min(DOUBLINGS));
+        let time_limit = self.coordinator.timeout * (PULL_TIMEOUT << given.timeouts.min(DOUBLINGS));
         let began = Instant::now();
         let left = owners
             .iter()
             .filter(|(owner, life)| given.to.get(owner) != Some(life));
         let pulls = left.map(|(owner, life)| async move {
-            let answer = timeout(patience, self.env.call(*owner, &Request::Pull(region))).await;
+            let answer = timeout(time_limit, self.env.call(*owner, &Request::Pull(region))).await;
             matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *life))
         });
         let pulled = join_all(pulls.collect::<Vec<_>>()).await;
-        given.timeouts += u32::from(began.elapsed() >= patience);
+        given.timeouts += u32::from(began.elapsed() >= time_limit);
         given.to.extend(pulled.into_iter().flatten());
     }
 
@@ -393,6 +393,6 @@ impl Node {
 fn has_it(answer: &Result<Response, CallError>) -> bool {
     matches!(
         answer,
-        Ok(Response::Done | Response::Uncounted | Response::Deposed(_) | Response::Conflict)
+        Ok(Response::Done | Response::NonVoting | Response::Deposed(_) | Response::Conflict)
     )
 }

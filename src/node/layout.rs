@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::base::id::{Db, NodeId, Partition};
-use crate::cluster::view::Era;
+use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Placement, Subject};
 use crate::metrics;
 use crate::replication::repair::sync::Brought;
@@ -184,13 +184,13 @@ impl Node {
     /// Whether the view is that of these members.
     fn acts_by(&self, membership: &Membership) -> bool {
         let view = self.coordinator.view.load();
-        Era::new(membership.in_force(), Some(&view.era)) == *view.era
+        OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
     /// Whether nothing is under way any more that began when owners stood otherwise than now.
     fn past_is_over(&self) -> bool {
         let mut past = self.past.lock();
-        past.retain(|era| era.strong_count() > 0);
+        past.retain(|epoch| epoch.strong_count() > 0);
         past.is_empty()
     }
 
@@ -312,8 +312,8 @@ impl Node {
                 for pulled in join_all(pulls).await {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
                     self.transfer.lock().brought += pulled.brought;
-                    let counted = pulled.partitions.into_iter().filter(|_| pulled.counted);
-                    counted.for_each(|partition| *heard.entry(partition).or_default() += 1);
+                    let votes = pulled.partitions.into_iter().filter(|_| pulled.votes);
+                    votes.for_each(|partition| *heard.entry(partition).or_default() += 1);
                 }
             }
             let whole = |(at, owners): &&(Partition, Vec<NodeId>)| {

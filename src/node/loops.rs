@@ -64,7 +64,7 @@ impl Node {
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
             self.coordinator
-                .admission
+                .throttle
                 .take_rows(Work::Repair, PURGE_BATCH, 0)
                 .await;
             let replica = self.replica().clone();
@@ -87,7 +87,7 @@ impl Node {
             self.purge_key(region, head).await?;
         }
         if !ended.is_empty() && forgets {
-            self.coordinator.settle_counters(region, &ended).await?;
+            self.coordinator.reconcile_counters(region, &ended).await?;
             self.coordinator.forget_clears(region, &ended).await?;
         }
         Ok(())
@@ -111,7 +111,7 @@ impl Node {
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.coordinator
-                .admission
+                .throttle
                 .take_rows(
                     Work::Repair,
                     if from.is_some() { PURGE_BATCH } else { 0 },
@@ -125,10 +125,10 @@ impl Node {
     }
 
     /// Decides on the pace of background work anew, several times a second.
-    pub(super) async fn admission_loop(self: Arc<Self>) {
+    pub(super) async fn throttle_loop(self: Arc<Self>) {
         while !self.is_stopping() {
             sleep(INTERVAL).await;
-            self.coordinator.admission.step();
+            self.coordinator.throttle.step();
         }
     }
 

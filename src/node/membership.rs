@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Node;
 use crate::base::id::{NodeId, Partition};
-use crate::cluster::view::{Era, Standing};
+use crate::cluster::view::{OwnershipEpoch, Standing};
 use crate::cluster::{ClusterView, Health, Member, Membership};
 use crate::metrics;
 use crate::storage::{Change, Space};
@@ -148,7 +148,7 @@ impl Node {
     fn is_outlived(&self) {
         if !self.outlived.swap(true, Ordering::Relaxed) {
             tracing::warn!("Others know of a later life of this node than its disk does");
-            self.unsettled.notify_one();
+            self.catch_up_due.notify_one();
         }
     }
 
@@ -327,15 +327,15 @@ impl Node {
         let nodes = standings(&membership, self.me, own, |id| {
             opinion.get(&id).copied().unwrap_or_default()
         });
-        let era = if members_changed {
-            era_of(&membership, &old)
+        let epoch = if members_changed {
+            epoch_of(&membership, &old)
         } else {
-            old.era.clone()
+            old.epoch.clone()
         };
-        if !Arc::ptr_eq(&era, &old.era) {
-            self.past.lock().push(Arc::downgrade(&old.era));
+        if !Arc::ptr_eq(&epoch, &old.epoch) {
+            self.past.lock().push(Arc::downgrade(&old.epoch));
         }
-        let view = ClusterView::new(self.me, era, nodes);
+        let view = ClusterView::new(self.me, epoch, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
         let serves = |view: &ClusterView, id| {
@@ -347,7 +347,7 @@ impl Node {
             .nodes
             .keys()
             .any(|id| serves(&old, id) && !serves(&view, id));
-        self.unsettle(&old, &view);
+        self.revoke_authority(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.coordinator.swap(view);
         if is_missed {
@@ -361,7 +361,7 @@ impl Node {
     }
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
-    fn unsettle(&self, old: &ClusterView, new: &ClusterView) {
+    fn revoke_authority(&self, old: &ClusterView, new: &ClusterView) {
         let life = |view: &ClusterView, id| {
             view.nodes
                 .get(id)
@@ -389,7 +389,7 @@ impl Node {
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.me);
             // Who becomes an owner by a change of layout holds all that the others do.
-            let changing = old.era.is_changing() || new.era.is_changing();
+            let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
             // What it coordinated for others it has not heard of as an owner does.
             let gained = |(region, _)| new.owns_region(region) && !old.owns_region(region);
@@ -404,10 +404,10 @@ impl Node {
             if moved && !new.is_alone() {
                 self.coordinator.set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.coordinator.unsettle(partition);
+                self.coordinator.revoke_authority(partition);
             }
         }
-        self.unsettled.notify_one();
+        self.catch_up_due.notify_one();
     }
 
     fn log_changes(&self, old: &ClusterView, new: &ClusterView) {
@@ -461,12 +461,12 @@ fn removed(id: NodeId) -> String {
 }
 
 /// How owners stand by these members: as before, if nothing changed.
-fn era_of(membership: &Membership, old: &ClusterView) -> Arc<Era> {
-    let era = Era::new(membership.in_force(), Some(&old.era));
-    if era == *old.era {
-        old.era.clone()
+fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
+    let epoch = OwnershipEpoch::new(membership.in_force(), Some(&old.epoch));
+    if epoch == *old.epoch {
+        old.epoch.clone()
     } else {
-        Arc::new(era)
+        Arc::new(epoch)
     }
 }
 

@@ -27,14 +27,14 @@ const AT_ONCE: usize = 256;
 const MOST: usize = 65_536;
 
 /// Rows with gaps.
-pub(super) struct Gaps {
+pub(super) struct MissedUpdates {
     places: Semaphore,
     open: Mutex<BTreeSet<(Region, Bytes)>>,
 }
 
-impl Gaps {
-    pub(super) fn new() -> Gaps {
-        Gaps {
+impl MissedUpdates {
+    pub(super) fn new() -> MissedUpdates {
+        MissedUpdates {
             places: Semaphore::new(AT_ONCE),
             open: Mutex::default(),
         }
@@ -74,13 +74,13 @@ impl Node {
 
     async fn fetch(&self, from: NodeId, region: Region, row: Bytes) -> bool {
         let fetching = async {
-            let _place = self.gaps.places.acquire().await;
+            let _place = self.missed_updates.places.acquire().await;
             self.coordinator.compare_row(from, region, &row).await
         };
         match timeout(self.options.peer_timeout, fetching).await {
             Ok(Ok(())) => {
                 metrics::repaired(Cause::Gap, 1);
-                self.gaps.open.lock().remove(&(region, row));
+                self.missed_updates.open.lock().remove(&(region, row));
                 true
             }
             Ok(Err(error)) => {

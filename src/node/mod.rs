@@ -32,13 +32,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::missed_updates::Gaps;
+use self::missed_updates::MissedUpdates;
 use self::resign::Resignation;
 use self::verify::Verified;
 pub use self::verify::{SyncStatus, Unverified};
 use self::watch::{Watch, Watched};
 use crate::base::id::NodeId;
-use crate::cluster::view::Era;
+use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
 use crate::config::StrictDatabases;
 use crate::env::Env;
@@ -116,17 +116,17 @@ pub struct Node {
     /// Read from the store when it is first needed.
     last_backup: OnceLock<Mutex<LastBackup>>,
     listing: Mutex<Listing>,
-    gaps: Gaps,
+    missed_updates: MissedUpdates,
     /// Why this node is no member any more.
     dismissed: OnceLock<String>,
     /// Rung when it is none.
     dismissal: Notify,
     /// It holds what its partitions' owners should, and may coordinate.
     ready: AtomicBool,
-    /// Rung when there may be something to settle.
-    unsettled: Notify,
-    /// Former eras of which something may still be under way.
-    past: Mutex<Vec<Weak<Era>>>,
+    /// Rung when there may be something to catch up on.
+    catch_up_due: Notify,
+    /// Former ownership epochs of which something may still be under way.
+    past: Mutex<Vec<Weak<OwnershipEpoch>>>,
     /// Rung when a change of layout may go on.
     layout_rung: Notify,
     /// Rung when there may be something to pull for it.
@@ -148,19 +148,19 @@ impl Node {
         me: NodeId,
         options: NodeOptions,
     ) -> Arc<Node> {
-        let era = Arc::new(Era::new(membership.in_force(), None));
-        let digest = membership.digest(era.ring.layout());
+        let epoch = Arc::new(OwnershipEpoch::new(membership.in_force(), None));
+        let digest = membership.digest(epoch.ring.layout());
         let alone = membership.present().count() == 1;
         if alone {
             trust_alone(&replica);
         }
         let own = Health {
             ready: alone,
-            counted: !replica.is_amnesiac(),
+            votes: !replica.is_amnesiac(),
         };
         let view = ClusterView::new(
             me,
-            era,
+            epoch,
             membership::standings(&membership, me, own, |_| membership::PeerStatus::default()),
         );
         let quorums = Quorums::new(options.databases, options.read_quorum, options.write_quorum);
@@ -174,7 +174,7 @@ impl Node {
         let watched = Watched {
             env: env.clone(),
             watch: watch.clone(),
-            patience: options.peer_timeout,
+            timeout: options.peer_timeout,
         };
         let coordinator = Coordinator::new(
             Arc::new(watched),
@@ -189,7 +189,7 @@ impl Node {
             let partitions = coordinator.replica.partitions();
             partitions
                 .iter()
-                .for_each(|at| coordinator.set_settled(at, coordinator.replica.term(at)));
+                .for_each(|at| coordinator.set_authoritative(at, coordinator.replica.term(at)));
         }
         Arc::new(Node {
             me,
@@ -207,11 +207,11 @@ impl Node {
             backup: Mutex::default(),
             last_backup: OnceLock::new(),
             listing: Mutex::default(),
-            gaps: Gaps::new(),
+            missed_updates: MissedUpdates::new(),
             dismissed: OnceLock::new(),
             dismissal: Notify::new(),
             ready: AtomicBool::new(alone),
-            unsettled: Notify::new(),
+            catch_up_due: Notify::new(),
             past: Mutex::default(),
             layout_rung: Notify::new(),
             transfer_rung: Notify::new(),
@@ -225,9 +225,9 @@ impl Node {
 
     /// Begins what the node does by itself: pings, syncs, reaping, housekeeping.
     pub fn start(self: &Arc<Self>) {
-        self.env.spawn(Box::pin(self.clone().admission_loop()));
+        self.env.spawn(Box::pin(self.clone().throttle_loop()));
         self.env.spawn(Box::pin(self.clone().ping_loop()));
-        self.env.spawn(Box::pin(self.clone().settle_loop()));
+        self.env.spawn(Box::pin(self.clone().catch_up_loop()));
         self.env.spawn(Box::pin(self.clone().sync_loop()));
         self.env.spawn(Box::pin(self.clone().layout_loop()));
         self.env.spawn(Box::pin(self.clone().transfer_loop()));
@@ -242,7 +242,7 @@ impl Node {
     /// Ends the loops at their next turn.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
-        self.unsettled.notify_one();
+        self.catch_up_due.notify_one();
     }
 
     /// Takes this node for one that has just started: it was out of the quorums, and hears the others before it
@@ -256,7 +256,7 @@ impl Node {
             .partitions()
             .iter()
             .for_each(|partition| self.coordinator.set_caught_up(partition, false));
-        self.unsettled.notify_one();
+        self.catch_up_due.notify_one();
     }
 
     /// What it holds.
@@ -288,10 +288,10 @@ impl Node {
     /// How this node is, for its peers.
     pub fn health(&self) -> Health {
         // One with little room still answers for all that it has, and stores what peers tell while it can.
-        let counted = self.replica().check_sound().is_ok() && !self.replica().is_amnesiac();
+        let votes = self.replica().check_sound().is_ok() && !self.replica().is_amnesiac();
         Health {
             ready: self.is_ready(),
-            counted,
+            votes,
         }
     }
 

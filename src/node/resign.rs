@@ -15,7 +15,7 @@ use crate::peer::Response;
 /// When no command has come for so long, none is on its way.
 const QUIET: Duration = Duration::from_millis(50);
 /// How long others may go on: what this node alone owns nobody else coordinates.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a node has given up coordinating, and the commands that others have sent it since.
 #[derive(Default)]
@@ -54,7 +54,7 @@ impl Node {
                 }
             }
         };
-        let _ = timeout(PATIENCE, quiet).await;
+        let _ = timeout(TIMEOUT, quiet).await;
     }
 
     /// Counts an answer to a command that came after the resignation.

@@ -33,9 +33,9 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub fn new(patience: Duration) -> Arc<Watch> {
+    pub fn new(timeout: Duration) -> Arc<Watch> {
         Arc::new(Watch {
-            detector: Mutex::new(Detector::new(patience)),
+            detector: Mutex::new(Detector::new(timeout)),
             started: Instant::now(),
             rung: Notify::new(),
         })
@@ -69,7 +69,7 @@ pub(super) struct Watched {
     pub env: Arc<dyn Env>,
     pub watch: Arc<Watch>,
     /// How long a call may take before its silence says something.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// A call that is waited for. One that is given up after a while says as much as one that failed.
@@ -77,7 +77,7 @@ struct Waiting {
     watch: Arc<Watch>,
     peer: NodeId,
     began: Instant,
-    patience: Duration,
+    timeout: Duration,
     answered: bool,
 }
 
@@ -86,7 +86,7 @@ impl Waiting {
         self.answered = true;
         match answer {
             // Pings may wait behind what is being moved: what arrives meanwhile is a sign of life as well.
-            Ok(_) if self.began.elapsed() >= self.patience / 8 => {
+            Ok(_) if self.began.elapsed() >= self.timeout / 8 => {
                 self.watch
                     .detector
                     .lock()
@@ -100,7 +100,7 @@ impl Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        if !self.answered && self.began.elapsed() >= self.patience {
+        if !self.answered && self.began.elapsed() >= self.timeout {
             self.watch.doubt(self.peer, Doubt::Unanswered);
         }
     }
@@ -137,13 +137,13 @@ impl Env for Watched {
         request: &Request,
     ) -> BoxFuture<'static, Result<Response, CallError>> {
         let call = self.env.call(to, request);
-        let (watch, patience) = (self.watch.clone(), self.patience);
+        let (watch, timeout) = (self.watch.clone(), self.timeout);
         Box::pin(async move {
             let waiting = Waiting {
                 watch,
                 peer: to,
                 began: Instant::now(),
-                patience,
+                timeout,
                 answered: false,
             };
             let answer = call.await;

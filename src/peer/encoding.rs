@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::awaited::Awaited;
 use super::export::FeedStep;
-use super::idempotency::{put_errand, read_errand};
+use super::idempotency::{put_idempotency_id, read_idempotency_id};
 use super::key_ranges::{
     put_described, put_found, put_held, read_described, read_found, read_held,
 };
@@ -15,7 +15,7 @@ use super::parts::{
     read_claim, read_delta, read_kind, read_option, read_quorum, read_shape, read_snapshot,
     read_term,
 };
-use super::scripts::{put_notice, put_will, read_notice, read_will};
+use super::scripts::{put_failover_log, put_notice, read_failover_log, read_notice};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::causality::cell::{Cell, RowAnswer, RowChange};
@@ -51,11 +51,11 @@ impl Request {
                 out.put_u8(2);
                 members.put(out);
             }
-            Request::Will(about) => {
+            Request::FailoverLog(about) => {
                 out.put_u8(42);
-                put_will(about, out);
+                put_failover_log(about, out);
             }
-            Request::Errand(number) => {
+            Request::IdempotencyId(number) => {
                 out.put_u8(41);
                 out.put_u64(*number);
             }
@@ -64,7 +64,7 @@ impl Request {
                 db,
                 quorum,
                 args,
-                errand,
+                idempotency_id,
                 until_ms,
             } => {
                 let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
@@ -74,7 +74,7 @@ impl Request {
                 out.put_u8(db.0);
                 put_quorum(*quorum, out);
                 put_all(out, args, |out, arg| put_bytes(out, arg));
-                put_errand(*errand, features, out);
+                put_idempotency_id(*idempotency_id, features, out);
             }
             Request::Apply {
                 delta,
@@ -111,7 +111,7 @@ impl Request {
                 region,
                 leaves,
                 from,
-                settling,
+                catch_up,
             } => {
                 out.put_u8(9);
                 put_region(*region, out);
@@ -120,19 +120,19 @@ impl Request {
                     put_all(out, hashes, |out, hash| out.put_u128(*hash));
                 });
                 put_bytes(out, from);
-                out.put_u8((*settling).into());
+                out.put_u8((*catch_up).into());
             }
             Request::Compare {
                 region,
-                stretches,
-                settling,
+                key_ranges,
+                catch_up,
                 names_end,
             } => {
                 out.put_u8(40);
                 put_region(*region, out);
-                put_described(out, stretches);
+                put_described(out, key_ranges);
                 let names_end = *names_end && features & NAMED_ENDS != 0;
-                out.put_u8(u8::from(*settling) | u8::from(names_end) << 1);
+                out.put_u8(u8::from(*catch_up) | u8::from(names_end) << 1);
             }
             Request::Held {
                 region,
@@ -281,7 +281,7 @@ impl Request {
                 db: Db(reader.u8()?),
                 quorum: read_quorum(reader)?,
                 args: read_all(reader, Reader::bytes)?,
-                errand: read_errand(reader)?,
+                idempotency_id: read_idempotency_id(reader)?,
             },
             4 => {
                 let (term, how) = (read_option(reader, read_term)?, reader.u8()?);
@@ -317,7 +317,7 @@ impl Request {
                     })
                 })?,
                 from: reader.bytes()?,
-                settling: reader.u8()? != 0,
+                catch_up: reader.u8()? != 0,
             },
             45 => Request::Held {
                 region: read_region(reader)?,
@@ -377,15 +377,15 @@ impl Request {
             35 => Request::Leave(reader.u64()?),
             36 => Request::Part(reader.u64()?),
             37 => Request::Enough(reader.u64()?),
-            41 => Request::Errand(reader.u64()?),
-            42 => Request::Will(read_will(reader)?),
+            41 => Request::IdempotencyId(reader.u64()?),
+            42 => Request::FailoverLog(read_failover_log(reader)?),
             40 => {
-                let (region, stretches, how) =
+                let (region, key_ranges, how) =
                     (read_region(reader)?, read_described(reader)?, reader.u8()?);
                 Request::Compare {
                     region,
-                    stretches,
-                    settling: how & 1 != 0,
+                    key_ranges,
+                    catch_up: how & 1 != 0,
                     names_end: how & 2 != 0,
                 }
             }
@@ -439,9 +439,9 @@ impl Response {
                 put_dots(out, &answer.unseen);
                 out.put_u128(answer.digest);
             }
-            Response::Roots { regions, counted } => {
+            Response::Roots { regions, votes } => {
                 out.put_u8(7);
-                out.put_u8((*counted).into());
+                out.put_u8((*votes).into());
                 put_all(out, regions, |out, (region, root, clock)| {
                     put_region(*region, out);
                     out.put_u128(*root);
@@ -475,10 +475,10 @@ impl Response {
                 out.put_u64(*incarnation);
             }
             Response::Compared(found) => {
-                let named = found.reached.as_ref().and_then(|reached| reached.stretch);
+                let named = found.reached.as_ref().and_then(|reached| reached.key_range);
                 out.put_u8(if named.is_some() { 23 } else { 21 });
                 put_found(out, found);
-                named.iter().for_each(|stretch| out.put_u32(*stretch));
+                named.iter().for_each(|key_range| out.put_u32(*key_range));
             }
             Response::Held(held) => {
                 out.put_u8(24);
@@ -507,11 +507,11 @@ impl Response {
                 out.put_u8(13);
                 out.put_u64(tally.keys);
                 out.put_u64(tally.expiring);
-                out.put_u64(tally.voids);
+                out.put_u64(tally.tombstones);
                 out.put_u64(tally.next_deadline);
                 out.put_u64(tally.siblings);
             }
-            Response::Uncounted => out.put_u8(14),
+            Response::NonVoting => out.put_u8(14),
             Response::Deposed(term) => {
                 out.put_u8(15);
                 put_term(out, term);
@@ -588,7 +588,7 @@ impl Response {
                 })
             }
             7 => Response::Roots {
-                counted: reader.u8()? != 0,
+                votes: reader.u8()? != 0,
                 regions: read_all(reader, |reader| {
                     Ok((read_region(reader)?, reader.u128()?, reader.u64()?))
                 })?,
@@ -613,11 +613,11 @@ impl Response {
             13 => Response::Tally(Tally {
                 keys: reader.u64()?,
                 expiring: reader.u64()?,
-                voids: reader.u64()?,
+                tombstones: reader.u64()?,
                 next_deadline: reader.u64()?,
                 siblings: reader.u64()?,
             }),
-            14 => Response::Uncounted,
+            14 => Response::NonVoting,
             15 => Response::Deposed(read_term(reader)?),
             16 => Response::Conflict,
             17 => Response::Terms(read_all(reader, read_claim)?),
@@ -637,7 +637,7 @@ impl Response {
                     .reached
                     .as_mut()
                     .ok_or(DecodeError::Invalid("end of a page"))?;
-                reached.stretch = Some(reader.u32()?);
+                reached.key_range = Some(reader.u32()?);
                 Response::Compared(found)
             }
             22 => Response::Named(read_all(reader, |reader| {
@@ -698,7 +698,7 @@ mod tests {
                     db: Db(3),
                     quorum,
                     args: vec!["get".into()],
-                    errand: None,
+                    idempotency_id: None,
                     until_ms: None,
                 }
                 .put(0, &mut wire);
@@ -720,7 +720,7 @@ mod tests {
         let tally = Tally {
             keys: 1,
             expiring: 2,
-            voids: 3,
+            tombstones: 3,
             siblings: 4,
             next_deadline: 5,
         };

@@ -3,11 +3,11 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::base::codec::{Decoded, Reader};
-use crate::cluster::ERRANDS;
+use crate::cluster::IDEMPOTENT_WRITES;
 
 /// A write that is to be done once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Errand {
+pub struct IdempotencyId {
     /// By which it is known again.
     pub number: u64,
     /// Somebody was sent with it before, and fell silent.
@@ -15,17 +15,23 @@ pub struct Errand {
 }
 
 /// Comes last in its message.
-pub(super) fn put_errand(errand: Option<Errand>, features: u64, out: &mut BytesMut) {
-    if let Some(Errand { number, again }) = errand.filter(|_| features & ERRANDS != 0) {
+pub(super) fn put_idempotency_id(
+    idempotency_id: Option<IdempotencyId>,
+    features: u64,
+    out: &mut BytesMut,
+) {
+    if let Some(IdempotencyId { number, again }) =
+        idempotency_id.filter(|_| features & IDEMPOTENT_WRITES != 0)
+    {
         out.put_u64(number);
         out.put_u8(again.into());
     }
 }
 
-pub(super) fn read_errand(reader: &mut Reader) -> Decoded<Option<Errand>> {
+pub(super) fn read_idempotency_id(reader: &mut Reader) -> Decoded<Option<IdempotencyId>> {
     match reader.remaining() {
         0 => Ok(None),
-        _ => Ok(Some(Errand {
+        _ => Ok(Some(IdempotencyId {
             number: reader.u64()?,
             again: reader.u8()? != 0,
         })),
@@ -51,9 +57,10 @@ mod tests {
     }
 
     #[test]
-    fn an_errand_and_its_reply_reach_programs_that_know_of_them_and_do_not_disturb_others() {
-        let (errand, args) = (
-            Some(Errand {
+    fn an_idempotent_write_and_its_reply_reach_programs_that_know_of_them_and_do_not_disturb_others()
+     {
+        let (idempotency_id, args) = (
+            Some(IdempotencyId {
                 number: 7,
                 again: true,
             }),
@@ -64,11 +71,11 @@ mod tests {
             db: Db(0),
             quorum: Quorum::default(),
             args,
-            errand,
+            idempotency_id,
             until_ms: None,
         };
         let answered = Some(Box::new(Answered {
-            errand: 7,
+            idempotency_id: 7,
             reply: "+OK".into(),
         }));
         let delta = Delta {
@@ -84,12 +91,12 @@ mod tests {
             conditional: false,
             exact: false,
         };
-        for (features, errand, answered) in [
-            (FEATURES, errand, answered),
-            (FEATURES & !ERRANDS, None, None),
+        for (features, idempotency_id, answered) in [
+            (FEATURES, idempotency_id, answered),
+            (FEATURES & !IDEMPOTENT_WRITES, None, None),
         ] {
             assert!(
-                matches!(sent(&execute, features), Request::Execute { errand: read, .. } if read == errand)
+                matches!(sent(&execute, features), Request::Execute { idempotency_id: read, .. } if read == idempotency_id)
             );
             assert!(
                 matches!(sent(&apply, features), Request::Apply { delta, .. } if delta.answered == answered)

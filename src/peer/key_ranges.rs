@@ -1,4 +1,4 @@
-//! Questions about stretches of rows, and their answers, as bytes.
+//! Questions about key ranges, and their answers, as bytes.
 //!
 //! Names of rows that follow each other begin alike: of each only that is written which is not in the one before.
 
@@ -9,14 +9,14 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::Cell;
 use crate::causality::dot::{put_dots, read_dots};
-use crate::replica::{Described, HeldVersions, PageEnd, RangeContents, RangeFindings, Stretch};
+use crate::replica::{Described, HeldVersions, KeyRange, PageEnd, RangeContents, RangeFindings};
 
-pub(super) fn put_described(out: &mut BytesMut, stretches: &[Described]) {
+pub(super) fn put_described(out: &mut BytesMut, key_ranges: &[Described]) {
     let mut last = Bytes::new();
-    put_all(out, stretches, |out, Described { stretch, said }| {
-        put_name(out, &last, &stretch.from);
-        put_name(out, &stretch.from, &stretch.to);
-        last = stretch.to.clone();
+    put_all(out, key_ranges, |out, Described { key_range, said }| {
+        put_name(out, &last, &key_range.from);
+        put_name(out, &key_range.from, &key_range.to);
+        last = key_range.to.clone();
         match said {
             RangeContents::Rows(hashes) => {
                 out.put_u8(0);
@@ -43,7 +43,7 @@ pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
             _ => return Err(DecodeError::Unknown("stretch")),
         };
         Ok(Described {
-            stretch: Stretch { from, to },
+            key_range: KeyRange { from, to },
             said,
         })
     })
@@ -72,13 +72,13 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     }
 }
 
-/// Without the stretch that the page ended in: see [`super::Response`].
+/// Without the key range that the page ended in: see [`super::Response`].
 pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
     put_all(out, &found.rows, |out, (row, cell)| {
         put_bytes(out, row);
         cell.put(out);
     });
-    for places in [&found.lacking, &found.apart, &found.empty] {
+    for places in [&found.lacking, &found.differing, &found.empty] {
         put_all(out, places, |out, place| put_varint(out, (*place).into()));
     }
     put_option(out, found.reached.as_ref(), |out, reached| {
@@ -94,11 +94,11 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
     Ok(RangeFindings {
         rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
         lacking: read_all(reader, place)?,
-        apart: read_all(reader, place)?,
+        differing: read_all(reader, place)?,
         empty: read_all(reader, place)?,
         reached: read_option(reader, |reader| {
             Ok(PageEnd {
-                stretch: None,
+                key_range: None,
                 row: reader.bytes()?,
             })
         })?,
@@ -143,23 +143,23 @@ mod tests {
         ];
         let name = || prop::collection::vec(0u8..3, 0..6).prop_map(Bytes::from);
         (name(), name(), said).prop_map(|(from, to, said)| Described {
-            stretch: Stretch { from, to },
+            key_range: KeyRange { from, to },
             said,
         })
     }
 
     proptest! {
         #[test]
-        fn stretches_arrive_as_they_were_sent(stretches in prop::collection::vec(described(), 0..6)) {
+        fn key_ranges_arrive_as_they_were_sent(key_ranges in prop::collection::vec(described(), 0..6)) {
             let mut wire = BytesMut::new();
-            put_described(&mut wire, &stretches);
+            put_described(&mut wire, &key_ranges);
             let mut reader = Reader::new(wire.freeze());
-            prop_assert_eq!(read_described(&mut reader), Ok(stretches));
+            prop_assert_eq!(read_described(&mut reader), Ok(key_ranges));
             prop_assert_eq!(reader.remaining(), 0);
         }
 
         #[test]
-        fn any_bytes_are_stretches_or_not(raw: Vec<u8>) {
+        fn any_bytes_are_key_ranges_or_not(raw: Vec<u8>) {
             let _ = read_described(&mut Reader::new(raw.clone().into()));
             let _ = read_found(&mut Reader::new(raw.into()));
         }
@@ -170,12 +170,12 @@ mod tests {
         let names: Vec<Bytes> = (0..3u8)
             .map(|last| [&[7; 200][..], &[last]].concat().into())
             .collect();
-        let stretch = |at: usize| Stretch {
+        let key_range = |at: usize| KeyRange {
             from: names[at].clone(),
             to: names[at + 1].clone(),
         };
         let said = |at| Described {
-            stretch: stretch(at),
+            key_range: key_range(at),
             said: RangeContents::Digest(1, 2),
         };
         let mut wire = BytesMut::new();

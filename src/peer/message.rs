@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::awaited::Awaited;
 use super::export::FeedStep;
-use super::idempotency::Errand;
-use super::scripts::AboutWill;
+use super::idempotency::IdempotencyId;
+use super::scripts::FailoverUpdate;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::cell::RowAnswer;
@@ -51,14 +51,14 @@ pub enum Request {
         /// Name and arguments.
         args: Vec<Bytes>,
         /// By what it is known again, if it must be done once.
-        errand: Option<Errand>,
+        idempotency_id: Option<IdempotencyId>,
         /// Until when it may be begun, as your clock shows it.
         until_ms: Option<u64>,
     },
-    /// Have you heard of this errand, and what was the reply?
-    Errand(u64),
+    /// Have you heard of this idempotent write, and what was the reply?
+    IdempotencyId(u64),
     /// About a script that one of us finishes if the other ends in the middle of it.
-    Will(AboutWill),
+    FailoverLog(FailoverUpdate),
     /// A delta of a region that you own.
     Apply {
         /// What changed.
@@ -117,18 +117,18 @@ pub enum Request {
         /// Numbers of branches.
         branches: Vec<u8>,
     },
-    /// This is what I have in some stretches of a region, ascending: what do you have that is not in them?
+    /// This is what I have in some key ranges of a region, ascending: what do you have that is not in them?
     Compare {
         /// Where.
         region: Region,
         /// What I have.
-        stretches: Vec<Described>,
+        key_ranges: Vec<Described>,
         /// Commands wait for it.
-        settling: bool,
-        /// The answer may say in which stretch it ended.
+        catch_up: bool,
+        /// The answer may say in which key range it ended.
         names_end: bool,
     },
-    /// The same of whole leaves, for programs that know of no stretches: your rows that I do not have as you have them.
+    /// The same of whole leaves, for programs that know of no key ranges: your rows that I do not have as you have them.
     LeafRows {
         /// Where.
         region: Region,
@@ -137,7 +137,7 @@ pub enum Request {
         /// Encoded row key to begin at in the first; empty for its first.
         from: Bytes,
         /// Commands wait for it.
-        settling: bool,
+        catch_up: bool,
     },
     /// What lies at this place of one of your files of a backup?
     Backup {
@@ -172,7 +172,7 @@ pub enum Request {
         /// Only those that are of this kind.
         of: Option<Kind>,
     },
-    /// Local facts of regions.
+    /// Tallies of regions.
     Tally(Vec<Region>),
     /// Clear these regions, as their coordinator.
     Clear {
@@ -264,7 +264,7 @@ pub enum Response {
     /// Done, and stored.
     Done,
     /// Done, and stored, by a node that counts in no quorum for now; or not answered for that reason.
-    Uncounted,
+    NonVoting,
     /// Done, and stored, but a later term is known.
     Deposed(Term),
     /// Done, and stored, but the row has live versions that the delta did not see.
@@ -282,13 +282,13 @@ pub enum Response {
         /// Regions with root and clock hash.
         regions: Vec<(Region, u128, u64)>,
         /// This node counts in quorums: it holds all that it ever acknowledged.
-        counted: bool,
+        votes: bool,
     },
     /// A region's state.
     Snapshot(Snapshot),
     /// Leaf hashes, in the order of the branches asked for.
     Leaves(Vec<u128>),
-    /// What differs in some stretches, and where to go on.
+    /// What differs in some key ranges, and where to go on.
     Compared(RangeFindings),
     /// What lives of some versions.
     Held(HeldVersions),
@@ -305,7 +305,7 @@ pub enum Response {
         /// Where to go on, if there may be more.
         next: Option<u64>,
     },
-    /// Sums of local facts.
+    /// Sums of tallies.
     Tally(Tally),
     /// What I know of users now.
     Users {

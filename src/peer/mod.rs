@@ -20,6 +20,6 @@ mod scripts;
 
 pub use awaited::Awaited;
 pub use export::{FeedPlan, FeedStep};
-pub use idempotency::Errand;
+pub use idempotency::IdempotencyId;
 pub use message::{Request, Response};
-pub use scripts::{AboutWill, Will};
+pub use scripts::{FailoverLog, FailoverUpdate};

@@ -6,7 +6,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
-use crate::cluster::{ERRANDS, TOLD_OF_PASSED};
+use crate::cluster::{IDEMPOTENT_WRITES, TOLD_OF_PASSED};
 use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::model::Delta;
 use crate::model::delta::Answered;
@@ -31,12 +31,15 @@ pub(super) fn put_delta(delta: &Delta, features: u64, out: &mut BytesMut) {
         return delta.put_as_before(out);
     }
     delta.put(out);
-    if let Some(Answered { errand, reply }) = delta
+    if let Some(Answered {
+        idempotency_id,
+        reply,
+    }) = delta
         .answered
         .as_deref()
-        .filter(|_| features & ERRANDS != 0)
+        .filter(|_| features & IDEMPOTENT_WRITES != 0)
     {
-        out.put_u64(*errand);
+        out.put_u64(*idempotency_id);
         put_bytes(out, reply);
     }
 }
@@ -45,7 +48,7 @@ pub(super) fn read_delta(reader: &mut Reader) -> Decoded<Delta> {
     let mut delta = Delta::read(reader)?;
     if reader.remaining() > 0 {
         delta.answered = Some(Box::new(Answered {
-            errand: reader.u64()?,
+            idempotency_id: reader.u64()?,
             reply: reader.bytes()?,
         }));
     }

@@ -11,8 +11,8 @@ use crate::commands::scripting::Notice;
 
 /// A script whose commands are run one by one.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Will {
-    /// By which it is known. Its errands have the numbers behind it.
+pub struct FailoverLog {
+    /// By which it is known. Its idempotent writes have the numbers behind it.
     pub number: u64,
     /// The client's database.
     pub db: Db,
@@ -24,11 +24,11 @@ pub struct Will {
     pub caller: Option<Bytes>,
 }
 
-/// What is said of a will.
+/// What is said of a failover log.
 #[derive(Debug, Clone, PartialEq)]
-pub enum AboutWill {
+pub enum FailoverUpdate {
     /// Finish this script if I end before it does. Its commands had these replies so far, encoded one behind the other.
-    Made(Will, Bytes),
+    Made(FailoverLog, Bytes),
     /// These are the next ones.
     Heard(u64, Bytes),
     /// The script has ended.
@@ -60,10 +60,10 @@ pub(super) fn read_notice(reader: &mut Reader) -> Decoded<Notice> {
     })
 }
 
-pub(super) fn put_will(about: &AboutWill, out: &mut BytesMut) {
+pub(super) fn put_failover_log(about: &FailoverUpdate, out: &mut BytesMut) {
     match about {
-        AboutWill::Made(
-            Will {
+        FailoverUpdate::Made(
+            FailoverLog {
                 number,
                 db,
                 quorum,
@@ -80,39 +80,39 @@ pub(super) fn put_will(about: &AboutWill, out: &mut BytesMut) {
             caller.iter().for_each(|caller| put_bytes(out, caller));
             put_bytes(out, replies);
         }
-        AboutWill::Heard(number, replies) => {
+        FailoverUpdate::Heard(number, replies) => {
             out.put_u8(1);
             out.put_u64(*number);
             put_bytes(out, replies);
         }
-        AboutWill::Done(number) => {
+        FailoverUpdate::Done(number) => {
             out.put_u8(2);
             out.put_u64(*number);
         }
-        AboutWill::Runs(number) => {
+        FailoverUpdate::Runs(number) => {
             out.put_u8(3);
             out.put_u64(*number);
         }
     }
 }
 
-pub(super) fn read_will(reader: &mut Reader) -> Decoded<AboutWill> {
+pub(super) fn read_failover_log(reader: &mut Reader) -> Decoded<FailoverUpdate> {
     let (about, number) = (reader.u8()?, reader.u64()?);
     Ok(match about {
         0 | 4 => {
             let (db, quorum) = (Db(reader.u8()?), read_quorum(reader)?);
-            let will = Will {
+            let failover_log = FailoverLog {
                 number,
                 db,
                 quorum,
                 args: read_all(reader, Reader::bytes)?,
                 caller: (about == 4).then(|| reader.bytes()).transpose()?,
             };
-            AboutWill::Made(will, reader.bytes()?)
+            FailoverUpdate::Made(failover_log, reader.bytes()?)
         }
-        1 => AboutWill::Heard(number, reader.bytes()?),
-        2 => AboutWill::Done(number),
-        3 => AboutWill::Runs(number),
+        1 => FailoverUpdate::Heard(number, reader.bytes()?),
+        2 => FailoverUpdate::Done(number),
+        3 => FailoverUpdate::Runs(number),
         _ => return Err(DecodeError::Unknown("will")),
     })
 }
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn what_is_said_of_a_will_is_heard() {
         let args = ["EVAL", "return 1", "0"].map(Bytes::from).to_vec();
-        let will = Will {
+        let failover_log = FailoverLog {
             number: 7,
             db: Db(3),
             quorum: Quorum {
@@ -138,16 +138,16 @@ mod tests {
         };
         let replies = Bytes::from("replies");
         let said = [
-            AboutWill::Made(will, replies.clone()),
-            AboutWill::Heard(7, replies),
-            AboutWill::Done(7),
-            AboutWill::Runs(7),
+            FailoverUpdate::Made(failover_log, replies.clone()),
+            FailoverUpdate::Heard(7, replies),
+            FailoverUpdate::Done(7),
+            FailoverUpdate::Runs(7),
         ];
         for about in said {
             let mut wire = BytesMut::new();
-            Request::Will(about.clone()).put(FEATURES, &mut wire);
+            Request::FailoverLog(about.clone()).put(FEATURES, &mut wire);
             assert!(
-                matches!(Request::read(wire.freeze()).unwrap(), Request::Will(read) if read == about)
+                matches!(Request::read(wire.freeze()).unwrap(), Request::FailoverLog(read) if read == about)
             );
         }
     }

@@ -1,5 +1,5 @@
-//! The one door through which rows change. In one batch: rows, the note of what the clock gained; under the same lock:
-//! clock, hash tree, counts, the cache of heads.
+//! The apply path through which rows change. In one batch: rows, the note of what the clock gained; under the same lock:
+//! clock, Merkle tree, counts, the row cache.
 //!
 //! Changes are submitted first and taken into memory only when the committer has them: a refused change leaves no trace.
 //!
@@ -26,13 +26,13 @@ use crate::metrics;
 use crate::model::delta::{put_region, read_region};
 use crate::model::draft::Changed;
 use crate::model::rank::has_place;
-use crate::model::summarize::{cleared_by, index_of, settle};
-use crate::model::{Delta, Fault, Heads, RowKey, TouchedRow, reindex};
+use crate::model::summarize::{cleared_by, index_of, summarize};
+use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow, reindex};
 use crate::ring::slot::Token;
 use crate::storage::{Change, Space, StoreError, Ticket};
 
-/// A row on its way through the door.
-pub(super) struct Passing {
+/// A row on its way through the apply path.
+pub(super) struct RowUpdate {
     pub row: Bytes,
     token: Token,
     /// What of its key it is.
@@ -41,15 +41,15 @@ pub(super) struct Passing {
     pub after: Arc<Cell>,
 }
 
-impl Passing {
+impl RowUpdate {
     /// Whether nothing but this row changes with it.
     fn is_alone(&self) -> bool {
-        self.tag == Tag::HEAD && self.before.local().is_none() && self.after.local().is_none()
+        self.tag == Tag::HEAD && self.before.summary().is_none() && self.after.summary().is_none()
     }
 }
 
 impl Replica {
-    /// Commits what a draft changed. The delta has its rows only if somebody is to be told; `telling` says so, and whether
+    /// Commits what a draft changed. The delta has its rows only if somebody is to be told; `fan_out` says so, and whether
     /// the change is conditional.
     pub(super) fn commit_draft(
         &self,
@@ -57,12 +57,12 @@ impl Replica {
         region: Region,
         changed: SmallVec<[Changed; 1]>,
         counter: u64,
-        telling: Option<bool>,
+        fan_out: Option<bool>,
     ) -> Result<(Delta, Ticket), Fault> {
         let mut gained = Gained::default();
         gained.extend((state.counter + 1..=counter).map(|n| state.dot(n)));
         let mut delta = Delta::new(region);
-        let mut passing = SmallVec::<[Passing; 1]>::new();
+        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         let first = state.dot(state.counter + 1);
         let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
         delta.first = changed
@@ -80,13 +80,13 @@ impl Replica {
                     gained.push(*dot);
                 }
             }
-            if let Some(conditional) = telling {
+            if let Some(conditional) = fan_out {
                 delta.rows.push((changed.row.clone(), changed.change()));
                 delta.kept.extend(changed.kept().filter(|_| conditional));
             }
-            passing.push(self.passing(region, changed.row, changed.before, changed.after)?);
+            row_update.push(self.row_update(region, changed.row, changed.before, changed.after)?);
         }
-        let ticket = self.pass(state, region, passing, gained, None)?;
+        let ticket = self.pass(state, region, row_update, gained, None)?;
         state.counter = counter;
         Ok((delta, ticket))
     }
@@ -100,14 +100,14 @@ impl Replica {
         conflicts_at: Option<u64>,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
-        let (mut gaps, mut conflict) = (Vec::new(), false);
+        let (mut missed_updates, mut conflict) = (Vec::new(), false);
         if let Some(clear) = &delta.clear {
             self.receive_clear(state, delta.region, clear)?;
         }
-        let (mut passing, mut gained) = (SmallVec::<[Passing; 1]>::new(), Gained::default());
+        let (mut row_update, mut gained) = (SmallVec::<[RowUpdate; 1]>::new(), Gained::default());
         for (row, change) in in_order(&delta.rows) {
-            let before = self.heads.of_region(&*self.store, state).head(row)?;
-            let hides = self.hides_within(state, row, &passing)?;
+            let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+            let hides = self.hides_within(state, row, &row_update)?;
             let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
             if let Some(now) = conflicts_at {
@@ -116,24 +116,29 @@ impl Replica {
             let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.passed(*dot);
             let is_new = |dot: Dot| change.new.iter().any(|version| version.dot == dot);
             if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
-                gaps.push(row.clone());
+                missed_updates.push(row.clone());
             }
             state.note_arrival(row, change, None);
             if let Some(after) = after {
-                passing.push(self.passing(delta.region, row.clone(), before, Arc::new(after))?);
+                row_update.push(self.row_update(
+                    delta.region,
+                    row.clone(),
+                    before,
+                    Arc::new(after),
+                )?);
             }
         }
         // A stand-in lacks most of what a coordinator has seen, and gives no exact numbers.
         if hint.is_none() {
-            gaps.extend(delta.counters_ahead_of(&state.clock).cloned());
+            missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
         }
-        if !passing.is_empty() || !gained.is_empty() || hint.is_some() {
-            self.pass(state, delta.region, passing, gained, hint)?;
+        if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
+            self.pass(state, delta.region, row_update, gained, hint)?;
         }
         // Also of what was known already: it may still be on its way to the store.
         Ok(Applied {
             ticket: state.last,
-            gaps,
+            missed_updates,
             conflict,
         })
     }
@@ -147,8 +152,8 @@ impl Replica {
         theirs: &Cell,
         peer: Known<'_>,
     ) -> Result<Option<Ticket>, Fault> {
-        let before = self.heads.of_region(&*self.store, state).head(row)?;
-        state.pulls.settle(row, peer.clock);
+        let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+        state.syncs_in_flight.note_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
             .dots()
@@ -167,12 +172,14 @@ impl Replica {
             return Ok(None);
         }
         state.note_arrival(row, &change, Some(peer.clock));
-        state.pulls.note_dropped(&change.superseded, peer.clock);
-        let mut passing = SmallVec::<[Passing; 1]>::new();
+        state
+            .syncs_in_flight
+            .note_dropped(&change.superseded, peer.clock);
+        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         if let Some(after) = after {
-            passing.push(self.passing(region, row.clone(), before, Arc::new(after))?);
+            row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
         }
-        self.pass(state, region, passing, gained, None).map(Some)
+        self.pass(state, region, row_update, gained, None).map(Some)
     }
 
     /// Puts versions into a row whatever the clock says of them.
@@ -183,18 +190,18 @@ impl Replica {
         versions: impl Iterator<Item = &'v Version>,
     ) -> Result<(), Fault> {
         let mut state = self.region(region);
-        let before = self.heads.of_region(&*self.store, &state).head(row)?;
+        let before = self.row_cache.of_region(&*self.store, &state).head(row)?;
         let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
         for version in versions.filter(|version| !before.holds(version.dot)) {
             after.insert(version.clone());
             gained.push(version.dot);
         }
         gained.retain(|dot| !state.clock.contains(*dot));
-        let passing = self.passing(region, row.clone(), before, Arc::new(after))?;
+        let row_update = self.row_update(region, row.clone(), before, Arc::new(after))?;
         self.pass(
             &mut state,
             region,
-            [passing].into_iter().collect(),
+            [row_update].into_iter().collect(),
             gained,
             None,
         )
@@ -205,7 +212,7 @@ impl Replica {
     pub fn clear<S>(
         &self,
         region: Region,
-        tell: impl FnOnce(Delta) -> S,
+        replicate: impl FnOnce(Delta) -> S,
     ) -> Result<Option<(Ticket, S)>, Fault> {
         self.check_takes(Intake::Removals)?;
         let Some(mut state) = self.existing(region) else {
@@ -219,7 +226,7 @@ impl Replica {
         state.reset_derived();
         Ok(Some((
             ticket,
-            tell(Delta {
+            replicate(Delta {
                 clear: Some(clear),
                 ..Delta::new(region)
             }),
@@ -273,20 +280,20 @@ impl Replica {
         self.tap_clear(region);
         let mut all = state.clear.take().unwrap_or_default();
         all.join(clear);
-        state.pulls.note_gone(clear);
+        state.syncs_in_flight.note_gone(clear);
         state.set_clear(Some(all));
         let ticket = self.write_record(state, region)?;
         state.hidden_until = Some(ticket);
         Ok(ticket)
     }
 
-    pub(super) fn passing(
+    pub(super) fn row_update(
         &self,
         region: Region,
         row: Bytes,
         before: Arc<Cell>,
         after: Arc<Cell>,
-    ) -> Result<Passing, Fault> {
+    ) -> Result<RowUpdate, Fault> {
         // A peer's word is not taken for it: a row of another region would be counted and compared in the wrong place.
         let token = RowKey::token_of(&row).filter(|token| {
             self.partitions.of_token(*token) == region.partition
@@ -300,7 +307,7 @@ impl Replica {
                 "a row key of another region, or of no row that travels".into(),
             ));
         };
-        Ok(Passing {
+        Ok(RowUpdate {
             row,
             token,
             tag,
@@ -314,19 +321,19 @@ impl Replica {
         &self,
         state: &RegionState,
         row: &Bytes,
-        passing: &[Passing],
+        row_update: &[RowUpdate],
     ) -> Result<Option<Clock>, Fault> {
         let mut hides = self.hides(state, row)?;
-        if passing.is_empty() || RowKey::is_head(row) {
+        if row_update.is_empty() || RowKey::is_head(row) {
             return Ok(hides);
         }
         let head = RowKey::head_of(row);
         // They come first: see [`in_order`].
-        let heads = passing
+        let heads = row_update
             .iter()
-            .take_while(|passing| passing.tag == Tag::HEAD);
-        for passing in heads.filter(|passing| Some(&passing.row) == head.as_ref()) {
-            let clear = cleared_by(&passing.before, &passing.after);
+            .take_while(|row_update| row_update.tag == Tag::HEAD);
+        for row_update in heads.filter(|row_update| Some(&row_update.row) == head.as_ref()) {
+            let clear = cleared_by(&row_update.before, &row_update.after);
             clear
                 .iter()
                 .for_each(|clear| hides.get_or_insert_default().join(clear));
@@ -334,37 +341,39 @@ impl Replica {
         Ok(hides)
     }
 
-    /// The door.
+    /// The apply path.
     pub(super) fn pass(
         &self,
         state: &mut RegionState,
         region: Region,
-        passing: SmallVec<[Passing; 1]>,
+        row_update: SmallVec<[RowUpdate; 1]>,
         gained: Gained,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         if self.taps.any() {
-            self.tap_rows(state, region, &passing);
+            self.tap_rows(state, region, &row_update);
         }
-        if !state.pulls.is_empty() {
-            state.pulls.note_gone(&gone_with(&passing, &gained));
+        if !state.syncs_in_flight.is_empty() {
+            state
+                .syncs_in_flight
+                .note_gone(&gone_with(&row_update, &gained));
         }
-        let (heads, others, moved) = match passing.iter().all(Passing::is_alone) {
-            true => (passing, Others::new(), Moved::new()),
-            false => self.with_heads(state, passing)?,
+        let (heads, others, moved) = match row_update.iter().all(RowUpdate::is_alone) {
+            true => (row_update, Others::new(), Moved::new()),
+            false => self.with_row_source(state, row_update)?,
         };
         let marks = heads.iter().map(
-            |Passing {
+            |RowUpdate {
                  row, before, after, ..
              }| {
                 (
-                    self.heads.hash(row),
+                    self.row_cache.hash(row),
                     difference(self.hash_seed, row, before, after),
                 )
             },
         );
         let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
-        for Passing {
+        for RowUpdate {
             row, before, after, ..
         } in &heads
         {
@@ -372,7 +381,7 @@ impl Replica {
                 && after.values().count() > 1
                 && before.values().count() < 2
             {
-                self.note_apart(region, row);
+                self.note_new_siblings(region, row);
             }
             // Nearly never: only clearings of collections hide anything.
             if after.is_ended() || !state.ended.is_empty() {
@@ -387,13 +396,13 @@ impl Replica {
         let mut heads = heads;
         let of_heads = heads
             .iter_mut()
-            .map(|passing| put(std::mem::take(&mut passing.row), &passing.after));
+            .map(|row_update| put(std::mem::take(&mut row_update.row), &row_update.after));
         let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
         let ticket =
             self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
         state.last = ticket;
         for (
-            Passing {
+            RowUpdate {
                 token,
                 before,
                 after,
@@ -408,12 +417,12 @@ impl Replica {
             if state.count(token, &before, &after) {
                 metrics::siblings_made(Kind::Text);
             }
-            self.heads.put_at(hash, after, ticket);
+            self.row_cache.put_at(hash, after, ticket);
         }
         let committed = self.committer.committed();
         for (row, after) in others {
             state.note_row(row.clone(), &after, ticket, committed);
-            self.heads.put(&row, after, ticket);
+            self.row_cache.put(&row, after, ticket);
         }
         if !moved.is_empty() {
             self.move_ranks(state, moved);
@@ -428,39 +437,39 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// Where rows of collections change: each key's head row with its local facts as they will be, and all other rows,
+    /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
     /// index rows among them.
-    fn with_heads(
+    fn with_row_source(
         &self,
         state: &RegionState,
-        passing: SmallVec<[Passing; 1]>,
-    ) -> Result<WithHeads, Fault> {
+        row_update: SmallVec<[RowUpdate; 1]>,
+    ) -> Result<WithRowSource, Fault> {
         let mut keys = Keys::default();
-        for passing in passing {
-            let key = match keys.of(&passing.row) {
+        for row_update in row_update {
+            let key = match keys.of(&row_update.row) {
                 Some(key) => key,
                 None => {
-                    let Some(row) = RowKey::head_of(&passing.row) else {
+                    let Some(row) = RowKey::head_of(&row_update.row) else {
                         continue;
                     };
-                    let head = self.heads.of_region(&*self.store, state).head(&row)?;
+                    let head = self.row_cache.of_region(&*self.store, state).head(&row)?;
                     let (before, after, touched) = (head.clone(), head, SmallVec::new());
                     keys.add(OneKey {
                         row,
-                        token: passing.token,
+                        token: row_update.token,
                         before,
                         after,
                         touched,
                     })
                 }
             };
-            let Passing {
+            let RowUpdate {
                 row,
                 tag,
                 before,
                 after,
                 ..
-            } = passing;
+            } = row_update;
             match tag {
                 Tag::HEAD => (key.before, key.after) = (before, after),
                 tag => key.touched.push(TouchedRow {
@@ -483,10 +492,10 @@ impl Replica {
         {
             let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
             let clear = cleared_by(&before, &after);
-            let mut local = match settle(&before, &after, &touched, &state.clock, hash) {
-                Some(local) => local,
+            let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
+                Some(summary) => summary,
                 None => {
-                    let mut heads = self.heads.of_region(&*self.store, state);
+                    let mut heads = self.row_cache.of_region(&*self.store, state);
                     others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
                     heads.recount(&row, &before, &after, &touched)?
                 }
@@ -494,9 +503,15 @@ impl Replica {
             if ranked && clear.is_some() {
                 state.ranks.borrow_mut().forget(&row);
             }
-            others.extend(self.keep_seen(state, &row, (&before, &after), &touched, &mut local)?);
-            local.under = state.under;
-            let after = Arc::new(after.with_local(local));
+            others.extend(self.keep_seen(
+                state,
+                &row,
+                (&before, &after),
+                &touched,
+                &mut summary,
+            )?);
+            summary.under = state.under;
+            let after = Arc::new(after.with_summary(summary));
             for TouchedRow {
                 tag,
                 row: other,
@@ -525,7 +540,7 @@ impl Replica {
                 }
                 others.push((other, after));
             }
-            heads.push(Passing {
+            heads.push(RowUpdate {
                 row,
                 token,
                 tag: Tag::HEAD,
@@ -553,12 +568,12 @@ impl Replica {
                 &[],
             )?;
             state.note_row(row.clone(), &cell, ticket, self.committer.committed());
-            self.heads.put(&row, cell, ticket);
+            self.row_cache.put(&row, cell, ticket);
         }
         Ok(())
     }
 
-    /// Stores a head row of which only local facts have changed that are neither counted nor digested.
+    /// Stores a head row of which only parts of the key summary have changed that are neither counted nor digested.
     pub(super) fn store_head(
         &self,
         state: &mut RegionState,
@@ -584,18 +599,22 @@ impl Replica {
         state.reset_derived();
         let mut fault = None;
         for row in self.stored_rows(region)? {
-            match self.heads.of_region(&*self.store, state).head(&row) {
+            match self.row_cache.of_region(&*self.store, state).head(&row) {
                 Ok(cell) => self.take_in(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let anew = reindex::of_row(&mut self.heads.of_region(&*self.store, state), &row, None);
+            let anew = reindex::of_row(
+                &mut self.row_cache.of_region(&*self.store, state),
+                &row,
+                None,
+            );
             anew.and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
         }
         fault.map_or(Ok(()), Err)
     }
 
-    /// Adds a visible head row to counts and digest, and with it what its local facts say of the key's other rows.
+    /// Adds a visible head row to counts and digest, and with it what its key summary says of the key's other rows.
     pub(super) fn take_in(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
         let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
             return;
@@ -658,7 +677,7 @@ impl Keys {
 type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
 /// Head rows on their way, other rows, and what of that came or went.
-type WithHeads = (SmallVec<[Passing; 1]>, Others, Moved);
+type WithRowSource = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 /// Head rows first: what they clear goes before what comes with it.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
@@ -678,24 +697,26 @@ fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowCha
 const FEW: usize = 4;
 
 /// What is replaced, removed or hidden with these rows, and what was so before it arrived.
-fn gone_with(passing: &[Passing], gained: &[Dot]) -> Clock {
+fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
     let mut gone = Clock::new();
     let mut add = |dot: Dot| _ = gone.add(dot);
     // A pull brings rows one by one, and there are many.
-    let many: BTreeSet<Dot> = match passing.len() {
+    let many: BTreeSet<Dot> = match row_update.len() {
         0..=FEW => BTreeSet::new(),
-        _ => passing
+        _ => row_update
             .iter()
-            .flat_map(|passing| passing.after.dots())
+            .flat_map(|row_update| row_update.after.dots())
             .collect(),
     };
-    let stays = |dot: &Dot| match passing.len() {
-        0..=FEW => passing.iter().any(|passing| passing.after.holds(*dot)),
+    let stays = |dot: &Dot| match row_update.len() {
+        0..=FEW => row_update
+            .iter()
+            .any(|row_update| row_update.after.holds(*dot)),
         _ => many.contains(dot),
     };
-    passing
+    row_update
         .iter()
-        .flat_map(|passing| passing.before.dots())
+        .flat_map(|row_update| row_update.before.dots())
         .filter(|dot| !stays(dot))
         .for_each(&mut add);
     gained
@@ -767,7 +788,7 @@ fn note(region: Region, gained: &[Dot]) -> Bytes {
 }
 
 /// A note without dots: all that the log had of the region before it is void.
-pub(super) fn void_notes(region: Region) -> Vec<u8> {
+pub(super) fn cancel_notes(region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     put_region(region, &mut out);
     put_dots(&mut out, &[]);

@@ -20,7 +20,7 @@ use crate::storage::Space;
 
 /// A region as it was.
 pub struct Copied {
-    /// What was known; its hash tree is left out.
+    /// What was known; its Merkle tree is left out.
     pub known: Snapshot,
     /// Its rows, ascending, read when they are asked for.
     pub rows: CopiedRows,

@@ -10,7 +10,7 @@ use super::region::RegionState;
 use crate::base::id::ActorId;
 use crate::causality::counter::Seen;
 use crate::causality::{Cell, Clock, Dot, Known, Payload, Version};
-use crate::model::view::UNBORN;
+use crate::model::view::UNISSUED;
 use crate::model::{Delta, Fault};
 use crate::storage::{StoreError, SyncPolicy};
 
@@ -90,7 +90,7 @@ impl Replica {
     }
 
     /// Refuses what names an own dot that was not given, and doubts the actor. `names` looks under the region's lock.
-    pub(super) fn refuse_unborn(
+    pub(super) fn refuse_unissued(
         &self,
         state: &RegionState,
         names: impl FnOnce() -> bool,
@@ -99,59 +99,59 @@ impl Replica {
             return Ok(());
         }
         if state.actor.is_some_and(|actor| self.identity.doubt(actor)) {
-            tracing::warn!("{UNBORN}: this node gives no dots until it has taken a new actor id");
+            tracing::warn!("{UNISSUED}: this node gives no dots until it has taken a new actor id");
         }
-        Err(Fault::NoDots(UNBORN))
+        Err(Fault::NoDots(UNISSUED))
     }
 }
 
 /// Whether a delta names an own dot that was not given.
-pub(super) fn delta_names_unborn(state: &RegionState, delta: &Delta) -> bool {
-    let unborn = |dot: &Dot| state.is_unborn(*dot);
+pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {
+    let unissued = |dot: &Dot| state.is_unissued(*dot);
     delta
         .clear
         .as_ref()
-        .is_some_and(|clear| state.has_unborn(clear))
-        || delta.kept.iter().any(unborn)
+        .is_some_and(|clear| state.has_unissued(clear))
+        || delta.kept.iter().any(unissued)
         || delta.rows.iter().any(|(_, change)| {
-            change.superseded.iter().any(unborn)
+            change.superseded.iter().any(unissued)
                 || change
                     .new
                     .iter()
-                    .any(|version| version_names_unborn(state, version))
+                    .any(|version| version_names_unissued(state, version))
         })
 }
 
 /// Whether a peer's clock or clear has one.
-pub(super) fn clock_names_unborn(state: &RegionState, peer: Known<'_>) -> bool {
-    let has = |clock: &Clock| state.has_unborn(clock);
+pub(super) fn clock_names_unissued(state: &RegionState, peer: Known<'_>) -> bool {
+    let has = |clock: &Clock| state.has_unissued(clock);
     has(peer.clock) || peer.clear.is_some_and(has)
 }
 
 /// Whether a peer's row does, or what the peer knew when it was asked first.
-pub(super) fn peer_names_unborn(state: &RegionState, cell: &Cell, peer: Known<'_>) -> bool {
+pub(super) fn peer_names_unissued(state: &RegionState, cell: &Cell, peer: Known<'_>) -> bool {
     cell.versions()
         .iter()
-        .any(|version| version_names_unborn(state, version))
-        || clock_names_unborn(state, peer)
+        .any(|version| version_names_unissued(state, version))
+        || clock_names_unissued(state, peer)
 }
 
-fn version_names_unborn(state: &RegionState, version: &Version) -> bool {
-    let unborn = |dot: Dot| state.is_unborn(dot);
-    let seen_unborn = |seen: &Seen| {
+fn version_names_unissued(state: &RegionState, version: &Version) -> bool {
+    let unissued = |dot: Dot| state.is_unissued(dot);
+    let seen_unissued = |seen: &Seen| {
         let mut stood = seen
             .iter()
-            .map(|(run, counter, _)| Dot::new(run.actor, *counter));
-        stood.any(unborn) || seen.iter().any(|(run, ..)| unborn(*run))
+            .map(|(share, counter, _)| Dot::new(share.actor, *counter));
+        stood.any(unissued) || seen.iter().any(|(share, ..)| unissued(*share))
     };
-    unborn(version.dot)
+    unissued(version.dot)
         || match &version.payload {
             Payload::Value(value) => {
-                value.generation.is_some_and(unborn) || seen_unborn(&value.seen)
+                value.generation.is_some_and(unissued) || seen_unissued(&value.seen)
             }
-            Payload::Run(run) => run.first.is_some_and(unborn),
-            Payload::Void(seen) => seen_unborn(seen),
-            Payload::Expiry(expiry) => expiry.generations.iter().any(|dot| unborn(*dot)),
-            Payload::Cleared(clock) => state.has_unborn(clock),
+            Payload::Share(share) => share.first.is_some_and(unissued),
+            Payload::CounterTombstone(seen) => seen_unissued(seen),
+            Payload::Expiry(expiry) => expiry.generations.iter().any(|dot| unissued(*dot)),
+            Payload::RangeTombstone(clock) => state.has_unissued(clock),
         }
 }

@@ -15,7 +15,7 @@
 //! time.
 //!
 //! A node that stops in order writes a last row, then the mark that names it. So an end of the database that was lost
-//! while nobody looked (a damaged journal reads like one that a crash tore) is noticed at the next start.
+//! while nobody looked (a damaged write-ahead log reads like one that a crash tore) is noticed at the next start.
 //!
 //! One ceiling for all regions is one small file in place of thousands of leases.
 

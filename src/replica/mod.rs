@@ -1,8 +1,8 @@
-//! What this node holds: regions with their clocks, hash trees and counts, and the one door through which rows change.
+//! What this node holds: regions with their clocks, Merkle trees and counts, and the apply path through which rows change.
 //!
 //! ```text
 //! update (a command's draft) ┐
-//! apply  (a peer's delta)    ├─▶ the region's lock ─▶ door: rows, clock note, tree, counts ─▶ committer
+//! apply  (a peer's delta)    ├─▶ the region's lock ─▶ apply path: rows, clock note, tree, counts ─▶ committer
 //! merge  (a sync's row)      ┘
 //! ```
 //!
@@ -10,7 +10,7 @@
 //! what must survive waits for the [`Commit`]'s ticket. So the order of commits is the order of changes, and a
 //! connection's commands may follow each other without waiting for the disk.
 //!
-//! A point read that misses the cache of heads goes to the store in the caller's thread: a few microseconds as long as
+//! A point read that misses the row cache goes to the store in the caller's thread: a few microseconds as long as
 //! the engine has the block. Writes never do: the committer has its own thread.
 //!
 //! Deliberately absent: peers, quorums, liveness. A replica does what it is told and knows nothing of others.
@@ -44,21 +44,21 @@ use crate::base::id::{ActorId, Db, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Hlc, Known, Moment, RowAnswer, RowChange, Stamp};
 use crate::model::look::RowPage;
-use crate::model::{Changed, Delta, Draft, DraftContext, Fault, Heads, RowKey, View};
+use crate::model::{Changed, Delta, Draft, DraftContext, Fault, RowKey, RowSource, View};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, SyncPolicy, Ticket};
 
 pub use self::backup::{Copied, CopiedRows};
-use self::cache::access_stats::Uses;
-use self::cache::row_cache::HeadCache;
-use self::doubt::delta_names_unborn;
+use self::cache::access_stats::AccessStats;
+use self::cache::row_cache::RowCache;
+use self::doubt::delta_names_unissued;
 pub use self::hints::{Hint, HintStats};
 use self::hints::{Hints, NewHint};
 use self::identity::Identity;
 pub use self::identity::LAST_KEY;
 pub use self::intake::Intake;
 pub use self::open::{Options, ReplicaOpenError};
-pub use self::reclaim::expiry_index::EndsSum;
+pub use self::reclaim::expiry_index::ExpirySum;
 pub use self::reclaim::forget::Pinned;
 pub use self::reclaim::sweep::{Expired, ScannedKey};
 use self::region::RegionState;
@@ -69,7 +69,7 @@ pub use self::sync::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
 pub use self::sync::in_flight::Pulling;
 pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::range_digests::{
-    Comparison, Described, Next, PageEnd, RangeContents, RangeFindings, Stretch, rows_said,
+    Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings, rows_said,
 };
 pub use self::tap::{Tap, TapError};
 use self::terms::Terms;
@@ -81,7 +81,7 @@ pub struct Replica {
     partitions: Partitions,
     /// One place per database and partition, filled when first used.
     regions: Vec<OnceLock<Box<Mutex<RegionState>>>>,
-    heads: HeadCache,
+    row_cache: RowCache,
     identity: Identity,
     terms: Terms,
     hints: Hints,
@@ -101,11 +101,11 @@ pub struct Replica {
     /// Rows that pulls should have brought and had not.
     missed: AtomicU64,
     /// Head rows of keys that have several values since a moment ago.
-    apart: Mutex<Vec<(Region, bytes::Bytes)>>,
+    new_siblings: Mutex<Vec<(Region, bytes::Bytes)>>,
 }
 
 /// How many of those are kept until somebody looks.
-const MOST_APART: usize = 1_000;
+const MOST_NEW_SIBLINGS: usize = 1_000;
 
 /// What those are told who wait for a region that a script has held for too long.
 pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
@@ -132,7 +132,7 @@ pub struct Applied {
     pub ticket: Ticket,
     /// Rows whose earlier change has not arrived, and that still hold what it may have replaced: to be fetched from the sender
     /// at once (see rule 11 (missed updates)).
-    pub gaps: Vec<bytes::Bytes>,
+    pub missed_updates: Vec<bytes::Bytes>,
     /// Some row of a conditional delta shows something that its command had not seen (see rule 7 (terms)).
     pub conflict: bool,
 }
@@ -155,27 +155,27 @@ impl Replica {
 
     /// Bytes of rows kept in memory, as weighed.
     pub fn cache_bytes(&self) -> u64 {
-        self.heads.weight()
+        self.row_cache.weight()
     }
 
     /// Point reads that were answered from memory since the start.
     pub fn cache_hits(&self) -> u64 {
-        self.heads.hits()
+        self.row_cache.hits()
     }
 
     /// Point reads that the store had to answer since the start.
     pub fn cache_misses(&self) -> u64 {
-        self.heads.misses()
+        self.row_cache.misses()
     }
 
     /// Changes how many bytes of rows may be kept in memory.
     pub fn set_cache_bytes(&self, bytes: u64) {
-        self.heads.resize(bytes);
+        self.row_cache.resize(bytes);
     }
 
     /// When and how often keys were used.
-    pub fn uses(&self) -> &Uses {
-        &self.heads.uses
+    pub fn access_stats(&self) -> &AccessStats {
+        &self.row_cache.access_stats
     }
 
     /// What a row adds to the digest of its key.
@@ -185,7 +185,9 @@ impl Replica {
 
     /// So many entries of a stream go at a time where a trimming allows that.
     pub fn set_stream_block(&self, entries: u64) {
-        self.heads.stream_block.store(entries, Ordering::Relaxed);
+        self.row_cache
+            .stream_block
+            .store(entries, Ordering::Relaxed);
     }
 
     /// Who gives this node's dots.
@@ -254,9 +256,9 @@ impl Replica {
                 None,
             ),
             Ok(Some(state)) => {
-                let mut heads = self.heads.of_region(&*self.store, &state);
+                let mut row_source = self.row_cache.of_region(&*self.store, &state);
                 read(
-                    &mut View::new(&mut heads, &self.sealer, region.db, moment),
+                    &mut View::new(&mut row_source, &self.sealer, region.db, moment),
                     Some(&state),
                 )
             }
@@ -267,15 +269,15 @@ impl Replica {
         }
     }
 
-    /// Runs `change` over a draft of a region and commits what it changed. An error of its own drops the draft. `tell`, if
+    /// Runs `change` over a draft of a region and commits what it changed. An error of its own drops the draft. `replicate`, if
     /// there is anybody to tell, is called with the delta before the region's lock goes: so peers are told in the order of
-    /// changes. It also hears whether the change is conditional, and may hand the delta back for reconsidering it.
+    /// changes. It also hears whether the change is conditional, and may hand the delta back for conflict resolution.
     pub fn update<T, S, E: From<Fault>>(
         &self,
         region: Region,
         now: u64,
         change: impl FnOnce(&mut Draft) -> Result<T, E>,
-        tell: Option<impl FnOnce(Delta, bool) -> S>,
+        replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         self.check_takes(Intake::Removals)?;
         let mut state = self.region_soon(region)?;
@@ -287,12 +289,12 @@ impl Replica {
             counter: state.counter,
             forgot: state.forgot,
         };
-        let mut heads = self.heads.of_region(&*self.store, &state);
-        let mut draft = Draft::new(&mut heads, &self.sealer, context);
+        let mut row_source = self.row_cache.of_region(&*self.store, &state);
+        let mut draft = Draft::new(&mut row_source, &self.sealer, context);
         let answer = change(&mut draft);
-        let (unborn, conditional) = (draft.names_unborn(), draft.is_conditional());
+        let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
         let (changed, counter) = draft.finish();
-        self.refuse_unborn(&state, || unborn)?;
+        self.refuse_unissued(&state, || unissued)?;
         let answer = answer?;
         if changed.is_empty() {
             return Ok((answer, None));
@@ -301,10 +303,10 @@ impl Replica {
         if counter > state.counter {
             self.identity.cover(context.actor, counter)?;
         }
-        let telling = tell.is_some().then_some(conditional);
+        let fan_out = replicate.is_some().then_some(conditional);
         let took_sums = changed.iter().any(Changed::takes_sums);
-        let (delta, ticket) = self.commit_draft(&mut state, region, changed, counter, telling)?;
-        let told = tell.map(|tell| tell(delta, conditional));
+        let (delta, ticket) = self.commit_draft(&mut state, region, changed, counter, fan_out)?;
+        let told = replicate.map(|replicate| replicate(delta, conditional));
         let last = Dot::new(context.actor, counter);
         Ok((
             answer,
@@ -333,7 +335,7 @@ impl Replica {
         self.check_takes(Intake::Removals)?;
         self.observe_stamps(delta, now);
         let mut state = self.region_soon(delta.region)?;
-        self.refuse_unborn(&state, || delta_names_unborn(&state, delta))?;
+        self.refuse_unissued(&state, || delta_names_unissued(&state, delta))?;
         self.apply_locked(&mut state, delta, conditional.then_some(now), hint)
     }
 
@@ -346,8 +348,8 @@ impl Replica {
     ) -> Result<RowAnswer, Fault> {
         self.check_sound()?;
         let state = self.region_soon(region)?;
-        self.refuse_unborn(&state, || theirs.iter().any(|dot| state.is_unborn(*dot)))?;
-        let cell = self.heads.of_region(&*self.store, &state).head(row)?;
+        self.refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
+        let cell = self.row_cache.of_region(&*self.store, &state).head(row)?;
         let hides = self.hides(&state, row)?;
         Ok(cell.answer(
             Known {
@@ -366,7 +368,7 @@ impl Replica {
         answer: &RowAnswer,
     ) -> Result<RowChange, Fault> {
         let state = self.region_soon(region)?;
-        let cell = self.heads.of_region(&*self.store, &state).head(row)?;
+        let cell = self.row_cache.of_region(&*self.store, &state).head(row)?;
         let hides = self.hides(&state, row)?;
         Ok(cell.reply(
             Known {
@@ -386,7 +388,7 @@ impl Replica {
         };
         let of_key = match head {
             Some(head) => {
-                let head = self.heads.of_region(&*self.store, state).head(&head)?;
+                let head = self.row_cache.of_region(&*self.store, state).head(&head)?;
                 head.hides().map(std::borrow::Cow::into_owned)
             }
             None => None,
@@ -405,22 +407,22 @@ impl Replica {
         match self.existing_soon(region)? {
             Some(state) => {
                 self.check_stored(&state)?;
-                self.heads.of_region(&*self.store, &state).head(row)
+                self.row_cache.of_region(&*self.store, &state).head(row)
             }
             None => Ok(Arc::default()),
         }
     }
 
     /// Head rows of keys of which several values came to lie beside each other since this was asked last.
-    pub fn take_apart(&self) -> Vec<(Region, bytes::Bytes)> {
-        std::mem::take(&mut *self.apart.lock())
+    pub fn take_new_siblings(&self) -> Vec<(Region, bytes::Bytes)> {
+        std::mem::take(&mut *self.new_siblings.lock())
     }
 
-    /// Has the next [`Replica::take_apart`] name this row.
-    pub fn note_apart(&self, region: Region, row: &bytes::Bytes) {
-        let mut apart = self.apart.lock();
-        if apart.len() < MOST_APART {
-            apart.push((region, row.clone()));
+    /// Has the next [`Replica::take_new_siblings`] name this row.
+    pub fn note_new_siblings(&self, region: Region, row: &bytes::Bytes) {
+        let mut new_siblings = self.new_siblings.lock();
+        if new_siblings.len() < MOST_NEW_SIBLINGS {
+            new_siblings.push((region, row.clone()));
         }
     }
 
@@ -435,7 +437,7 @@ impl Replica {
     pub fn has(&self, region: Region, dot: Dot) -> bool {
         self.existing(region).is_some_and(|state| {
             // Asking about an own dot that was never given says something, too; the answer is no either way.
-            let _ = self.refuse_unborn(&state, || state.is_unborn(dot));
+            let _ = self.refuse_unissued(&state, || state.is_unissued(dot));
             state.clock.contains(dot)
         })
     }
@@ -447,7 +449,7 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Local facts of one region.
+    /// The tally of a region.
     pub fn tally(&self, region: Region) -> Tally {
         self.existing(region)
             .map(|state| state.tally())
@@ -455,9 +457,9 @@ impl Replica {
     }
 
     /// When the keys of one region end, together.
-    pub fn ends(&self, region: Region) -> EndsSum {
+    pub fn ends(&self, region: Region) -> ExpirySum {
         self.existing(region)
-            .map(|state| state.ends.sum())
+            .map(|state| state.expiry_index.sum())
             .unwrap_or_default()
     }
 
@@ -593,7 +595,7 @@ fn patiently_unless(
 /// The rows of a region of which the store lacks what memory has.
 struct Unread(Result<(), Fault>);
 
-impl Heads for Unread {
+impl RowSource for Unread {
     fn head(&mut self, _: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
         self.0.clone().map(|()| Arc::default())
     }
@@ -610,7 +612,7 @@ impl Heads for Unread {
 /// The rows of a region that was never written.
 struct NoRows;
 
-impl Heads for NoRows {
+impl RowSource for NoRows {
     fn head(&mut self, _: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
         Ok(Arc::default())
     }

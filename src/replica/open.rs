@@ -1,5 +1,5 @@
 //! Opening a replica: identity first, then clocks (records and the notes after them), then a scan of all rows that
-//! rebuilds hash trees and counts. The scan costs about half a microsecond a row.
+//! rebuilds Merkle trees and counts. The scan costs about half a microsecond a row.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::cache::row_cache::{HeadCache, decode};
+use super::cache::row_cache::{RowCache, decode};
 use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
 use super::region::RegionState;
@@ -19,7 +19,7 @@ use super::{Intake, Replica, apply};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Clock, Hlc, Stamp};
-use crate::model::{Fault, Heads, RowKey};
+use crate::model::{Fault, RowKey, RowSource};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
 
@@ -33,11 +33,11 @@ pub struct Options {
     pub databases: u16,
     /// How the slots are cut.
     pub partitions: Partitions,
-    /// Bytes for the cache of heads.
+    /// Bytes for the row cache.
     pub cache_bytes: u64,
     /// What seals contexts.
     pub sealer: Sealer,
-    /// Keys the hashes of hash trees: the same on all nodes of a cluster.
+    /// Keys the hashes of Merkle trees: the same on all nodes of a cluster.
     pub hash_seed: u64,
     /// The actor id to take if this directory has none to go on with; random, and another one at each opening.
     pub fresh_actor: ActorId,
@@ -85,7 +85,7 @@ impl Replica {
         let committer = Committer::new(store.clone(), options.sync)?;
         let places = (usize::from(options.databases) + 1) * usize::from(options.partitions.count());
         let replica = Replica {
-            heads: HeadCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
+            row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
             committer,
             partitions: options.partitions,
             regions: (0..places).map(|_| OnceLock::new()).collect(),
@@ -98,7 +98,7 @@ impl Replica {
             retired: AtomicBool::new(false),
             busy: OnceLock::new(),
             missed: AtomicU64::new(0),
-            apart: Mutex::default(),
+            new_siblings: Mutex::default(),
             intake: ArcSwapOption::empty(),
             terms: Terms::open(&*store, options.partitions)?,
             hints: Hints::open(&*store, options.partitions)?,
@@ -212,7 +212,7 @@ impl Replica {
         }
         let row = Bytes::copy_from_slice(row);
         let cell = Arc::new(decode(raw)?);
-        self.heads.warm(&row, &cell);
+        self.row_cache.warm(&row, &cell);
         let mut state = self.region(region);
         if !RowKey::is_head(&row) {
             return Ok(cell
@@ -222,7 +222,7 @@ impl Replica {
                 .max()
                 .unwrap_or_default());
         }
-        let visible = self.heads.of_region(&*self.store, &state).head(&row)?;
+        let visible = self.row_cache.of_region(&*self.store, &state).head(&row)?;
         let latest = visible
             .versions()
             .iter()

@@ -4,19 +4,24 @@
 use super::{Commit, Replica};
 use crate::base::id::Region;
 use crate::causality::Dot;
-use crate::model::{Delta, Draft, Fate, Fault, Heads};
+use crate::model::{Delta, Draft, Fault, RowSource, WriteOutcome};
 
 impl Replica {
     /// What became of the versions that an attempt at a command wrote, as far as the rows know at `now` (milliseconds since
     /// the epoch): the worst of all its rows. To be asked when the others' rows have been merged.
-    pub fn fate(&self, region: Region, attempt: &Delta, now: u64) -> Result<Fate, Fault> {
+    pub fn outcome(
+        &self,
+        region: Region,
+        attempt: &Delta,
+        now: u64,
+    ) -> Result<WriteOutcome, Fault> {
         let Some(state) = self.existing(region) else {
-            return Ok(Fate::Replaced);
+            return Ok(WriteOutcome::Replaced);
         };
-        let mut worst = Fate::Stands;
+        let mut worst = WriteOutcome::Stands;
         for (row, change) in &attempt.rows {
-            let cell = self.heads.of_region(&*self.store, &state).head(row)?;
-            worst = worst.max(attempt.fate(change, &cell, now));
+            let cell = self.row_cache.of_region(&*self.store, &state).head(row)?;
+            worst = worst.max(attempt.outcome(change, &cell, now));
         }
         Ok(worst)
     }
@@ -29,19 +34,19 @@ impl Replica {
 
     /// Runs a command again whose former attempt is to be as if it had been withdrawn by a causal removal, in one draft: the
     /// delta that is told supersedes what the attempt wrote and what it had superseded, and holds what the command writes
-    /// now. Increments are not withdrawn (see [`Delta::only_runs`]). See [`Replica::update`].
+    /// now. Increments are not withdrawn (see [`Delta::only_shares`]). See [`Replica::update`].
     pub fn update_again<T, S, E: From<Fault>>(
         &self,
         region: Region,
         now: u64,
         attempt: &Delta,
         change: impl FnOnce(&mut Draft) -> Result<T, E>,
-        tell: Option<impl FnOnce(Delta, bool) -> S>,
+        replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         let again = |draft: &mut Draft| {
             draft.withdraw(attempt)?;
             change(draft)
         };
-        self.update(region, now, again, tell)
+        self.update(region, now, again, replicate)
     }
 }

@@ -16,7 +16,7 @@ use super::cache::queue_ends::QueueEndCache;
 use super::cache::ranks::Ranks;
 use super::identity::ActorLife;
 use super::reclaim::expiry_index::{ExpiryIndex, end_of};
-use super::sync::in_flight::Pulls;
+use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Payload, RowChange};
@@ -57,15 +57,15 @@ pub struct RegionState {
     /// Counts of the visible rows; when the first of them ends, only [`RegionState::tally`] says.
     counts: Tally,
     /// When the visible rows end.
-    pub ends: ExpiryIndex,
+    pub expiry_index: ExpiryIndex,
     /// Whether the stored record lacks something that only notes have.
     pub noted: bool,
-    /// The clear as a number, by which local facts of keys say under which one they were made; 0 for none.
+    /// The clear as a number, by which key summaries say under which one they were made; 0 for none.
     pub under: u64,
     /// Rows of collections that the store may not have yet.
     pub pending: RefCell<PendingRows>,
     /// What lies at the ends of some collections. Whoever reads from there adds to it.
-    pub edges: RefCell<QueueEndCache>,
+    pub queue_ends: RefCell<QueueEndCache>,
     /// Places in large collections. Made by whoever looks first, who only reads.
     pub ranks: RefCell<Ranks>,
     /// Its last change: when that is stored, all is that is known here.
@@ -73,10 +73,10 @@ pub struct RegionState {
     /// Head rows of keys that were ended by a clock: hidden rows may still be stored, or the clock is still kept.
     pub ended: BTreeSet<Bytes>,
     /// Who it is being pulled from.
-    pub pulls: Pulls,
+    pub syncs_in_flight: SyncsInFlight,
 }
 
-/// Local facts about a region; never merged.
+/// The tally of a region; never merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tally {
     /// Keys that are there, expired ones included until they are reaped.
@@ -84,7 +84,7 @@ pub struct Tally {
     /// Keys with a deadline.
     pub expiring: u64,
     /// Rows of nothing but what deleted counters left behind.
-    pub voids: u64,
+    pub tombstones: u64,
     /// Keys with two or more live values, expired ones included until they are reaped.
     pub siblings: u64,
     /// No key ends before this; 0 when none has a deadline.
@@ -96,7 +96,7 @@ impl Tally {
     pub fn add(&mut self, other: &Tally) {
         self.keys += other.keys;
         self.expiring += other.expiring;
-        self.voids += other.voids;
+        self.tombstones += other.tombstones;
         self.siblings += other.siblings;
         self.next_deadline = match (self.next_deadline, other.next_deadline) {
             (0, one) | (one, 0) => one,
@@ -111,7 +111,7 @@ struct RowFacts {
     present: bool,
     /// It has an end as a plain read answers it.
     expiring: bool,
-    void: bool,
+    counter_tombstone: bool,
     siblings: bool,
 }
 
@@ -165,13 +165,13 @@ impl RegionState {
 
     /// Versions of a row come from elsewhere; `by` is the clock of the peer that it is pulled from, if it is.
     pub fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
-        if !self.pulls.is_empty() {
+        if !self.syncs_in_flight.is_empty() {
             let new = change
                 .new
                 .iter()
                 .map(|version| version.dot)
                 .filter(|dot| !self.clock.contains(*dot));
-            self.pulls
+            self.syncs_in_flight
                 .note(row, &new.collect::<SmallVec<[Dot; 2]>>(), by);
         }
     }
@@ -188,14 +188,14 @@ impl RegionState {
 
     /// Whether `dot` is one of this node's that it has not given: somebody knows more of it than it does (see
     /// rule 6 (amnesia)).
-    pub fn is_unborn(&self, dot: Dot) -> bool {
+    pub fn is_unissued(&self, dot: Dot) -> bool {
         let (first, last) = self.skipped;
         Some(dot.actor) == self.actor
             && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
     }
 
     /// The same of any dot in `clock`.
-    pub fn has_unborn(&self, clock: &Clock) -> bool {
+    pub fn has_unissued(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
             clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
         })
@@ -222,7 +222,7 @@ impl RegionState {
     /// A row of a collection was submitted with `ticket`, blank if it was removed; what was `committed` by now the store has.
     pub fn note_row(&mut self, row: Bytes, cell: &Arc<Cell>, ticket: Ticket, committed: Ticket) {
         let left = (!cell.is_blank()).then(|| cell.clone());
-        self.edges.get_mut().changed(&row, left.is_some());
+        self.queue_ends.get_mut().changed(&row, left.is_some());
         self.pending.get_mut().put(row, left, ticket, committed);
     }
 
@@ -253,10 +253,10 @@ impl RegionState {
         }
     }
 
-    /// Local facts.
+    /// The tally.
     pub fn tally(&self) -> Tally {
         Tally {
-            next_deadline: self.ends.first().unwrap_or(0),
+            next_deadline: self.expiry_index.first().unwrap_or(0),
             ..self.counts
         }
     }
@@ -266,13 +266,18 @@ impl RegionState {
         let (old, new) = (facts(before), facts(after));
         self.counts.keys = moved(self.counts.keys, old.present, new.present);
         self.counts.expiring = moved(self.counts.expiring, old.expiring, new.expiring);
-        self.counts.voids = moved(self.counts.voids, old.void, new.void);
+        self.counts.tombstones = moved(
+            self.counts.tombstones,
+            old.counter_tombstone,
+            new.counter_tombstone,
+        );
         self.counts.siblings = moved(self.counts.siblings, old.siblings, new.siblings);
-        self.ends.moved(token, end_of(before), end_of(after));
+        self.expiry_index
+            .moved(token, end_of(before), end_of(after));
         new.siblings && !old.siblings
     }
 
-    /// Digests the change of a head row, and with it what its local facts say of the key's other rows.
+    /// Digests the change of a head row, and with it what its key summary says of the key's other rows.
     pub fn digest(&mut self, leaf: usize, seed: u64, row: &[u8], before: &Cell, after: &Cell) {
         self.tree.toggle(leaf, difference(seed, row, before, after));
     }
@@ -281,7 +286,7 @@ impl RegionState {
     pub fn reset_derived(&mut self) {
         self.tree = HashTree::new();
         self.counts = Tally::default();
-        self.ends = ExpiryIndex::default();
+        self.expiry_index = ExpiryIndex::default();
         self.ranks = RefCell::default();
     }
 
@@ -385,34 +390,34 @@ pub fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     xxh3_128_with_seed(&bytes, seed)
 }
 
-/// What the change of a head row makes of the digest, and with it what its local facts say of the key's other rows.
+/// What the change of a head row makes of the digest, and with it what its key summary says of the key's other rows.
 pub fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
-    let others = |head: &Cell| head.local().map_or(0, KeySummary::digest);
+    let others = |head: &Cell| head.summary().map_or(0, KeySummary::digest);
     row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
 }
 
 /// What a head row adds.
 fn facts(cell: &Cell) -> RowFacts {
-    if let Some(local) = cell.local().filter(|_| cell.versions().is_empty()) {
+    if let Some(summary) = cell.summary().filter(|_| cell.versions().is_empty()) {
         // Of nearly every collection: there is nothing but its elements.
-        let there = || local.parts.iter().filter(|part| part.is_there());
+        let there = || summary.parts.iter().filter(|part| part.is_there());
         let expiring = there().any(|part| part.ending > 0);
         return RowFacts {
             present: there().next().is_some(),
             expiring,
-            void: false,
+            counter_tombstone: false,
             siblings: false,
         };
     }
     // At time 0 nothing has expired: what is counted is what is there.
     let visible = Visible::of(cell.versions(), 0);
-    let more = cell.local().is_some();
+    let more = cell.summary().is_some();
     let present = visible.is_some() || (more && kind_of_head(cell, 0).is_some());
-    let void = !present
+    let counter_tombstone = !present
         && cell
             .versions()
             .iter()
-            .any(|version| matches!(version.payload, Payload::Void(_)));
+            .any(|version| matches!(version.payload, Payload::CounterTombstone(_)));
     RowFacts {
         present,
         expiring: match more {
@@ -421,7 +426,7 @@ fn facts(cell: &Cell) -> RowFacts {
                 .as_ref()
                 .is_some_and(|visible| visible.deadline().ms().is_some()),
         },
-        void,
+        counter_tombstone,
         siblings: visible.is_some_and(|visible| visible.values().nth(1).is_some()),
     }
 }

@@ -1,9 +1,9 @@
 //! What clearings hide of others' counters (see rule 3 (counters)).
 //!
-//! Whoever removes a counter notes the sums that others had reached, for runs that go on elsewhere at that moment. A collection
+//! Whoever removes a counter notes the sums that others had reached, for shares that go on elsewhere at that moment. A collection
 //! of any size is ended by one version, without a look at its rows. So the replica that ends it keeps these sums to itself, in
 //! a row beside each element that is swept up, until all owners know of the end and nothing of theirs is unheard. By then it is
-//! known which runs went on: for those, and only those, it writes what a removal by itself would have left.
+//! known which shares went on: for those, and only those, it writes what a removal by itself would have left.
 //!
 //! Where nobody else has counted nothing is kept.
 
@@ -19,7 +19,7 @@ use crate::base::kind::Tag;
 use crate::causality::counter::{seen_by_replacing, seen_over};
 use crate::causality::{Cell, Dot, KeySummary, Payload, Version};
 use crate::model::draft::WALKED;
-use crate::model::{Delta, Fault, Heads, RowKey, TouchedRow};
+use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow};
 use crate::storage::Space;
 
 /// Rows with what was seen, as they are to be.
@@ -33,44 +33,44 @@ impl Replica {
         head: &Bytes,
         (before, after): (&Cell, &Cell),
         touched: &[TouchedRow],
-        local: &mut KeySummary,
+        summary: &mut KeySummary,
     ) -> Result<Rows, Fault> {
         let is_own = |dot: Dot| state.actor == Some(dot.actor);
         let ended = after
             .cleared()
             .any(|(dot, _)| is_own(dot) && !before.holds(dot));
         let parts = before
-            .local()
-            .map(|local| &local.parts[..])
+            .summary()
+            .map(|summary| &summary.parts[..])
             .filter(|_| ended)
             .unwrap_or_default();
         // Of smaller ones the others have been told.
         let is_large = parts.iter().map(|part| part.rows).sum::<u64>() > WALKED;
-        local.remembers |= is_large
+        summary.remembers |= is_large
             && parts
                 .iter()
-                .any(|part| part.has_foreign_runs(state.actor, state.forgot));
-        let Some(hidden) = local.hidden.as_ref().filter(|_| local.remembers) else {
+                .any(|part| part.has_foreign_shares(state.actor, state.forgot));
+        let Some(hidden) = summary.hidden.as_ref().filter(|_| summary.remembers) else {
             return Ok(Rows::new());
         };
         let mut rows = Rows::new();
         for TouchedRow { tag, row, .. } in touched {
-            let stored = self.heads.load(&*self.store, row)?;
+            let stored = self.row_cache.load(&*self.store, row)?;
             let hides = stored
                 .versions()
                 .iter()
                 .filter(|version| hidden.contains(version.dot));
             let mut seen = seen_by_replacing(hides.clone());
-            seen.retain(|run| !is_own(run) || run.counter <= state.forgot);
+            seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = seen_row(head, *tag, row);
                 seen.merge(&seen_over(
-                    self.heads.load(&*self.store, &place)?.versions().iter(),
+                    self.row_cache.load(&*self.store, &place)?.versions().iter(),
                 ));
                 let version = Version {
                     dot: *dot,
                     stamp: *stamp,
-                    payload: Payload::Void(seen),
+                    payload: Payload::CounterTombstone(seen),
                 };
                 rows.push((place, Arc::new([version].into_iter().collect())));
             }
@@ -83,8 +83,8 @@ impl Replica {
     pub fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.cell(region, head)?;
         Ok(cell
-            .local()
-            .is_some_and(|local| local.remembers && local.hidden.is_none()))
+            .summary()
+            .is_some_and(|summary| summary.remembers && summary.hidden.is_none()))
     }
 
     /// Takes from counters that went on elsewhere what had been removed, about `limit` of them, and keeps it no longer. Says
@@ -127,21 +127,23 @@ impl Replica {
         };
         for (row, cell) in taken {
             // The key may have been ended again meanwhile: what was seen then is for the next time.
-            if *self.heads.load(&*self.store, row)? == cell {
+            if *self.row_cache.load(&*self.store, row)? == cell {
                 self.store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
-        let mut cell = Cell::clone(&*self.heads.of_region(&*self.store, &state).head(head)?);
-        let ended_again = cell.local().is_some_and(|local| local.hidden.is_some());
+        let mut cell = Cell::clone(&*self.row_cache.of_region(&*self.store, &state).head(head)?);
+        let ended_again = cell
+            .summary()
+            .is_some_and(|summary| summary.hidden.is_some());
         let more = rows.len() >= limit && !ended_again;
         if !more && !ended_again {
-            let local = cell.local().map(|local| {
+            let summary = cell.summary().map(|summary| {
                 Box::new(KeySummary {
                     remembers: false,
-                    ..local.clone()
+                    ..summary.clone()
                 })
             });
-            cell.set_local(local);
+            cell.set_summary(summary);
             self.store_head(&mut state, head, cell)?;
         }
         Ok((more, commit))

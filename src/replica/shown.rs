@@ -1,4 +1,4 @@
-//! Stored rows as others may see them: without what clears hide, without local facts and index rows.
+//! Stored rows as others may see them: without what clears hide, without key summaries and index rows.
 
 use std::ops::ControlFlow;
 
@@ -114,7 +114,7 @@ impl Hiding {
                     .map(|(_, key)| key.to_vec())
                     .unwrap_or_default();
                 self.0 = cell.hides().map(|hides| (key, hides.into_owned()));
-                cell.set_local(None);
+                cell.set_summary(None);
             }
             (RowRole::Index, _) => return false,
             (_, Some((key, hides))) if row.starts_with(key) => {

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Replica;
-use super::apply::Passing;
+use super::apply::RowUpdate;
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::kind::Tag;
 use crate::model::dirty::Dirty;
 use crate::model::summarize::fresh_clears;
-use crate::model::{Fault, Heads, RowKey};
+use crate::model::{Fault, RowKey, RowSource};
 
 /// What a noted key or row takes in memory, beside its name and data.
 const ENTRY_BYTES: usize = 200;
@@ -138,14 +138,18 @@ impl Tap {
 }
 
 impl DirtyRegion {
-    fn note_row(&mut self, heads: &mut impl Heads, passing: &Passing) -> Result<(), Fault> {
-        let Passing {
+    fn note_row(
+        &mut self,
+        row_source: &mut impl RowSource,
+        row_update: &RowUpdate,
+    ) -> Result<(), Fault> {
+        let RowUpdate {
             row,
             tag,
             before,
             after,
             ..
-        } = passing;
+        } = row_update;
         let Some(head) = RowKey::head_of(row) else {
             return Ok(());
         };
@@ -153,7 +157,7 @@ impl DirtyRegion {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 self.bytes += ENTRY_BYTES + new.key().len();
-                let head = heads.head(new.key())?;
+                let head = row_source.head(new.key())?;
                 new.insert(Dirty::new(&head))
             }
         };
@@ -192,11 +196,11 @@ impl Replica {
 
     /// Notes rows that are about to change.
     #[cold]
-    pub(super) fn tap_rows(&self, state: &RegionState, region: Region, rows: &[Passing]) {
-        let mut heads = self.heads.of_region(&*self.store, state);
+    pub(super) fn tap_rows(&self, state: &RegionState, region: Region, rows: &[RowUpdate]) {
+        let mut row_source = self.row_cache.of_region(&*self.store, state);
         self.taps.note(region, |dirty| {
             rows.iter()
-                .try_for_each(|row| dirty.note_row(&mut heads, row))
+                .try_for_each(|row| dirty.note_row(&mut row_source, row))
         });
     }
 

@@ -13,7 +13,7 @@ use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextKey};
 use crate::causality::expiry::Deadline;
 use crate::causality::{Clock, Payload, RowChange, Version};
-use crate::model::{Fate, RowKey, Ttl, Visible};
+use crate::model::{RowKey, Ttl, Visible, WriteOutcome};
 use crate::storage::tree::LEAVES;
 use crate::storage::{Change, Durability, MemoryStore, Space};
 
@@ -737,12 +737,15 @@ fn a_gap_is_what_came_between_a_change_and_what_is_still_there() {
     let delta = run(&here, twice).unwrap().1.unwrap().0;
     apply(&there, &earlier);
     assert_eq!(
-        there.apply(&delta, 0, false).unwrap().gaps,
+        there.apply(&delta, 0, false).unwrap().missed_updates,
         Vec::<Bytes>::new()
     );
-    assert_eq!(late.apply(&delta, 0, false).unwrap().gaps, [row("k")]);
     assert_eq!(
-        empty.apply(&delta, 0, false).unwrap().gaps,
+        late.apply(&delta, 0, false).unwrap().missed_updates,
+        [row("k")]
+    );
+    assert_eq!(
+        empty.apply(&delta, 0, false).unwrap().missed_updates,
         Vec::<Bytes>::new(),
         "nothing there can hide it"
     );

@@ -1,4 +1,4 @@
-//! Collections on replicas over stores in memory: local facts, clearing by a clock, and three replicas that lose messages,
+//! Collections on replicas over stores in memory: key summaries, clearing by a clock, and three replicas that lose messages,
 //! sync, restart, sweep and forget.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,8 +80,8 @@ fn count(replica: &Replica, key: &str) -> Option<u64> {
         .map(|held| held.count)
 }
 
-fn local(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
-    replica.cell(REGION, head).unwrap().local().cloned()
+fn summary(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
+    replica.cell(REGION, head).unwrap().summary().cloned()
 }
 
 fn stored(replica: &Replica) -> usize {
@@ -256,7 +256,7 @@ fn a_large_set_goes_at_once_by_one_small_delta_and_its_rows_later() {
         (members(&mine, "k"), stored(&mine), stored(&theirs)),
         (vec!["new".to_owned()], 2, 1)
     );
-    assert_eq!(local(&mine, &row("k")).unwrap().hidden, None);
+    assert_eq!(summary(&mine, &row("k")).unwrap().hidden, None);
 }
 
 #[test]
@@ -473,7 +473,7 @@ impl World {
         for (row, change) in &delta.rows {
             self.gone.extend(change.superseded.iter().copied());
             for version in &change.new {
-                if let Payload::Cleared(clear) = &version.payload {
+                if let Payload::RangeTombstone(clear) = &version.payload {
                     let of_key = self.made.iter().filter(|(_, other)| {
                         *other != row && RowKey::head_of(other).as_ref() == Some(row)
                     });
@@ -511,11 +511,11 @@ impl World {
             leaves.for_each(|leaf| merge_leaf(mine, theirs, leaf, &snapshot));
         } else {
             let mut comparison =
-                Comparison::of(leaves.map(|leaf| mine.stretch_of_leaf(REGION, leaf)));
+                Comparison::of(leaves.map(|leaf| mine.key_range_of_leaf(REGION, leaf)));
             loop {
                 let rows = match comparison.next(mine, REGION, &snapshot).unwrap() {
-                    Next::Ask(stretches) => comparison
-                        .hear(theirs.compare(REGION, &stretches, 100).unwrap())
+                    Next::Ask(key_ranges) => comparison
+                        .hear(theirs.compare(REGION, &key_ranges, 100).unwrap())
                         .unwrap(),
                     Next::Merge(rows) => rows,
                     Next::Done => break,
@@ -587,37 +587,37 @@ impl World {
             .collect()
     }
 
-    /// Local facts are what a count of the rows says, and the tree is made of them.
+    /// Key summaries are what a count of the rows says, and the tree is made of them.
     pub fn check_facts(&self, of: usize) {
         let replica = &self.replicas[of];
         let state = replica.region(REGION);
         let mut tree = HashTree::new();
         for key in KEYS {
             let head = replica
-                .heads
+                .row_cache
                 .of_region(&*replica.store, &state)
                 .head(&row(key))
                 .unwrap();
             let counted = replica
-                .heads
+                .row_cache
                 .of_region(&*replica.store, &state)
                 .recount(&row(key), &head, &head, &[])
                 .unwrap();
-            let facts = |local: &KeySummary| {
+            let facts = |summary: &KeySummary| {
                 let of = |part: &crate::causality::KindSummary| {
                     (
                         part.kind,
                         part.rows,
                         part.count,
                         part.side,
-                        part.runs,
+                        part.shares,
                         part.digest,
                     )
                 };
-                local.parts.iter().map(of).collect::<Vec<_>>()
+                summary.parts.iter().map(of).collect::<Vec<_>>()
             };
             assert_eq!(
-                head.local().map(facts).unwrap_or_default(),
+                head.summary().map(facts).unwrap_or_default(),
                 facts(&counted),
                 "{key} at {of}"
             );
@@ -638,9 +638,9 @@ impl World {
 
 /// Members of sorted sets are found by their scores, and by no others.
 fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
-    let mut heads = replica.heads.of_region(&*replica.store, state);
+    let mut row_source = replica.row_cache.of_region(&*replica.store, state);
     let mut rows = |tag| {
-        heads
+        row_source
             .range(
                 &RowKey::element(head, tag, b""),
                 &RowKey::after_tag(head, tag),
@@ -662,8 +662,8 @@ fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
 
 /// What is kept of places in the order of the rows that are kin to this one is what a walk finds.
 fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
-    let (mut heads, mut ranks) = (
-        replica.heads.of_region(&*replica.store, state),
+    let (mut row_source, mut ranks) = (
+        replica.row_cache.of_region(&*replica.store, state),
         state.ranks.borrow_mut(),
     );
     let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
@@ -671,16 +671,19 @@ fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
         there.push(row.clone());
         ControlFlow::Continue(())
     };
-    rank::walk(&mut heads, &first, &end, each).unwrap();
+    rank::walk(&mut row_source, &first, &end, each).unwrap();
     for (row, place) in there.iter().zip(0..) {
         assert_eq!(
-            ranks.at_rank(&mut heads, kin, place),
+            ranks.at_rank(&mut row_source, kin, place),
             Ok(Some(row.clone())),
             "place {place}"
         );
-        assert_eq!(ranks.rank(&mut heads, row), Ok(place));
+        assert_eq!(ranks.rank(&mut row_source, row), Ok(place));
     }
-    assert_eq!(ranks.at_rank(&mut heads, kin, there.len() as u64), Ok(None));
+    assert_eq!(
+        ranks.at_rank(&mut row_source, kin, there.len() as u64),
+        Ok(None)
+    );
 }
 
 #[test]
@@ -796,7 +799,7 @@ fn check_places(
 fn is_content(version: &Version) -> bool {
     matches!(
         version.payload,
-        Payload::Value(_) | Payload::Run(_) | Payload::Expiry(_)
+        Payload::Value(_) | Payload::Share(_) | Payload::Expiry(_)
     )
 }
 

@@ -3,7 +3,7 @@
 
 use super::collections::{World, sweep};
 use super::*;
-use crate::causality::counter::run_of;
+use crate::causality::counter::share_of;
 use crate::model::Look;
 
 const KEY: &[u8] = b"a";
@@ -14,7 +14,7 @@ const FIELDS: u64 = 90;
 struct Increment {
     field: String,
     dot: Dot,
-    /// The dot that began its run.
+    /// The dot that began its share.
     run: Dot,
     by: i64,
     removed: bool,
@@ -66,8 +66,8 @@ impl Counters {
                 .rows
                 .iter()
                 .flat_map(|(_, change)| &change.new)
-                .find(|version| run_of(version).is_some());
-            let (dot, run) = (version.unwrap().dot, version.and_then(run_of).unwrap().0);
+                .find(|version| share_of(version).is_some());
+            let (dot, run) = (version.unwrap().dot, version.and_then(share_of).unwrap().0);
             self.counted.push(Increment {
                 field,
                 dot,
@@ -90,7 +90,7 @@ impl Counters {
             None => run(replica, |draft| draft.remove(KEY)).unwrap(),
         };
         if there {
-            // Whoever has seen a run's sum has seen all that had been added by then.
+            // Whoever has seen a share's sum has seen all that had been added by then.
             let seen: BTreeMap<Dot, u64> = self
                 .counted
                 .iter()

@@ -6,7 +6,7 @@ use crate::causality::counter::Seen;
 use crate::causality::{CounterShare, Expiry, Value};
 use crate::storage::{Fingerprint, StoreError};
 
-fn unborn(replica: &Replica) -> Dot {
+fn unissued(replica: &Replica) -> Dot {
     let counter = replica.existing(REGION).map_or(0, |state| state.counter);
     Dot::new(replica.actor(), counter + 1)
 }
@@ -68,8 +68,8 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             ..plain()
         })),
         5 => new(Payload::Value(Value { seen, ..plain() })),
-        6 => new(Payload::Void(seen)),
-        7 => new(Payload::Run(CounterShare::of(Some(dot), 1))),
+        6 => new(Payload::CounterTombstone(seen)),
+        7 => new(Payload::Share(CounterShare::of(Some(dot), 1))),
         8 => new(Payload::Expiry(Expiry {
             deadline: None,
             generations: vec![dot],
@@ -133,7 +133,7 @@ fn whoever_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted()
         let (_, replica) = new(1);
         set(&replica, "k", "v");
         let before = clock(&replica);
-        let said = say(&replica, which, unborn(&replica));
+        let said = say(&replica, which, unissued(&replica));
         assert!(
             matches!(said, Err(Fault::NoDots(_))),
             "saying {which}: {said:?}"
@@ -177,7 +177,7 @@ fn whoever_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_act
 fn a_question_may_cause_doubt_and_an_answer_without_dots_does_not() {
     let (_, replica) = new(1);
     set(&replica, "k", "v");
-    assert!(!replica.has(REGION, unborn(&replica)));
+    assert!(!replica.has(REGION, unissued(&replica)));
     assert!(
         replica.is_doubted(),
         "somebody asks for a dot of ours that is none"
@@ -254,7 +254,7 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
     incr(&replica, "n", 1);
     assert!(
         replica
-            .apply(&change([value(unborn(&replica))], &[]), 0, false)
+            .apply(&change([value(unissued(&replica))], &[]), 0, false)
             .is_err()
     );
     replica.take_actor(ActorId(2), false).unwrap();
@@ -264,7 +264,7 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
     assert_eq!(made.dot, Dot::new(ActorId(2), 1));
     assert_eq!(
         made.payload,
-        Payload::Run(CounterShare::of(None, 2)),
+        Payload::Share(CounterShare::of(None, 2)),
         "another's run is not extended"
     );
     replica.recovered().unwrap();
@@ -278,7 +278,7 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
     );
     assert_eq!(
         made.payload,
-        Payload::Run(CounterShare::of(Some(Dot::new(ActorId(2), 1)), 5))
+        Payload::Share(CounterShare::of(Some(Dot::new(ActorId(2), 1)), 5))
     );
 }
 

@@ -1,4 +1,4 @@
-//! What has expired, as the index of ends has it, against a look at every row.
+//! What has expired, as the expiry index has it, against a look at every row.
 
 use super::*;
 use crate::replica::cache::row_cache::decode;
@@ -148,7 +148,11 @@ fn what_is_due_is_found_without_a_look_at_what_is_not() {
         };
         run(&replica, set).unwrap();
     }
-    let due = replica.existing(REGION).unwrap().ends.due(20, usize::MAX);
+    let due = replica
+        .existing(REGION)
+        .unwrap()
+        .expiry_index
+        .due(20, usize::MAX);
     assert_eq!(due.len(), 10, "so many places are looked at");
     assert_eq!(replica.expired(REGION, 20, usize::MAX).unwrap().len(), 10);
     assert_eq!(replica.expired(REGION, 20, 4).unwrap().len(), 4);

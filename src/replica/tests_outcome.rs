@@ -1,4 +1,4 @@
-//! Conflicts, fates and withdrawing.
+//! Conflicts, outcomes and withdrawing.
 
 use super::*;
 
@@ -45,11 +45,11 @@ fn surprises(deed: Deed, known: &BTreeSet<Dot>, after: &Cell) -> bool {
         .iter()
         .flat_map(|visible| visible.values())
         .any(|(version, _)| unknown(&version));
-    let sum = |cell: &Cell| Visible::of(cell.versions(), 0).and_then(|visible| visible.runs());
+    let sum = |cell: &Cell| Visible::of(cell.versions(), 0).and_then(|visible| visible.shares());
     let adds = |version: &Version| {
         let mut without = after.clone();
         without.remove(version.dot);
-        matches!(version.payload, Payload::Run(_)) && sum(&without) != sum(after)
+        matches!(version.payload, Payload::Share(_)) && sum(&without) != sum(after)
     };
     let runs = after.versions().iter().filter(unknown).any(adds);
     let ends = |version: &Version| matches!(version.payload, Payload::Expiry(_));
@@ -133,21 +133,24 @@ fn commands_that_look_say_so() {
 fn what_lives_alone_stands_and_what_lives_beside_another_is_contested() {
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
-    assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Stands));
+    assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Stands));
     apply(&one, &set(&other, "k", "theirs"));
-    assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Contested));
-    set(&one, "k", "later");
-    assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Replaced));
     assert_eq!(
-        new(3).1.fate(REGION, &attempt, 0),
-        Ok(Fate::Replaced),
+        one.outcome(REGION, &attempt, 0),
+        Ok(WriteOutcome::Contested)
+    );
+    set(&one, "k", "later");
+    assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Replaced));
+    assert_eq!(
+        new(3).1.outcome(REGION, &attempt, 0),
+        Ok(WriteOutcome::Replaced),
         "nothing is known of it"
     );
     let removal = run(&one, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     set(&one, "k", "again");
     assert_eq!(
-        one.fate(REGION, &removal, 0),
-        Ok(Fate::Stands),
+        one.outcome(REGION, &removal, 0),
+        Ok(WriteOutcome::Stands),
         "what is gone is gone"
     );
 }
@@ -174,7 +177,7 @@ fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_betwee
         2,
         "until the gap is filled"
     );
-    assert_eq!(one.fate(REGION, &attempt, 0), Ok(Fate::Replaced));
+    assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Replaced));
 }
 
 #[test]
@@ -274,7 +277,7 @@ fn a_second_attempt_replaces_what_the_first_had_replaced_for_those_who_never_hea
 fn increments_are_not_withdrawn_and_what_a_withdrawn_value_had_seen_of_them_is_not_forgotten() {
     let (one, other) = (new(1).1, new(2).1);
     let mine = incr(&one, "n", 1);
-    assert!(mine.only_runs() && !set(&one, "k", "v").only_runs());
+    assert!(mine.only_shares() && !set(&one, "k", "v").only_shares());
     let nothing = |_: &mut Draft| -> Result<(), Fault> { Ok(()) };
     one.update_again::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta))
         .unwrap();

@@ -32,7 +32,8 @@ impl Coordinator {
         heads: &[Bytes],
     ) -> Result<(), Fault> {
         let me = self.view.load().me;
-        if self.view.load().coordinator(region.partition) != Some(me) || !self.is_settled_in(region)
+        if self.view.load().coordinator(region.partition) != Some(me)
+            || !self.is_authoritative_in(region)
         {
             return Ok(());
         }
@@ -55,9 +56,13 @@ impl Coordinator {
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
                 let now = self.env.now_ms();
-                let tell = Some(|delta, _| self.tell(delta));
-                self.replica
-                    .update(region, now, |draft| draft.forget_clears(head, &dots), tell)?;
+                let replicate = Some(|delta, _| self.replicate(delta));
+                self.replica.update(
+                    region,
+                    now,
+                    |draft| draft.forget_clears(head, &dots),
+                    replicate,
+                )?;
             }
         }
         Ok(())
@@ -65,7 +70,7 @@ impl Coordinator {
 
     /// Of these head rows, has counters that others went on with count only what they had not seen removed. Done by who removed
     /// them, when nobody else can have anything of the region that is not known here.
-    pub async fn settle_counters(
+    pub async fn reconcile_counters(
         self: &Arc<Self>,
         region: Region,
         heads: &[Bytes],
@@ -101,13 +106,13 @@ impl Coordinator {
             while more {
                 let (this, head, now) = (self.clone(), head.clone(), self.env.now_ms());
                 let taken = blocking(&*self.env, move || {
-                    let tell = |delta, _| this.tell(delta);
+                    let replicate = |delta, _| this.replicate(delta);
                     this.replica
-                        .take_off(region, &head, now, AT_ONCE, tell)
+                        .take_off(region, &head, now, AT_ONCE, replicate)
                         .map(|(more, _)| more)
                 });
                 more = taken.await.unwrap_or(Ok(false))?;
-                self.admission.take_rows(Work::Repair, AT_ONCE, 0).await;
+                self.throttle.take_rows(Work::Repair, AT_ONCE, 0).await;
             }
         }
         Ok(())
@@ -140,7 +145,7 @@ impl Coordinator {
         let me = self.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
             match timeout(
-                self.patience,
+                self.timeout,
                 self.env.call(node, &Request::Snapshot(region)),
             )
             .await

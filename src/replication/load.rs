@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::Finished;
 use crate::cluster::ClusterView;
-use crate::cluster::view::Era;
+use crate::cluster::view::OwnershipEpoch;
 use crate::metrics;
 
 /// What is under way.
@@ -24,7 +24,7 @@ pub struct Entered {
     load: Arc<Load>,
     bytes: usize,
     /// When it began, as owners stood: it goes by that until its end.
-    era: Option<Arc<Era>>,
+    epoch: Option<Arc<OwnershipEpoch>>,
 }
 
 impl Load {
@@ -55,7 +55,7 @@ impl Load {
         Some(Entered {
             load: self.clone(),
             bytes,
-            era: None,
+            epoch: None,
         })
     }
 
@@ -71,7 +71,7 @@ impl Load {
                 metrics::OVERLOADS.increment();
                 Finished::not_done("this node is overloaded")
             })?;
-        entered.era = Some(view.era.clone());
+        entered.epoch = Some(view.epoch.clone());
         Ok(entered)
     }
 
@@ -86,7 +86,7 @@ impl Load {
 
 impl Drop for Entered {
     fn drop(&mut self) {
-        self.era = None;
+        self.epoch = None;
         self.load.commands.fetch_sub(1, Ordering::Relaxed);
         self.load.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }

@@ -45,23 +45,23 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::blocking::queues::Queues;
-use self::peer_latency::Paces;
+use self::peer_latency::PeerLatencies;
 use self::pubsub::events::Notified;
 use self::pubsub::publish::Audience;
-use self::repair::throttle::Admission;
+use self::repair::throttle::Throttle;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
-use self::write::idempotency::Errands;
+use self::write::idempotency::IdempotentWrites;
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::{
-    MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_TOLD_BEHIND,
+    MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
 };
 use crate::causality::Dot;
 use crate::cluster::{ClusterView, Uptimes};
 use crate::commands::Spec;
 use crate::commands::core::session::Quorum;
 use crate::env::Env;
-use crate::peer::Errand;
+use crate::peer::IdempotencyId;
 use crate::replica::Replica;
 use crate::resp::Arguments;
 use crate::resp::Reply;
@@ -70,7 +70,7 @@ use crate::storage::Ticket;
 use self::load::Load;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
-use self::scripts::failover::Wills;
+use self::scripts::failover::FailoverLogs;
 pub use self::write::term::GrantedTerm;
 use self::write::term::Terms;
 
@@ -88,7 +88,7 @@ pub struct Task {
     /// How often it was forwarded to come here: 0 if a client sent it.
     pub hops: u8,
     /// By what it is known again, if it must be done once.
-    pub errand: Option<Errand>,
+    pub idempotency_id: Option<IdempotencyId>,
     /// Until when it may be begun, by this node's [`Env::uptime_ms`]; as long as anybody waits, if nothing is said.
     pub until_ms: Option<u64>,
 }
@@ -102,7 +102,7 @@ impl Task {
             db,
             quorum,
             hops: 0,
-            errand: None,
+            idempotency_id: None,
             until_ms: None,
         }
     }
@@ -147,11 +147,11 @@ pub struct Coordinator {
     /// How many databases there are.
     pub databases: u16,
     /// How long a peer may take to answer.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// The gate of background work.
-    pub admission: Admission,
+    pub throttle: Throttle,
     /// How fast peers answer.
-    pub paces: Paces,
+    pub peer_latencies: PeerLatencies,
     /// What their clocks show.
     pub uptimes: Uptimes,
     /// What is being coordinated or forwarded.
@@ -170,11 +170,11 @@ pub struct Coordinator {
     pub queues: Arc<Queues>,
     /// Long replies that clients of other nodes are reading.
     kept: long::Kept,
-    errands: Errands,
+    idempotent_writes: IdempotentWrites,
     /// What exports read from this node.
     feeds: export::Feeds,
     /// Scripts that another node finishes if theirs ends.
-    wills: Wills,
+    failover_logs: FailoverLogs,
     terms: Terms,
     /// Under which terms strict writes were made.
     written: write::strict::Written,
@@ -191,7 +191,7 @@ impl Coordinator {
         view: ClusterView,
         quorums: Quorums,
         databases: u16,
-        patience: Duration,
+        timeout: Duration,
     ) -> Self {
         let scripts = Scripts::default();
         replica.set_busy(scripts.running.busy());
@@ -206,12 +206,12 @@ impl Coordinator {
             slots_moved: Arc::default(),
             quorums,
             databases,
-            patience,
-            admission: Admission::new(repair::throttle::Rules::default()),
-            paces: Paces::new(patience),
+            timeout,
+            throttle: Throttle::new(repair::throttle::Rules::default()),
+            peer_latencies: PeerLatencies::new(timeout),
             uptimes: Uptimes::default(),
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
-            behind: Load::new(MAX_TOLD_BEHIND, MAX_BYTES_BEHIND),
+            behind: Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND),
             audience: OnceLock::new(),
             access: OnceLock::new(),
             scripts,
@@ -220,9 +220,9 @@ impl Coordinator {
             watched: scripts::watched::Watched::default(),
             queues: Arc::default(),
             kept: long::Kept::default(),
-            errands: Errands::new(),
+            idempotent_writes: IdempotentWrites::new(),
             feeds: export::Feeds::default(),
-            wills: Wills::default(),
+            failover_logs: FailoverLogs::default(),
         }
     }
 
@@ -235,24 +235,24 @@ impl Coordinator {
     /// Whether the view was swapped a moment ago. The next one often comes at once: who was just admitted, or made an owner,
     /// has yet to be heard, and a node that has just started hears of the others one by one.
     fn is_view_fresh(&self) -> bool {
-        self.swapped.lock().elapsed() < self.patience / 4
+        self.swapped.lock().elapsed() < self.timeout / 4
     }
 
     /// How long to wait for an answer about a command: long ones take time to travel and to be stored.
-    pub(crate) fn patience_for(&self, args: &[Bytes]) -> Duration {
+    pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(Bytes::len).sum();
-        self.patience + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+        self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
     }
 
-    /// Until when `node` may begin what is waited for here as long as `patience` says, or no longer than `until_ms`; as its clock
+    /// Until when `node` may begin what is waited for here as long as `timeout` says, or no longer than `until_ms`; as its clock
     /// shows it. Nothing where that is not known: its program is older, or it has not answered yet.
     pub(super) fn until(
         &self,
         node: NodeId,
-        patience: Duration,
+        timeout: Duration,
         until_ms: Option<u64>,
     ) -> Option<u64> {
-        let latest = self.env.uptime_ms() + patience.as_millis() as u64;
+        let latest = self.env.uptime_ms() + timeout.as_millis() as u64;
         self.uptimes.of(
             node,
             until_ms.map_or(latest, |until_ms| until_ms.min(latest)),

@@ -1,5 +1,5 @@
 //! How fast each peer answers, and what follows from that: how long to wait for one before another is asked the same
-//! (a hedge), and how long one may take before its seat is given to a stand-in.
+//! (a hedge), and how long one may take before its replica slot is given to a stand-in.
 //!
 //! What a peer did not answer is noted with the time that it was waited for: it took at least that long. Hedges are
 //! bounded by how much is asked at all, so that a cluster which is slow as a whole is not asked twice for everything.
@@ -25,7 +25,7 @@ const WEIGHT: f64 = 1.0 / 16.0;
 
 /// Nobody is hedged sooner: to ask a second peer costs as much.
 const LEAST_HEDGE: Duration = Duration::from_millis(1);
-/// Of the percentile, how much a peer may take before its seat is given away, and what it always may.
+/// Of the percentile, how much a peer may take before its replica slot is given away, and what it always may.
 const FORBEARANCE: u32 = 8;
 const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
 /// Of all the time that there is, the part that is left for whoever sits there instead.
@@ -82,17 +82,17 @@ impl PeerLatency {
 
 /// The pace of all peers.
 #[derive(Debug)]
-pub struct Paces {
+pub struct PeerLatencies {
     /// What `peer-timeout` allows.
     most: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerLatency>>,
     hedges: Mutex<f64>,
 }
 
-impl Paces {
+impl PeerLatencies {
     /// Nothing is known; nobody may take longer than `most`.
-    pub fn new(most: Duration) -> Paces {
-        Paces {
+    pub fn new(most: Duration) -> PeerLatencies {
+        PeerLatencies {
             most,
             peers: Mutex::default(),
             hedges: Mutex::new(SAVED),
@@ -155,18 +155,23 @@ mod tests {
     const MOST: Duration = Duration::from_millis(1000);
     const MS: Duration = Duration::from_millis(1);
 
-    fn after(times: impl IntoIterator<Item = Duration>) -> Paces {
-        let paces = Paces::new(MOST);
-        times.into_iter().for_each(|took| paces.note(PEER, took));
-        paces
+    fn after(times: impl IntoIterator<Item = Duration>) -> PeerLatencies {
+        let peer_latencies = PeerLatencies::new(MOST);
+        times
+            .into_iter()
+            .for_each(|took| peer_latencies.note(PEER, took));
+        peer_latencies
     }
 
     #[test]
-    fn a_peer_of_which_nothing_is_known_gets_a_quarter_of_its_time_before_a_hedge_and_a_third_for_its_seat()
+    fn a_peer_of_which_nothing_is_known_gets_a_quarter_of_its_time_before_a_hedge_and_a_third_for_its_replica_slot()
      {
-        let paces = after([MS; 3]);
+        let peer_latencies = after([MS; 3]);
         assert_eq!(
-            (paces.hedge_after(PEER), paces.give_up_after(PEER)),
+            (
+                peer_latencies.hedge_after(PEER),
+                peer_latencies.give_up_after(PEER)
+            ),
             (MOST / 4, MOST / LEFT)
         );
         assert_eq!(
@@ -176,13 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_peer_is_hedged_after_about_its_percentile_and_keeps_its_seat_for_much_longer() {
+    fn a_fast_peer_is_hedged_after_about_its_percentile_and_keeps_its_replica_slot_for_much_longer()
+    {
         let mixed = (0..1000).map(|at| if at % 50 == 0 { 20 * MS } else { 2 * MS });
-        let paces = after(mixed);
-        let hedge = paces.hedge_after(PEER);
+        let peer_latencies = after(mixed);
+        let hedge = peer_latencies.hedge_after(PEER);
         assert!(hedge >= 20 * MS && hedge <= 23 * MS, "{hedge:?}");
-        assert!(paces.give_up_after(PEER) >= 150 * MS);
-        let mean = paces.of(PEER).mean().unwrap();
+        assert!(peer_latencies.give_up_after(PEER) >= 150 * MS);
+        let mean = peer_latencies.of(PEER).mean().unwrap();
         assert!(mean > MS && mean < 6 * MS, "{mean:?}");
         assert_eq!(after([MS / 10; 100]).hedge_after(PEER), LEAST_HEDGE);
         assert_eq!(after([MS / 10; 100]).give_up_after(PEER), LEAST_FORBEARANCE);
@@ -190,25 +196,25 @@ mod tests {
 
     #[test]
     fn a_peer_that_slows_down_is_waited_for_longer_and_forgiven_once_it_is_fast_again() {
-        let paces = after([2 * MS; 2000]);
-        assert!(paces.hedge_after(PEER) < 3 * MS);
-        (0..50).for_each(|_| paces.note(PEER, 200 * MS));
-        assert!(paces.hedge_after(PEER) >= 200 * MS);
+        let peer_latencies = after([2 * MS; 2000]);
+        assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
+        (0..50).for_each(|_| peer_latencies.note(PEER, 200 * MS));
+        assert!(peer_latencies.hedge_after(PEER) >= 200 * MS);
         assert_eq!(
-            paces.give_up_after(PEER),
+            peer_latencies.give_up_after(PEER),
             MOST / LEFT,
             "there is time left for another"
         );
-        (0..4000).for_each(|_| paces.note(PEER, 2 * MS));
-        assert!(paces.hedge_after(PEER) < 3 * MS);
+        (0..4000).for_each(|_| peer_latencies.note(PEER, 2 * MS));
+        assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
     }
 
     #[test]
     fn hedges_are_a_small_part_of_what_is_asked() {
-        let paces = Paces::new(MOST);
+        let peer_latencies = PeerLatencies::new(MOST);
         let hedged = (0..1000).filter(|_| {
-            paces.asked();
-            paces.may_hedge()
+            peer_latencies.asked();
+            peer_latencies.may_hedge()
         });
         let hedged = hedged.count();
         assert!((50..=61).contains(&hedged), "{hedged}");
@@ -217,10 +223,10 @@ mod tests {
     proptest! {
         #[test]
         fn whatever_a_peer_does_its_times_keep_their_bounds(times in proptest::collection::vec(0u64..100_000_000, 0..300)) {
-            let paces = after(times.into_iter().map(Duration::from_micros));
-            let (hedge, seat) = (paces.hedge_after(PEER), paces.give_up_after(PEER));
+            let peer_latencies = after(times.into_iter().map(Duration::from_micros));
+            let (hedge, replica_slot) = (peer_latencies.hedge_after(PEER), peer_latencies.give_up_after(PEER));
             prop_assert!((LEAST_HEDGE..=MOST / 2).contains(&hedge));
-            prop_assert!((LEAST_FORBEARANCE..=MOST / LEFT).contains(&seat));
+            prop_assert!((LEAST_FORBEARANCE..=MOST / LEFT).contains(&replica_slot));
         }
     }
 }

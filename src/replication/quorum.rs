@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use super::Task;
 use crate::base::id::{Db, Region};
 use crate::cluster::ClusterView;
-use crate::cluster::view::Seat;
+use crate::cluster::view::ReplicaSlot;
 
 /// How many replicas answer a read and a write of each database, and whether stand-ins count, unless the client says
 /// otherwise.
@@ -70,24 +70,32 @@ pub fn to_meet_all(owners: usize, write: usize) -> usize {
 }
 
 impl Need {
-    /// In how many of how many zones something is, if that is too few on either side. `have` are the seats that have it.
-    pub fn lacks_zones(&self, view: &ClusterView, region: Region, have: &[Seat]) -> Option<String> {
+    /// In how many of how many zones something is, if that is too few on either side. `have` are the replica slots that have it.
+    pub fn lacks_zones(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        have: &[ReplicaSlot],
+    ) -> Option<String> {
         if self.zones <= 1 {
             return None;
         }
-        let sides = [view.ring.owners_of(region), view.also(region)];
-        sides.into_iter().enumerate().find_map(|(side, owners)| {
-            let counting = have
-                .iter()
-                .filter(|seat| seat.counts(side, self.strict))
-                .map(|seat| seat.node);
-            let (have, all) = (
-                view.zones_of(counting).len(),
-                view.zones_of(owners.iter().copied()).len(),
-            );
-            let due = all.min(self.zones.into());
-            (have < due).then(|| format!("{have} of {due} zones"))
-        })
+        let owner_sets = [view.ring.owners_of(region), view.pending_owners(region)];
+        owner_sets
+            .into_iter()
+            .enumerate()
+            .find_map(|(side, owners)| {
+                let counting = have
+                    .iter()
+                    .filter(|replica_slot| replica_slot.counts(side, self.strict))
+                    .map(|replica_slot| replica_slot.node);
+                let (have, all) = (
+                    view.zones_of(counting).len(),
+                    view.zones_of(owners.iter().copied()).len(),
+                );
+                let due = all.min(self.zones.into());
+                (have < due).then(|| format!("{have} of {due} zones"))
+            })
     }
 }
 
@@ -167,8 +175,8 @@ impl Quorums {
         }
     }
 
-    /// The least W that any database is set to but for those `apart`, if there are others.
-    pub fn least_write(&self, apart: &[Db]) -> usize {
+    /// The least W that any database is set to but for those `dbs_with_own_n`, if there are others.
+    pub fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
         let numbered = || {
             self.databases
                 .iter()
@@ -180,7 +188,7 @@ impl Quorums {
                 .map(|(_, setting)| usize::from(setting.write.load(Ordering::Relaxed)).max(1))
                 .min()
         };
-        let others = least(&mut numbered().filter(|(db, _)| !apart.contains(db)));
+        let others = least(&mut numbered().filter(|(db, _)| !dbs_with_own_n.contains(db)));
         others.or_else(|| least(&mut numbered())).unwrap_or(1)
     }
 

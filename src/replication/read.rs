@@ -25,7 +25,7 @@ use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::causality::{Cell, Dot, RowAnswer};
 use crate::cluster::ClusterView;
-use crate::cluster::view::Seat;
+use crate::cluster::view::ReplicaSlot;
 use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey, View};
@@ -111,7 +111,7 @@ pub(super) struct Asking {
     /// Whom to ask, in order: the first `others` at once, the rest in place of those who fail or are slow.
     pub candidates: Nodes,
     /// How long to wait in all.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Whoever was behind counts only when it has what it lacked.
     pub repairs: bool,
 }
@@ -121,7 +121,7 @@ struct Merged {
     /// What it lacked, on its way to it.
     repair: Option<fan_out::Call>,
     /// Head rows of keys of which other rows differ, as their digests say.
-    apart: Vec<Bytes>,
+    differing: Vec<Bytes>,
 }
 
 impl Coordinator {
@@ -184,21 +184,22 @@ impl Coordinator {
 
     /// Whether this node counts for a read, and whom to ask besides: owners first, then stand-ins.
     fn to_read(&self, view: &ClusterView, region: Region, need: Need) -> (Option<NodeId>, Asking) {
-        let seats = view.seats(region);
+        let replica_slots = view.replica_slots(region);
         // Nobody else is there to be asked: what this node has in its store is all there is, also when that has failed.
-        let counts_here = |seat: &Seat| seat.counts(0, need.strict) || view.is_alone();
-        let here = seats
+        let counts_here =
+            |replica_slot: &ReplicaSlot| replica_slot.counts(0, need.strict) || view.is_alone();
+        let here = replica_slots
             .iter()
-            .find(|seat| seat.node == view.me && counts_here(seat))
+            .find(|replica_slot| replica_slot.node == view.me && counts_here(replica_slot))
             .map(|_| view.me);
-        let others = seats
-            .iter()
-            .filter(|seat| seat.node != view.me && seat.counts(0, need.strict));
-        let candidates = others.map(|seat| seat.node).collect();
+        let others = replica_slots.iter().filter(|replica_slot| {
+            replica_slot.node != view.me && replica_slot.counts(0, need.strict)
+        });
+        let candidates = others.map(|replica_slot| replica_slot.node).collect();
         let asking = Asking {
             others: need.replicas - usize::from(here.is_some()),
             candidates,
-            patience: self.patience,
+            timeout: self.timeout,
             repairs: false,
         };
         (here, asking)
@@ -250,11 +251,11 @@ impl Coordinator {
         let late = question
             .pending
             .iter()
-            .map(|(peer, _)| self.paces.hedge_after(*peer))
+            .map(|(peer, _)| self.peer_latencies.hedge_after(*peer))
             .max()
             .unwrap_or_default();
         let now = Instant::now();
-        let (deadline, mut late_at) = (now + asking.patience, now + late);
+        let (deadline, mut late_at) = (now + asking.timeout, now + late);
         while question.heard.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
@@ -290,13 +291,13 @@ impl Coordinator {
         self.answered(question, peer);
         question.note_brought(peer, &answers);
         let (region, rows) = (question.region, question.rows);
-        let Merged { repair, apart } = self.merge_answers(peer, region, rows, answers)?;
+        let Merged { repair, differing } = self.merge_answers(peer, region, rows, answers)?;
         question
             .take_unsure()
             .into_iter()
             .for_each(|peer| self.ask_it(question, peer));
         match (
-            timeout_at(deadline, self.level(peer, region, &apart)).await,
+            timeout_at(deadline, self.level(peer, region, &differing)).await,
             repair,
         ) {
             (Ok(Ok(())), Some(repair)) if repairs => question.asked.push(Box::pin(async move {
@@ -307,7 +308,7 @@ impl Coordinator {
             // Nobody else waits for a repair: what it does not reach, a sync will.
             (Ok(Ok(())), _) => question.heard.push(peer),
             // Many write to these rows, or it lacks some: this node has all that was acknowledged.
-            _ if !repairs && self.is_settled_in(region) => question.heard.push(peer),
+            _ if !repairs && self.is_authoritative_in(region) => question.heard.push(peer),
             _ => drop(self.ask_next(question)),
         }
         Ok(())
@@ -332,7 +333,7 @@ impl Coordinator {
             brought,
             told,
         };
-        self.paces.asked();
+        self.peer_latencies.asked();
         for _ in 0..asking.others {
             self.ask_next(&mut question);
         }
@@ -358,7 +359,7 @@ impl Coordinator {
     /// Asks somebody else for each that is slow, within bounds.
     fn hedge<'a>(&'a self, question: &mut Question<'a>) {
         for _ in 0..question.pending.len() {
-            if question.left.len() == 0 || !self.paces.may_hedge() {
+            if question.left.len() == 0 || !self.peer_latencies.may_hedge() {
                 return;
             }
             metrics::HEDGED_READS.increment();
@@ -374,7 +375,7 @@ impl Coordinator {
             .iter()
             .position(|(pending, _)| *pending == peer)
         {
-            self.paces
+            self.peer_latencies
                 .note(peer, question.pending.remove(at).1.elapsed());
         }
     }
@@ -394,7 +395,7 @@ impl Coordinator {
             metrics::HEDGES_WON.add(won as u64);
         }
         for (peer, asked) in &question.pending {
-            self.paces.note(*peer, asked.elapsed());
+            self.peer_latencies.note(*peer, asked.elapsed());
             trace::note(Step::Leaves(*peer));
         }
     }
@@ -439,7 +440,7 @@ impl Coordinator {
         rows: &[Bytes],
         answers: Vec<Answered>,
     ) -> Result<Merged, Fault> {
-        let (mut repair, mut apart) = (Delta::new(region), Vec::new());
+        let (mut repair, mut differing) = (Delta::new(region), Vec::new());
         for (row, (answer, _)) in rows.iter().zip(&answers) {
             if answer.change.is_empty() && answer.unseen.is_empty() {
                 continue;
@@ -465,17 +466,17 @@ impl Coordinator {
             let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);
             // What was written here since the question is no difference.
             let differs = answer.digest != digest && answer.digest != *asked;
-            if differs && (size <= LEVELLED || !self.is_settled_in(region)) {
-                apart.push(row.clone());
+            if differs && (size <= LEVELLED || !self.is_authoritative_in(region)) {
+                differing.push(row.clone());
             }
         }
-        Ok(Merged { repair, apart })
+        Ok(Merged { repair, differing })
     }
 }
 
 /// Of a head row: the digest of the key's other rows here, and how many they are.
 fn digest_and_size(head: &Cell) -> (u128, u64) {
-    head.local().map_or((0, 0), |local| {
+    head.summary().map_or((0, 0), |local| {
         (
             local.digest(),
             local.parts.iter().map(|part| part.rows).sum(),

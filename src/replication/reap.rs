@@ -42,7 +42,7 @@ impl Coordinator {
         let late = if view.is_alone() {
             Duration::ZERO
         } else {
-            skew + self.patience
+            skew + self.timeout
         };
         let now = self.env.now_ms().saturating_sub(late.as_millis() as u64);
         let is_due = |region: &Region| {
@@ -53,7 +53,7 @@ impl Coordinator {
             .replica
             .regions()
             .filter(is_due)
-            .filter(|region| self.is_settled_in(*region));
+            .filter(|region| self.is_authoritative_in(*region));
         let due: Vec<Region> = due
             .filter(|region| self.may_know_all(&view, *region))
             .collect();
@@ -86,8 +86,8 @@ impl Coordinator {
         let expired = blocking(&*self.env, move || replica.expired(region, now, BATCH)).await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         // What there is, not what there could be: most looks at a region find a key or two. Clients wait to hear of them.
-        self.admission
-            .take_rows(Work::Settling, expired.len(), 0)
+        self.throttle
+            .take_rows(Work::CatchUp, expired.len(), 0)
             .await;
         if !self.hear_of(view, region, &expired, strays).await? {
             return Ok(());
@@ -125,7 +125,7 @@ impl Coordinator {
         let asking = Asking {
             others: others.len(),
             candidates: others,
-            patience: self.patience,
+            timeout: self.timeout,
             repairs: false,
         };
         let heard = self.hear_rows(region, &rows, &asking).await?;
@@ -162,9 +162,10 @@ impl Coordinator {
             }
         };
         if self.quorums.is_strict(region.db) {
-            let mut sides = [view.ring.owners_of(region), view.also(region)].into_iter();
+            let mut owner_sets =
+                [view.ring.owners_of(region), view.pending_owners(region)].into_iter();
             let is_met = |owners: &[NodeId]| owners.iter().filter(|node| is_heard(node)).count();
-            return sides.all(|owners| {
+            return owner_sets.all(|owners| {
                 owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write)
             });
         }
@@ -204,10 +205,10 @@ impl Coordinator {
                 let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
                 (!foreign.is_empty()).then_some(async move {
                     let request = Request::Roots(foreign.into_iter().collect());
-                    match timeout(self.patience, self.env.call(node, &request)).await {
+                    match timeout(self.timeout, self.env.call(node, &request)).await {
                         Ok(Ok(Response::Roots {
                             regions,
-                            counted: true,
+                            votes: true,
                         })) => Some((
                             node,
                             regions.into_iter().map(|(region, ..)| region).collect(),

@@ -12,7 +12,7 @@ use super::write::idempotency::Silent;
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
-use crate::cluster::{ClusterView, ERRANDS, ZONES};
+use crate::cluster::{ClusterView, IDEMPOTENT_WRITES, ZONES};
 use crate::commands::Call;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
@@ -32,27 +32,30 @@ impl Coordinator {
             Regions::TooLong => Started::Done(Finished::reply(Reply::error(format!(
                 "ERR key is longer than {MAX_KEY_BYTES} bytes"
             )))),
-            _ if task.spec.strays.is_some_and(|strays| {
-                strays(&Call {
-                    spec: task.spec,
-                    args: &task.args,
-                })
-            }) =>
+            _ if task
+                .spec
+                .reads_undeclared_keys
+                .is_some_and(|reads_undeclared_keys| {
+                    reads_undeclared_keys(&Call {
+                        spec: task.spec,
+                        args: &task.args,
+                    })
+                }) =>
             {
-                self.start_spread(task, &[])
+                self.start_scatter(task, &[])
             }
             Regions::One(region) => self.start_in(region, task),
-            Regions::Many(regions) => self.start_spread(task, &regions),
+            Regions::Many(regions) => self.start_scatter(task, &regions),
         }
     }
 
     /// Runs a command to its end.
     pub async fn run(self: &Arc<Self>, task: Task) -> Finished {
-        self.run_apart(task).await.gathered().await
+        self.run_streamed(task).await.gathered().await
     }
 
     /// The same where a long reply may lie elsewhere.
-    pub(super) async fn run_apart(self: &Arc<Self>, task: Task) -> Finished {
+    pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
         let began = Instant::now();
         let finished = match self.start(task) {
             Started::Done(finished) => finished,
@@ -66,7 +69,7 @@ impl Coordinator {
     /// A command of a client took so long: background work goes by it. What failed says nothing of that.
     pub fn note(&self, took: Duration, reply: &Reply) {
         if !reply.is_error() {
-            self.admission.note(took);
+            self.throttle.note(took);
         }
     }
 
@@ -110,7 +113,7 @@ impl Coordinator {
         }
         if !task.spec.only_looks {
             let now = self.env.now_ms();
-            let note = |key: &Bytes| self.replica.uses().note(task.db, key, now);
+            let note = |key: &Bytes| self.replica.access_stats().note(task.db, key, now);
             match task.spec.keys.single(&task.args) {
                 Some(key) => note(key),
                 None => self.keys_of(&task).for_each(note),
@@ -152,7 +155,11 @@ impl Coordinator {
         if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
             return Onwards::Elsewhere;
         }
-        match view.seats(region).iter().any(|seat| seat.node == view.me) {
+        match view
+            .replica_slots(region)
+            .iter()
+            .any(|replica_slot| replica_slot.node == view.me)
+        {
             true => Onwards::Here,
             false => Onwards::Nowhere("this node holds no replica of this key"),
         }
@@ -162,7 +169,7 @@ impl Coordinator {
     /// stand-ins count the next stand-in. One that does not answer may have done it: a write is never run twice by us.
     pub(super) async fn forward(self: Arc<Self>, region: Region, task: Task) -> Finished {
         if task.quorum.insists && task.spec.flags.has(Flags::WRITE) {
-            return self.send_errand(region, task).await;
+            return self.send_idempotent_write(region, task).await;
         }
         let sent = self.send(region, task).await;
         sent.unwrap_or_else(|Silent| Finished::unknown("the coordinator did not answer"))
@@ -184,19 +191,19 @@ impl Coordinator {
             ..task.quorum
         };
         let request = |until_ms| {
-            let (args, errand) = (task.args.to_vec(), task.errand);
+            let (args, idempotency_id) = (task.args.to_vec(), task.idempotency_id);
             Request::Execute {
                 hops,
                 db: task.db,
                 quorum,
                 args,
-                errand,
+                idempotency_id,
                 until_ms,
             }
         };
         let writes = task.spec.flags.has(Flags::WRITE);
         // As long as it takes to claim, to hear and to be acknowledged there.
-        let patience = self.patience + self.patience_for(&task.args);
+        let time_limit = self.timeout + self.timeout_for(&task.args);
         let (mut tried, mut refused): (SmallVec<[NodeId; 4]>, _) = (SmallVec::new(), None);
         while let Some(node) = self.next_to_try(region, &task, &tried) {
             if node == self.view.load().me {
@@ -210,8 +217,10 @@ impl Coordinator {
                 let why = "the program of the node that coordinates is older, and counts no zones";
                 return Ok(Finished::not_done(why));
             }
-            if task.errand.is_some_and(|errand| errand.again)
-                && !self.view.load().can(node, ERRANDS)
+            if task
+                .idempotency_id
+                .is_some_and(|idempotency_id| idempotency_id.again)
+                && !self.view.load().can(node, IDEMPOTENT_WRITES)
             {
                 return Ok(Finished::unknown(
                     "the program of the node that coordinates now is older, and cannot tell",
@@ -219,8 +228,8 @@ impl Coordinator {
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));
-            let request = request(self.until(node, patience, task.until_ms));
-            match timeout(patience, self.env.call(node, &request)).await {
+            let request = request(self.until(node, time_limit, task.until_ms));
+            match timeout(time_limit, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Reply { reply, wrote })) => {
                     let reply = if quorum.trace {
                         self.unfold(reply)

@@ -58,7 +58,7 @@ pub(super) enum Step {
     /// Another replica did not take it, or not as one that counts.
     Refused(NodeId),
     /// Another coordinator was at work, or somebody had what the command had not seen.
-    Reconsiders,
+    ResolvesConflict,
     /// It claims the partition's term before it evaluates.
     Claims(Partition),
     /// It asks another replica for the rows.
@@ -226,7 +226,9 @@ impl Coordinator {
                 format!("{} has the change, for {}", name(node), name(owner))
             }
             Step::Refused(node) => format!("{} does not count, or did not take it", name(node)),
-            Step::Reconsiders => "thinks again: somebody else wrote, or coordinates".to_owned(),
+            Step::ResolvesConflict => {
+                "thinks again: somebody else wrote, or coordinates".to_owned()
+            }
             Step::Claims(partition) => {
                 format!("claims partition {} and hears the others", partition.0)
             }

@@ -1,7 +1,7 @@
 //! WAIT and WAITAOF: how many replicas have a connection's last write. Asked of the owners themselves, so that the answer
 //! is true also for those that acknowledged after the reply, or healed since.
 //!
-//! Nodes are counted, not seats: during a layout change one node may hold two.
+//! Nodes are counted, not replica slots: during a layout change one node may hold two.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ impl Coordinator {
             Some(Instant::now() + timeout)
         };
         loop {
-            let limit = deadline.unwrap_or_else(|| Instant::now() + self.patience);
+            let limit = deadline.unwrap_or_else(|| Instant::now() + self.timeout);
             let have = self
                 .count_with(region, dot, synced, limit)
                 .await
@@ -53,7 +53,11 @@ impl Coordinator {
         let (nodes, me) = {
             let view = self.view.load();
             // While owners change, one of them may sit for another as well.
-            let nodes: BTreeSet<NodeId> = view.seats(region).iter().map(|seat| seat.node).collect();
+            let nodes: BTreeSet<NodeId> = view
+                .replica_slots(region)
+                .iter()
+                .map(|replica_slot| replica_slot.node)
+                .collect();
             (nodes, view.me)
         };
         let peers = nodes.iter().filter(|node| **node != me);

@@ -197,17 +197,17 @@ mod tests {
     fn assign(costs: &[Vec<Option<u32>>], jobs: usize) -> (u64, u64) {
         let mut net = Network::default();
         let (source, sink) = (net.vertex(), net.vertex());
-        let seats: Vec<Vertex> = (0..jobs).map(|_| net.vertex()).collect();
+        let replica_slots: Vec<Vertex> = (0..jobs).map(|_| net.vertex()).collect();
         let mut pipes = Vec::new();
         for worker in costs {
             let vertex = net.vertex();
             net.pipe(source, vertex, 1, 0);
-            for (seat, cost) in seats.iter().zip(worker) {
-                pipes.extend(cost.map(|cost| (net.pipe(vertex, *seat, 1, cost), cost)));
+            for (replica_slot, cost) in replica_slots.iter().zip(worker) {
+                pipes.extend(cost.map(|cost| (net.pipe(vertex, *replica_slot, 1, cost), cost)));
             }
         }
-        for seat in seats {
-            net.pipe(seat, sink, 1, 0);
+        for replica_slot in replica_slots {
+            net.pipe(replica_slot, sink, 1, 0);
         }
         let taken = net.fill(source, sink);
         (

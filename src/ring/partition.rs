@@ -1,5 +1,5 @@
 //! Partitions: the slots cut into Q equal runs, once, when the cluster is made (the paper's strategy 3, §6.2). Because
-//! the cut never moves, hash trees and clocks survive every change of layout.
+//! the cut never moves, Merkle trees and clocks survive every change of layout.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -67,7 +67,7 @@ impl Partitions {
 }
 
 impl Default for Partitions {
-    /// 256: enough for dozens of nodes, few enough that clocks and hash trees stay small.
+    /// 256: enough for dozens of nodes, few enough that clocks and Merkle trees stay small.
     fn default() -> Self {
         Partitions(256)
     }

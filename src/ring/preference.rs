@@ -32,7 +32,7 @@ pub struct Ring {
     /// By partition: whether N is as it is to be. Empty unless N changes.
     turned: Vec<bool>,
     /// Databases with an N of their own, now or as it is to be.
-    apart: Vec<Db>,
+    dbs_with_own_n: Vec<Db>,
 }
 
 impl Ring {
@@ -47,7 +47,7 @@ impl Ring {
             .iter()
             .flat_map(|_| layout.partitions().iter().map(|at| layout.has_turned(at)));
         let own = layout.replicas().own().keys();
-        let apart: BTreeSet<Db> = own
+        let dbs_with_own_n: BTreeSet<Db> = own
             .chain(
                 layout
                     .turning
@@ -57,7 +57,7 @@ impl Ring {
             .copied()
             .collect();
         Ring {
-            apart: apart.into_iter().collect(),
+            dbs_with_own_n: dbs_with_own_n.into_iter().collect(),
             hash: layout.hash(),
             lists: preference_lists(&layout),
             replicas: [layout.replicas().table(), next],
@@ -109,8 +109,8 @@ impl Ring {
     }
 
     /// Databases that have an N of their own, or have had one until now: all others have the same owners.
-    pub fn apart(&self) -> &[Db] {
-        &self.apart
+    pub fn dbs_with_own_n(&self) -> &[Db] {
+        &self.dbs_with_own_n
     }
 
     /// How many owners a region has.

@@ -18,7 +18,7 @@ impl Layout {
 
     /// This layout with other owners where regions have none left: members that are, in the order in which they would stand
     /// in, then whoever was to own it. None if nobody is left who may own anything.
-    pub fn inherited(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
+    pub fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
         if !self
             .members
@@ -29,21 +29,22 @@ impl Layout {
         }
         let least = usize::from(self.replicas.least());
         let lists = preference_lists(self);
-        let heirs = lists
-            .chunks(self.members.len())
-            .zip(&self.owners)
-            .map(|(list, owners)| {
-                if owners.iter().take(least).any(|owner| is_left(*owner)) {
-                    return owners.clone();
-                }
-                let (left, gone): (Vec<NodeId>, Vec<NodeId>) = list
-                    .iter()
-                    .filter(|id| may_own(id))
-                    .partition(|id| is_left(**id));
-                left.into_iter().chain(gone).take(owners.len()).collect()
-            });
+        let replacements =
+            lists
+                .chunks(self.members.len())
+                .zip(&self.owners)
+                .map(|(list, owners)| {
+                    if owners.iter().take(least).any(|owner| is_left(*owner)) {
+                        return owners.clone();
+                    }
+                    let (left, gone): (Vec<NodeId>, Vec<NodeId>) = list
+                        .iter()
+                        .filter(|id| may_own(id))
+                        .partition(|id| is_left(**id));
+                    left.into_iter().chain(gone).take(owners.len()).collect()
+                });
         Some(Layout {
-            owners: heirs.collect(),
+            owners: replacements.collect(),
             ..self.clone()
         })
     }
@@ -107,7 +108,7 @@ mod tests {
             for gone in [vec![], vec![2], vec![1, 3], vec![2, 4, 5], vec![1, 2, 3, 4]] {
                 let gone: BTreeSet<NodeId> = gone.into_iter().map(NodeId).collect();
                 let is_left = |id: NodeId| !gone.contains(&id);
-                let after = before.inherited(is_left).unwrap();
+                let after = before.with_replacements(is_left).unwrap();
                 assert_eq!(before.has_orphans(is_left), lost(&before, &gone) > 0);
                 assert_eq!(
                     lost(&after, &gone),
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn nobody_inherits_where_nobody_with_weight_is_left() {
         let layout = layout(3, 2);
-        assert_eq!(layout.inherited(|id| id == NodeId(3)), None);
+        assert_eq!(layout.with_replacements(|id| id == NodeId(3)), None);
         let next = plan(layout.members(), layout.partitions(), 1, Some(&layout));
         let again = layout.instead_of(&next);
         assert_eq!((again.version(), again.parent()), (2, layout.hash()));

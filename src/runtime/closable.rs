@@ -35,13 +35,13 @@ impl ClosableStore {
         }
     }
 
-    /// Closes it: waits up to `patience` for calls under way, then drops it. Says whether it is closed; if not, a call
+    /// Closes it: waits up to `timeout` for calls under way, then drops it. Says whether it is closed; if not, a call
     /// hangs in it. Blocks.
-    pub fn close(&self, patience: Duration) -> bool {
+    pub fn close(&self, timeout: Duration) -> bool {
         let Some(mut store) = self.inner.swap(None) else {
             return true;
         };
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         loop {
             match Arc::try_unwrap(store) {
                 Ok(store) => {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_under_way_is_waited_for_and_no_longer_than_patience() {
+    fn a_call_under_way_is_waited_for_and_no_longer_than_timeout() {
         let store = ClosableStore::new(Box::new(MemoryStore::new()));
         store
             .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)

@@ -35,16 +35,16 @@ impl<T> Default for Questions<T> {
 }
 
 impl<T: Send + 'static> Questions<T> {
-    /// Asks, and waits up to `patience`; none if there is no answer. An answer that comes later is for the next to ask.
+    /// Asks, and waits up to `time_limit`; none if there is no answer. An answer that comes later is for the next to ask.
     pub async fn ask(
         &mut self,
-        patience: Duration,
+        time_limit: Duration,
         question: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let asked = self
             .asked
             .get_or_insert_with(|| tokio::task::spawn_blocking(question));
-        let answer = timeout(patience, asked).await.ok()?;
+        let answer = timeout(time_limit, asked).await.ok()?;
         self.asked = None;
         answer.ok()
     }

@@ -17,7 +17,7 @@ use crate::storage::{Committer, SyncPolicy};
 /// How often to look.
 const LOOK: Duration = Duration::from_millis(100);
 /// How long after the disk's time is up the threads that serve may take to end the process in order.
-const LAST_PATIENCE: Duration = Duration::from_secs(20);
+const LAST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whoever computes for so much of the time between two looks is at work.
 const AT_WORK: Duration = Duration::from_millis(25);
@@ -63,7 +63,7 @@ fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
             let before = std::mem::replace(&mut computed_us, cpu.system_us + cpu.user_us);
             worked += u64::from(u128::from(computed_us - before) >= AT_WORK.as_micros());
         }
-        if serving.look(now, u64::MAX, beats + worked) >= limit + LAST_PATIENCE {
+        if serving.look(now, u64::MAX, beats + worked) >= limit + LAST_TIMEOUT {
             let dir = settings.config().dir.display().to_string();
             tracing::error!("The disk of {dir} holds all threads that serve: this process ends");
             std::process::exit(1);

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! What the store had acknowledged is there when it is opened again; what was under way may be. So the node comes back as
-//! after a kill: above its old ceiling, settling with the others before it coordinates. Little room is no failure: less is
+//! after a kill: above its old ceiling, catching up with the others before it coordinates. Little room is no failure: less is
 //! taken in, and all of it again when there is room. What cannot be mended here ends the process, for a supervisor to start
 //! it again.
 //!
@@ -51,9 +51,9 @@ const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 /// A store that was well for so long is not failing again and again.
 const WELL: Duration = Duration::from_secs(60);
 /// How long the disk may take for an answer about room, and for a probe.
-const PATIENCE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 /// How long threads may take to leave a store that has failed, and calls to leave one that is closed.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a store that does not open is tried.
 const TRIES: u32 = 5;
 
@@ -253,11 +253,11 @@ impl Keeper {
         let began = Instant::now();
         loop {
             let left = self.life.committing.iter().all(JoinHandle::is_finished);
-            if !left && began.elapsed() > LEAVE_PATIENCE {
+            if !left && began.elapsed() > LEAVE_TIMEOUT {
                 return Err(self.lost("a write to it does not return"));
             }
             let dir = self.dir();
-            let writes = self.probes.ask(PATIENCE.1, move || probe(&dir)).await;
+            let writes = self.probes.ask(TIMEOUT.1, move || probe(&dir)).await;
             // Room for deletions is enough: they make more.
             let has_room = self.room().await.is_some_and(|Left { room, needs }| {
                 needs.intake(room.free, Intake::Nothing) != Intake::Nothing
@@ -273,8 +273,8 @@ impl Keeper {
 
     async fn close(&self) -> Result<(), StartError> {
         let store = self.life.store.clone();
-        let closing = tokio::task::spawn_blocking(move || store.close(LEAVE_PATIENCE));
-        match timeout(LEAVE_PATIENCE * 2, closing).await {
+        let closing = tokio::task::spawn_blocking(move || store.close(LEAVE_TIMEOUT));
+        match timeout(LEAVE_TIMEOUT * 2, closing).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err(self.lost("it cannot be closed")),
         }
@@ -316,7 +316,7 @@ impl Keeper {
     async fn room(&mut self) -> Option<Left> {
         let (dir, store) = (self.dir(), self.life.store.clone());
         let look = move || Ok((Room::at(&dir)?, store.usage()));
-        let (room, usage) = self.room.ask(PATIENCE.0, look).await?.ok()?;
+        let (room, usage) = self.room.ask(TIMEOUT.0, look).await?.ok()?;
         let needs = DiskNeeds::of(self.settings.config().disk_free_min, room.size, &usage);
         self.server.note_disk(DiskSpace {
             free: room.free,
@@ -357,7 +357,7 @@ fn open(
     match opened {
         Ok((replica, committing)) => Ok((replica, OpenStore { store, committing })),
         Err(error) => {
-            store.close(LEAVE_PATIENCE);
+            store.close(LEAVE_TIMEOUT);
             Err(error)
         }
     }

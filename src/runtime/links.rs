@@ -36,7 +36,7 @@ const MAX_WAITING: usize = 65_536;
 /// From so many requests in flight on it is looked for those that nobody waits for any more.
 const LEAST_TO_SWEEP: usize = 1024;
 /// How long a connection may take to be made and trusted.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often first attempts are looked at.
 const LOOK: Duration = Duration::from_millis(5);
 /// Pauses between attempts: at first, at most.
@@ -143,7 +143,7 @@ impl Links {
             }
         };
         // An attempt ends in its own time; this is only said again.
-        let _ = timeout(CONNECT_PATIENCE * 2, tried).await;
+        let _ = timeout(CONNECT_TIMEOUT * 2, tried).await;
     }
 
     fn begin_missing(&self, current: &CurrentNode, introduction: &Introduction) {
@@ -264,7 +264,7 @@ impl Link {
             );
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
-            match timeout(CONNECT_PATIENCE, dial(&addr, &greeting)).await {
+            match timeout(CONNECT_TIMEOUT, dial(&addr, &greeting)).await {
                 Ok(Ok(Welcome {
                     stream,
                     protection,
@@ -466,7 +466,7 @@ async fn dial_better(
     loop {
         sleep(protection::LOOK).await;
         if !policy.prefers(present)
-            && let Ok(Ok(welcome)) = timeout(CONNECT_PATIENCE, dial(addr, greeting)).await
+            && let Ok(Ok(welcome)) = timeout(CONNECT_TIMEOUT, dial(addr, greeting)).await
             && welcome.protection != *present
         {
             return (welcome.stream, welcome.protection);

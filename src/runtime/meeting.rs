@@ -21,19 +21,19 @@ use crate::peer::handshake::{ELSEWHERE, HandshakeStep, Hello, NONCE_BYTES, Prove
 use crate::tls::Stream;
 
 /// How long one attempt to join may take.
-const JOIN_PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between rounds of attempts.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// How often a member that sees nobody asks where everyone is.
 const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
 /// How long TLS is tried where it is optional: a node of a version without it takes a handshake for the start of a long frame.
-const TLS_PATIENCE: Duration = Duration::from_secs(1);
+const TLS_TIMEOUT: Duration = Duration::from_secs(1);
 const OTHER_SECRET: &str = "the two sides do not have the same 'cluster-secret', or one has none";
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
 /// How long somebody may take to say that it is no node.
-const LOOK_PATIENCE: Duration = Duration::from_millis(500);
+const LOOK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of error by which a dialler learns that it is no member any more.
 pub const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
@@ -136,7 +136,7 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
             .await
             .map_err(explain_tls);
     }
-    let Ok(Ok(stream)) = timeout(TLS_PATIENCE, handshake).await else {
+    let Ok(Ok(stream)) = timeout(TLS_TIMEOUT, handshake).await else {
         return plain().await;
     };
     match greet(stream, greeting).await {
@@ -166,7 +166,7 @@ pub async fn refuse_encryption(socket: TcpStream) {
     refuse(&mut stream, "the two sides differ in 'tls-cluster'").await;
     let _ = stream.shutdown().await;
     let _ = timeout(
-        LOOK_PATIENCE,
+        LOOK_TIMEOUT,
         tokio::io::copy(&mut stream, &mut tokio::io::sink()),
     )
     .await;
@@ -332,7 +332,7 @@ pub async fn join(
                 member,
                 seeks: String::new(),
             };
-            let why = match timeout(JOIN_PATIENCE, dial(seed, &greeting)).await {
+            let why = match timeout(JOIN_TIMEOUT, dial(seed, &greeting)).await {
                 Ok(Ok(welcome)) => return Some(welcome),
                 Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
                     nobody = false;
@@ -365,7 +365,7 @@ async fn what_is_at(address: &str) -> Option<String> {
         let read = stream.read(&mut said).await.ok()?;
         said.get(..read).and_then(|said| said.first().copied())
     };
-    let port = match timeout(LOOK_PATIENCE, asking).await.ok()?? {
+    let port = match timeout(LOOK_TIMEOUT, asking).await.ok()?? {
         b'+' | b'-' => "for clients",
         b'H' => "for HTTP",
         _ => return None,
@@ -390,7 +390,7 @@ pub async fn find_strangers(
             member,
             seeks: String::new(),
         };
-        if let Ok(Err(error)) = timeout(LOOK_PATIENCE, dial(seed, &greeting)).await
+        if let Ok(Err(error)) = timeout(LOOK_TIMEOUT, dial(seed, &greeting)).await
             && error.kind() == STRANGER
         {
             return Some(ClusterClaim {
@@ -405,7 +405,7 @@ pub async fn find_strangers(
 /// Tells one of `seeds` where this member is now, and learns from it where the others are. Whether any of them answered.
 pub async fn announce(seeds: &[String], introduction: &Introduction, node: &Node) -> bool {
     for seed in seeds {
-        match timeout(JOIN_PATIENCE, dial(seed, &introduction.hello(node))).await {
+        match timeout(JOIN_TIMEOUT, dial(seed, &introduction.hello(node))).await {
             Ok(Ok(welcome)) => {
                 node.learn(&welcome.membership);
                 return true;

@@ -66,15 +66,15 @@ const NODE_ID_KEY: &[u8] = b"id";
 const BLOCKING_THREADS: usize = 32;
 
 /// How long a node that starts waits for others to notice it, and how often it looks.
-const BE_KNOWN_PATIENCE: Duration = Duration::from_secs(1);
+const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(5);
 
 /// How long a node that has founded a cluster of several machines waits for members of another one that take it for one of
 /// theirs: they look for it once a second.
-const BE_CLAIMED_PATIENCE: Duration = Duration::from_millis(1500);
+const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long the threads of a store that has failed may take to leave it, at the end.
-const HANG_PATIENCE: Duration = Duration::from_secs(5);
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node did not start, or stopped without being told to: one line for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -290,7 +290,7 @@ async fn look_around(
     founded: bool,
 ) {
     if founded {
-        sleep(BE_CLAIMED_PATIENCE).await;
+        sleep(BE_CLAIMED_TIMEOUT).await;
     }
     links.first_attempts(current, introduction).await;
     let node = current.get();
@@ -300,7 +300,7 @@ async fn look_around(
                 sleep(LOOK).await;
             }
         };
-        let _ = timeout(BE_KNOWN_PATIENCE, met).await;
+        let _ = timeout(BE_KNOWN_TIMEOUT, met).await;
     }
     node.ping_all().await;
     let known = async {
@@ -309,7 +309,7 @@ async fn look_around(
         }
     };
     // Who cannot reach this node will not be waited for.
-    let _ = timeout(BE_KNOWN_PATIENCE, known).await;
+    let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 
 /// Everything is on the disk, and the mark says so, when this returns.
@@ -321,7 +321,7 @@ fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
         tracing::warn!("clocks were not written: {fault}");
     }
     replica.committer().stop();
-    let until = Instant::now() + HANG_PATIENCE;
+    let until = Instant::now() + HANG_TIMEOUT;
     while replica.committer().has_failed() && !life.committing.iter().all(JoinHandle::is_finished) {
         if Instant::now() > until {
             return Err(StartError(

@@ -22,7 +22,7 @@ use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::{Request, Response};
 use crate::tls::{Party, Refused, Stream};
 
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Strangers that may introduce themselves at once; others wait in the listener's queue.
 const MAX_HANDSHAKES: usize = 64;
 /// Most bytes of answers that may wait for one peer: one that does not read is asked no further.
@@ -123,9 +123,9 @@ async fn serve(
 ) -> std::io::Result<()> {
     tune(&socket);
     let policy = &introduction.policy;
-    let mut stream = timeout(HANDSHAKE_PATIENCE, secure(place_last(socket)?, policy)).await??;
+    let mut stream = timeout(HANDSHAKE_TIMEOUT, secure(place_last(socket)?, policy)).await??;
     let (member, protection, input) = timeout(
-        HANDSHAKE_PATIENCE,
+        HANDSHAKE_TIMEOUT,
         accept(&mut stream, &current.get(), &introduction),
     )
     .await??;

@@ -15,7 +15,7 @@ use crate::env::blocking;
 use crate::tls::Party;
 
 /// How long an exchange may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many may go on at once; others wait in the listener's queue.
 const AT_ONCE: usize = 64;
 /// What is still read of a request that was answered before its end, so that the answer is not lost with it.
@@ -30,7 +30,7 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
                 let server = server.clone();
                 tokio::spawn(async move {
                     // Who is slower gets nothing more, and whoever failed is gone.
-                    let _ = timeout(PATIENCE, async {
+                    let _ = timeout(TIMEOUT, async {
                         let tls = server.settings.config().tls.admin_port;
                         exchange(
                             server.accept_or_log(stream, Party::Admin, tls).await?,

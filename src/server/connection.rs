@@ -29,7 +29,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use self::exchange::Exchange;
-use self::slot_refresh::Nudged;
+use self::slot_refresh::SlotRefresh;
 use self::transaction::{Queued, finished};
 use self::waiting::Waiting;
 use super::Server;
@@ -39,7 +39,7 @@ use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
 use crate::commands::core::host::{Host, Pause};
-use crate::commands::core::session::Face;
+use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
 use crate::commands::{CommandError, Session, Spec};
 use crate::config::Requirement;
@@ -121,7 +121,7 @@ struct Connection {
     queue: Vec<Queued>,
     /// It was told to go on elsewhere.
     told: bool,
-    nudged: Nudged,
+    slot_refresh: SlotRefresh,
     /// The last command has found nothing, and is to wait.
     waits: Option<Waiting>,
     last: Option<&'static Spec>,
@@ -167,7 +167,7 @@ impl Server {
             wrote: None,
             queue: Vec::new(),
             told: false,
-            nudged: Nudged::default(),
+            slot_refresh: SlotRefresh::default(),
             waits: None,
             last: None,
             altered: false,
@@ -349,10 +349,10 @@ impl Connection {
         let spec = called.as_ref().ok().copied();
         self.altered |=
             !spec.is_some_and(|spec| matches!(spec.run, Handler::Read(_) | Handler::Write(_)));
-        if self.session.face == Face::Cluster
-            && let Some(moved) = self.nudge(node, spec, &args, *began)
+        if self.session.mode == ClientMode::Cluster
+            && let Some(moved) = self.refresh_slots(node, spec, &args, *began)
         {
-            self.settle(moved.into(), None, Running::unwatched(None, *began), began);
+            self.take_answer(moved.into(), None, Running::unwatched(None, *began), began);
             return None;
         }
         let has_turn = self.waiting.is_empty() || self.may_overlap(spec, &args);
@@ -441,7 +441,7 @@ impl Connection {
         let (finished, ticket) = finished(started).await;
         match is_nothing(&finished.reply) {
             true => self.waits = Some(waiting.after(finished.reply, running.held)),
-            false => self.settle(finished, ticket, running, began),
+            false => self.take_answer(finished, ticket, running, began),
         }
     }
 
@@ -454,9 +454,9 @@ impl Connection {
         began: &mut Instant,
     ) -> Rest<'a> {
         match started {
-            Started::Done(finished) => self.settle(finished, None, running, began),
+            Started::Done(finished) => self.take_answer(finished, None, running, began),
             Started::Committed(finished, ticket) => {
-                self.settle(finished, Some(ticket), running, began)
+                self.take_answer(finished, Some(ticket), running, began)
             }
             Started::Later(later) => {
                 self.waiting
@@ -471,7 +471,7 @@ impl Connection {
     }
 
     /// Takes an answer that is there; behind ones that are not, it waits for its turn.
-    fn settle(
+    fn take_answer(
         &mut self,
         finished: Finished,
         ticket: Option<Ticket>,
@@ -656,7 +656,7 @@ impl Server {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One write of the batch stands for all: they waited for the same.
-        node.coordinator.admission.note(began.elapsed());
+        node.coordinator.throttle.note(began.elapsed());
         self.spikes.note("commit", began.elapsed());
         committed
     }

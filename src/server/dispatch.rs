@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::Server;
 use crate::commands::core::errors::{NO_AUTH, miscounted};
 use crate::commands::core::host::{Host, Pause, PauseScope};
-use crate::commands::core::session::{Face, Quorum};
+use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
 use crate::commands::transactions::aborted;
@@ -121,9 +121,9 @@ impl Server {
                     let task = Task::new(spec, args, session.db, quorum);
                     let writes = spec.flags.has(Flags::WRITE);
                     let host = coordinator.clone();
-                    let scope = match session.face {
-                        Face::Plain => ScanScope::Everywhere,
-                        Face::Cluster => ScanScope::OwnSlots,
+                    let scope = match session.mode {
+                        ClientMode::Standalone => ScanScope::Everywhere,
+                        ClientMode::Cluster => ScanScope::OwnSlots,
                     };
                     let sweeping =
                         async move { coordinator.sweep_in(scope, asked, task, wrote).await };

@@ -1,6 +1,6 @@
 //! How others go on without a node that is about to end. Owners get the hints that it keeps for them; clients leave: those that
 //! asked for it (`CLIENT MAINT_NOTIFICATIONS`) are told where to go on, and everybody is served until they have gone, or
-//! most of `shutdown-timeout` is over. So a restart costs them nothing. Other clients of the cluster face hear of it by a `MOVED` from any
+//! most of `shutdown-timeout` is over. So a restart costs them nothing. Other clients in cluster mode hear of it by a `MOVED` from any
 //! node when they next ask for something, and are given a moment for that.
 //!
 //! Whoever waits in a command, or listens to messages, is not waited for: such connections do not move.
@@ -20,7 +20,7 @@ use crate::cluster::Member;
 use crate::cluster::view::Standing;
 use crate::commands::Session;
 use crate::commands::core::host::Host;
-use crate::commands::core::session::{Face, Notices};
+use crate::commands::core::session::{ClientMode, Notices};
 use crate::config::Config;
 use crate::node::Node;
 
@@ -31,7 +31,7 @@ const MOMENT: Duration = Duration::from_millis(500);
 
 /// How long clients have for leaving. Whoever stops a node kills it when `shutdown-timeout` is over, as containers do after as
 /// many seconds; so a part of them is left for what the node has to put in order itself.
-pub(super) fn patience(config: &Config) -> Duration {
+pub(super) fn grace_period(config: &Config) -> Duration {
     config.shutdown_timeout - config.shutdown_timeout / 5
 }
 
@@ -39,13 +39,13 @@ impl Server {
     /// Has others coordinate what this node does, its clients go to them, and owners have what is kept for them here. Ends at
     /// once after `SHUTDOWN NOW`.
     pub async fn hand_over(&self) {
-        let (node, patience) = (self.node(), patience(&self.settings.config()));
-        if self.hurried.load(Ordering::Relaxed) || patience.is_zero() {
+        let (node, time_limit) = (self.node(), grace_period(&self.settings.config()));
+        if self.hurried.load(Ordering::Relaxed) || time_limit.is_zero() {
             return;
         }
         let (gone, left) = join(
-            timeout(patience, self.see_off(&node)),
-            timeout(patience, node.hand_off_hints()),
+            timeout(time_limit, self.see_off(&node)),
+            timeout(time_limit, node.hand_off_hints()),
         )
         .await;
         if gone.is_err() {
@@ -92,11 +92,11 @@ impl Server {
         node.be_forgotten().await;
     }
 
-    /// Waits until clients of the cluster face have gone that did not ask for notices.
+    /// Waits until clients in cluster mode have gone that did not ask for notices.
     async fn see_unasked_off(&self) {
         let is_expected = |client: &Arc<Client>| {
             let state = client.state.lock();
-            state.session.face == Face::Cluster
+            state.session.mode == ClientMode::Cluster
                 && state.session.notices == Notices::Off
                 && may_move(&state)
         };
@@ -108,10 +108,10 @@ impl Server {
     /// Rings for a client that wants to know; whether it can be expected to go.
     fn tell(&self, client: &Client) -> bool {
         let state = client.state.lock();
-        let goes = match state.session.face {
-            Face::Plain => self.successor(&state.session).is_some(),
+        let goes = match state.session.mode {
+            ClientMode::Standalone => self.successor(&state.session).is_some(),
             // One that reads only when it asks something may never hear of it.
-            Face::Cluster => self.answers_for_no_slot() && !is_redis_py(&state.session),
+            ClientMode::Cluster => self.answers_for_no_slot() && !is_redis_py(&state.session),
         };
         if state.session.notices == Notices::Off || !goes {
             return false;
@@ -120,7 +120,7 @@ impl Server {
         may_move(&state)
     }
 
-    /// Whether clients of the cluster face have nothing to ask here any more, and others to go to.
+    /// Whether clients in cluster mode have nothing to ask here any more, and others to go to.
     fn answers_for_no_slot(&self) -> bool {
         let view = self.node().coordinator.view.load_full();
         !view.slots.ranges.is_empty() && view.slots.ranges.iter().all(|range| range.node != view.me)

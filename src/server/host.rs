@@ -332,7 +332,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
 /// Tells a node what is set and may change while it runs, and is not in what it was started with. Being told again
 /// changes nothing.
 pub(super) fn configure(node: &Node, config: &Config) {
-    node.coordinator.admission.set_rules(rules(config));
+    node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
     node.replica().set_hint_limit(config.hint_limit);
     node.coordinator
@@ -343,7 +343,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .scripts
         .running
         .set_timeout(config.script_timeout_ms);
-    node.replica().uses().count(config.counts_uses);
+    node.replica().access_stats().count(config.counts_accesses);
     node.replica().set_stream_block(config.stream_block);
     node.coordinator
         .notified
@@ -451,9 +451,9 @@ mod tests {
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.admission.step();
+        coordinator.throttle.step();
         assert_eq!(
-            coordinator.admission.slice().reason,
+            coordinator.throttle.slice().reason,
             ThrottleReason::Unlimited
         );
         set(&server, "slowlog-max-len", "0").unwrap();

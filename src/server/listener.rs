@@ -15,7 +15,7 @@ use super::Server;
 use super::starting::LOADING;
 use crate::commands::Session;
 use crate::commands::acl::Credential;
-use crate::commands::core::session::Face;
+use crate::commands::core::session::ClientMode;
 use crate::config::{Config, Requirement};
 use crate::tls::{Party, Stream};
 
@@ -37,11 +37,11 @@ pub enum ClientPort {
 }
 
 impl ClientPort {
-    fn face_and_tls(self, config: &Config) -> (Face, Requirement) {
+    fn mode_and_tls(self, config: &Config) -> (ClientMode, Requirement) {
         match self {
-            ClientPort::Plain => (Face::Plain, Requirement::No),
-            ClientPort::Tls => (Face::Plain, Requirement::Yes),
-            ClientPort::Cluster => (Face::Cluster, config.tls.cluster_port),
+            ClientPort::Plain => (ClientMode::Standalone, Requirement::No),
+            ClientPort::Tls => (ClientMode::Standalone, Requirement::Yes),
+            ClientPort::Cluster => (ClientMode::Cluster, config.tls.cluster_port),
         }
     }
 }
@@ -88,7 +88,7 @@ impl Server {
 
     fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
         let config = self.settings.config();
-        let (face, tls) = port.face_and_tls(&config);
+        let (mode, tls) = port.mode_and_tls(&config);
         if self.is_full() {
             return self.turn_away(stream, tls, TOO_MANY);
         }
@@ -111,9 +111,9 @@ impl Server {
             self.users.is_open(),
         );
         session.early = is_early.then(|| (session.user.clone(), Credential::Nothing));
-        session.face = face;
+        session.mode = mode;
         session.slots_seen = Some(self.node().coordinator.view.load().slots.hash);
-        if face == Face::Cluster {
+        if mode == ClientMode::Cluster {
             self.slots.note(&self.node());
         }
         self.stats.here().connections.add(1);

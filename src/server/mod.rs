@@ -51,7 +51,7 @@ use crate::tls::Tls;
 
 use self::clients::Clients;
 use self::logins::Logins;
-use self::multi_partition::Roaming;
+use self::multi_partition::MultiPartitionScripts;
 use self::observe::hot::HotKeys;
 use self::observe::sampler::Samples;
 use self::observe::slow::SlowLog;
@@ -99,7 +99,7 @@ pub struct Server {
     /// Who listens to what.
     pub pubsub: Arc<PubSub>,
     /// What scripts of several slots share.
-    roaming: Roaming,
+    multi_partition: MultiPartitionScripts,
     /// What was done.
     pub stats: Stats,
     /// What took long.
@@ -165,7 +165,7 @@ impl Server {
             renames,
             tls: Arc::default(),
             clients: Clients::default(),
-            roaming: Roaming::default(),
+            multi_partition: MultiPartitionScripts::default(),
             stats: Stats::new(),
             samples: Mutex::new(Samples::new()),
             disk: Mutex::default(),

@@ -2,7 +2,7 @@
 //! a transaction do then: in order, each exact, together neither isolated nor all or nothing. On a node that is alone nothing
 //! comes in between on its thread.
 //!
-//! Half of such a script is worse than none. So its writes are errands ([`crate::replication::write::idempotency`]), it waits for replicas
+//! Half of such a script is worse than none. So its writes are idempotent ([`crate::replication::write::idempotency`]), it waits for replicas
 //! once it has written, and another node finishes it if this one ends ([`crate::replication::scripts::failover`]).
 
 use std::collections::VecDeque;
@@ -27,12 +27,12 @@ use crate::commands::scripting::verify::{may_call, unwaited, verify};
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::lua::{Called, ScriptHost};
 use crate::node::Node;
-use crate::peer::{Errand, Will};
+use crate::peer::{FailoverLog, IdempotencyId};
 use crate::replication::access::Access;
 use crate::replication::pubsub::publish::Audience;
-use crate::replication::scripts::failover::Testament;
+use crate::replication::scripts::failover::FailoverHandle;
 use crate::replication::scripts::running::Running;
-use crate::replication::write::idempotency::PATIENCES;
+use crate::replication::write::idempotency::TIMEOUTS;
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 use crate::storage::Ticket;
@@ -43,18 +43,18 @@ const WAITING: usize = 12;
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often to look for scripts that ended in the middle.
 const LOOK: Duration = Duration::from_millis(100);
-/// Most bytes of replies that an heir keeps of a script: one that needs more has none.
+/// Most bytes of replies that a standby keeps of a script: one that needs more has none.
 const MOST_TOLD: usize = 4 << 20;
 
 /// What scripts of several regions share.
-pub struct Roaming {
+pub struct MultiPartitionScripts {
     places: Semaphore,
     warned: AtomicBool,
 }
 
-impl Default for Roaming {
+impl Default for MultiPartitionScripts {
     fn default() -> Self {
-        Roaming {
+        MultiPartitionScripts {
             places: Semaphore::new(WAITING),
             warned: AtomicBool::new(false),
         }
@@ -63,7 +63,7 @@ impl Default for Roaming {
 
 /// What is known of a script that another node began.
 struct Begun {
-    /// See [`Will::number`].
+    /// See [`FailoverLog::number`].
     number: u64,
     /// What its commands were answered.
     replies: VecDeque<Reply>,
@@ -71,35 +71,44 @@ struct Begun {
 
 impl Calling {
     /// Runs it here, each command by itself.
-    pub(super) fn start_roaming(self, session: Session) -> Started {
+    pub(super) fn start_multi_partition(self, session: Session) -> Started {
         if self.node.coordinator.view.load().is_alone() {
-            let (finished, ticket) = self.roam(session, None);
+            let (finished, ticket) = self.run_multi_partition(session, None);
             return match ticket {
                 Some(ticket) => Started::Committed(finished, ticket),
                 None => Started::Done(finished),
             };
         }
-        if !self.server.roaming.warned.swap(true, Ordering::Relaxed) {
+        if !self
+            .server
+            .multi_partition
+            .warned
+            .swap(true, Ordering::Relaxed)
+        {
             tracing::info!(
                 "script {} uses keys of several slots: each of its commands is exact, but they are not atomic together. \
                  Keys with a {{hash tag}} in common lie in one slot.",
                 String::from_utf8_lossy(&self.found.program.sha)
             );
         }
-        Started::Later(Box::pin(self.roam_among_others(session, None)))
+        Started::Later(Box::pin(self.run_among_others(session, None)))
     }
 
-    async fn roam_among_others(self, session: Session, begun: Option<Begun>) -> Finished {
+    async fn run_among_others(self, session: Session, begun: Option<Begun>) -> Finished {
         let server = self.server.clone();
-        let _place = server.roaming.places.acquire().await;
+        let _place = server.multi_partition.places.acquire().await;
         let node = self.node.clone();
-        match self.roam(session, begun) {
+        match self.run_multi_partition(session, begun) {
             (finished, Some(ticket)) => node.coordinator.committed(finished, ticket).await,
             (finished, None) => finished,
         }
     }
 
-    fn roam(self, session: Session, begun: Option<Begun>) -> (Finished, Option<Ticket>) {
+    fn run_multi_partition(
+        self,
+        session: Session,
+        begun: Option<Begun>,
+    ) -> (Finished, Option<Ticket>) {
         let session = Session {
             multi: None,
             watched: None,
@@ -108,12 +117,12 @@ impl Calling {
         let run = self.begin();
         let coordinator = &self.node.coordinator;
         let has_none = begun.is_some() || coordinator.view.load().is_alone();
-        let heir = if has_none {
-            Heir::None
+        let standby = if has_none {
+            Standby::None
         } else {
-            Heir::Unasked(session.db)
+            Standby::Unasked(session.db)
         };
-        let mut host = Roams {
+        let mut host = MultiPartitionRun {
             calling: &self,
             running: &run.0,
             session,
@@ -125,7 +134,7 @@ impl Calling {
             doubtful: begun.is_some(),
             last: Instant::now(),
             replies: begun.map(|begun| begun.replies).unwrap_or_default(),
-            heir,
+            standby,
             untold: BytesMut::new(),
             told: 0,
         };
@@ -135,7 +144,7 @@ impl Calling {
     }
 
     /// What another node needs to run it.
-    fn will(&self, number: u64, db: Db, session: &Session) -> Will {
+    fn failover_log(&self, number: u64, db: Db, session: &Session) -> FailoverLog {
         let mut args = self.args.to_vec();
         if self.found.function.is_none() {
             // Its text may be known here only.
@@ -144,7 +153,7 @@ impl Calling {
                 [Bytes::from_static(b"EVAL"), self.found.program.text.clone()],
             );
         }
-        Will {
+        FailoverLog {
             number,
             db,
             quorum: self.quorum,
@@ -160,21 +169,26 @@ impl Server {
         loop {
             tokio::time::sleep(LOOK).await;
             let node = self.node();
-            for (will, replies) in node.coordinator.take_orphans().await {
+            for (failover_log, replies) in node.coordinator.take_orphans().await {
                 tracing::info!("a node ended in the middle of a script: it is finished here");
-                tokio::spawn(self.clone().finish(node.clone(), will, replies));
+                tokio::spawn(self.clone().finish(node.clone(), failover_log, replies));
             }
         }
     }
 
-    async fn finish(self: Arc<Self>, node: Arc<Node>, will: Will, replies: VecDeque<Reply>) {
-        let Will {
+    async fn finish(
+        self: Arc<Self>,
+        node: Arc<Node>,
+        failover_log: FailoverLog,
+        replies: VecDeque<Reply>,
+    ) {
+        let FailoverLog {
             number,
             db,
             quorum,
             args,
             caller,
-        } = will;
+        } = failover_log;
         let args: Arguments = args.into_iter().collect();
         let Ok(spec) = resolve(&args) else { return };
         let Handler::Script(run) = spec.run else {
@@ -202,7 +216,7 @@ impl Server {
             quorum,
         };
         let finished = calling
-            .roam_among_others(session, Some(Begun { number, replies }))
+            .run_among_others(session, Some(Begun { number, replies }))
             .await;
         if let Reply::Error(error) = finished.reply {
             tracing::info!(
@@ -214,23 +228,23 @@ impl Server {
 }
 
 /// Who finishes a script if this node ends.
-enum Heir {
+enum Standby {
     /// Nobody has been asked, since it has not written yet. It began with this database.
     Unasked(Db),
     /// There is none.
     None,
     /// It knows.
-    Told(Testament),
+    Told(FailoverHandle),
 }
 
 /// Has each command run as if the client had sent it.
-struct Roams<'a> {
+struct MultiPartitionRun<'a> {
     calling: &'a Calling,
     running: &'a Running,
     session: Session,
     ticket: Option<Ticket>,
     wrote: Wrote,
-    /// That of its last errand, or of its will.
+    /// That of its last idempotent write, or of its failover log.
     number: u64,
     /// Another node may have done what comes next: it began the script, or took this one for gone and finished it.
     doubtful: bool,
@@ -238,29 +252,29 @@ struct Roams<'a> {
     last: Instant,
     /// What is known of what its next commands were answered.
     replies: VecDeque<Reply>,
-    heir: Heir,
-    /// Replies that the heir has not been told, encoded.
+    standby: Standby,
+    /// Replies that the standby has not been told, encoded.
     untold: BytesMut,
     /// How many bytes there were of all.
     told: usize,
 }
 
-impl Roams<'_> {
+impl MultiPartitionRun<'_> {
     /// Before a write: from then on it matters that the script comes to its end.
-    fn tell_heir(&mut self) {
+    fn update_standby(&mut self) {
         let untold = std::mem::take(&mut self.untold).freeze();
-        match &self.heir {
-            Heir::None => {}
-            Heir::Told(testament) => testament.add(untold),
-            Heir::Unasked(db) => {
-                let (will, coordinator) = (
-                    self.calling.will(self.number, *db, &self.session),
+        match &self.standby {
+            Standby::None => {}
+            Standby::Told(testament) => testament.add(untold),
+            Standby::Unasked(db) => {
+                let (failover_log, coordinator) = (
+                    self.calling.failover_log(self.number, *db, &self.session),
                     &self.calling.node.coordinator,
                 );
                 let made = block_in_place(|| {
-                    Handle::current().block_on(coordinator.make_will(will, untold))
+                    Handle::current().block_on(coordinator.open_failover_log(failover_log, untold))
                 });
-                self.heir = made.map_or(Heir::None, Heir::Told);
+                self.standby = made.map_or(Standby::None, Standby::Told);
             }
         }
     }
@@ -268,26 +282,26 @@ impl Roams<'_> {
     /// Who stood still for long may have been taken for gone.
     fn note_time(&mut self) {
         let since_last = std::mem::replace(&mut self.last, Instant::now()).elapsed();
-        let long = since_last >= self.calling.node.coordinator.patience / 2;
-        self.doubtful |= long && matches!(self.heir, Heir::Told(_));
+        let long = since_last >= self.calling.node.coordinator.timeout / 2;
+        self.doubtful |= long && matches!(self.standby, Standby::Told(_));
     }
 
-    /// Keeps a reply until the heir is told.
+    /// Keeps a reply until the standby is told.
     fn note(&mut self, reply: &Reply) {
-        if matches!(self.heir, Heir::None) {
+        if matches!(self.standby, Standby::None) {
             return;
         }
         let before = self.untold.len();
         reply.put(&mut self.untold);
         self.told += self.untold.len() - before;
         if self.told > MOST_TOLD {
-            self.heir = Heir::None;
+            self.standby = Standby::None;
         }
     }
 
     /// Half of a script is worse than one that takes longer: once it has written it tries again what was not done.
     fn perform(&mut self, spec: &'static Spec, args: &Arguments) -> Finished {
-        let latest = Instant::now() + self.calling.node.coordinator.patience * PATIENCES;
+        let latest = Instant::now() + self.calling.node.coordinator.timeout * TIMEOUTS;
         loop {
             let finished = self.perform_once(spec, args.clone());
             let has_written = self.doubtful || self.wrote.is_some();
@@ -311,13 +325,13 @@ impl Roams<'_> {
         };
         let started = match spec.run {
             Handler::Write(_) => {
-                let has_number = self.doubtful || matches!(self.heir, Heir::Told(_));
-                let errand = has_number.then_some(Errand {
+                let has_number = self.doubtful || matches!(self.standby, Standby::Told(_));
+                let idempotency_id = has_number.then_some(IdempotencyId {
                     number: self.number,
                     again: self.doubtful,
                 });
                 node.coordinator.start(Task {
-                    errand,
+                    idempotency_id,
                     ..Task::new(spec, args, self.session.db, quorum)
                 })
             }
@@ -337,7 +351,7 @@ impl Roams<'_> {
     }
 }
 
-impl ScriptHost for Roams<'_> {
+impl ScriptHost for MultiPartitionRun<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         let spec = match verify(&args, self.calling.read_only()) {
             Ok(spec) => spec,
@@ -353,13 +367,13 @@ impl ScriptHost for Roams<'_> {
         if writes {
             self.running.note_write();
             self.note_time();
-            self.tell_heir();
+            self.update_standby();
             self.number = self.number.wrapping_add(1);
         }
         if let Some(reply) = self.replies.pop_front() {
             return Called::Answered(reply);
         }
-        // A refusal is a reply like any other, so that an heir keeps in step though rights have changed.
+        // A refusal is a reply like any other, so that a standby keeps in step though rights have changed.
         if let Err(denial) = permitted {
             let command = String::from_utf8_lossy(self.calling.command()).to_lowercase();
             let refused = Reply::error(self.calling.server.deny(

@@ -101,7 +101,7 @@ impl Server {
     }
 
     fn round_trip(&self, id: NodeId) -> [(&'static str, Reply); 3] {
-        let pace = self.node().coordinator.paces.of(id);
+        let pace = self.node().coordinator.peer_latencies.of(id);
         let same = !self.node().disputed().contains(&id);
         [
             ("mean-us", micros(pace.mean())),
@@ -342,21 +342,21 @@ impl Server {
 
     /// What background work may take, and what for.
     fn background_reply(&self) -> Reply {
-        let admission = &self.node().coordinator.admission;
+        let throttle = &self.node().coordinator.throttle;
         let Slice {
             bytes_per_s,
             reason,
             foreground,
             calm,
             limit,
-        } = admission.slice();
+        } = throttle.slice();
         Reply::map([
             ("bytes-per-second", int(bytes_per_s)),
             ("reason", Reply::bulk_static(reason.name())),
             ("foreground-p99-us", micros(foreground)),
             ("calm-p99-us", micros(calm)),
             ("limit-us", micros(limit)),
-            ("waited-ms", int(admission.throttled().as_millis() as u64)),
+            ("waited-ms", int(throttle.throttled().as_millis() as u64)),
         ])
     }
 
@@ -420,7 +420,7 @@ impl Server {
             ),
             (
                 "settled",
-                Reply::Bool(self.node().coordinator.is_settled(partition)),
+                Reply::Bool(self.node().coordinator.is_authoritative(partition)),
             ),
             ("term", int(term.map_or(0, |term| term.number))),
             ("claimed-by", node_or_nil(view, term.map(|term| term.node))),
@@ -473,7 +473,7 @@ fn believed(
         ("myself", Reply::Bool(standing.member.id == view.me)),
         ("live", Reply::Bool(standing.live)),
         ("ready", Reply::Bool(standing.health.ready)),
-        ("counted", Reply::Bool(standing.health.counted)),
+        ("counted", Reply::Bool(standing.health.votes)),
         (
             "opinion",
             opinion.map_or(Reply::Nil, |opinion| {

@@ -141,7 +141,7 @@ impl Calling {
 
     /// What the first line of the script forbids; or that not every node could hold it to its user's rights.
     fn refusal(&self, session: &Session) -> Option<Reply> {
-        forbidden(self.found.permissions, self.called.read_only, session.face).or_else(|| {
+        forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(|| {
             session
                 .restricted()
                 .and_then(|_| self.server.all_know_users().err())
@@ -184,7 +184,7 @@ impl Calling {
         };
         match place {
             Some(place) => self.start_held(session, &place),
-            None => self.start_roaming(session.clone()),
+            None => self.start_multi_partition(session.clone()),
         }
     }
 
@@ -251,18 +251,22 @@ impl Calling {
     fn start_held(self, session: &Session, place: &Bytes) -> Started {
         let coordinator = self.node.coordinator.clone();
         match coordinator.start(self.task(session, place)) {
-            Started::Done(finished) if wants_more(&finished) => self.start_roaming(session.clone()),
+            Started::Done(finished) if wants_more(&finished) => {
+                self.start_multi_partition(session.clone())
+            }
             Started::Later(later) => {
                 let session = session.clone();
                 Started::Later(Box::pin(async move {
                     match later.await {
-                        finished if wants_more(&finished) => match self.start_roaming(session) {
-                            Started::Later(later) => later.await,
-                            Started::Committed(finished, ticket) => {
-                                coordinator.committed(finished, ticket).await
+                        finished if wants_more(&finished) => {
+                            match self.start_multi_partition(session) {
+                                Started::Later(later) => later.await,
+                                Started::Committed(finished, ticket) => {
+                                    coordinator.committed(finished, ticket).await
+                                }
+                                Started::Done(finished) => finished,
                             }
-                            Started::Done(finished) => finished,
-                        },
+                        }
                         finished => finished,
                     }
                 }))

@@ -1,4 +1,4 @@
-//! How clients of the cluster face that asked for notices (`CLIENT MAINT_NOTIFICATIONS`) hear of a node that answers for no slot
+//! How clients in cluster mode that asked for notices (`CLIENT MAINT_NOTIFICATIONS`) hear of a node that answers for no slot
 //! any more: at once, also those that ask nothing because all of their commands wait for that node. Others, and of other
 //! changes all, are told by a `MOVED` when they next ask for something ([`super::connection`]).
 
@@ -15,7 +15,7 @@ use super::observe::facts;
 use crate::commands::Session;
 use crate::commands::core::facts::ClusterFacts;
 use crate::commands::core::host::Host;
-use crate::commands::core::session::{Face, Notices};
+use crate::commands::core::session::{ClientMode, Notices};
 use crate::commands::node::cluster_moves::notice;
 use crate::node::Node;
 use crate::resp::Reply;
@@ -64,7 +64,7 @@ impl Server {
             let _ = timeout(LOOK, moved.notified()).await;
             if self.slots.note(&self.node()) {
                 let hears = |session: &Session| {
-                    session.face == Face::Cluster && session.notices != Notices::Off
+                    session.mode == ClientMode::Cluster && session.notices != Notices::Off
                 };
                 let clients = self
                     .clients

@@ -158,9 +158,9 @@ impl Server {
 
     /// Takes in what the peer answers, and returns its digest.
     async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
-        let patience = self.node().options().peer_timeout;
+        let time_limit = self.node().options().peer_timeout;
         let call = self.node().coordinator.env.call(peer, request);
-        let Ok(Ok(Response::Users { records, digest })) = timeout(patience, call).await else {
+        let Ok(Ok(Response::Users { records, digest })) = timeout(time_limit, call).await else {
             return None;
         };
         // A store that has failed gets all records when it is opened again.

@@ -29,7 +29,7 @@ struct Held {
     clock: u64,
     keys: u64,
     expiring: u64,
-    voids: u64,
+    tombstones: u64,
     siblings: u64,
 }
 
@@ -141,7 +141,7 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .find(|node| coordinators.contains(&Some(node.me)))
             .filter(|_| nodes.len() > 1)
-            && !node.coordinator.is_settled(partition)
+            && !node.coordinator.is_authoritative(partition)
         {
             return Err(format!(
                 "{} coordinates {partition:?} and never settles in it",
@@ -159,7 +159,8 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .filter(|node| coordinators.contains(&Some(node.me)));
         let foreign = |node: &&Arc<Node>| {
-            node.coordinator.is_settled(partition) && node.replica().term(partition).node != node.me
+            node.coordinator.is_authoritative(partition)
+                && node.replica().term(partition).node != node.me
         };
         if let Some(node) = settled.filter(|_| nodes.len() > 1).find(foreign) {
             let term = node.replica().term(partition);
@@ -347,7 +348,7 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
     let Tally {
         keys,
         expiring,
-        voids,
+        tombstones,
         siblings,
         ..
     } = replica.tally(region);
@@ -362,7 +363,7 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
         clock,
         keys,
         expiring,
-        voids,
+        tombstones,
         siblings,
     })
 }

@@ -26,7 +26,7 @@ use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
 /// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client.
 pub struct SimClient {
@@ -217,7 +217,7 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
         // The client may have given up.
         let _ = tell.send(execute(&node.coordinator, asking, args).await);
     }));
-    match timeout(PATIENCE, told).await {
+    match timeout(TIMEOUT, told).await {
         Ok(Ok(finished)) => Told {
             outcome: outcome_of(&finished.reply),
             reply: finished.reply,
@@ -262,12 +262,12 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             Err(error) => error.into_reply().into(),
         },
         _ => {
-            let patience = spec
+            let timeout = spec
                 .waits
-                .and_then(|waits| (waits.patience)(&call).ok().flatten());
+                .and_then(|waits| (waits.timeout)(&call).ok().flatten());
             let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
             let finished = coordinator.run(task.clone()).await;
-            match patience {
+            match timeout {
                 Some(BlockTimeout::For(time)) if waiting::is_nothing(&finished.reply) => {
                     let task = waiting::from_then_on(task, finished.reply);
                     let waited = waiting::wait(|| coordinator.clone(), task, sleep(time)).await;

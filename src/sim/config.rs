@@ -31,7 +31,7 @@ pub struct SimConfig {
     pub options: NodeOptions,
     /// When disks are synced.
     pub sync: SyncPolicy,
-    /// Bytes for each node's cache of heads.
+    /// Bytes for each node's row cache.
     pub cache_bytes: u64,
     /// Bytes of hints that a node keeps: few now and then, so that they are not all.
     pub hint_limit: u64,
@@ -434,7 +434,7 @@ impl SimConfig {
             ..
         } = &self.faults;
         let (sources, weather) = (crashes + cuts + pauses + ambushes, &self.faults.weather);
-        // Disks take up to 100 ms now and then, and half of the patience is for hearing others.
+        // Disks take up to 100 ms now and then, and half of the timeout is for hearing others.
         let patient = self.options.peer_timeout >= Duration::from_millis(250);
         patient
             && sources == 0

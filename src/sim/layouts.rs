@@ -121,9 +121,9 @@ impl World {
     }
 
     /// Waits until no layout is on its way, all members have their places in the latest, and all that was broken for good is
-    /// removed; says whether that took no longer than `patience`.
-    pub async fn rests(&self, patience: Duration) -> Result<(), String> {
-        let end = Instant::now() + patience;
+    /// removed; says whether that took no longer than `timeout`.
+    pub async fn rests(&self, timeout: Duration) -> Result<(), String> {
+        let end = Instant::now() + timeout;
         loop {
             self.bury();
             self.remove_the_gone();

@@ -92,7 +92,7 @@ impl World {
         let need = |db| self.config.quorums_of(db).2;
         // Whoever was removed and lives on goes on to acknowledge.
         let stays = |at: usize| {
-            !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().counted)
+            !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().votes)
         };
         let counts = |at: &usize| self.part(*at) == MachineRole::Gone || stays(*at);
         self.losses.lock().0.retain(|at, lost| {

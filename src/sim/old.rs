@@ -37,7 +37,7 @@ pub fn draw(rng: &mut Rng) -> Vec<u64> {
         .collect()
 }
 
-/// The name of an old collection. Every other one lies in one slot with the others, and so in one leaf of the hash tree.
+/// The name of an old collection. Every other one lies in one slot with the others, and so in one leaf of the Merkle tree.
 fn key(number: usize) -> SimKey {
     format!(
         "k-old{number}{}",

@@ -23,7 +23,7 @@ pub struct Oracle {
     /// Hash of what each dot of each region names: a dot names one thing for ever.
     versions: BTreeMap<(Region, Dot), u64>,
     /// What the command that wrote a value replaced, by the value's dot, as its first delta said.
-    replaced: BTreeMap<(Region, Dot), Telling>,
+    replaced: BTreeMap<(Region, Dot), FanOut>,
     /// Where each value was seen: values are unique, but a command that was evaluated again has written its value twice.
     values: BTreeMap<Bytes, Vec<(Region, Dot)>>,
     /// Values of SETs that were answered with UNKNOWN, and when.
@@ -36,7 +36,7 @@ pub struct Oracle {
 
 /// How a command told of what it replaced.
 #[derive(Debug)]
-struct Telling {
+struct FanOut {
     replaced: Vec<Dot>,
     at_ms: u64,
     /// More than one peer was told so at once: that is a command and no repair, which may say less.
@@ -89,7 +89,7 @@ impl Oracle {
                 let fresh = !self.versions.contains_key(&(delta.region, version.dot));
                 self.sees_version(delta.region, row, version);
                 if version.dot.actor == actor && matches!(version.payload, Payload::Value(_)) {
-                    self.sees_telling(
+                    self.sees_fan_out(
                         at_ms,
                         (delta.region, version.dot),
                         &change.superseded,
@@ -100,15 +100,15 @@ impl Oracle {
         }
     }
 
-    fn sees_telling(&mut self, at_ms: u64, version: (Region, Dot), replaced: &[Dot], fresh: bool) {
+    fn sees_fan_out(&mut self, at_ms: u64, version: (Region, Dot), replaced: &[Dot], fresh: bool) {
         match self.replaced.get_mut(&version) {
-            Some(telling) => {
-                telling.certain |= telling.at_ms == at_ms && telling.replaced == replaced
+            Some(fan_out) => {
+                fan_out.certain |= fan_out.at_ms == at_ms && fan_out.replaced == replaced
             }
             None if fresh => {
                 drop(self.replaced.insert(
                     version,
-                    Telling {
+                    FanOut {
                         replaced: replaced.to_vec(),
                         at_ms,
                         certain: false,
@@ -131,7 +131,7 @@ impl Oracle {
                 .places_of(value)
                 .first()
                 .and_then(|place| self.replaced.get(place));
-            if let Some(Telling { at_ms, .. }) =
+            if let Some(FanOut { at_ms, .. }) =
                 first.filter(|first| first.at_ms > answered_ms + grace_ms)
             {
                 return Err(format!(
@@ -169,13 +169,13 @@ impl Oracle {
 
     /// All that the command that wrote a value replaced, if that is certain.
     pub fn all_replaced_by(&self, value: &Bytes) -> Option<Vec<Dot>> {
-        let tellings = self
+        let fan_outs = self
             .places_of(value)
             .iter()
             .map(|place| self.replaced.get(place));
-        let certain = tellings.map(|telling| {
-            telling
-                .filter(|telling| telling.certain)
+        let certain = fan_outs.map(|fan_out| {
+            fan_out
+                .filter(|fan_out| fan_out.certain)
                 .map(|it| it.replaced.clone())
         });
         let all: Vec<Vec<Dot>> = certain.collect::<Option<_>>()?;
@@ -184,11 +184,11 @@ impl Oracle {
 
     /// Some of what it replaced, as far as it was seen.
     pub fn replaced_by(&self, value: &Bytes) -> impl Iterator<Item = Dot> {
-        let tellings = self
+        let fan_outs = self
             .places_of(value)
             .iter()
             .filter_map(|place| self.replaced.get(place));
-        tellings.flat_map(|telling| telling.replaced.iter().copied())
+        fan_outs.flat_map(|fan_out| fan_out.replaced.iter().copied())
     }
 
     /// Where a value was seen.

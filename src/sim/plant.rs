@@ -81,8 +81,8 @@ plants! {
     SyncedRowsStale,
     /// A sync misses the last row of each page.
     PagesCutShort,
-    /// Of the stretches of rows that differ, the last is never asked about.
-    StretchesSkipped,
+    /// Of the key ranges that differ, the last is never asked about.
+    KeyRangesSkipped,
     /// A clear names changes that are yet to come.
     ClearReachesTooFar,
     /// A clear is acknowledged and not applied.
@@ -222,7 +222,9 @@ impl Plant {
                     ..
                 },
             ) => miss_everybody(outlook),
-            (Plant::StretchesSkipped, Request::Compare { stretches, .. }) => drop(stretches.pop()),
+            (Plant::KeyRangesSkipped, Request::Compare { key_ranges, .. }) => {
+                drop(key_ranges.pop())
+            }
             (
                 Plant::ClearReachesTooFar,
                 Request::Apply {
@@ -318,11 +320,11 @@ impl Plant {
             | (
                 Plant::AmnesiaIgnored,
                 Request::Apply { .. } | Request::Keep { .. },
-                it @ Response::Uncounted,
+                it @ Response::NonVoting,
             ) => {
                 *it = Response::Done;
             }
-            (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.counted = true,
+            (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.votes = true,
             (Plant::RemovedHeard, _, Response::Members(theirs)) => {
                 drop(asker.member().map(|own| theirs.members.insert(own.id, own)));
             }
@@ -622,12 +624,12 @@ fn forget_end(version: &mut Version) {
     match &mut version.payload {
         Payload::Value(value) => value.deadline = None,
         Payload::Expiry(expiry) => expiry.deadline = None,
-        Payload::Run(_) | Payload::Void(_) | Payload::Cleared(_) => {}
+        Payload::Share(_) | Payload::CounterTombstone(_) | Payload::RangeTombstone(_) => {}
     }
 }
 
 fn tell_as_value(version: &mut Version) {
-    if let Payload::Run(CounterShare {
+    if let Payload::Share(CounterShare {
         reached: Some(reached),
         ..
     }) = version.payload

@@ -201,9 +201,9 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
         .iter()
         .filter(|members| **members >= LARGE)
         .sum();
-    let patience = HEALING + MOVING_A_MEMBER * large as u32;
-    world.rests(patience).await?;
-    if !world.settled(patience).await {
+    let timeout = HEALING + MOVING_A_MEMBER * large as u32;
+    world.rests(timeout).await?;
+    if !world.settled(timeout).await {
         return Err(format!(
             "nodes are not ready although all is calm:{}",
             world.unready()
@@ -222,7 +222,7 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             ));
         }
     }
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     loop {
         sleep(world.config.options.sync_interval).await;
         match check::converged(world).and_then(|()| check::given_back(world)) {

@@ -33,7 +33,7 @@ const FAMILIES: &[u8] = b"rrssqqqllanccdeffm*";
 /// How often in a contended run: two coordinators show only where both write one key at the same moment.
 const CONTENDED: &[u8] = b"nnnnal";
 
-/// Keys with this tag lie in one slot, so in one leaf of a hash tree, and half of their values are so long that a few of
+/// Keys with this tag lie in one slot, so in one leaf of a Merkle tree, and half of their values are so long that a few of
 /// them are more than one message of a sync brings.
 const CROWDED: &str = "{s}";
 const LONG: usize = 12_000;

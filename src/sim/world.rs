@@ -266,7 +266,7 @@ impl World {
             page: self.config.page,
             ..Rules::default()
         };
-        node.coordinator.admission.set_rules(rules);
+        node.coordinator.throttle.set_rules(rules);
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {
             node.coordinator
@@ -474,10 +474,10 @@ impl World {
         self.start_all();
     }
 
-    /// Waits until every node is ready and knows that of all others; says whether that took no longer than `patience`.
-    pub async fn settled(&self, patience: Duration) -> bool {
+    /// Waits until every node is ready and knows that of all others; says whether that took no longer than `timeout`.
+    pub async fn settled(&self, timeout: Duration) -> bool {
         let step = Duration::from_millis(50);
-        for _ in 0..patience.as_millis() / step.as_millis() {
+        for _ in 0..timeout.as_millis() / step.as_millis() {
             if self.members().into_iter().all(|at| {
                 self.node(at)
                     .is_some_and(|(node, _)| knows_all_ready(&node))

@@ -403,7 +403,7 @@ impl Committer {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            self.0.lead();
+            self.0.lead_group_commit();
         }
         if !waiting
             .registered
@@ -446,7 +446,7 @@ impl Inner {
     }
 
     /// Commits all that is queued, unless somebody else is doing so: then that one will see what is queued now.
-    fn lead(&self) {
+    fn lead_group_commit(&self) {
         for _ in 0..LED_BATCHES {
             if !self.store.is_ready() || self.pending_bytes.load(Ordering::Relaxed) > LED_BYTES {
                 break;

@@ -1,18 +1,18 @@
-//! The store on disk: a journal, rows in memory in front of sorted tables, and a thread that carries them over.
+//! The store on disk: a write-ahead log, rows in memory in front of sorted tables, and a thread that flushes them.
 //!
 //! ```text
-//! write ─▶ journal: one frame of a segment ─▶ overlay of that segment
+//! write ─▶ the WAL: one frame of a segment ─▶ memtable of that segment
 //!                                                │ segment full: sealed, a new one begins
 //!                                                ▼
-//!                          carrier thread: rows, sorted ─▶ tables (synced) ─▶ overlay dropped, segment deleted
-//! get, range, visit: overlays, newest first, over the tables
+//!                            flush thread: rows, sorted ─▶ tables (synced) ─▶ memtable dropped, segment deleted
+//! get, range, visit: memtables, newest first, over the tables
 //! ```
 //!
 //! - A write returns when its frame is in the kernel: it survives the process. [`Durability::Synced`] and
 //!   [`Store::sync`] sync the segment beside writes that go on.
-//! - A batch appears in the overlay under one lock, and a reader takes leaves of all overlays and a snapshot of the
-//!   tables under that lock: so it sees a batch whole or not at all. What is carried over meanwhile says the same twice.
-//! - Carrying over twice changes nothing, so a crash at any point of it is repaired by doing it again. The tables say how
+//! - A batch appears in the memtable under one lock, and a reader takes leaves of all memtables and a snapshot of the
+//!   tables under that lock: so it sees a batch whole or not at all. What is flushed meanwhile says the same twice.
+//! - Flushing twice changes nothing, so a crash at any point of it is repaired by doing it again. The tables say how
 //!   far they have come; the segments behind must follow on without a gap, or the store does not open.
 //! - Segments that wait are bounded: then a write blocks, and [`Store::is_ready`] says beforehand that it would.
 //! - After a failed append, sync or ingestion the store takes no more writes until reopened, and reads go on.
@@ -29,11 +29,11 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
-use super::memtable::{Overlay, Rows, RowsBack};
+use super::memtable::{Memtable, Rows, RowsBack};
 use super::room::Room;
 use super::segment;
 use super::tables::Tables;
-use super::wal::{self, Journal, Recovered, Sealed, Writer};
+use super::wal::{self, Recovered, Sealed, Wal, Writer};
 use super::{
     Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError,
     StoreUsage, Visitor,
@@ -58,8 +58,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct DiskOptions {
     /// Block cache, in bytes.
     pub cache_bytes: u64,
-    /// Size at which a segment of the journal is full and its rows are carried over into tables, in bytes. Larger ones
-    /// are compacted less and take more memory: rows take their bytes in the journal and about 80 more.
+    /// Size at which a segment of the write-ahead log is full and its rows are flushed into tables, in bytes. Larger ones
+    /// are compacted less and take more memory: rows take their bytes in the write-ahead log and about 80 more.
     pub segment_bytes: u64,
     /// Full segments that may wait for that before writes do, at least one.
     pub segments_waiting: usize,
@@ -94,7 +94,7 @@ pub struct DiskStore {
 struct Shared {
     path: PathBuf,
     tables: Tables,
-    journal: Journal,
+    wal: Wal,
     rows: RwLock<Layers>,
     /// Size at which a segment is full, as there is room.
     segment_bytes: AtomicU64,
@@ -103,16 +103,16 @@ struct Shared {
     options: DiskOptions,
     failed: OnceLock<StoreError>,
     stopping: Mutex<bool>,
-    /// Rung, with `stopping`, when there may be something to carry.
+    /// Rung, with `stopping`, when there may be something to flush.
     work: Condvar,
-    /// Rung, with the right to append, when a segment has been carried over.
+    /// Rung, with the right to append, when a segment has been flushed.
     room: Condvar,
 }
 
 /// Rows in memory.
 struct Layers {
     /// Of the segment that is being written.
-    active: Overlay,
+    active: Memtable,
     /// Of full segments, oldest first.
     sealed: Vec<Arc<Sealed>>,
 }
@@ -122,15 +122,15 @@ impl DiskStore {
     pub fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let mut dir = DataDir::open(path)?;
         let tables = Tables::open(&dir, &options)?;
-        let (journal, recovered) = open_journal(&mut dir, &tables)?;
+        let (wal, recovered) = open_wal(&mut dir, &tables)?;
         let fingerprint = dir.fingerprint()?;
         let sealed = recovered.sealed.into_iter().map(Arc::new).collect();
         let shared = Arc::new(Shared {
             path: path.to_owned(),
             tables,
-            journal,
+            wal,
             rows: RwLock::new(Layers {
-                active: Overlay::default(),
+                active: Memtable::default(),
                 sealed,
             }),
             segment_bytes: AtomicU64::new(0),
@@ -152,7 +152,7 @@ impl DiskStore {
             dir,
         };
         store
-            .spawn("redynamo-carry", Shared::carry)
+            .spawn("redynamo-carry", Shared::flush_loop)
             .map_err(OpenError::io(path))?;
         store
             .spawn("redynamo-merge", Shared::merge)
@@ -239,14 +239,14 @@ impl Store for DiskStore {
     fn is_ready(&self) -> bool {
         // Whoever appends now is not slow either, or it waits for room itself.
         self.shared
-            .journal
+            .wal
             .try_writer()
             .is_none_or(|writer| !self.shared.is_full(&writer) || self.shared.can_rotate(&writer))
     }
 
     fn sync(&self) -> Result<(), StoreError> {
         self.shared.alive()?;
-        self.shared.journal.sync().map_err(|e| {
+        self.shared.wal.sync().map_err(|e| {
             self.shared
                 .fail(format!("the journal cannot be synced: {e}"))
         })
@@ -269,17 +269,17 @@ impl Store for DiskStore {
     }
 
     fn usage(&self) -> StoreUsage {
-        let written = self.shared.journal.len();
+        let written = self.shared.wal.len();
         let rows = self.shared.rows.read();
         let waiting: u64 = rows.sealed.iter().map(|sealed| sealed.bytes).sum();
         let tables = self.shared.tables.usage(self.shared.room());
-        let journal_bytes = written.saturating_add(waiting);
+        let wal_bytes = written.saturating_add(waiting);
         StoreUsage {
-            disk_bytes: tables.disk_bytes.saturating_add(journal_bytes),
-            journal_bytes,
-            journals: rows.sealed.len() as u64 + 1,
+            disk_bytes: tables.disk_bytes.saturating_add(wal_bytes),
+            wal_bytes,
+            wal_segments: rows.sealed.len() as u64 + 1,
             // Rows share the memory of their frames.
-            memtable_bytes: journal_bytes,
+            memtable_bytes: wal_bytes,
             flushes_pending: rows.sealed.len() as u64,
             ..tables
         }
@@ -311,12 +311,12 @@ impl std::fmt::Debug for DiskStore {
 impl Shared {
     fn append(&self, batch: &[Change]) -> Result<(), StoreError> {
         self.alive()?;
-        let mut writer = self.journal.writer();
+        let mut writer = self.wal.writer();
         if self.is_full(&writer) {
             self.seal(&mut writer)?;
         }
         let rows = self
-            .journal
+            .wal
             .append(&mut writer, batch)
             .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))?;
         let mut written = Vec::with_capacity(batch.len());
@@ -342,14 +342,14 @@ impl Shared {
         }
         self.alive()?;
         let (marker, bytes) = self
-            .journal
+            .wal
             .rotate(writer)
             .map_err(|e| self.fail(format!("the journal cannot go on: {e}")))?;
         let mut layers = self.rows.write();
-        let overlay = Arc::new(std::mem::take(&mut layers.active));
+        let memtable = Arc::new(std::mem::take(&mut layers.active));
         layers.sealed.push(Arc::new(Sealed {
             marker,
-            overlay,
+            memtable,
             bytes,
         }));
         drop(layers);
@@ -415,9 +415,9 @@ impl Shared {
     }
 
     /// The carrier's life: a spare segment ahead of the writer, then the oldest full one into the tables.
-    fn carry(&self) {
+    fn flush_loop(&self) {
         while let Some(oldest) = self.await_work() {
-            let done = catch_unwind(AssertUnwindSafe(|| self.carry_one(oldest.as_deref())))
+            let done = catch_unwind(AssertUnwindSafe(|| self.flush_one(oldest.as_deref())))
                 .unwrap_or_else(|_| Err("carrying rows over panicked".into()));
             if let Err(reason) = done {
                 self.fail(format!("rows cannot be written into tables: {reason}"));
@@ -426,7 +426,7 @@ impl Shared {
         }
     }
 
-    /// What to do next: a segment to carry, or only a spare one to make; none when the store is closed.
+    /// What to do next: a segment to flush, or only a spare one to make; none when the store is closed.
     fn await_work(&self) -> Option<Option<Arc<Sealed>>> {
         let mut stopping = self.stopping.lock();
         loop {
@@ -437,7 +437,7 @@ impl Shared {
             if oldest.is_some() && !self.tables.behind(self.room()) {
                 return Some(oldest);
             }
-            match self.journal.try_writer().map(|writer| writer.has_spare()) {
+            match self.wal.try_writer().map(|writer| writer.has_spare()) {
                 Some(false) => return Some(None),
                 Some(true) if oldest.is_none() => self.work.wait(&mut stopping),
                 _ => drop(self.work.wait_for(&mut stopping, PAUSE)),
@@ -445,13 +445,13 @@ impl Shared {
         }
     }
 
-    fn carry_one(&self, oldest: Option<&Sealed>) -> Result<(), String> {
-        self.journal.prepare().map_err(|e| e.to_string())?;
+    fn flush_one(&self, oldest: Option<&Sealed>) -> Result<(), String> {
+        self.wal.prepare().map_err(|e| e.to_string())?;
         let Some(oldest) = oldest else { return Ok(()) };
-        self.tables.ingest(&oldest.overlay, oldest.marker)?;
+        self.tables.ingest(&oldest.memtable, oldest.marker)?;
         // Freed here, not under the lock.
         let gone = self.rows.write().sealed.remove(0);
-        self.journal
+        self.wal
             .remove(gone.marker.segment)
             .map_err(|e| e.to_string())?;
         self.ring_for_room();
@@ -462,7 +462,7 @@ impl Shared {
     fn merge(&self) {
         let (mut looked, mut written, mut looked_at) = (Instant::now(), 0, 0);
         while self.pause() && self.alive().is_ok() {
-            let before = std::mem::replace(&mut written, self.journal.writer().len());
+            let before = std::mem::replace(&mut written, self.wal.writer().len());
             if before == written && looked_at != written {
                 looked_at = written;
                 self.seal_what_was_removed();
@@ -515,7 +515,7 @@ impl Shared {
             let replaced = self.tables.replaced_by(space, rows, count);
             replaced > 0 && self.tables.is_stale(space, replaced, self.room(), false)
         });
-        let mut writer = self.journal.writer();
+        let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
             // A failure is kept and answers whoever writes.
             let _ = self.seal(&mut writer);
@@ -537,7 +537,7 @@ impl Shared {
         } else {
             rows.filter(|row| row.value().is_none()).count()
         };
-        let mut writer = self.journal.writer();
+        let mut writer = self.wal.writer();
         if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
             // A failure is kept and answers whoever writes.
             let _ = self.seal(&mut writer);
@@ -563,7 +563,7 @@ impl Shared {
 
     fn ring_for_room(&self) {
         // Between its look and its sleep a waiter has the right to append.
-        drop(self.journal.writer());
+        drop(self.wal.writer());
         self.room.notify_all();
     }
 
@@ -585,7 +585,7 @@ impl Layers {
             self.sealed
                 .iter()
                 .rev()
-                .find_map(|sealed| sealed.overlay.get(space, key))
+                .find_map(|sealed| sealed.memtable.get(space, key))
         };
         self.active
             .get(space, key)
@@ -595,10 +595,10 @@ impl Layers {
 
     /// The rows of a range, newest layer first.
     fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
-        let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.overlay);
+        let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
         std::iter::once(&self.active)
             .chain(sealed)
-            .map(|overlay| overlay.range(space, from, to))
+            .map(|memtable| memtable.range(space, from, to))
             .collect()
     }
 }
@@ -690,16 +690,16 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
     }
 }
 
-/// Makes the journal of a fresh directory or one of an older format, or reads the one that is there.
-fn open_journal(dir: &mut DataDir, tables: &Tables) -> Result<(Journal, Recovered), OpenError> {
-    let (place, boot) = (dir.journal(), boot_id());
-    let recovered = if dir.has_journal() {
+/// Makes the write-ahead log of a fresh directory or one of an older format, or reads the one that is there.
+fn open_wal(dir: &mut DataDir, tables: &Tables) -> Result<(Wal, Recovered), OpenError> {
+    let (place, boot) = (dir.wal(), boot_id());
+    let recovered = if dir.has_wal() {
         let marker = tables
             .marker()
             .map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
         wal::recover(&place, marker, boot)?
     } else {
-        dir.make_journal()?;
+        dir.make_wal()?;
         if !dir.is_fresh() {
             tables
                 .migrate()
@@ -710,9 +710,9 @@ fn open_journal(dir: &mut DataDir, tables: &Tables) -> Result<(Journal, Recovere
     if let Some(notice) = &recovered.notice {
         tracing::warn!("{}: {notice}", dir.path().display());
     }
-    let begun = Journal::begin(&place, boot, &recovered).map_err(OpenError::io(&place))?;
+    let begun = Wal::begin(&place, boot, &recovered).map_err(OpenError::io(&place))?;
     dir.finish()?;
-    if recovered.carried {
+    if recovered.flushed {
         tables
             .confirm()
             .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;

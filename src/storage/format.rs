@@ -15,7 +15,7 @@
 //! A directory is made in this order: `LOCK`, `FORMAT.new`, `rows/`, `journal/`, and at last `FORMAT.new` renamed to
 //! `FORMAT`. So a directory without `FORMAT` holds nothing worth keeping and a crash while making one is repaired by
 //! making it again. Format 1 had no `journal/`, and in format 2 every space had one tree; a directory of an older format is
-//! raised by renaming a new `FORMAT` over the old one when all else is done, before anything is written into the journal.
+//! raised by renaming a new `FORMAT` over the old one when all else is done, before anything is written into the write-ahead log.
 //! Every file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
 
 use std::fmt;
@@ -34,8 +34,8 @@ use crate::base::codec::Reader;
 /// The format that this program writes. A change of anything on disk that an older program would misread raises it.
 pub const FORMAT_VERSION: u32 = 3;
 
-/// The first format with a journal of its own.
-const FORMAT_WITH_JOURNAL: u32 = 2;
+/// The first format with a write-ahead log of its own.
+const FORMAT_WITH_WAL: u32 = 2;
 
 const FORMAT: &str = "FORMAT";
 const FORMAT_NEW: &str = "FORMAT.new";
@@ -43,12 +43,12 @@ const LOCK: &str = "LOCK";
 const MARK: &str = "MARK";
 const MARK_NEW: &str = "MARK.new";
 const ROWS: &str = "rows";
-const JOURNAL: &str = "journal";
+const WAL: &str = "journal";
 /// Where backups lie, if the directory has any.
 pub const BACKUPS: &str = "backups";
 /// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted: with any of these it is
 /// damaged, or somebody else's who uses the same names.
-const MADE_LATER: [&str; 3] = [ROWS, JOURNAL, MARK];
+const MADE_LATER: [&str; 3] = [ROWS, WAL, MARK];
 
 /// Where Redis saves its data.
 const LEFT_BY_REDIS: [&str; 3] = ["dump.rdb", "appendonlydir", "appendonly.aof"];
@@ -206,21 +206,21 @@ impl DataDir {
         self.path.join(ROWS)
     }
 
-    /// Where the journal's segments are kept.
-    pub fn journal(&self) -> PathBuf {
-        self.path.join(JOURNAL)
+    /// Where the write-ahead log's segments are kept.
+    pub fn wal(&self) -> PathBuf {
+        self.path.join(WAL)
     }
 
-    /// Whether a journal must be there.
-    pub fn has_journal(&self) -> bool {
-        !self.fresh && self.version >= FORMAT_WITH_JOURNAL
+    /// Whether a write-ahead log must be there.
+    pub fn has_wal(&self) -> bool {
+        !self.fresh && self.version >= FORMAT_WITH_WAL
     }
 
-    /// Makes the journal's directory, empty.
-    pub fn make_journal(&self) -> Result<(), OpenError> {
-        let journal = self.journal();
-        remove_dir(&journal)?;
-        fs::create_dir(&journal).map_err(OpenError::io(&journal))?;
+    /// Makes the write-ahead log's directory, empty.
+    pub fn make_wal(&self) -> Result<(), OpenError> {
+        let wal = self.wal();
+        remove_dir(&wal)?;
+        fs::create_dir(&wal).map_err(OpenError::io(&wal))?;
         sync_dir(&self.path).map_err(OpenError::io(&self.path))
     }
 
@@ -273,7 +273,7 @@ impl DataDir {
 
     fn begin(&self) -> Result<(), OpenError> {
         remove_dir(&self.rows())?;
-        remove_dir(&self.journal())?;
+        remove_dir(&self.wal())?;
         for name in [MARK, MARK_NEW] {
             remove_file(&self.path.join(name))?;
         }
@@ -482,11 +482,11 @@ mod tests {
         let dir = DataDir::open(tmp.path()).unwrap();
         fs::create_dir(dir.rows()).unwrap();
         fs::write(dir.rows().join("half"), "x").unwrap();
-        dir.make_journal().unwrap();
+        dir.make_wal().unwrap();
         drop(dir);
         let again = DataDir::open(tmp.path()).unwrap();
-        assert!(again.is_fresh() && !again.has_journal());
-        assert!(!again.rows().exists() && !again.journal().exists());
+        assert!(again.is_fresh() && !again.has_wal());
+        assert!(!again.rows().exists() && !again.wal().exists());
     }
 
     #[test]
@@ -494,12 +494,12 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
         dir.set_mark(b"used").unwrap();
-        dir.make_journal().unwrap();
+        dir.make_wal().unwrap();
         fs::create_dir(tmp.path().join(BACKUPS)).unwrap();
         drop(dir);
         start_over(tmp.path()).unwrap();
         let again = DataDir::open(tmp.path()).unwrap();
-        assert!(again.is_fresh() && !again.journal().exists() && again.mark().unwrap().is_none());
+        assert!(again.is_fresh() && !again.wal().exists() && again.mark().unwrap().is_none());
         assert!(tmp.path().join(BACKUPS).exists());
     }
 
@@ -575,10 +575,10 @@ mod tests {
         let text = format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()));
         fs::write(tmp.path().join(FORMAT), text).unwrap();
         let mut dir = DataDir::open(tmp.path()).unwrap();
-        assert!(!dir.is_fresh() && !dir.has_journal());
+        assert!(!dir.is_fresh() && !dir.has_wal());
         dir.finish().unwrap();
         drop(dir);
-        assert!(DataDir::open(tmp.path()).unwrap().has_journal());
+        assert!(DataDir::open(tmp.path()).unwrap().has_wal());
     }
 
     #[test]

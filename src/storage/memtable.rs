@@ -1,6 +1,6 @@
-//! Rows that are in the journal and not yet in sorted tables, in order.
+//! Rows that are in the write-ahead log and not yet in sorted tables, in order.
 //!
-//! One [`Overlay`] belongs to one segment. A row is a slice of the frame that went to the journal: nothing is copied and
+//! One [`Memtable`] belongs to one segment. A row is a slice of the frame that went to the write-ahead log: nothing is copied and
 //! memory is bounded by the segment's size, also when one row is written again and again.
 //!
 //! ```text
@@ -36,7 +36,7 @@ const GROUP_LEAVES: usize = 128;
 /// Rows of which memory is asked for at once.
 const AT_ONCE: usize = 16;
 
-/// A row set or removed: key and value behind each other, as in the journal.
+/// A row set or removed: key and value behind each other, as in the write-ahead log.
 #[derive(Debug, Clone)]
 pub(super) struct Row {
     bytes: Bytes,
@@ -46,7 +46,7 @@ pub(super) struct Row {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Overlay {
+pub(super) struct Memtable {
     spaces: [Index; Space::ALL.len()],
 }
 
@@ -92,7 +92,7 @@ impl Row {
     }
 }
 
-impl Overlay {
+impl Memtable {
     /// Sets or removes a row.
     pub fn put(&mut self, space: Space, row: Row) {
         if let Some(index) = self.spaces.get_mut(space as usize) {
@@ -144,7 +144,7 @@ impl Overlay {
         );
     }
 
-    /// What is known of a row; none if another overlay or the tables have to be asked.
+    /// What is known of a row; none if another memtable or the tables have to be asked.
     pub fn get(&self, space: Space, key: &[u8]) -> Option<&Row> {
         self.index(space)?.get(key)
     }

@@ -13,10 +13,10 @@
 //! | a write that returned, buffered | yes | if a sync came after it |
 //! | a write that returned, synced; what a sync covers | yes | yes |
 //! | a write that failed | to be seen at reopening: whole or not at all | the same |
-//! | damage to what survived | found when it is read, by checksums; in the journal, when the store is opened | the same |
+//! | damage to what survived | found when it is read, by checksums; in the write-ahead log, when the store is opened | the same |
 //!
 //! Deliberately absent: what a row means (cells, clocks, Redis types), when rows may go (causality decides), clocks, and
-//! threads but the one that carries rows from the journal into tables (callers lend theirs to [`Committer::run`] and
+//! threads but the one that flushes rows from the write-ahead log into tables (callers lend theirs to [`Committer::run`] and
 //! [`Committer::run_sync`]). Nothing here is async except waiting for a ticket. A buffered write into a store that
 //! [`is ready`](Store::is_ready), and a point read, may be done by a thread that serves sockets; nothing else.
 
@@ -168,13 +168,13 @@ pub enum StoreError {
 /// What a store occupies and does, for metrics. A number the engine does not have is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreUsage {
-    /// Bytes on disk, journals included.
+    /// Bytes on disk, write-ahead log segments included.
     pub disk_bytes: u64,
-    /// Bytes of the journal on disk.
-    pub journal_bytes: u64,
-    /// Segments of the journal.
-    pub journals: u64,
-    /// Bytes of rows in memory that are not in sorted tables yet (the journal has them too), without their index.
+    /// Bytes of the write-ahead log on disk.
+    pub wal_bytes: u64,
+    /// Segments of the write-ahead log.
+    pub wal_segments: u64,
+    /// Bytes of rows in memory that are not in sorted tables yet (the write-ahead log has them too), without their index.
     pub memtable_bytes: u64,
     /// Full segments whose rows wait to be written into tables.
     pub flushes_pending: u64,

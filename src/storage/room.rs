@@ -1,6 +1,6 @@
 //! How much room a disk has, and how much of it a store takes at once.
 //!
-//! Carrying a segment over, merging tables and moving rows all write first and delete afterwards. What they need meanwhile
+//! Flushing a segment, merging tables and moving rows all write first and delete afterwards. What they need meanwhile
 //! follows from the size of segments and tables; so these become smaller as room does.
 
 use std::io;
@@ -45,7 +45,7 @@ impl Room {
         self.free < self.size / 4
     }
 
-    /// How large a new segment of the journal, or a new table, should be at most.
+    /// How large a new segment of the write-ahead log, or a new table, should be at most.
     pub fn part(&self) -> u64 {
         (self.free / 128).clamp(SMALLEST, LARGEST)
     }

@@ -1,4 +1,4 @@
-//! What a segment of the journal looks like, and reading it back.
+//! What a segment of the write-ahead log looks like, and reading it back.
 //!
 //! ```text
 //! segment  magic 8 · version 4 · number 8 · salt 8 · boot 16 · xxh3 8    then frames

@@ -37,7 +37,7 @@ impl OnDisk {
         Self::with_segments(1 << 20)
     }
 
-    /// Rows are carried into tables every few writes.
+    /// Rows are flushed into tables every few writes.
     fn of_small_segments() -> Self {
         Self::with_segments(300)
     }

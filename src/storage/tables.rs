@@ -1,7 +1,7 @@
 //! Rows in sorted tables on disk: the only files that name fjall are this one and those below it.
 //!
 //! One database, a keyspace per [`Space`], and a second one for those that hold much, into which rows are moved to make
-//! room: see [`moving`]. Rows come in sorted bulk, a segment of the journal at a time, and past fjall's own journal and
+//! room: see [`moving`]. Rows come in sorted bulk, a segment of the write-ahead log at a time, and past fjall's own journal and
 //! memtables. What was made sure of in its 3.1 (with lsm-tree 3.1):
 //!
 //! - when an ingestion is finished its table and the list of tables are synced; the directory of the tables is not, so
@@ -14,7 +14,7 @@
 //! - tables that were merged or dropped stay on disk as long as a list of tables that names them is remembered; a list is
 //!   forgotten when a later one is older than every snapshot, which is looked at when something is ingested: so
 //!   [`Tables::let_go`] ingests a row;
-//! - unsorted rows, and keys over 65,535 bytes, panic inside it: rows come from an overlay, which sorts, and were checked;
+//! - unsorted rows, and keys over 65,535 bytes, panic inside it: rows come from a memtable, which sorts, and were checked;
 //! - it makes an empty database where files are missing: a directory that was finished must have them all;
 //! - what a failed compaction has written stays on disk until the database is opened again.
 
@@ -42,7 +42,7 @@ use rustix::process::{Resource, getrlimit};
 use self::moving::Cuts;
 use super::disk::DiskOptions;
 use super::format::{DataDir, OpenError};
-use super::memtable::{Overlay, Row};
+use super::memtable::{Memtable, Row};
 use super::room::Room;
 use super::wal::Marker;
 use super::{MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage};
@@ -152,8 +152,8 @@ impl Tables {
             })
     }
 
-    /// Takes in all rows of an overlay, durably: first those, then the marker that says so. Twice is as good as once.
-    pub fn ingest(&self, overlay: &Overlay, marker: Marker) -> Result<(), String> {
+    /// Takes in all rows of a memtable, durably: first those, then the marker that says so. Twice is as good as once.
+    pub fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
         let _alone = self.writing.lock();
         if self.adrift.load(Ordering::Relaxed) {
             return Err("moving rows has failed".into());
@@ -161,14 +161,14 @@ impl Tables {
         catch_unwind(AssertUnwindSafe(|| {
             for space in [Space::Data, Space::Hints, Space::Node] {
                 let replaced =
-                    self.replaced_by(space, overlay.range(space, b"", b""), overlay.rows(space));
+                    self.replaced_by(space, memtable.range(space, b"", b""), memtable.rows(space));
                 self.stale[space as usize].fetch_add(replaced, Ordering::Relaxed);
-                if overlay.rows(space) > 0 {
-                    self.ingest_space(space, overlay, None)
+                if memtable.rows(space) > 0 {
+                    self.ingest_space(space, memtable, None)
                         .map_err(|e| reason(&e))?;
                 }
             }
-            self.ingest_space(Space::Clocks, overlay, Some(marker))
+            self.ingest_space(Space::Clocks, memtable, Some(marker))
                 .map_err(|e| reason(&e))
         }))
         .unwrap_or_else(|_| Err("writing tables panicked".into()))
@@ -177,7 +177,7 @@ impl Tables {
     /// Moves what an older program left in fjall's journal into tables, and makes sure that it can never come back from
     /// there: every space gets a row that is newer.
     pub fn migrate(&self) -> Result<(), String> {
-        let nothing = Overlay::default();
+        let nothing = Memtable::default();
         Space::ALL.into_iter().try_for_each(|space| {
             self.ingest_space(space, &nothing, Some(Marker::default()))
                 .map_err(|e| reason(&e))
@@ -327,7 +327,7 @@ impl Tables {
     pub fn ingest_space(
         &self,
         space: Space,
-        overlay: &Overlay,
+        memtable: &Memtable,
         marker: Option<Marker>,
     ) -> Result<(), Error> {
         let (cuts, marker) = (self.cuts.read().clone(), marker.map(encode_marker));
@@ -336,7 +336,7 @@ impl Tables {
             let marker = marker.clone().filter(|_| to.is_empty());
             ingest(
                 self.tree(space, tree),
-                overlay.range(space, from, to),
+                memtable.range(space, from, to),
                 marker,
             )?;
         }
@@ -500,7 +500,7 @@ fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     if !rows.join("version").is_file() {
         return Err(OpenError::damaged(dir.path(), "the database is gone"));
     }
-    match newest_journal(&rows) {
+    match newest_fjall_log(&rows) {
         Ok(Some(_)) => Ok(()),
         Ok(None) => Err(OpenError::damaged(
             dir.path(),
@@ -531,7 +531,7 @@ fn open_error(path: &Path, error: Error) -> OpenError {
     }
 }
 
-fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
+fn newest_fjall_log(dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest = None;
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();

@@ -1,8 +1,8 @@
-//! The journal: what was written, in order, in segments on disk, until tables have it.
+//! The write-ahead log: what was written, in order, in segments on disk, until tables have it.
 //!
-//! A batch is one frame and one `write(2)`, so it survives the end of the process when [`Journal::append`] returns; a
-//! [`Journal::sync`] makes it survive the machine, beside appends that go on meanwhile. A segment is made, synced and
-//! entered in its directory before the first frame goes into it, by whoever has time for that ([`Journal::prepare`]).
+//! A batch is one frame and one `write(2)`, so it survives the end of the process when [`Wal::append`] returns; a
+//! [`Wal::sync`] makes it survive the machine, beside appends that go on meanwhile. A segment is made, synced and
+//! entered in its directory before the first frame goes into it, by whoever has time for that ([`Wal::prepare`]).
 //!
 //! Reading back ([`recover`]) tells three things apart:
 //!
@@ -35,7 +35,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::Change;
 use super::format::{OpenError, sync_dir};
-use super::memtable::Overlay;
+use super::memtable::Memtable;
 use super::segment::{self, Frame, HEADER_BYTES, Header};
 use crate::metrics;
 
@@ -52,7 +52,7 @@ pub(super) struct Marker {
 }
 
 /// See the module.
-pub(super) struct Journal {
+pub(super) struct Wal {
     dir: PathBuf,
     boot: u128,
     writer: Mutex<Writer>,
@@ -88,14 +88,14 @@ pub(super) struct Sealed {
     /// How far the tables have come once they have it.
     pub marker: Marker,
     /// Its rows.
-    pub overlay: Arc<Overlay>,
+    pub memtable: Arc<Memtable>,
     /// Its bytes on disk.
     pub bytes: u64,
 }
 
-impl Journal {
-    /// A journal in `dir` behind what was [`recover`]ed. Makes its first segment.
-    pub fn begin(dir: &Path, boot: u128, found: &Recovered) -> io::Result<Journal> {
+impl Wal {
+    /// A write-ahead log in `dir` behind what was [`recover`]ed. Makes its first segment.
+    pub fn begin(dir: &Path, boot: u128, found: &Recovered) -> io::Result<Wal> {
         let first = Segment::create(dir, found.next_number, boot)?;
         let writer = Writer {
             segment: first,
@@ -108,7 +108,7 @@ impl Journal {
         };
         let (dir, synced) = (dir.to_owned(), AtomicU64::new(found.last));
         let (len, writer) = (AtomicU64::new(writer.len), Mutex::new(writer));
-        Ok(Journal {
+        Ok(Wal {
             dir,
             boot,
             writer,
@@ -262,7 +262,7 @@ impl Segment {
     }
 }
 
-/// What a journal's directory held.
+/// What a write-ahead log's directory held.
 #[derive(Debug)]
 pub(super) struct Recovered {
     /// Segments that the tables do not have, oldest first. None is empty.
@@ -273,20 +273,20 @@ pub(super) struct Recovered {
     /// Files that are needed no more once there is a new segment.
     obsolete: Vec<PathBuf>,
     /// Rows are among them that only the tables have from then on.
-    pub carried: bool,
+    pub flushed: bool,
     /// What an operator should hear of.
     pub notice: Option<String>,
 }
 
 impl Recovered {
-    /// Nothing: a new journal's.
+    /// Nothing: a new write-ahead log's.
     pub fn none() -> Recovered {
         Recovered {
             sealed: Vec::new(),
             last: 0,
             next_number: 1,
             obsolete: Vec::new(),
-            carried: false,
+            flushed: false,
             notice: None,
         }
     }
@@ -325,7 +325,7 @@ struct Gap {
     missing: u64,
 }
 
-/// Reads the journal in `dir`, cuts off what was never promised, and syncs what is left: see the module. `marker` is how
+/// Reads the write-ahead log in `dir`, cuts off what was never promised, and syncs what is left: see the module. `marker` is how
 /// far the tables say that they have come.
 pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovered, OpenError> {
     let mut recovered = Recovered {
@@ -336,7 +336,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
     let segments = find_segments(dir, marker, &mut recovered)?;
     let mut gap = None;
     for (segment, found) in segments.iter().enumerate() {
-        let (overlay, at) = replay(found, &mut recovered.last).map_err(|error| {
+        let (memtable, at) = replay(found, &mut recovered.last).map_err(|error| {
             damaged(
                 dir,
                 format!(
@@ -354,7 +354,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
             };
             recovered.sealed.push(Sealed {
                 marker,
-                overlay: Arc::new(overlay),
+                memtable: Arc::new(memtable),
                 bytes: at as u64,
             });
         }
@@ -396,7 +396,7 @@ fn find_segments(
     for (number, path) in segment_files(dir).map_err(OpenError::io(dir))? {
         recovered.next_number = recovered.next_number.max(number);
         if number <= marker.segment {
-            recovered.carried = true;
+            recovered.flushed = true;
             recovered.obsolete.push(path);
             continue;
         }
@@ -425,17 +425,17 @@ fn find_segments(
 fn replay(
     found: &Found,
     last: &mut u64,
-) -> Result<(Overlay, usize), crate::base::codec::DecodeError> {
-    let (mut overlay, mut at) = (Overlay::default(), HEADER_BYTES);
+) -> Result<(Memtable, usize), crate::base::codec::DecodeError> {
+    let (mut memtable, mut at) = (Memtable::default(), HEADER_BYTES);
     while let Some(frame) = segment::frame_at(&found.raw, at, found.header.salt) {
         if frame.sequence != last.saturating_add(1) {
             break;
         }
-        segment::read_rows(&frame.rows, |space, row| overlay.put(space, row))?;
+        segment::read_rows(&frame.rows, |space, row| memtable.put(space, row))?;
         *last = frame.sequence;
         at = at.saturating_add(frame.len);
     }
-    Ok((overlay, at))
+    Ok((memtable, at))
 }
 
 /// Whether what follows a gap may go; if it is more than a torn tail, with a notice.
@@ -489,7 +489,7 @@ fn frames_behind(found: &Found, mut at: usize) -> impl Iterator<Item = Frame> {
     })
 }
 
-/// Cuts the journal off at a gap. Backwards, so that being interrupted leaves the same gap.
+/// Cuts the write-ahead log off at a gap. Backwards, so that being interrupted leaves the same gap.
 fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
     for found in segments.iter().skip(gap.segment + 1).rev() {
         fs::remove_file(&found.path)?;

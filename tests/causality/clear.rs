@@ -4,7 +4,7 @@
 use redynamo::base::rng::Rng;
 
 use crate::seeds::{Outcome, holds, is_caught};
-use crate::world::{Ghost, Keeping, Replica, Sweeping, below, other, pair, settle, take};
+use crate::world::{Ghost, Keeping, Replica, Sweeping, below, converge, other, pair, take};
 
 #[test]
 fn what_a_clear_deleted_stays_deleted() {
@@ -93,7 +93,7 @@ fn clears(seed: u64, keeping: Keeping, sweeping: Sweeping, wipes: bool) -> Outco
             _ => {}
         }
     }
-    ghost.judge(&settle(&mut replicas)?)
+    ghost.judge(&converge(&mut replicas)?)
 }
 
 /// Two replicas with one version of a key each knows; the peer hears of a clear that the other does not.

@@ -1,33 +1,33 @@
 //! Rule 3 (counters): every increment counts once, whatever SET, DEL and PUT do beside it. Ghosts are sets of
-//! increments: each version of a run knows which it holds, so what a reset took away is known exactly.
+//! increments: each version of a share knows which it holds, so what a reset took away is known exactly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
-use redynamo::causality::counter::{Seen, run_of, seen_by_replacing, seen_over, total};
+use redynamo::causality::counter::{Seen, seen_by_replacing, seen_over, share_of, total};
 use redynamo::causality::{Cell, Clock, CounterShare, Dot, Payload, Stamp, Value, Version};
 
 use crate::seeds::{Outcome, holds, is_caught};
-use crate::world::{Delta, Replica, Sweeping, below, broadcast, other, pair, settle, take};
+use crate::world::{Delta, Replica, Sweeping, below, broadcast, converge, other, pair, take};
 
 const ROW: (u8, u8) = (0, 0);
 
-/// How runs are named and continued.
+/// How shares are named and continued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Runs {
     /// Named by their first dot, extended while live: right.
     FirstDot,
-    /// One run an actor for ever; begins at 0 when its version is not there: wrong.
+    /// One share an actor for ever; begins at 0 when its version is not there: wrong.
     ActorFromZero,
-    /// One run an actor for ever; goes on from what was seen: wrong once something was forgotten.
+    /// One share an actor for ever; goes on from what was seen: wrong once something was forgotten.
     ActorFromSeen,
 }
 
 /// What counts as seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sight {
-    /// Of all live values and voids together the later dot: right.
+    /// Of all live values and counter tombstones together the later dot: right.
     LaterDot,
     /// Of all together the larger sum: wrong.
     LargerSum,
@@ -45,21 +45,21 @@ const STAND_IN: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Forgets {
     Never,
-    /// Remembers up to where, and extends no run from before: right.
+    /// Remembers up to where, and extends no share from before: right.
     Marked,
-    /// Extends whatever run it gets back: wrong.
+    /// Extends whatever share it gets back: wrong.
     Unmarked,
 }
 
-/// When a void may go.
+/// When a counter tombstone may go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Voids {
+enum Tombstones {
     Stay,
     /// By the whole rule.
     WholeRule,
     /// Wrong: as soon as every owner has its dot.
     AllHaveIt,
-    /// Wrong: the actors that it names are not asked for live runs unless they are owners.
+    /// Wrong: the actors that it names are not asked for live shares unless they are owners.
     OwnersAsked,
 }
 
@@ -68,8 +68,8 @@ struct Rules {
     runs: Runs,
     sight: Sight,
     forgets: Forgets,
-    voids: Voids,
-    /// Whether deletions are clears with a void, and their rows are swept later.
+    tombstones: Tombstones,
+    /// Whether deletions are clears with a counter tombstone, and their rows are swept later.
     clears: bool,
 }
 
@@ -77,7 +77,7 @@ const RIGHT: Rules = Rules {
     runs: Runs::FirstDot,
     sight: Sight::LaterDot,
     forgets: Forgets::Never,
-    voids: Voids::Stay,
+    tombstones: Tombstones::Stay,
     clears: false,
 };
 
@@ -109,9 +109,9 @@ fn every_increment_counts_once_although_a_stand_in_forgets() {
 }
 
 #[test]
-fn every_increment_counts_once_although_voids_are_let_go() {
+fn every_increment_counts_once_although_tombstones_are_let_go() {
     let rules = Rules {
-        voids: Voids::WholeRule,
+        tombstones: Tombstones::WholeRule,
         ..RIGHT
     };
     holds("counter, voids go", 400, |seed| count(seed, rules));
@@ -136,7 +136,7 @@ fn every_increment_counts_once_although_voids_are_let_go() {
 }
 
 #[test]
-fn a_run_that_outlives_its_version_is_caught() {
+fn a_share_that_outlives_its_version_is_caught() {
     is_caught("counter, run by actor from zero", 20, |seed| {
         count(
             seed,
@@ -188,30 +188,33 @@ fn a_wrong_notion_of_what_was_seen_is_caught() {
 }
 
 #[test]
-fn a_void_let_go_too_early_is_caught() {
+fn a_counter_tombstone_let_go_too_early_is_caught() {
     is_caught("counter, void goes when all have it", 800, |seed| {
         count(
             seed,
             Rules {
-                voids: Voids::AllHaveIt,
+                tombstones: Tombstones::AllHaveIt,
                 ..RIGHT
             },
         )
     });
 }
 
-/// Too rare for chance: a stand-in that missed one void and heard of the next still holds the run that both name.
+/// Too rare for chance: a stand-in that missed one tombstone and heard of the next still holds the share that both name.
 #[test]
-fn a_void_stays_while_a_named_actor_that_is_no_owner_holds_a_run() {
-    let spoiled = |voids| {
-        let mut world = World::new(Rules { voids, ..RIGHT });
+fn a_counter_tombstone_stays_while_a_named_actor_that_is_no_owner_holds_a_share() {
+    let spoiled = |tombstones| {
+        let mut world = World::new(Rules {
+            tombstones,
+            ..RIGHT
+        });
         let increment = world.increment(STAND_IN, 5);
         (0..OWNERS).for_each(|owner| world.replicas[owner].apply(&increment));
         let missed = world.replace(0, None);
         (1..OWNERS).for_each(|owner| world.replicas[owner].apply(&missed));
         let heard = world.replace(0, None);
         (1..=STAND_IN).for_each(|to| world.replicas[to].apply(&heard));
-        let gone = world.let_voids_go(0);
+        let gone = world.let_tombstones_go(0);
         world.increment(STAND_IN, 1);
         gone.into_iter().for_each(|gone| {
             world
@@ -219,12 +222,15 @@ fn a_void_stays_while_a_named_actor_that_is_no_owner_holds_a_run() {
                 .iter_mut()
                 .for_each(|replica| replica.apply(&gone))
         });
-        settle(&mut world.replicas).unwrap();
+        converge(&mut world.replicas).unwrap();
         let cell = world.replicas[0].visible(ROW);
         world.value(&cell) != world.wanted(&cell)
     };
-    assert!(spoiled(Voids::OwnersAsked), "what DEL took away is back");
-    assert!(!spoiled(Voids::WholeRule));
+    assert!(
+        spoiled(Tombstones::OwnersAsked),
+        "what DEL took away is back"
+    );
+    assert!(!spoiled(Tombstones::WholeRule));
 }
 
 /// Replicas, and the ghosts of one history.
@@ -236,7 +242,7 @@ struct World {
     forgot: u64,
     /// What each increment added.
     added: Vec<i64>,
-    /// Which increments a version of a run holds.
+    /// Which increments a version of a share holds.
     holds: BTreeMap<Dot, BTreeSet<usize>>,
     /// Increments that a SET, DEL or PUT had seen.
     removed: BTreeSet<usize>,
@@ -250,15 +256,15 @@ fn count(seed: u64, rules: Rules) -> Outcome {
     for _ in 0..80 {
         world.step(&mut rng);
     }
-    settle(&mut world.replicas)?;
-    if rules.voids == Voids::WholeRule {
-        while let Some(delta) = world.let_voids_go(0) {
+    converge(&mut world.replicas)?;
+    if rules.tombstones == Tombstones::WholeRule {
+        while let Some(delta) = world.let_tombstones_go(0) {
             world
                 .replicas
                 .iter_mut()
                 .for_each(|replica| replica.apply(&delta));
         }
-        world.only_needed_voids_are_left()?;
+        world.only_needed_tombstones_are_left()?;
     }
     let cell = world.replicas[0].visible(ROW);
     if world.value(&cell) == world.wanted(&cell) {
@@ -298,8 +304,8 @@ impl World {
         let delta = match rng.below(100) {
             0..35 => Some(self.increment(me, [1, 2, 3, -1, -2][below(rng, 5)])),
             35..45 => {
-                // Voids are left to themselves where they may go: what replaces them would hide a wrong departure.
-                let set = rng.chance(if self.rules.voids == Voids::Stay {
+                // Tombstones are left to themselves where they may go: what replaces them would hide a wrong departure.
+                let set = rng.chance(if self.rules.tombstones == Tombstones::Stay {
                     0.5
                 } else {
                     0.05
@@ -329,7 +335,7 @@ impl World {
                 self.forget(rng);
                 None
             }
-            90..97 => self.let_voids_go(me),
+            90..97 => self.let_tombstones_go(me),
             97..99 => {
                 self.replicas[me].sweep(ROW.0);
                 None
@@ -360,7 +366,7 @@ impl World {
         let (first, sum) = match (last, self.rules.runs) {
             (Some((run, version)), _) => {
                 held.extend(&self.holds[&version.dot]);
-                (Some(*run), run_of(version).map_or(0, |(_, run)| run.sum))
+                (Some(*run), share_of(version).map_or(0, |(_, run)| run.sum))
             }
             (None, Runs::FirstDot) => (None, 0),
             (None, Runs::ActorFromZero) => (Some(Dot::new(replica.actor, 0)), 0),
@@ -381,7 +387,7 @@ impl World {
             .collect();
         let delta = replica.commit(
             ROW,
-            Payload::Run(CounterShare::of(first, sum + i128::from(by))),
+            Payload::Share(CounterShare::of(first, sum + i128::from(by))),
             superseded,
         );
         self.holds
@@ -398,18 +404,18 @@ impl World {
         let replica = &mut self.replicas[me];
         match base {
             None if self.rules.clears => {
-                let clear = Some(replica.clock.clone()); // read before the void gets its dot
+                let clear = Some(replica.clock.clone()); // read before the counter tombstone gets its dot
                 let dot = replica.next_dot();
                 replica.commit_at(
                     ROW,
                     Stamp::at(dot.counter),
-                    Payload::Void(seen),
+                    Payload::CounterTombstone(seen),
                     Vec::new(),
                     dot,
                     clear,
                 )
             }
-            None => replica.commit(ROW, Payload::Void(seen), cell.dots().collect()),
+            None => replica.commit(ROW, Payload::CounterTombstone(seen), cell.dots().collect()),
             Some(base) => replica.commit(ROW, value(base, seen), cell.dots().collect()),
         }
     }
@@ -440,13 +446,13 @@ impl World {
         }
     }
 
-    fn let_voids_go(&mut self, me: usize) -> Option<Delta> {
+    fn let_tombstones_go(&mut self, me: usize) -> Option<Delta> {
         let cell = self.replicas[me].visible(ROW);
-        let may_go = |version: &&Version| match (&version.payload, self.rules.voids) {
-            (Payload::Void(_), Voids::AllHaveIt) => self.replicas[..OWNERS]
+        let may_go = |version: &&Version| match (&version.payload, self.rules.tombstones) {
+            (Payload::CounterTombstone(_), Tombstones::AllHaveIt) => self.replicas[..OWNERS]
                 .iter()
                 .all(|owner| owner.clock.contains(version.dot)),
-            (Payload::Void(seen), Voids::WholeRule | Voids::OwnersAsked) => {
+            (Payload::CounterTombstone(seen), Tombstones::WholeRule | Tombstones::OwnersAsked) => {
                 self.is_spent(version.dot, seen)
             }
             _ => false,
@@ -460,17 +466,17 @@ impl World {
         (!spent.is_empty()).then(|| self.replicas[me].remove_dots(ROW, spent))
     }
 
-    /// When all is quiet a void stays only for the sake of a run that lives.
-    fn only_needed_voids_are_left(&self) -> Outcome {
+    /// When all is quiet a counter tombstone stays only for the sake of a share that lives.
+    fn only_needed_tombstones_are_left(&self) -> Outcome {
         let cell = self.replicas[0].visible(ROW);
         let lives = |run: Dot| {
             cell.versions()
                 .iter()
-                .filter_map(run_of)
+                .filter_map(share_of)
                 .any(|(name, _)| name == run)
         };
         let needed = |version: &Version| match &version.payload {
-            Payload::Void(seen) => seen.iter().any(|(run, ..)| lives(*run)),
+            Payload::CounterTombstone(seen) => seen.iter().any(|(run, ..)| lives(*run)),
             _ => true,
         };
         if cell.versions().iter().all(needed) {
@@ -480,9 +486,9 @@ impl World {
         }
     }
 
-    /// Every owner and every actor that it names has the void, every owner has all dots that those actors gave so far,
-    /// and none of them holds a live version of a run that it names.
-    fn is_spent(&self, void: Dot, seen: &Seen) -> bool {
+    /// Every owner and every actor that it names has the counter tombstone, every owner has all dots that those actors gave so far,
+    /// and none of them holds a live version of a share that it names.
+    fn is_spent(&self, counter_tombstone: Dot, seen: &Seen) -> bool {
         let named = |replica: &&Replica| seen.iter().any(|(run, ..)| run.actor == replica.actor);
         let (owners, stand_in) = self.replicas.split_at(OWNERS);
         let mut issued = Clock::new();
@@ -494,17 +500,18 @@ impl World {
             let cell = replica.visible(ROW);
             cell.versions()
                 .iter()
-                .filter_map(run_of)
+                .filter_map(share_of)
                 .any(|(run, _)| seen.of(run).is_some())
         };
         owners
             .iter()
             .chain(named_stand_in())
-            .all(|replica| replica.clock.contains(void))
+            .all(|replica| replica.clock.contains(counter_tombstone))
             && owners
                 .iter()
                 .all(|owner| owner.clock.covers(&issued) && !holds_run(owner))
-            && (self.rules.voids == Voids::OwnersAsked || !named_stand_in().any(holds_run))
+            && (self.rules.tombstones == Tombstones::OwnersAsked
+                || !named_stand_in().any(holds_run))
     }
 
     fn sees_replacing(&self, cell: &Cell) -> Seen {
@@ -512,7 +519,7 @@ impl World {
         let own = cell
             .versions()
             .iter()
-            .filter_map(|version| Some((run_of(version)?, version.dot.counter)));
+            .filter_map(|version| Some((share_of(version)?, version.dot.counter)));
         match self.rules.sight {
             Sight::LargerSum => own.for_each(|((run, state), counter)| {
                 note_larger(&mut seen, run, counter, state.sum)
@@ -558,12 +565,12 @@ impl World {
     }
 }
 
-/// The live versions of a replica's own runs that began after it last forgot.
+/// The live versions of a replica's own shares that began after it last forgot.
 fn own_versions<'a>(cell: &'a Cell, replica: &Replica, forgot: u64) -> Vec<(Dot, &'a Version)> {
     let runs = cell
         .versions()
         .iter()
-        .filter_map(|version| Some((run_of(version)?.0, version)));
+        .filter_map(|version| Some((share_of(version)?.0, version)));
     runs.filter(|(run, _)| run.actor == replica.actor && (run.counter > forgot || run.counter == 0))
         .collect()
 }
@@ -595,7 +602,7 @@ fn base(cell: &Cell) -> i128 {
     })
 }
 
-/// The wrong merge: the larger sum of a run is taken for the later one.
+/// The wrong merge: the larger sum of a share is taken for the later one.
 fn note_larger(seen: &mut Seen, run: Dot, counter: u64, sum: i128) {
     if seen.of(run).is_none_or(|(_, known)| known < sum) {
         seen.retain(|name| name != run);

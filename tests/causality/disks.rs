@@ -5,7 +5,7 @@ use redynamo::base::rng::Rng;
 use redynamo::model::Fault;
 use redynamo::storage::memory::DiskImage;
 
-use crate::real::{Ghost, Machine, Told, refused, settle};
+use crate::real::{Ghost, Machine, Told, converge, refused};
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::world::{below, other, take};
 
@@ -37,7 +37,7 @@ fn wrong_ways_to_come_back_are_caught() {
 
 /// What befalls a disk.
 #[derive(Debug, Clone, Copy)]
-enum Fate {
+enum WriteOutcome {
     /// The process ends; the machine goes on.
     Killed,
     /// The machine goes down: what was not synced is gone.
@@ -91,10 +91,15 @@ fn run(seed: u64, rule: Return) -> Outcome {
             }
             80..84 => backups[me] = Some(machines[me].store.snapshot()),
             84..89 => {
-                let fates = [Fate::Killed, Fate::PowerCut, Fate::RolledBack, Fate::Wiped];
-                let fate = fates[below(&mut rng, 4)];
-                befall(&mut rng, &mut machines[me], fate, backups[me].as_ref());
-                if matches!(fate, Fate::Wiped) {
+                let outcomes = [
+                    WriteOutcome::Killed,
+                    WriteOutcome::PowerCut,
+                    WriteOutcome::RolledBack,
+                    WriteOutcome::Wiped,
+                ];
+                let outcome = outcomes[below(&mut rng, 4)];
+                befall(&mut rng, &mut machines[me], outcome, backups[me].as_ref());
+                if matches!(outcome, WriteOutcome::Wiped) {
                     // A backup of another disk would be noticed by its fingerprint.
                     backups[me] = None;
                 }
@@ -102,7 +107,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
             }
             89..97 => {
                 let done = machines[me].sync_from(&machines[near]);
-                settle_doubt(&mut machines, me, near, done, rule)?;
+                resolve_doubt(&mut machines, me, near, done, rule)?;
             }
             _ => machines[me].replica.committer().sync().unwrap(),
         }
@@ -112,14 +117,14 @@ fn run(seed: u64, rule: Return) -> Outcome {
             come_back(&mut machines, me, other(&mut rng, me, 3), rule)?;
         }
     }
-    ghost.judge(&settle(&machines, KEYS)?)
+    ghost.judge(&converge(&machines, KEYS)?)
 }
 
 /// A delta arrives; whoever doubts itself because of it comes back first, and then takes it.
 fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outcome {
     let done = machines[to].apply(told).map(drop);
     let doubted = machines[to].replica.is_doubted();
-    settle_doubt(machines, to, (to + 1) % 3, done, rule)?;
+    resolve_doubt(machines, to, (to + 1) % 3, done, rule)?;
     if doubted {
         machines[to].apply(told).map(drop).map_err(refused)
     } else {
@@ -127,7 +132,7 @@ fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outco
     }
 }
 
-fn settle_doubt(
+fn resolve_doubt(
     machines: &mut [Machine],
     me: usize,
     near: usize,
@@ -142,22 +147,22 @@ fn settle_doubt(
     }
 }
 
-fn befall(rng: &mut Rng, me: &mut Machine, fate: Fate, backup: Option<&DiskImage>) {
-    let mut lost = matches!(fate, Fate::Wiped);
-    match (fate, backup) {
-        (Fate::PowerCut, _) => {
+fn befall(rng: &mut Rng, me: &mut Machine, outcome: WriteOutcome, backup: Option<&DiskImage>) {
+    let mut lost = matches!(outcome, WriteOutcome::Wiped);
+    match (outcome, backup) {
+        (WriteOutcome::PowerCut, _) => {
             let kept = below(rng, me.store.unsynced() + 1);
             lost = kept < me.store.unsynced();
             me.store.crash(kept);
         }
-        (Fate::RolledBack, Some(backup)) => me.store.restore(backup, true),
-        (Fate::Wiped, _) => me.store.wipe(),
-        (Fate::Killed | Fate::RolledBack, _) => {}
+        (WriteOutcome::RolledBack, Some(backup)) => me.store.restore(backup, true),
+        (WriteOutcome::Wiped, _) => me.store.wipe(),
+        (WriteOutcome::Killed | WriteOutcome::RolledBack, _) => {}
     }
-    me.reopen(matches!(fate, Fate::Wiped));
+    me.reopen(matches!(outcome, WriteOutcome::Wiped));
     assert!(
         me.replica.is_amnesiac() || !lost,
-        "{fate:?} was not noticed"
+        "{outcome:?} was not noticed"
     );
     assert_eq!(me.replica.is_proven(), !me.replica.is_continued());
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use redynamo::base::rng::Rng;
-use redynamo::causality::counter::{run_of, seen_by_replacing, seen_over, total};
+use redynamo::causality::counter::{seen_by_replacing, seen_over, share_of, total};
 use redynamo::causality::expiry::{Deadline, generation, of_key, of_value};
 use redynamo::causality::{Cell, CounterShare, Dot, Expiry, Payload, Stamp, Value, Version};
 
@@ -331,7 +331,7 @@ fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> 
         .iter()
         .filter(|version| !also_superseded.contains(&version.dot));
     let own = own
-        .filter_map(|version| Some((run_of(version)?, version.dot)))
+        .filter_map(|version| Some((share_of(version)?, version.dot)))
         .find(|((run, _), _)| run.actor == me.actor);
     let run = CounterShare::of(
         own.map(|((run, _), _)| run),
@@ -342,7 +342,7 @@ fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> 
         .into_iter()
         .chain(also_superseded)
         .collect();
-    commit(me, Payload::Run(run), superseded, Stamp::at(at))
+    commit(me, Payload::Share(run), superseded, Stamp::at(at))
 }
 
 fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
@@ -360,7 +360,7 @@ fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
     )
 }
 
-/// The causal delete of what has expired: the versions that the deadline hides and the expiry itself, no more. A void
+/// The causal delete of what has expired: the versions that the deadline hides and the expiry itself, no more. A counter tombstone
 /// remembers the sums.
 fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let cell = me.visible(ROW);
@@ -374,7 +374,7 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     passed.then(|| {
         commit(
             me,
-            Payload::Void(seen),
+            Payload::CounterTombstone(seen),
             gone.iter().map(|version| version.dot).collect(),
             Stamp::at(now),
         )
@@ -466,7 +466,7 @@ fn a_counter_that_is_made_anew_must_supersede_the_expiry_that_is_there() {
     let cell = one.visible(ROW);
     commit(
         &mut one,
-        Payload::Void(seen_by_replacing(cell.versions().iter())),
+        Payload::CounterTombstone(seen_by_replacing(cell.versions().iter())),
         cell.dots().collect(),
         Stamp::at(2),
     );

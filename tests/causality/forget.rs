@@ -4,7 +4,7 @@
 use redynamo::base::rng::Rng;
 use redynamo::storage::{Change, Durability, Space, Store};
 
-use crate::real::{Ghost, Machine, REGION, Sync, Told, refused, settle};
+use crate::real::{Ghost, Machine, REGION, Sync, Told, converge, refused};
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::world::{below, other, take};
 
@@ -96,7 +96,7 @@ fn run(seed: u64, rule: Forgets) -> Outcome {
             _ => machines[me].stop_and_start(),
         }
     }
-    ghost.judge(&settle(&machines, KEYS)?)
+    ghost.judge(&converge(&machines, KEYS)?)
 }
 
 /// A SET or a DEL, told to all owners and perhaps to the stand-in.

@@ -9,7 +9,7 @@ use redynamo::causality::{Clock, Dot};
 
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::world::{
-    Delta, Ghost, Replica, Row, Snapshot, Sweeping, below, other, pair, settle, take,
+    Delta, Ghost, Replica, Row, Snapshot, Sweeping, below, converge, other, pair, take,
 };
 
 /// The stand-in of the five: owners are 0, 1 and 2; 4 is an owner to be.
@@ -241,7 +241,7 @@ fn join(seed: u64, rules: Rules) -> Outcome {
             _ => {}
         }
     }
-    ghost.judge(&settle(&mut replicas)?)
+    ghost.judge(&converge(&mut replicas)?)
 }
 
 fn change(
@@ -269,7 +269,7 @@ fn begin(replicas: &[Replica], target: usize, peer: usize) -> Sync {
         target,
         peer,
         clock: theirs.clock.clone(),
-        // As the hash trees see it: what a clear hides is in neither.
+        // As the Merkle trees see it: what a clear hides is in neither.
         differing: all
             .filter(|row| mine.visible(*row) != theirs.visible(*row))
             .collect(),

@@ -1,4 +1,4 @@
-//! Collections of which two replicas have different parts: compared by digests of ever shorter stretches, they end with
+//! Collections of which two replicas have different parts: compared by digests of ever shorter key ranges, they end with
 //! what the rules say, whatever is written meanwhile; and what travels is what differs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::expiry::Deadline;
 use redynamo::causality::{Dot, Payload};
 use redynamo::model::{Draft, Fault, RowKey, Ttl};
-use redynamo::replica::{Described, RangeContents, Stretch};
+use redynamo::replica::{Described, KeyRange, RangeContents};
 
 use crate::real::{Machine, REGION, Sync, Told, refused};
 use crate::seeds::{Outcome, holds, is_caught};
@@ -33,7 +33,7 @@ impl Ghost {
         for (row, change) in &told.delta.rows {
             for version in &change.new {
                 match &version.payload {
-                    Payload::Cleared(clear) => {
+                    Payload::RangeTombstone(clear) => {
                         let of_key = self.made.iter().filter(|(dot, made)| {
                             clear.contains(**dot) && RowKey::is_of(made, row)
                         });
@@ -97,7 +97,7 @@ pub fn live(machine: &Machine) -> BTreeSet<Dot> {
         let content = cell
             .versions()
             .iter()
-            .filter(|version| !matches!(version.payload, Payload::Cleared(_)));
+            .filter(|version| !matches!(version.payload, Payload::RangeTombstone(_)));
         dots.extend(content.map(|version| version.dot));
     }
     dots
@@ -109,7 +109,7 @@ fn large_collections_end_with_what_was_added_and_not_removed_by_who_had_seen_it(
 }
 
 #[test]
-fn a_stretch_that_is_skipped_is_caught() {
+fn a_key_range_that_is_skipped_is_caught() {
     is_caught("stretches, one skipped", 10, |seed| diverge(seed, true));
 }
 
@@ -158,14 +158,14 @@ fn diverge(seed: u64, skips: bool) -> Outcome {
 }
 
 /// What messages that did not come, or a pull that ended early, leave: parts of several collections, some large beside small
-/// ones, so that stretches are cut unevenly and pages end anywhere.
+/// ones, so that key ranges are cut unevenly and pages end anywhere.
 #[test]
 fn a_pull_brings_whatever_parts_of_collections_are_missing() {
     holds("parts of collections", 300, |seed| parts(seed, false));
 }
 
 #[test]
-fn a_pull_from_a_program_that_names_no_stretch_brings_them_too() {
+fn a_pull_from_a_program_that_names_no_key_range_brings_them_too() {
     holds("parts of collections, ends by row", 100, |seed| {
         parts(seed, true)
     });
@@ -231,19 +231,19 @@ fn who_asks_out_of_order_and_would_conclude_from_a_row_is_made_to_begin_anew() {
         .replica
         .leaf(&RowKey::head(REGION.db, b"a"))
         .unwrap();
-    let Stretch { from, to } = machine.replica.stretch_of_leaf(REGION, leaf);
+    let KeyRange { from, to } = machine.replica.key_range_of_leaf(REGION, leaf);
     let middle = RowKey::element(
         &RowKey::head(REGION.db, b"a"),
         Kind::Set.tag(),
         &50u64.to_be_bytes(),
     );
     let described = |from: &Bytes, to: &Bytes| {
-        let stretch = Stretch {
+        let key_range = KeyRange {
             from: from.clone(),
             to: to.clone(),
         };
         Described {
-            stretch,
+            key_range,
             said: RangeContents::Rows(Vec::new()),
         }
     };

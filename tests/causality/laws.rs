@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use redynamo::base::codec::Reader;
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
-use redynamo::causality::counter::{run_of, seen_by_replacing};
+use redynamo::causality::counter::{seen_by_replacing, share_of};
 use redynamo::causality::expiry::generation;
 use redynamo::causality::{
     Cell, Clock, CounterShare, Dot, Expiry, Payload, RowChange, Stamp, Value,
@@ -125,7 +125,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
             let runs = cell
                 .versions()
                 .iter()
-                .filter_map(|version| Some((run_of(version)?, version.dot)));
+                .filter_map(|version| Some((share_of(version)?, version.dot)));
             let own = runs
                 .filter(|((run, _), _)| run.actor == me.actor)
                 .max_by_key(|(_, dot)| dot.counter);
@@ -133,11 +133,11 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
             let run = CounterShare::of(own.map(|((run, _), _)| run), sum);
             me.commit(
                 row,
-                Payload::Run(run),
+                Payload::Share(run),
                 own.map(|(_, dot)| dot).into_iter().collect(),
             )
         }
-        Event::Delete => me.commit(row, Payload::Void(seen), all),
+        Event::Delete => me.commit(row, Payload::CounterTombstone(seen), all),
         Event::Expire(deadline) => {
             let generations = cell
                 .versions()

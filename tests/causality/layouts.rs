@@ -28,7 +28,7 @@ enum Rule {
     /// Who does not own a partition any more forgets it while others still read it.
     DropsEarly,
     /// Whoever was removed still counts as one who is to own something.
-    NobodyInherits,
+    NoReplacementOwners,
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn changes_end_although_all_who_were_to_own_something_are_gone_for_good() {
         change_of_one_copy(seed, Rule::Right)
     });
     is_caught("layout changes, NobodyInherits", 600, |seed| {
-        change_of_one_copy(seed, Rule::NobodyInherits)
+        change_of_one_copy(seed, Rule::NoReplacementOwners)
     });
     is_caught("layout changes of one copy, PullsNothing", 600, |seed| {
         change_of_one_copy(seed, Rule::PullsNothing)
@@ -197,11 +197,11 @@ impl World {
     fn begin(&mut self, by: usize) {
         let force = self.nodes[by].knows.in_force();
         let owners = force.layout.owners(KEY).to_vec();
-        let also = force.also.get(&KEY).cloned().unwrap_or_default();
+        let pending_owners = force.pending_owners.get(&KEY).cloned().unwrap_or_default();
         let writes = self.rng.chance(0.5);
         self.written += u32::from(writes);
         let mut to_ask = owners;
-        to_ask.extend(if writes { also } else { Vec::new() });
+        to_ask.extend(if writes { pending_owners } else { Vec::new() });
         to_ask.sort_unstable();
         to_ask.dedup();
         self.rng.shuffle(&mut to_ask);
@@ -245,13 +245,15 @@ impl World {
             doing.asked.insert(node);
         }
         let have = |owners: &[NodeId]| owners.iter().filter(|id| doing.asked.contains(id)).count();
-        let also = doing
+        let pending_owners = doing
             .force
-            .also
+            .pending_owners
             .get(&KEY)
             .filter(|_| doing.row.is_some() && self.rule != Rule::OneQuorum);
         let enough = |owners: &[NodeId]| have(owners) >= self.quorum.min(owners.len());
-        if !enough(doing.force.layout.owners(KEY)) || !also.is_none_or(|also| enough(also)) {
+        if !enough(doing.force.layout.owners(KEY))
+            || !pending_owners.is_none_or(|pending_owners| enough(pending_owners))
+        {
             self.doing.push(doing);
             return Ok(());
         }
@@ -287,7 +289,11 @@ impl World {
         let now = knows.in_force();
         let held = |owners: &[NodeId]| owners.contains(id);
         let reads = held(now.layout.owners(KEY));
-        let holds = reads || now.also.get(&KEY).is_some_and(|also| held(also));
+        let holds = reads
+            || now
+                .pending_owners
+                .get(&KEY)
+                .is_some_and(|pending_owners| held(pending_owners));
         if !holds || (self.rule == Rule::DropsEarly && !reads) {
             let given = std::mem::take(rows);
             // It gives back first.
@@ -367,7 +373,7 @@ impl World {
         if self.gone.len() < 3 {
             self.gone.insert(id);
             self.doing.retain(|doing| self.nodes[doing.by].id != id);
-            if self.rule != Rule::NobodyInherits {
+            if self.rule != Rule::NoReplacementOwners {
                 self.nodes[by].knows.remove(id);
             }
         }
@@ -381,8 +387,8 @@ impl World {
         // What it had and nobody was answered for yet is another experiment's.
         self.doing.retain(|doing| !doing.asked.contains(&id));
         self.nodes[at].rows.clear();
-        let also = force.also.get(&KEY).cloned().unwrap_or_default();
-        for owners in [force.layout.owners(KEY).to_vec(), also]
+        let pending_owners = force.pending_owners.get(&KEY).cloned().unwrap_or_default();
+        for owners in [force.layout.owners(KEY).to_vec(), pending_owners]
             .into_iter()
             .filter(|owners| owners.contains(&id))
         {
@@ -412,7 +418,7 @@ impl World {
 
     fn calm(&mut self) -> Outcome {
         self.now = u64::MAX;
-        if self.rule != Rule::NobodyInherits {
+        if self.rule != Rule::NoReplacementOwners {
             self.remove_again();
         }
         for _ in 0..40 {

@@ -6,7 +6,7 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::Clock;
 
 use crate::seeds::{Outcome, holds, is_caught};
-use crate::world::{Ghost, Replica, Row, Snapshot, below, broadcast, other, pair, settle, take};
+use crate::world::{Ghost, Replica, Row, Snapshot, below, broadcast, converge, other, pair, take};
 
 #[test]
 fn nothing_is_lost_or_resurrected_by_a_lossy_network_and_stale_interleaved_syncs() {
@@ -66,11 +66,11 @@ fn lossy_network(seed: u64) -> Outcome {
                 let Some((to, delta)) = take(&mut rng, &mut network) else {
                     continue;
                 };
-                let fate = rng.below(100);
-                if fate >= 15 {
+                let outcome = rng.below(100);
+                if outcome >= 15 {
                     replicas[to].apply(&delta);
                 }
-                if (15..25).contains(&fate) {
+                if (15..25).contains(&outcome) {
                     network.push((to, delta)); // arrives once more
                 }
             }
@@ -82,12 +82,12 @@ fn lossy_network(seed: u64) -> Outcome {
             _ => step_sync(&mut rng, &mut replicas, &mut syncs),
         }
     }
-    ghost.judge(&settle(&mut replicas)?)
+    ghost.judge(&converge(&mut replicas)?)
 }
 
 fn begin_sync(replicas: &[Replica], target: usize, peer: usize) -> Sync {
     let (peer, mine) = (replicas[peer].snapshot(), &replicas[target].rows);
-    // Equal rows are passed over now, as the hash tree passes over them.
+    // Equal rows are passed over now, as the Merkle tree passes over them.
     let all = peer.rows.keys().chain(mine.keys()).copied();
     let differing = all
         .filter(|row| peer.rows.get(row) != mine.get(row))
@@ -188,7 +188,7 @@ fn failing_disks(seed: u64, rule: Disks) -> Outcome {
             _ => {}
         }
     }
-    ghost.judge(&settle(&mut replicas)?)
+    ghost.judge(&converge(&mut replicas)?)
 }
 
 fn roll_back(

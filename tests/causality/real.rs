@@ -276,9 +276,9 @@ pub struct Sync {
     pub page: usize,
     /// Wrong when set: what the sides forget meanwhile is not noticed.
     pub blind: bool,
-    /// Wrong when set: now and then a stretch that differs is taken for equal.
+    /// Wrong when set: now and then a key range that differs is taken for equal.
     pub skips: bool,
-    /// The peer's program names the row that a page ends before, and not in which stretch.
+    /// The peer's program names the row that a page ends before, and not in which key range.
     pub by_row: bool,
     /// What it took.
     pub traffic: Traffic,
@@ -316,10 +316,10 @@ impl Sync {
             .filter(differs)
             .map(|leaf| (leaf as u16, *theirs.get(leaf).unwrap_or(&0)));
         let differed: Vec<(u16, u128)> = differed.collect();
-        let stretches = differed
+        let key_ranges = differed
             .iter()
-            .map(|(leaf, _)| me.replica.stretch_of_leaf(REGION, *leaf));
-        let (comparison, traffic) = (Comparison::of(stretches), Traffic::default());
+            .map(|(leaf, _)| me.replica.key_range_of_leaf(REGION, *leaf));
+        let (comparison, traffic) = (Comparison::of(key_ranges), Traffic::default());
         let peer = Arc::new(snapshot);
         let pulling = me.replica.begin_pull(REGION, &peer);
         let (checks, flaw) = (false, None);
@@ -344,18 +344,18 @@ impl Sync {
         peer.commit();
         me.commit();
         let rows = match self.comparison.next(&me.replica, REGION, &self.peer)? {
-            Next::Ask(stretches) => {
-                let mut found = peer.replica.compare(REGION, &stretches, self.page)?;
+            Next::Ask(key_ranges) => {
+                let mut found = peer.replica.compare(REGION, &key_ranges, self.page)?;
                 if found.incarnation != self.peer.incarnation && !self.blind {
                     return Ok(false);
                 }
                 if self.skips {
-                    found.apart.pop();
+                    found.differing.pop();
                 }
                 if self.by_row {
-                    found = found.by_row(&stretches);
+                    found = found.by_row(&key_ranges);
                 }
-                self.count(stretches, &found);
+                self.count(key_ranges, &found);
                 if let Some((Flaw::CutOff, rng)) = &mut self.flaw
                     && rng.chance(0.3)
                 {
@@ -430,13 +430,13 @@ impl Sync {
         Ok(missing.is_empty())
     }
 
-    fn count(&mut self, stretches: Vec<Described>, found: &RangeFindings) {
+    fn count(&mut self, key_ranges: Vec<Described>, found: &RangeFindings) {
         let (mut asked, mut answered) = (BytesMut::new(), BytesMut::new());
-        self.traffic.read += rows_said(&stretches);
+        self.traffic.read += rows_said(&key_ranges);
         Request::Compare {
             region: REGION,
-            stretches,
-            settling: false,
+            key_ranges,
+            catch_up: false,
             names_end: true,
         }
         .put(FEATURES, &mut asked);
@@ -454,7 +454,7 @@ impl Sync {
 }
 
 /// Syncs everyone with everyone until all must be equal, and says which dots live.
-pub fn settle(machines: &[Machine], keys: u8) -> Result<BTreeSet<Dot>, &'static str> {
+pub fn converge(machines: &[Machine], keys: u8) -> Result<BTreeSet<Dot>, &'static str> {
     for _ in 0..3 {
         for me in machines {
             for peer in machines.iter().filter(|peer| !std::ptr::eq(*peer, me)) {

@@ -3,9 +3,9 @@
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::base::rng::Rng;
-use redynamo::model::{Draft, Fate, Fault};
+use redynamo::model::{Draft, Fault, WriteOutcome};
 
-use crate::real::{Machine, REGION, Told, refused, set, settle};
+use crate::real::{Machine, REGION, Told, converge, refused, set};
 use crate::seeds::{Outcome, holds, is_caught};
 use crate::world::{below, other, take};
 
@@ -152,11 +152,11 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
             }
             all.take_over(&mut rng, me, 0, rule == Takeover::TermsOfItsOwn)
                 .map_err(refused)?;
-            let fate = all.machines[me]
+            let outcome = all.machines[me]
                 .replica
-                .fate(REGION, &told.delta, 0)
+                .outcome(REGION, &told.delta, 0)
                 .map_err(refused)?;
-            if rule != Takeover::TermsUnlessItStands || fate != Fate::Stands {
+            if rule != Takeover::TermsUnlessItStands || outcome != WriteOutcome::Stands {
                 let again = all.machines[me]
                     .run_again(&told.delta, |draft| set(draft, 0, &value))
                     .map_err(refused)?;
@@ -172,7 +172,7 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
             late.remove(0);
         }
     }
-    if settle(&all.machines, 1)?.len() == 1 {
+    if converge(&all.machines, 1)?.len() == 1 {
         Ok(())
     } else {
         Err("siblings of a sequential client")
@@ -302,11 +302,11 @@ fn step(
     }
     one.rounds += 1;
     all.ask(rng, me, rule)?;
-    let fate = all.machines[me].replica.fate(REGION, &told.delta, 0)?;
-    match fate {
-        Fate::Replaced if rule.replaced_is_won => one.answer = Some(true),
-        Fate::Stands => one.tell(me, (true, Some(told.clone()))),
-        Fate::Replaced | Fate::Contested => {
+    let outcome = all.machines[me].replica.outcome(REGION, &told.delta, 0)?;
+    match outcome {
+        WriteOutcome::Replaced if rule.replaced_is_won => one.answer = Some(true),
+        WriteOutcome::Stands => one.tell(me, (true, Some(told.clone()))),
+        WriteOutcome::Replaced | WriteOutcome::Contested => {
             let again = all.machines[me].run_again(&told.delta, |draft| nx(draft, me))?;
             if let Some(withdrawal) = again.1.as_ref().filter(|_| !again.0) {
                 (0..3)

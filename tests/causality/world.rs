@@ -413,7 +413,7 @@ impl Ghost {
 }
 
 /// Syncs everyone with everyone until all must be equal, and says which dots live.
-pub fn settle(replicas: &mut [Replica]) -> Result<BTreeSet<Dot>, &'static str> {
+pub fn converge(replicas: &mut [Replica]) -> Result<BTreeSet<Dot>, &'static str> {
     for _ in 0..3 {
         for me in 0..replicas.len() {
             for peer in (0..replicas.len()).filter(|peer| *peer != me) {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, PATIENCE, program};
+use super::process::{Cluster, Node, TIMEOUT, program};
 use super::wire::{Value, Wire};
 
 /// Waits until what was begun with a backup has ended, and answers how it stands.
@@ -17,7 +17,7 @@ fn wait_for_backup(wire: &mut Wire) -> Value {
         if matches!(status.field("running").text().as_str(), "0" | "f") {
             return status;
         }
-        assert!(began.elapsed() < PATIENCE, "{status:?}");
+        assert!(began.elapsed() < TIMEOUT, "{status:?}");
         sleep(Duration::from_millis(20));
     }
 }

@@ -13,7 +13,7 @@ use rustls::{
 };
 use tempfile::TempDir;
 
-use super::process::{Node, PATIENCE, free_ports};
+use super::process::{Node, TIMEOUT, free_ports};
 
 pub type Encrypted = StreamOwned<ClientConnection, TcpStream>;
 
@@ -111,7 +111,7 @@ impl Certificates {
 
 pub fn connect(client: &Arc<ClientConfig>, port: u16) -> Encrypted {
     let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     StreamOwned::new(
         ClientConnection::new(client.clone(), Ipv4Addr::LOCALHOST.into()).unwrap(),
         socket,

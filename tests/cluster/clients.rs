@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 
-use super::process::{Node, PATIENCE, free_ports, signal};
+use super::process::{Node, TIMEOUT, free_ports, signal};
 use super::wire::{Value, Wire};
 
 /// The first line of what the admin port answers.
@@ -24,12 +24,12 @@ fn a_node_that_waits_to_join_tells_its_clients_and_serves_them_as_soon_as_it_has
         "second",
         &["--join", &format!("127.0.0.1:{}", first.peer_port)],
     );
-    let [face] = free_ports();
+    let [mode] = free_ports();
     second
         .words
-        .extend(["--cluster-port".to_owned(), face.to_string()]);
+        .extend(["--cluster-port".to_owned(), mode.to_string()]);
     second.start().wait_until_it_says("Not joined yet");
-    let (mut plain, mut clustered) = (second.wire(), Wire::to(face));
+    let (mut plain, mut clustered) = (second.wire(), Wire::to(mode));
     for wire in [&mut plain, &mut clustered] {
         assert_eq!(wire.say("HELLO 3").field("server"), &"redis".into());
         for line in ["PING", "GET k", "SET k v", "CLUSTER SLOTS", "DBSIZE"] {
@@ -121,16 +121,16 @@ fn a_hangup_ends_no_node() {
 fn what_a_web_page_posts_is_run_at_no_port_and_leaves_a_line_in_the_log() {
     const WARNING: &str = "Possible SECURITY ATTACK detected";
     let parent = tempfile::tempdir().unwrap();
-    let [face] = free_ports();
+    let [mode] = free_ports();
     let mut node = Node::new(
         parent.path(),
         "visited",
-        &["--cluster-port", &face.to_string()],
+        &["--cluster-port", &mode.to_string()],
     );
     node.serve();
-    for (port, warned) in [(node.port, 1), (face, 2), (node.peer_port, 2)] {
+    for (port, warned) in [(node.port, 1), (mode, 2), (node.peer_port, 2)] {
         let mut page = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-        page.set_read_timeout(Some(PATIENCE)).unwrap();
+        page.set_read_timeout(Some(TIMEOUT)).unwrap();
         let from = page.local_addr().unwrap();
         page.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET pwned yes\r\n")
             .unwrap();

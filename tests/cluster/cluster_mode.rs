@@ -1,12 +1,12 @@
-//! The cluster face: what every node says of the slots, what it answers for its own, and the nudge after a change.
+//! Cluster mode: what every node says of the slots, what it answers for its own, and the slot refresh after a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, PATIENCE, free_ports};
+use super::process::{Cluster, Node, TIMEOUT, free_ports};
 use super::wire::{Value, Wire, request};
 
-/// Nodes with both faces.
+/// Nodes with both modes.
 pub(super) fn cluster_of(count: usize) -> Cluster {
     Cluster::placed(count, &[], |node| {
         let [port] = free_ports();
@@ -15,7 +15,7 @@ pub(super) fn cluster_of(count: usize) -> Cluster {
     })
 }
 
-fn face_of(node: &Node) -> u16 {
+fn mode_of(node: &Node) -> u16 {
     let at = node
         .words
         .iter()
@@ -24,8 +24,8 @@ fn face_of(node: &Node) -> u16 {
     node.words[at + 1].parse().unwrap()
 }
 
-pub(super) fn faces(cluster: &Cluster) -> Vec<u16> {
-    cluster.nodes.iter().map(face_of).collect()
+pub(super) fn modes(cluster: &Cluster) -> Vec<u16> {
+    cluster.nodes.iter().map(mode_of).collect()
 }
 
 /// First slot, last slot, port.
@@ -54,7 +54,7 @@ fn owner(slots: &[(i64, i64, u16)], slot: i64) -> u16 {
 #[test]
 fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
     let cluster = cluster_of(3);
-    let views: BTreeSet<Vec<(i64, i64, u16)>> = faces(&cluster)
+    let views: BTreeSet<Vec<(i64, i64, u16)>> = modes(&cluster)
         .into_iter()
         .map(|port| slots(&mut Wire::to(port)))
         .collect();
@@ -71,7 +71,7 @@ fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
         "neighbours of one node stand together"
     );
     let ports: BTreeSet<u16> = view.iter().map(|row| row.2).collect();
-    assert_eq!(ports, faces(&cluster).into_iter().collect());
+    assert_eq!(ports, modes(&cluster).into_iter().collect());
     let lines = |port: u16| {
         Wire::to(port)
             .say("CLUSTER NODES")
@@ -79,12 +79,12 @@ fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
             .replace("myself,", "")
     };
     assert!(
-        faces(&cluster)
+        modes(&cluster)
             .into_iter()
-            .all(|port| lines(port) == lines(face_of(&cluster.nodes[0])))
+            .all(|port| lines(port) == lines(mode_of(&cluster.nodes[0])))
     );
     for node in &cluster.nodes {
-        let mut wire = Wire::to(face_of(node));
+        let mut wire = Wire::to(mode_of(node));
         assert!(
             wire.say("CLUSTER INFO")
                 .text()
@@ -93,7 +93,7 @@ fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
         let id = wire.say("CLUSTER MYID").text();
         let mine = format!(
             "{id} 127.0.0.1:{}@{} myself,master - 0 0 ",
-            face_of(node),
+            mode_of(node),
             node.peer_port
         );
         assert!(wire.say("CLUSTER NODES").text().contains(&mine));
@@ -107,15 +107,15 @@ fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
 }
 
 #[test]
-fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
+fn each_node_in_cluster_mode_has_its_own_keys_and_takes_all() {
     let cluster = cluster_of(3);
     let mut plain = cluster.nodes[0].wire();
     let mut keys: BTreeSet<String> = (0..200).map(|number| format!("key:{number}")).collect();
     keys.iter()
         .for_each(|key| assert_eq!(plain.say(&format!("SET {key} v")), "OK".into()));
-    let view = slots(&mut Wire::to(face_of(&cluster.nodes[0])));
+    let view = slots(&mut Wire::to(mode_of(&cluster.nodes[0])));
     let (mut sum, mut scanned) = (0, BTreeSet::new());
-    for port in faces(&cluster) {
+    for port in modes(&cluster) {
         let mut wire = Wire::to(port);
         sum += wire.say("DBSIZE").int();
         let mut cursor = "0".to_owned();
@@ -138,7 +138,7 @@ fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
         );
     }
     assert_eq!((sum, scanned), (200, keys.clone()));
-    let mut wire = Wire::to(face_of(&cluster.nodes[0]));
+    let mut wire = Wire::to(mode_of(&cluster.nodes[0]));
     let slot = wire.say("CLUSTER KEYSLOT key:1").int();
     assert_eq!(
         wire.say(&format!("CLUSTER COUNTKEYSINSLOT {slot}")),
@@ -169,7 +169,7 @@ fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
         0 < left && left < keys.len() as i64,
         "only what it answers for: {left}"
     );
-    faces(&cluster)
+    modes(&cluster)
         .into_iter()
         .for_each(|port| drop(Wire::to(port).say("FLUSHALL")));
     assert_eq!(plain.say("DBSIZE"), Value::Int(0));
@@ -179,7 +179,7 @@ fn each_node_of_the_face_has_its_own_keys_and_takes_all() {
 #[test]
 fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are() {
     let mut cluster = cluster_of(3);
-    let [one, other, dead] = faces(&cluster)[..] else {
+    let [one, other, dead] = modes(&cluster)[..] else {
         panic!("three nodes")
     };
     let before = slots(&mut Wire::to(one));
@@ -294,7 +294,7 @@ impl GoRedis {
 #[test]
 fn who_heeds_none_of_the_notices_that_it_asked_for_finds_the_keys_of_a_dead_node() {
     let mut cluster = cluster_of(3);
-    let mut plain = Wire::to(faces(&cluster)[0]);
+    let mut plain = Wire::to(modes(&cluster)[0]);
     let keys: Vec<(String, i64)> = (0..60)
         .map(|number| format!("key:{number}"))
         .map(|key| {
@@ -304,7 +304,7 @@ fn who_heeds_none_of_the_notices_that_it_asked_for_finds_the_keys_of_a_dead_node
             )
         })
         .collect();
-    let mut client = GoRedis::to(faces(&cluster)[0]);
+    let mut client = GoRedis::to(modes(&cluster)[0]);
     keys.iter()
         .for_each(|(key, slot)| assert_eq!(client.get(key, *slot), Ok(Value::Nil)));
     cluster.nodes[2].kill();
@@ -335,7 +335,7 @@ fn cluster_clients_are_told_the_port_that_is_announced() {
         node.words
             .extend(["--cluster-port".to_owned(), port.to_string()]);
     });
-    let mut wire = Wire::to(face_of(&cluster.nodes[0]));
+    let mut wire = Wire::to(mode_of(&cluster.nodes[0]));
     assert_eq!(slots(&mut wire), [(0, 16383, 1234)]);
     assert!(wire.say("CLUSTER NODES").text().contains(" 10.0.0.7:1234@"));
 }
@@ -349,7 +349,7 @@ fn until_moved(wire: &mut Wire, line: &str) -> String {
             assert!(text.starts_with("MOVED "), "{text}");
             return text;
         }
-        assert!(began.elapsed() < PATIENCE, "no nudge");
+        assert!(began.elapsed() < TIMEOUT, "no nudge");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -357,7 +357,7 @@ fn until_moved(wire: &mut Wire, line: &str) -> String {
 #[test]
 fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
     let mut cluster = cluster_of(3);
-    let (survivor, other) = (face_of(&cluster.nodes[0]), face_of(&cluster.nodes[1]));
+    let (survivor, other) = (mode_of(&cluster.nodes[0]), mode_of(&cluster.nodes[1]));
     let (mut wire, mut unaware, mut plain) = (
         Wire::to(survivor),
         Wire::to(survivor),
@@ -425,7 +425,7 @@ fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
 #[test]
 fn who_does_not_ask_for_the_slots_of_a_dead_node_is_told_again() {
     let mut cluster = cluster_of(3);
-    let [mut wire, mut other] = [0, 1].map(|node| Wire::to(face_of(&cluster.nodes[node])));
+    let [mut wire, mut other] = [0, 1].map(|node| Wire::to(mode_of(&cluster.nodes[node])));
     wire.say("SET key:1 v");
     cluster.nodes[2].kill();
     for wire in [&mut wire, &mut other] {

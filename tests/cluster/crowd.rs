@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{ALONE, Cluster, PATIENCE};
+use super::process::{ALONE, Cluster, TIMEOUT};
 use super::wire::{Value, request};
 
 /// A job is added: a hash of its own, a place in line, a note in a stream. All in different partitions.
@@ -109,7 +109,7 @@ fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
                 while began.elapsed() < Duration::from_millis(500)
                     || written.load(Ordering::Relaxed) < before + 1_000
                 {
-                    assert!(began.elapsed() < PATIENCE, "nobody writes");
+                    assert!(began.elapsed() < TIMEOUT, "nobody writes");
                     sleep(Duration::from_millis(10));
                 }
                 let asked = Instant::now();

@@ -13,7 +13,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use super::bucket::{fails, succeeds};
-use super::process::{ALONE, Cluster, Node, PATIENCE};
+use super::process::{ALONE, Cluster, Node, TIMEOUT};
 use super::skip::skip;
 use super::wire::{Value, Wire, request};
 
@@ -105,7 +105,7 @@ fn write_until_refused(wire: &mut Wire, first: usize) -> (usize, String) {
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(began.elapsed() < TIMEOUT, "not in time: {what}");
         sleep(Duration::from_millis(20));
     }
 }
@@ -689,7 +689,7 @@ impl Injection {
         };
         let began = Instant::now();
         while traced() {
-            if child.try_wait().unwrap().is_some() || began.elapsed() > PATIENCE {
+            if child.try_wait().unwrap().is_some() || began.elapsed() > TIMEOUT {
                 skip("strace may not trace other processes here");
                 return None;
             }
@@ -784,12 +784,11 @@ fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_ser
     node.serve();
     let mut wire = node.wire();
     assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let journal = fs::read_dir(node.dir.join("journal"))
+    let wal = fs::read_dir(node.dir.join("journal"))
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    let journal: Vec<PathBuf> = journal.collect();
-    let Some(hanging) =
-        Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &journal)
+    let wal: Vec<PathBuf> = wal.collect();
+    let Some(hanging) = Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal)
     else {
         return;
     };
@@ -799,7 +798,7 @@ fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_ser
         .iter()
         .any(|said| node.log().contains(said))
     {
-        assert!(began.elapsed() < PATIENCE, "{}", node.log());
+        assert!(began.elapsed() < TIMEOUT, "{}", node.log());
         sleep(Duration::from_millis(20));
     }
     drop(hanging);

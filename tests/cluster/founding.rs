@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-use super::process::{Node, PATIENCE};
+use super::process::{Node, TIMEOUT};
 use super::wire::Value;
 
 fn at(node: &Node) -> String {
@@ -20,7 +20,7 @@ fn wait_for_value(node: &mut Node, key: &str, wanted: &str) {
             return;
         }
         assert!(
-            began.elapsed() < PATIENCE && node.ended().is_none(),
+            began.elapsed() < TIMEOUT && node.ended().is_none(),
             "{read:?}, {}",
             node.log()
         );

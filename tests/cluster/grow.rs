@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use redynamo::base::rng::Rng;
 use tempfile::TempDir;
 
-use super::process::{ALONE, Node, PATIENCE};
+use super::process::{ALONE, Node, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
 /// Clients that go on writing and reading.
@@ -98,7 +98,7 @@ impl Growing {
                     break;
                 }
                 assert!(
-                    began.elapsed() < PATIENCE * 5 + longer(),
+                    began.elapsed() < TIMEOUT * 5 + longer(),
                     "{}: {layout:?}",
                     self.nodes[at].name
                 );
@@ -111,7 +111,7 @@ impl Growing {
     fn wait_until_staged(&self, at: usize, count: usize) {
         let began = Instant::now();
         while self.layout(at).field("staged").items().len() < count {
-            assert!(began.elapsed() < PATIENCE, "{:?}", self.layout(at));
+            assert!(began.elapsed() < TIMEOUT, "{:?}", self.layout(at));
             sleep(Duration::from_millis(20));
         }
     }
@@ -319,7 +319,7 @@ impl Client {
                 _ => self.wire = None,
             }
             self.told.retried.fetch_add(1, Ordering::Relaxed);
-            assert!(began.elapsed() < PATIENCE, "{words:?} is not answered");
+            assert!(began.elapsed() < TIMEOUT, "{words:?} is not answered");
             sleep(Duration::from_millis(10));
         }
     }
@@ -425,7 +425,7 @@ fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
             .count()
     };
     while owns(&cluster.layout(0)) < 4 {
-        assert!(began.elapsed() < PATIENCE, "{:?}", cluster.layout(0));
+        assert!(began.elapsed() < TIMEOUT, "{:?}", cluster.layout(0));
         sleep(Duration::from_millis(50));
     }
     let version = cluster.layout(0).field("version").int();
@@ -437,7 +437,7 @@ fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
     let began = Instant::now();
     while let Value::Error(why) = cluster.nodes[0].wire().say(replace) {
         assert!(
-            why.contains("is live") && began.elapsed() < PATIENCE,
+            why.contains("is live") && began.elapsed() < TIMEOUT,
             "{why}"
         );
         sleep(Duration::from_millis(100));
@@ -493,7 +493,7 @@ fn a_drained_node_that_joins_again_takes_its_share_again() {
         // The layout before it may be on its way still.
         while wire.say(&format!("DYNAMO.{order}")) != Value::from("OK") {
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "{order}: {:?}",
                 wire.say("DYNAMO.LAYOUT")
             );
@@ -501,7 +501,7 @@ fn a_drained_node_that_joins_again_takes_its_share_again() {
         }
         while (owned(&mut wire) > 0) != owns {
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "{order}: {:?}",
                 wire.say("DYNAMO.LAYOUT")
             );

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use redynamo::base::rng::Rng;
 
-use super::process::{ALONE, Cluster, PATIENCE, holdings};
+use super::process::{ALONE, Cluster, TIMEOUT, holdings};
 use super::wire::{Value, Wire, request};
 
 /// Clients that write, as many on each node.
@@ -87,7 +87,7 @@ impl Library {
             .get_connection_with_timeout(Duration::from_secs(5))
             .ok()?;
         connection
-            .set_read_timeout(Some(super::wire::PATIENCE))
+            .set_read_timeout(Some(super::wire::TIMEOUT))
             .unwrap();
         Some(Library(connection))
     }
@@ -204,7 +204,7 @@ struct Versions {
 }
 
 /// All that a client did.
-struct Journal {
+struct ClientLog {
     sets: Vec<(u64, Outcome)>,
     pairs: Vec<(u64, Outcome)>,
     rewritten: BTreeMap<u64, Versions>,
@@ -221,11 +221,11 @@ struct Worker<'t> {
     /// Whom it talks to now, counted from its own node.
     away: usize,
     client: Option<Box<dyn Client>>,
-    journal: Journal,
+    client_log: ClientLog,
 }
 
 impl Worker<'_> {
-    fn work(mut self, share: u64, done: &AtomicU64) -> Journal {
+    fn work(mut self, share: u64, done: &AtomicU64) -> ClientLog {
         let mut rng = Rng::new(self.name as u64);
         let mut ops = Vec::new();
         for id in 0..share {
@@ -272,7 +272,7 @@ impl Worker<'_> {
                 self.client = None;
             }
         }
-        self.journal
+        self.client_log
     }
 
     /// The connection, made anew if need be, to the next node that accepts one.
@@ -287,7 +287,7 @@ impl Worker<'_> {
                     .map(|wire| Box::new(Pipeline(wire)) as Box<dyn Client>),
             };
             if self.client.is_none() {
-                assert!(began.elapsed() < PATIENCE, "no node accepts connections");
+                assert!(began.elapsed() < TIMEOUT, "no node accepts connections");
                 self.away += 1;
                 sleep(Duration::from_millis(5));
             }
@@ -297,19 +297,19 @@ impl Worker<'_> {
 
     fn note(&mut self, op: Op, outcome: Outcome) {
         if let Outcome::Refused(why) | Outcome::Unknown(why) = &outcome {
-            self.journal.failures.push((Instant::now(), why.clone()));
+            self.client_log.failures.push((Instant::now(), why.clone()));
         }
         match op {
-            Op::Set(id) => self.journal.sets.push((id, outcome)),
-            Op::Pair(id) => self.journal.pairs.push((id, outcome)),
+            Op::Set(id) => self.client_log.sets.push((id, outcome)),
+            Op::Pair(id) => self.client_log.pairs.push((id, outcome)),
             Op::Append { key, id } => self
-                .journal
+                .client_log
                 .appended
                 .entry(key)
                 .or_default()
                 .push((id, outcome)),
             Op::Rewrite { key, version } => {
-                let versions = self.journal.rewritten.entry(key).or_default();
+                let versions = self.client_log.rewritten.entry(key).or_default();
                 match outcome {
                     Outcome::Done => versions.acknowledged = version,
                     Outcome::Unknown(_) => versions.unknown.push(version),
@@ -317,7 +317,7 @@ impl Worker<'_> {
                 }
             }
             Op::Increment(counter) => {
-                let (acknowledged, unknown) = &mut self.journal.increments[counter];
+                let (acknowledged, unknown) = &mut self.client_log.increments[counter];
                 match outcome {
                     Outcome::Done => *acknowledged += 1,
                     Outcome::Unknown(_) => *unknown += 1,
@@ -335,18 +335,18 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
         .unwrap_or_else(|poisoned| poisoned.into_inner());
     let mut cluster = Cluster::of(3, &[]);
     let began = Instant::now();
-    let (journals, deaths) = write_while_nodes_die(&mut cluster);
+    let (client_logs, deaths) = write_while_nodes_die(&mut cluster);
     let wrote = began.elapsed();
-    report(&journals, &deaths);
+    report(&client_logs, &deaths);
     cluster.wait_until_whole();
     thread::scope(|scope| {
         for port in cluster.ports() {
-            let journals = &journals;
-            scope.spawn(move || check(port, journals));
+            let client_logs = &client_logs;
+            scope.spawn(move || check(port, client_logs));
         }
     });
     let checked = began.elapsed();
-    wait_until_replicas_agree(&cluster, &journals);
+    wait_until_replicas_agree(&cluster, &client_logs);
     eprintln!(
         "wrote for {wrote:?}, had checked after {checked:?}, replicas agreed after {:?}",
         began.elapsed()
@@ -356,7 +356,9 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
             .iter()
             .any(|death| at >= death && at.duration_since(*death) <= GRACE)
     };
-    let failures = journals.iter().flat_map(|journal| &journal.failures);
+    let failures = client_logs
+        .iter()
+        .flat_map(|client_log| &client_log.failures);
     let late: Vec<_> = failures
         .filter(|(at, _)| is_late(at))
         .map(|(at, why)| (at.duration_since(began), why))
@@ -369,15 +371,15 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
     );
 }
 
-/// Every client's journal, and when nodes died.
-fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<Journal>, Vec<Instant>) {
+/// Every client's log, and when nodes died.
+fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<ClientLog>, Vec<Instant>) {
     let (share, ports, done) = (keys() / WORKERS as u64, cluster.ports(), AtomicU64::new(0));
     let total = share * WORKERS as u64 * 19 / 10;
     let (ports, done) = (&ports, &done);
     thread::scope(|scope| {
         let workers: Vec<_> = (0..WORKERS)
             .map(|name| {
-                let journal = Journal {
+                let client_log = ClientLog {
                     sets: Vec::new(),
                     pairs: Vec::new(),
                     rewritten: BTreeMap::new(),
@@ -391,7 +393,7 @@ fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<Journal>, Vec<Instant>) 
                         ports,
                         away: 0,
                         client: None,
-                        journal,
+                        client_log,
                     }
                     .work(share, done)
                 })
@@ -426,8 +428,8 @@ fn wait_for(done: &AtomicU64, wanted: u64) {
             last = (Instant::now(), now);
         }
         assert!(
-            last.0.elapsed() < PATIENCE,
-            "nothing was done for {PATIENCE:?}, after {now} of {wanted}"
+            last.0.elapsed() < TIMEOUT,
+            "nothing was done for {TIMEOUT:?}, after {now} of {wanted}"
         );
         sleep(Duration::from_millis(2));
     }
@@ -440,16 +442,16 @@ fn since(deaths: &[Instant], began: Instant) -> Vec<Duration> {
         .collect()
 }
 
-fn report(journals: &[Journal], deaths: &[Instant]) {
+fn report(client_logs: &[ClientLog], deaths: &[Instant]) {
     let sets = || {
-        journals
+        client_logs
             .iter()
-            .flat_map(|journal| journal.sets.iter().chain(&journal.pairs))
+            .flat_map(|client_log| client_log.sets.iter().chain(&client_log.pairs))
     };
     let count =
         |wanted: fn(&Outcome) -> bool| sets().filter(|(_, outcome)| wanted(outcome)).count();
     let increments = |of: fn(&(u64, u64)) -> u64| {
-        journals
+        client_logs
             .iter()
             .flat_map(|j| &j.increments)
             .map(of)
@@ -464,7 +466,10 @@ fn report(journals: &[Journal], deaths: &[Instant]) {
         increments(|(_, unknown)| *unknown),
     );
     let mut kinds: BTreeMap<&str, (u64, i128, i128)> = BTreeMap::new();
-    for (at, why) in journals.iter().flat_map(|journal| &journal.failures) {
+    for (at, why) in client_logs
+        .iter()
+        .flat_map(|client_log| &client_log.failures)
+    {
         // Milliseconds since the last death before it.
         let death = deaths.iter().filter(|death| *death <= at).max();
         let after = death.map_or(-1, |death| at.duration_since(*death).as_millis() as i128);
@@ -477,15 +482,15 @@ fn report(journals: &[Journal], deaths: &[Instant]) {
 }
 
 /// Reads everything through one node.
-fn check(port: u16, journals: &[Journal]) {
+fn check(port: u16, client_logs: &[ClientLog]) {
     let mut wire = Wire::to(port);
     let mut wrong = Vec::new();
-    for (name, journal) in journals.iter().enumerate() {
-        let sets = journal
+    for (name, client_log) in client_logs.iter().enumerate() {
+        let sets = client_log
             .sets
             .iter()
             .map(|(id, outcome)| (set_key(name, *id), id, outcome));
-        let pairs = journal.pairs.iter();
+        let pairs = client_log.pairs.iter();
         let pairs =
             pairs.flat_map(|(id, outcome)| pair_keys(name, *id).map(|key| (key, id, outcome)));
         let once: Vec<_> = sets.chain(pairs).collect();
@@ -505,12 +510,12 @@ fn check(port: u16, journals: &[Journal]) {
         }
         let values = get(
             &mut wire,
-            journal
+            client_log
                 .rewritten
                 .keys()
                 .map(|key| rewritten_key(name, *key)),
         );
-        for ((key, versions), value) in journal.rewritten.iter().zip(values) {
+        for ((key, versions), value) in client_log.rewritten.iter().zip(values) {
             let version = value.map_or(0, |text| text.parse().unwrap());
             if version != versions.acknowledged && !versions.unknown.contains(&version) {
                 let Versions {
@@ -524,12 +529,12 @@ fn check(port: u16, journals: &[Journal]) {
             }
         }
     }
-    for (name, journal) in journals.iter().enumerate() {
+    for (name, client_log) in client_logs.iter().enumerate() {
         let values = get(
             &mut wire,
-            journal.appended.keys().map(|key| log_key(name, *key)),
+            client_log.appended.keys().map(|key| log_key(name, *key)),
         );
-        for ((key, appended), value) in journal.appended.iter().zip(values) {
+        for ((key, appended), value) in client_log.appended.iter().zip(values) {
             let held = value.unwrap_or_default();
             if let Some(why) = misfit(&held, appended) {
                 wrong.push(format!("{}: {why}: {held}", log_key(name, *key)));
@@ -539,7 +544,7 @@ fn check(port: u16, journals: &[Journal]) {
     let values = get(&mut wire, (0..COUNTERS).map(counter_key));
     for (counter, value) in values.into_iter().enumerate() {
         let sum = |of: fn(&(u64, u64)) -> u64| {
-            journals
+            client_logs
                 .iter()
                 .map(|j| of(&j.increments[counter]))
                 .sum::<u64>()
@@ -591,7 +596,7 @@ fn get(wire: &mut Wire, keys: impl Iterator<Item = String>) -> Vec<Option<String
     let (mut values, began) = (wire.pipeline(&requests), Instant::now());
     for (value, request) in values.iter_mut().zip(&requests) {
         while matches!(value, Value::Error(text) if text.starts_with("NOREPLICAS")) {
-            assert!(began.elapsed() < PATIENCE, "{value:?}");
+            assert!(began.elapsed() < TIMEOUT, "{value:?}");
             *value = wire.pipeline(std::slice::from_ref(request)).remove(0);
         }
     }
@@ -602,20 +607,23 @@ fn get(wire: &mut Wire, keys: impl Iterator<Item = String>) -> Vec<Option<String
 }
 
 /// Waits until the owners of a sample of keys hold the very same versions.
-fn wait_until_replicas_agree(cluster: &Cluster, journals: &[Journal]) {
+fn wait_until_replicas_agree(cluster: &Cluster, client_logs: &[ClientLog]) {
     let mut wire = cluster.nodes[0].wire();
-    let sets = journals.iter().enumerate().flat_map(|(name, journal)| {
-        let acknowledged = journal
-            .sets
-            .iter()
-            .filter(|(_, outcome)| *outcome == Outcome::Done);
-        acknowledged
-            .step_by(50)
-            .map(move |(id, _)| set_key(name, *id))
-    });
-    let rewritten = journals.iter().enumerate();
-    let rewritten = rewritten.flat_map(|(name, journal)| {
-        journal
+    let sets = client_logs
+        .iter()
+        .enumerate()
+        .flat_map(|(name, client_log)| {
+            let acknowledged = client_log
+                .sets
+                .iter()
+                .filter(|(_, outcome)| *outcome == Outcome::Done);
+            acknowledged
+                .step_by(50)
+                .map(move |(id, _)| set_key(name, *id))
+        });
+    let rewritten = client_logs.iter().enumerate();
+    let rewritten = rewritten.flat_map(|(name, client_log)| {
+        client_log
             .rewritten
             .keys()
             .map(move |key| rewritten_key(name, *key))
@@ -639,7 +647,7 @@ fn wait_until_replicas_agree(cluster: &Cluster, journals: &[Journal]) {
             .map(|key| (key, holdings(&wire.call(&["DYNAMO.WHERE", key]))))
             .collect::<Vec<_>>();
         assert!(
-            began.elapsed() < PATIENCE,
+            began.elapsed() < TIMEOUT,
             "{} keys differ between their owners: {first:?}",
             left.len()
         );

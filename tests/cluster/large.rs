@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::scope;
 
 use super::place::coordinator;
-use super::process::{Cluster, PATIENCE};
+use super::process::{Cluster, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
 const ELEMENTS: usize = 11_000;
@@ -280,7 +280,7 @@ fn a_reply_whose_rest_is_lost_ends_the_connection() {
     let port = cluster.nodes[(holder + 1) % 3].port;
     assert_eq!(Wire::to(port).say("SMEMBERS s").items().len(), MEMBERS);
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(&request(&["SMEMBERS", "s"])).unwrap();
     let (mut first, mut rest) = ([0; 8], Vec::new());
     stream.read_exact(&mut first).unwrap();

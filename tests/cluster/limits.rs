@@ -241,7 +241,7 @@ fn clients_beyond_maxclients_are_turned_away_with_redis_error() {
     };
     let began = std::time::Instant::now();
     while !returned() {
-        assert!(began.elapsed() < super::process::PATIENCE);
+        assert!(began.elapsed() < super::process::TIMEOUT);
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, PATIENCE, free_ports, program, signal};
+use super::process::{Cluster, Node, TIMEOUT, free_ports, program, signal};
 use super::wire::{Value, Wire, request};
 
 const LOOK: Duration = Duration::from_millis(50);
@@ -44,11 +44,7 @@ fn wait_until_calm(cluster: &Cluster) {
         while *wire.say("DYNAMO.LAYOUT").field("change") != Value::Nil
             || !staged(&mut wire).is_empty()
         {
-            assert!(
-                began.elapsed() < PATIENCE,
-                "{:?}",
-                wire.say("DYNAMO.LAYOUT")
-            );
+            assert!(began.elapsed() < TIMEOUT, "{:?}", wire.say("DYNAMO.LAYOUT"));
             sleep(LOOK);
         }
     }
@@ -109,7 +105,7 @@ fn collide(cluster: &Cluster, round: u32) -> Output {
     let order = redynamo(turnstile.port, &["weight", "node-3", &weight, "--yes"])
         .spawn()
         .unwrap();
-    turnstile.held.recv_timeout(PATIENCE).unwrap();
+    turnstile.held.recv_timeout(TIMEOUT).unwrap();
     [first, second]
         .iter()
         .for_each(|node| signal(node.pid(), "STOP"));
@@ -117,7 +113,7 @@ fn collide(cluster: &Cluster, round: u32) -> Output {
         .send(&request(&["DYNAMO.WEIGHT", "node-1", &weight]))
         .unwrap();
     turnstile.go.send(()).unwrap();
-    turnstile.gone.recv_timeout(PATIENCE).unwrap();
+    turnstile.gone.recv_timeout(TIMEOUT).unwrap();
     let pids = [first, second].map(|node| node.pid().to_string());
     assert!(
         Command::new("kill")
@@ -215,7 +211,7 @@ impl Told {
             .complained
             .contains("is live")
         {
-            assert!(began.elapsed() < PATIENCE, "{line}");
+            assert!(began.elapsed() < TIMEOUT, "{line}");
             sleep(LOOK);
         }
         Told::did(cluster, line, wanted)
@@ -287,7 +283,7 @@ fn the_command_line_leads_a_cluster_through_its_life() {
     fourth.serve();
     let began = Instant::now();
     while staged(&mut cluster.nodes[0].wire()).is_empty() {
-        assert!(began.elapsed() < PATIENCE, "node-4 does not want to join");
+        assert!(began.elapsed() < TIMEOUT, "node-4 does not want to join");
         sleep(LOOK);
     }
     Told::refused(
@@ -359,7 +355,7 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
         while *wire.say("DYNAMO.LAYOUT").field("change") == Value::Nil
             && owned(&cluster, "node-4") <= 0
         {
-            assert!(began.elapsed() < PATIENCE, "node-4 does not join");
+            assert!(began.elapsed() < TIMEOUT, "node-4 does not join");
         }
         let told = Told::did(&cluster, "leave node-4 --yes", IN_FORCE);
         assert!(fourth.wait_for_the_end().success());
@@ -416,7 +412,7 @@ fn top_ends_where_there_is_no_terminal_and_names_what_prints_the_same_once() {
     let cluster = Cluster::of(1, &[]);
     let mut top = redynamo(cluster.nodes[0].port, &["top"]).spawn().unwrap();
     let began = Instant::now();
-    while top.try_wait().unwrap().is_none() && began.elapsed() < PATIENCE {
+    while top.try_wait().unwrap().is_none() && began.elapsed() < TIMEOUT {
         sleep(LOOK);
     }
     // One that goes on has no exit code.

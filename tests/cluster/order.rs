@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redynamo::base::rng::Rng;
 
-use super::process::{Cluster, PATIENCE, signal};
+use super::process::{Cluster, TIMEOUT, signal};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
@@ -87,7 +87,7 @@ fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
         Instant::now(),
     );
     while other.call(&exist) != Value::Int(free.len() as i64) {
-        assert!(began.elapsed() < PATIENCE, "they wait for the first one");
+        assert!(began.elapsed() < TIMEOUT, "they wait for the first one");
         thread::sleep(Duration::from_millis(10));
     }
     let socket = wire.writer();

@@ -17,7 +17,7 @@ pub use super::place::{holdings, program};
 use super::wire::{Value, Wire};
 
 /// More than any step takes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Ports that this program has given out.
 static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
@@ -131,7 +131,7 @@ impl Node {
                 panic!("{} ended with {status}:\n{}", self.name, self.log());
             }
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "{} does not answer:\n{}",
                 self.name,
                 self.log()
@@ -175,7 +175,7 @@ impl Node {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 child.kill().unwrap();
                 child.wait().unwrap();
                 panic!("{} does not end:\n{}", self.name, self.log());
@@ -198,7 +198,7 @@ impl Node {
         let began = Instant::now();
         while !self.log().contains(wanted) {
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "'{wanted}' was not said in:\n{}",
                 self.log()
             );
@@ -213,7 +213,7 @@ impl Node {
     /// All that its admin port answers, from the first line on.
     pub fn page(&self, path: &str) -> String {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.admin_port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
@@ -276,7 +276,7 @@ pub fn is_starting(answer: &Value) -> bool {
 pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "it never became so: {what}");
+        assert!(began.elapsed() < TIMEOUT, "it never became so: {what}");
         sleep(Duration::from_millis(20));
     }
 }
@@ -333,7 +333,7 @@ impl Cluster {
     pub fn wait_until_whole(&self) {
         let began = Instant::now();
         let mut seen = Err("nothing yet".to_owned());
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             seen = self.is_whole();
             if seen.is_ok() {
                 return;

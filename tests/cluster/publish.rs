@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use super::cluster_mode::{cluster_of, faces};
-use super::process::{Cluster, PATIENCE};
+use super::cluster_mode::{cluster_of, modes};
+use super::process::{Cluster, TIMEOUT};
 use super::wire::{Value, Wire};
 
 fn words(value: &Value) -> Vec<String> {
@@ -48,11 +48,11 @@ fn a_message_reaches_the_subscribers_of_every_node_once_and_in_its_publishers_or
     }
 }
 
-/// Shard channels belong to no node here: subscribers of any hear whatever any node is told, on both faces.
+/// Shard channels belong to no node here: subscribers of any hear whatever any node is told, in both modes.
 #[test]
 fn a_message_to_a_shard_channel_reaches_its_subscribers_at_every_node_once_and_nobody_else() {
     let cluster = cluster_of(3);
-    let ports = [cluster.ports(), faces(&cluster)].concat();
+    let ports = [cluster.ports(), modes(&cluster)].concat();
     let mut all = listeners(ports.clone(), "SSUBSCRIBE news");
     let mut others = listeners(ports.clone(), "SUBSCRIBE news");
     others.extend(listeners(ports.clone(), "SSUBSCRIBE other"));
@@ -90,7 +90,7 @@ fn a_message_to_a_shard_channel_reaches_its_subscribers_at_every_node_once_and_n
 }
 
 #[test]
-fn who_listens_anywhere_is_counted_everywhere_on_the_plain_face() {
+fn who_listens_anywhere_is_counted_everywhere_in_standalone_mode() {
     let cluster = Cluster::of(3, &[]);
     let _listeners = (
         listeners(cluster.ports(), "SUBSCRIBE a"),
@@ -151,7 +151,7 @@ fn a_subscriber_that_does_not_read_is_disconnected_at_its_limit_and_the_others_a
         if looks.say("PUBSUB NUMSUB news") == Value::Many(vec!["news".into(), Value::Int(1)]) {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "it is still there");
+        assert!(began.elapsed() < TIMEOUT, "it is still there");
     }
     cluster.nodes[1].wait_until_it_says("closed for overcoming of output buffer limits");
 }

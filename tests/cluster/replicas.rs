@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, PATIENCE};
+use super::process::{Cluster, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
 const KEYS: usize = 300;
@@ -42,7 +42,7 @@ fn found(cluster: &Cluster, at: usize, db: u8) -> usize {
                 .filter(|reply| **reply == Value::from("1"))
                 .count();
         }
-        assert!(began.elapsed() < PATIENCE, "{told:?}");
+        assert!(began.elapsed() < TIMEOUT, "{told:?}");
         sleep(Duration::from_millis(50));
     }
 }
@@ -67,7 +67,7 @@ fn wait_until_nothing_changes(cluster: &Cluster) {
     for node in &cluster.nodes {
         while *node.wire().say("DYNAMO.LAYOUT").field("change") != Value::Nil {
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "{:?}",
                 node.wire().say("DYNAMO.LAYOUT")
             );
@@ -161,7 +161,7 @@ fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
     let began = Instant::now();
     while given_back(&cluster) < before + 2 * partitions_in_use(&cluster) {
         assert!(
-            began.elapsed() < PATIENCE,
+            began.elapsed() < TIMEOUT,
             "{} of {}",
             given_back(&cluster) - before,
             2 * partitions_in_use(&cluster)
@@ -173,7 +173,7 @@ fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
     cluster.nodes[4].kill();
     let began = Instant::now();
     while found(&cluster, 0, 5) == KEYS {
-        assert!(began.elapsed() < PATIENCE);
+        assert!(began.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(100));
     }
     assert_eq!([0, 7].map(|db| found(&cluster, 0, db)), [KEYS; 2]);

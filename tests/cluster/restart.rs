@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, PATIENCE};
+use super::process::{Cluster, Node, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
 /// How a life ends.
@@ -85,7 +85,7 @@ fn keeps_everything(fsync: &str, end: End) {
 
     begin_again(&mut node, end);
     let mut wire = node.wire();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while wire.say("DBSIZE") != before.0 {
         assert!(Instant::now() < until, "what was to expire is still there");
         sleep(Duration::from_millis(10));
@@ -195,7 +195,7 @@ fn a_node_that_returns_answers_nobody_before_it_knows_who_is_there() {
         let mut wire = loop {
             match Wire::open(port) {
                 Ok(wire) => break wire,
-                Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+                Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
             }
         };
         for n in 0..200 {
@@ -291,7 +291,7 @@ fn wait_until(node: &Node, other: &str, live: bool) {
     let began = Instant::now();
     while sees(node, other) != live {
         assert!(
-            began.elapsed() < PATIENCE,
+            began.elapsed() < TIMEOUT,
             "{} sees {other} otherwise",
             node.name
         );

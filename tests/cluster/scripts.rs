@@ -4,7 +4,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, PATIENCE, signal};
+use super::process::{Cluster, Node, TIMEOUT, signal};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
@@ -280,7 +280,7 @@ fn finished_by_another(stop: impl Fn(&mut Node), resume: impl Fn(&mut Node)) -> 
         assert!(missing, "it was done before its node was stopped");
         let began = Instant::now();
         while looking.call(&["EXISTS", &keys[1499]]) != Value::Int(1) {
-            assert!(began.elapsed() < PATIENCE, "nobody finishes it");
+            assert!(began.elapsed() < TIMEOUT, "nobody finishes it");
             sleep(Duration::from_millis(10));
         }
         resume(&mut cluster.nodes[victim]);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::process::{Cluster, PATIENCE, program, signal};
+use super::process::{Cluster, TIMEOUT, program, signal};
 use super::wire::{Value, Wire};
 
 /// Commands that end a connection or a node, or that answer later; and those about backups, of which a log has the names.
@@ -167,7 +167,7 @@ fn spans_lie_between_a_request_and_its_reply() {
     let mut spans = Vec::new();
     // One at the coordinator, and two of the one that was sent on to it.
     while spans.len() < 3 {
-        let letter = letters.recv_timeout(PATIENCE).unwrap();
+        let letter = letters.recv_timeout(TIMEOUT).unwrap();
         spans.extend(letter.into_iter().filter(|span| span["name"] == "set"));
     }
     let at = |span: &serde_json::Value, name: &str| {
@@ -294,7 +294,7 @@ fn the_terminal_shows_a_cluster_and_says_what_is_wrong_with_it() {
             assert!(!output.status.success());
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{text}");
+        assert!(began.elapsed() < TIMEOUT, "{text}");
     }
     let (_, json) = shown(&["status", "--json"], port);
     let json: serde_json::Value = json.parse().unwrap();
@@ -379,7 +379,7 @@ impl Drop for Screen {
 fn wait_until(mut is_so: impl FnMut() -> bool, what: &str) {
     let began = Instant::now();
     while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{what}");
         sleep(Duration::from_millis(10));
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use redynamo::storage::format::FORMAT_VERSION;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::process::{Cluster, Node, PATIENCE, free_ports};
+use super::process::{Cluster, Node, TIMEOUT, free_ports};
 use super::wire::Value;
 
 /// Runs a node that cannot start, and takes what it says.
@@ -381,7 +381,7 @@ fn a_node_tells_its_supervisor_when_it_serves_and_keeps_its_pid_file_until_it_en
     let dir = tempfile::tempdir().unwrap();
     let (pid_file, path) = (dir.path().join("node.pid"), dir.path().join("notify"));
     let supervisor = UnixDatagram::bind(&path).unwrap();
-    supervisor.set_read_timeout(Some(PATIENCE)).unwrap();
+    supervisor.set_read_timeout(Some(TIMEOUT)).unwrap();
     let heard = || {
         let mut buffer = [0; 200];
         let length = supervisor.recv(&mut buffer).unwrap();

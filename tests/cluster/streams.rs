@@ -3,7 +3,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, PATIENCE};
+use super::process::{Cluster, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
 fn begin(wire: &mut Wire, line: &str) {
@@ -19,7 +19,7 @@ fn until_waiting(wire: &mut Wire, count: usize) {
         .text()
         .contains(&format!("blocked_clients:{count}\r\n"))
     {
-        assert!(began.elapsed() < PATIENCE, "{:?}", wire.say("INFO clients"));
+        assert!(began.elapsed() < TIMEOUT, "{:?}", wire.say("INFO clients"));
         sleep(Duration::from_millis(2));
     }
 }

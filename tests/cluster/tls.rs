@@ -411,12 +411,12 @@ fn redis_rs_connects_as_a_user_with_and_without_a_certificate_plain_and_as_a_clu
         "app on >pw ~app:* +@all",
     ];
     let _cluster = Cluster::placed(3, &words, |node| {
-        let [face] = free_ports();
+        let [mode] = free_ports();
         node.words
-            .extend(["--cluster-port".to_owned(), face.to_string()]);
-        *ports.lock().unwrap() = [certificates.equip(node), face];
+            .extend(["--cluster-port".to_owned(), mode.to_string()]);
+        *ports.lock().unwrap() = [certificates.equip(node), mode];
     });
-    let [plain, face] = ports
+    let [plain, mode] = ports
         .into_inner()
         .unwrap()
         .map(|port| format!("rediss://app:pw@127.0.0.1:{port}"));
@@ -449,7 +449,7 @@ fn redis_rs_connects_as_a_user_with_and_without_a_certificate_plain_and_as_a_clu
                 .unwrap(),
         );
         works(
-            &mut ClusterClientBuilder::new([&*face])
+            &mut ClusterClientBuilder::new([&*mode])
                 .certs(files)
                 .build()
                 .unwrap()

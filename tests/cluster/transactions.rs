@@ -5,7 +5,7 @@ use std::thread::scope;
 use std::time::{Duration, Instant};
 
 use super::place::coordinator;
-use super::process::{Cluster, PATIENCE};
+use super::process::{Cluster, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
 fn say_all(wire: &mut Wire, lines: &[&str]) -> Value {
@@ -226,7 +226,7 @@ fn a_coordinator_that_dies_leaves_all_of_a_transaction_or_nothing() {
         let began = Instant::now();
         let again = loop {
             let again = wire.say(&format!("MGET {tag}a {tag}b {tag}c"));
-            if !again.is_error() || began.elapsed() > PATIENCE {
+            if !again.is_error() || began.elapsed() > TIMEOUT {
                 break again;
             }
         };

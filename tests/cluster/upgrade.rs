@@ -15,7 +15,7 @@ use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{Request, Response};
 
-use super::process::{Node, PATIENCE, free_ports};
+use super::process::{Node, TIMEOUT, free_ports};
 
 /// Another program, as its neighbours see it.
 struct Program {
@@ -33,7 +33,7 @@ struct Line {
 
 impl Line {
     fn over(stream: TcpStream) -> Line {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Line {
             stream,
             input: BytesMut::new(),
@@ -154,7 +154,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     digest,
                     health: Health {
                         ready: false,
-                        counted: true,
+                        votes: true,
                     },
                     now_ms: 0,
                     outlook: None,
@@ -195,7 +195,7 @@ fn told_to(program: &Program) -> Bytes {
             return delta;
         }
         assert!(
-            began.elapsed() < PATIENCE,
+            began.elapsed() < TIMEOUT,
             "nothing is told to the other node"
         );
     }

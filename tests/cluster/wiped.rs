@@ -4,7 +4,7 @@ use std::fs::remove_dir_all;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, PATIENCE, holdings};
+use super::process::{Cluster, TIMEOUT, holdings};
 use super::wire::{Value, Wire, request};
 
 const KEYS: usize = 500;
@@ -98,7 +98,7 @@ fn wait_until_equal(cluster: &Cluster) {
             {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "{key}: {held:?}");
+            assert!(began.elapsed() < TIMEOUT, "{key}: {held:?}");
             sleep(Duration::from_millis(20));
         }
     }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// A reply that does not come in this time is a failure, not a hang.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A reply of RESP2 or RESP3. What differs between the two only in its mark is the same here.
 #[derive(Debug, Clone, PartialEq)]
@@ -78,18 +78,18 @@ pub struct Wire<S = TcpStream> {
 
 impl Wire {
     pub fn open(port: u16) -> Result<Wire> {
-        Wire::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, PATIENCE)
+        Wire::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, TIMEOUT)
     }
 
-    /// A connection to anywhere that waits no longer than `patience` for anything.
-    pub fn dial(address: SocketAddr, patience: Duration) -> Result<Wire> {
-        Wire::over(TcpStream::connect_timeout(&address, patience)?, patience)
+    /// A connection to anywhere that waits no longer than `timeout` for anything.
+    pub fn dial(address: SocketAddr, timeout: Duration) -> Result<Wire> {
+        Wire::over(TcpStream::connect_timeout(&address, timeout)?, timeout)
     }
 
-    fn over(stream: TcpStream, patience: Duration) -> Result<Wire> {
+    fn over(stream: TcpStream, timeout: Duration) -> Result<Wire> {
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
-        stream.set_write_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
         Ok(Wire::new(stream))
     }
 

@@ -90,7 +90,7 @@ fn a_request_of_a_web_page_is_not_answered_and_what_is_in_it_is_not_run() {
         "*1\r\n$4\r\nPOST\r\n*3\r\n$3\r\nSET\r\n$5\r\npwned\r\n$3\r\nyes\r\n",
         "MULTI\r\nPOST / HTTP/1.1\r\n\r\nSET pwned yes\r\nEXEC\r\n",
     ];
-    for server in both(&[]).into_iter().chain([Server::our_cluster_face()]) {
+    for server in both(&[]).into_iter().chain([Server::our_cluster_mode()]) {
         for request in web_pages {
             let mut stream = server.dial();
             stream.write_all(request.as_bytes()).unwrap();

@@ -1,5 +1,5 @@
 //! What client libraries, job queues, caches and session stores were seen to send: one good call of each command, which a
-//! Redis Cluster of one node answers, and the cluster face of one of ours as well.
+//! Redis Cluster of one node answers, and cluster mode of one of ours as well.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -148,7 +148,7 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
     let Some(redis) = Server::redis_cluster() else {
         return;
     };
-    let ours = Server::our_cluster_face();
+    let ours = Server::our_cluster_mode();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let (mut redis, mut ours) = (redis.connect(protocol), ours.connect(protocol));
@@ -185,7 +185,7 @@ fn a_cluster_has_one_database_and_describes_itself_as_redis_does() {
     let Some(redis) = Server::redis_cluster() else {
         return;
     };
-    let ours = Server::our_cluster_face();
+    let ours = Server::our_cluster_mode();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let (mut redis, mut ours) = (redis.connect(protocol), ours.connect(protocol));

@@ -72,7 +72,7 @@ impl Server {
     }
 
     /// The same, seen as a Redis Cluster.
-    pub fn our_cluster_face() -> Server {
+    pub fn our_cluster_mode() -> Server {
         let port = free_port();
         let mut server = Server::ours_with(&["--cluster-port", &port.to_string()]);
         server.port = port;
@@ -109,10 +109,10 @@ impl Server {
     pub fn dial(&self) -> TcpStream {
         let stream =
             TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("a server that listens");
-        let patience = Some(Duration::from_secs(30));
+        let timeout = Some(Duration::from_secs(30));
         stream
-            .set_read_timeout(patience)
-            .and_then(|()| stream.set_write_timeout(patience))
+            .set_read_timeout(timeout)
+            .and_then(|()| stream.set_write_timeout(timeout))
             .unwrap();
         stream
     }

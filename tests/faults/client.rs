@@ -13,7 +13,7 @@ use super::logbook::Logbook;
 use super::wire::{Value, Wire};
 
 /// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// How often what was not done is tried again, and after how long at first.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
@@ -184,7 +184,7 @@ impl Client {
     }
 
     fn open(&self) -> Option<Wire> {
-        let mut wire = Wire::dial(self.addresses[self.at], PATIENCE).ok()?;
+        let mut wire = Wire::dial(self.addresses[self.at], TIMEOUT).ok()?;
         match &self.greeting {
             None => Some(wire),
             Some(words) => wire

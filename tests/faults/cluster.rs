@@ -23,7 +23,7 @@ pub const STRICT_DATABASE: &str = "1";
 const PROBES: usize = 200;
 
 /// How long one answer may take when nothing is broken.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Nodes and their network.
 pub struct Cluster {
@@ -61,7 +61,7 @@ impl Cluster {
             // One after the other: the first makes the cluster.
             let began = Instant::now();
             let answer = |node: &Node| {
-                node.wire(PATIENCE)
+                node.wire(TIMEOUT)
                     .and_then(|mut wire| wire.try_call(&["PING"]))
             };
             while !answer(node).is_ok_and(|answer| answer == "PONG".into()) {
@@ -112,7 +112,7 @@ impl Cluster {
         let mut opinions = BTreeSet::new();
         for node in &self.nodes {
             let mut wire = node
-                .wire(PATIENCE)
+                .wire(TIMEOUT)
                 .map_err(|error| format!("{}: {error}", node.name))?;
             let places =
                 ask(&mut wire, &asked).map_err(|error| format!("{}: {error}", node.name))?;
@@ -182,7 +182,7 @@ impl Cluster {
 
     /// What is left in a queue of the strict database, as one node answers.
     pub fn queue(&self, node: usize, key: &Bytes) -> Result<Vec<Bytes>, String> {
-        let wire = self.nodes[node].wire(PATIENCE);
+        let wire = self.nodes[node].wire(TIMEOUT);
         let left = wire.and_then(|mut wire| {
             wire.try_call(&["SELECT", STRICT_DATABASE])?;
             wire.try_call(&[b"LRANGE", key.as_ref(), b"0", b"-1"])
@@ -209,7 +209,7 @@ impl Cluster {
                 .map(|at| request(&[command.as_bytes(), keys[*at].as_ref()]))
                 .collect();
             let database = if strict { STRICT_DATABASE } else { "0" };
-            let told = node.wire(PATIENCE).and_then(|mut wire| {
+            let told = node.wire(TIMEOUT).and_then(|mut wire| {
                 wire.try_call(&["SELECT", database])?;
                 ask(&mut wire, &asked)
             });

@@ -7,12 +7,12 @@ use super::cluster::Cluster;
 use super::wire::Value;
 
 /// How long a node may take to say whether it can.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Cluster {
     /// Has one node begin a change of layout; whether it is on its way or staged.
     pub fn order(&self, by: usize, change: &str) -> bool {
-        let Ok(mut wire) = self.nodes[by].wire(PATIENCE) else {
+        let Ok(mut wire) = self.nodes[by].wire(TIMEOUT) else {
             return false;
         };
         let words: Vec<&str> = change.split(' ').collect();
@@ -31,7 +31,7 @@ impl Cluster {
 
     fn layout(&self, at: usize) -> Result<Value, String> {
         let told = self.nodes[at]
-            .wire(PATIENCE)
+            .wire(TIMEOUT)
             .and_then(|mut wire| wire.try_call(&["DYNAMO.LAYOUT"]));
         match told {
             Ok(layout @ Value::Many(_)) => Ok(layout),

@@ -397,14 +397,14 @@ impl Nemesis {
 
     /// A node whose disk was full should take writes again by itself; one that does not is restarted, and counted.
     fn revive_full_disks(&mut self, cluster: &mut Cluster) {
-        let patience = Instant::now() + DISK_RECOVERS_WITHIN;
+        let timeout = Instant::now() + DISK_RECOVERS_WITHIN;
         for node in cluster
             .nodes
             .iter_mut()
             .filter(|node| node.has_small_disk())
         {
             while !node.is_ready() {
-                if Instant::now() > patience {
+                if Instant::now() > timeout {
                     self.restarts_for_disks += 1;
                     node.note("restarted: its disk had been full");
                     self.book.fault();

@@ -16,7 +16,7 @@ use super::wire::Wire;
 const SMALL_DISK: &str = "size=160m";
 
 /// How long a node may take to say how it is.
-const ADMIN_PATIENCE: Duration = Duration::from_secs(3);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Where Debian has it, by architecture.
 const FAKETIME: [&str; 3] = ["x86_64-linux-gnu", "aarch64-linux-gnu", ""];
@@ -280,16 +280,16 @@ impl Node {
         let _ = log.and_then(|mut log| writeln!(log, "---- {line}"));
     }
 
-    pub fn wire(&self, patience: Duration) -> std::io::Result<Wire> {
-        Wire::dial(address(self.number), patience)
+    pub fn wire(&self, timeout: Duration) -> std::io::Result<Wire> {
+        Wire::dial(address(self.number), timeout)
     }
 
     /// Whether it holds what it should and its store takes writes, as it says itself.
     pub fn is_ready(&self) -> bool {
         let ask = || -> std::io::Result<String> {
             let mut stream =
-                TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_PATIENCE)?;
-            stream.set_read_timeout(Some(ADMIN_PATIENCE))?;
+                TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_TIMEOUT)?;
+            stream.set_read_timeout(Some(ADMIN_TIMEOUT))?;
             stream.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer).map(|_| answer)
@@ -327,7 +327,7 @@ impl Drop for Node {
 }
 
 fn copy(from: &Path, to: &Path) {
-    // Journals are mostly holes.
+    // Write-ahead log segments are mostly holes.
     let _ = Command::new("cp")
         .args(["-a", "--sparse=always"])
         .arg(from)

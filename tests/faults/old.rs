@@ -17,7 +17,7 @@ use super::wire::{Value, Wire};
 const SIZES: [u64; 8] = [3, 3, 40, 40, 700, 700, 6_000, 20_000];
 /// Members that one command adds at the beginning.
 const AT_ONCE: u64 = 500;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is known of one of them.
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub struct Old {
 }
 
 fn key(at: usize) -> String {
-    // Every other one in one slot, and so in one leaf of the hash tree.
+    // Every other one in one slot, and so in one leaf of the Merkle tree.
     if at.is_multiple_of(2) {
         format!("{{old}}{at}")
     } else {
@@ -44,7 +44,7 @@ fn key(at: usize) -> String {
 impl Old {
     /// Makes them.
     pub fn begin(cluster: &Cluster, book: &Arc<Logbook>) -> Arc<Old> {
-        let mut wire = cluster.nodes[0].wire(PATIENCE).unwrap();
+        let mut wire = cluster.nodes[0].wire(TIMEOUT).unwrap();
         let mut known = BTreeMap::new();
         for (at, size) in SIZES.into_iter().enumerate() {
             for first in (0..size).step_by(AT_ONCE as usize) {
@@ -90,7 +90,7 @@ impl Old {
             let member = leaves.unwrap_or(next);
             let command = if leaves.is_some() { "SREM" } else { "SADD" };
             let address = *rng.pick(addresses).unwrap();
-            let told = Wire::dial(address, PATIENCE)
+            let told = Wire::dial(address, TIMEOUT)
                 .and_then(|mut wire| wire.try_call(&[command, &key(at), &member.to_string()]));
             match told {
                 Ok(Value::Int(1)) if leaves.is_none() => drop(there.insert(member)),
@@ -122,7 +122,7 @@ impl Old {
 fn compare(cluster: &Cluster, at: usize, known: &Known) -> Result<(), String> {
     for node in &cluster.nodes {
         let members = node
-            .wire(PATIENCE)
+            .wire(TIMEOUT)
             .and_then(|mut wire| wire.try_call(&["SMEMBERS", &key(at)]));
         let Ok(Value::Many(members)) = members else {
             return Err(format!("{}: {members:?}", node.name));

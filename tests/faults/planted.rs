@@ -13,7 +13,7 @@ use super::net::{Cut, Layer, between};
 use super::place::coordinator;
 use super::wire::Value;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_found() {
@@ -23,7 +23,7 @@ fn a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_
             let mut cluster = Cluster::of(3, 0, dir, &[]);
             let mut history = History::default();
             // Where a node begins to coordinate it asks others first.
-            let mut wire = cluster.nodes[0].wire(PATIENCE).unwrap();
+            let mut wire = cluster.nodes[0].wire(TIMEOUT).unwrap();
             let its_own = |id: &u64| {
                 coordinator(&wire.call(&["DYNAMO.WHERE", &format!("s{id}")])).unwrap() == "node-1"
             };

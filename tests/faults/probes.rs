@@ -14,7 +14,7 @@ use super::net::{Cut, Layer, Net, PORT, between, ip};
 use super::wire::{Value, Wire};
 
 /// Long for a local network, and short for a test.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
 fn partitions_cut_the_ways_that_they_name_and_no_others() {
@@ -89,7 +89,7 @@ fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
             let mut cluster = Cluster::of(3, 1, dir, &[]);
             has_its_own_time(&mut cluster);
             cluster.nodes[1].pause();
-            let mut wire = cluster.nodes[1].wire(PATIENCE).unwrap();
+            let mut wire = cluster.nodes[1].wire(TIMEOUT).unwrap();
             assert!(wire.try_call(&["PING"]).is_err(), "paused");
             cluster.nodes[1].go_on();
             assert!(wire.read().is_ok(), "went on");
@@ -111,7 +111,7 @@ fn has_its_own_time(cluster: &mut Cluster) {
     let mut wires: Vec<Wire> = cluster
         .nodes
         .iter()
-        .map(|node| node.wire(PATIENCE).unwrap())
+        .map(|node| node.wire(TIMEOUT).unwrap())
         .collect();
     cluster.nodes[1].set_clock(3_600_000);
     let ahead = time(&mut wires[1]) - time(&mut wires[0]);
@@ -128,7 +128,7 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
     assert!(node.is_ready());
     node.fill_disk();
     let began = Instant::now();
-    // Its journal has some room of its own.
+    // Its write-ahead log has some room of its own.
     for key in 0.. {
         let _ = wire.try_call(&["SET", &format!("big:{key}"), &big]);
         if !node.is_ready() {
@@ -160,7 +160,7 @@ fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute
                 for node in &cluster.nodes {
                     // Alone it says that too few are reachable, or takes it with nobody else.
                     let _ = node
-                        .wire(PATIENCE)
+                        .wire(TIMEOUT)
                         .unwrap()
                         .try_call(&["SET", "key", "value"]);
                 }
@@ -187,7 +187,7 @@ fn a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place() {
         |dir| {
             let mut cluster = Cluster::of(5, 0, dir, &[]);
             let keys: Vec<Bytes> = (0..1_000).map(|id| Bytes::from(format!("p{id}"))).collect();
-            let mut wire = cluster.nodes[4].wire(PATIENCE).unwrap();
+            let mut wire = cluster.nodes[4].wire(TIMEOUT).unwrap();
             let mut write = |keys: &[Bytes]| {
                 keys.iter().for_each(|key| {
                     assert_eq!(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::arena::within;
 use super::cluster::Cluster;
 use super::net::{Cut, Layer, between};
-use super::wire::PATIENCE;
+use super::wire::TIMEOUT;
 
 #[test]
 fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
@@ -17,7 +17,7 @@ fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
             let mut wires: Vec<_> = cluster
                 .nodes
                 .iter()
-                .map(|node| node.wire(PATIENCE).unwrap())
+                .map(|node| node.wire(TIMEOUT).unwrap())
                 .collect();
             let mut say =
                 |at: usize, line: &str| assert!(!wires[at].say(line).is_error(), "{line}");
@@ -40,7 +40,7 @@ fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
             let began = Instant::now();
             for wire in &mut wires {
                 while wire.say("ACL LIST").items() != expected {
-                    assert!(began.elapsed() < PATIENCE, "{:?}", wire.say("ACL LIST"));
+                    assert!(began.elapsed() < TIMEOUT, "{:?}", wire.say("ACL LIST"));
                     sleep(Duration::from_millis(20));
                 }
             }

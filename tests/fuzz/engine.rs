@@ -24,7 +24,7 @@ const MOST: usize = 20_000;
 /// Longest one that is written to the corpus.
 const WRITTEN: usize = 120;
 /// More than any input takes, however busy the machine is.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What is fuzzed.
 pub struct Target {
@@ -74,7 +74,7 @@ impl Target {
         let (before, began) = (allocated(), Instant::now());
         let outcome = run(input);
         let (took, held) = (began.elapsed(), allocated() - before);
-        assert!(took < PATIENCE, "it took {took:?}");
+        assert!(took < TIMEOUT, "it took {took:?}");
         assert!(
             held <= self.may_allocate + 64 * input.len() as u64,
             "{held} bytes were allocated"

@@ -10,7 +10,7 @@ use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
 use redynamo::peer::handshake::HandshakeStep;
-use redynamo::peer::{Errand, Request, Response};
+use redynamo::peer::{IdempotencyId, Request, Response};
 
 use super::engine::{Target, outcome};
 
@@ -59,7 +59,7 @@ fn read<T>(
 fn requests_of_peers() {
     let mut execute = BytesMut::new();
     let args = vec![Bytes::from("SET"), Bytes::from("k"), Bytes::from("v")];
-    let errand = Some(Errand {
+    let idempotency_id = Some(IdempotencyId {
         number: 7,
         again: true,
     });
@@ -68,7 +68,7 @@ fn requests_of_peers() {
         db: Db(2),
         quorum: Quorum::default(),
         args,
-        errand,
+        idempotency_id,
         until_ms: Some(9),
     }
     .put(FEATURES, &mut execute);

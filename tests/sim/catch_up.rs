@@ -1,4 +1,4 @@
-//! What gates the service does not wait for what does not: a coordinator that takes over settles soon, however many
+//! What gates the service does not wait for what does not: a coordinator that takes over catches up soon, however many
 //! partitions it has to compare, and however slowly repairs go on.
 
 use std::time::Duration;
@@ -56,7 +56,7 @@ fn coordinated(world: &World, at: usize) -> Vec<Partition> {
 
 /// Commands pay a round trip until the catch-up ends, so it must not wait for the throttle of repairs.
 #[test]
-fn who_takes_over_settles_in_many_partitions_side_by_side_whatever_is_left_to_repairs() {
+fn who_takes_over_catches_up_in_many_partitions_side_by_side_whatever_is_left_to_repairs() {
     simulate(async {
         let mut config = config(3, 3, 1024);
         config.options.sync_interval = Duration::from_secs(3600);
@@ -73,21 +73,21 @@ fn who_takes_over_settles_in_many_partitions_side_by_side_whatever_is_left_to_re
                 .unwrap()
                 .0
                 .coordinator
-                .admission
+                .throttle
                 .set_rules(slow)
         });
         [1, 2].iter().for_each(|at| put_everywhere(&world, *at));
         let before = [1, 2].map(|at| coordinated(&world, at));
         let began = Instant::now();
         world.crash(0, Crash::Kill);
-        let is_settled = |at: usize| {
+        let is_authoritative = |at: usize| {
             let (mine, (node, _)) = (coordinated(&world, at), world.node(at).unwrap());
             mine.len() > before[at - 1].len()
                 && mine
                     .iter()
-                    .all(|partition| node.coordinator.is_settled(*partition))
+                    .all(|partition| node.coordinator.is_authoritative(*partition))
         };
-        while !(is_settled(1) && is_settled(2)) {
+        while !(is_authoritative(1) && is_authoritative(2)) {
             assert!(began.elapsed() < Duration::from_secs(300), "not settled");
             sleep(Duration::from_millis(1)).await;
         }

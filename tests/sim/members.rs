@@ -191,9 +191,9 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
         let mut member = node(&world, 0).membership().members[&gone].clone();
         (member.incarnation, member.state, member.decision) = (1_000, MemberState::Up, 0);
         for joining in [false, true] {
-            let admission = node(&world, 1).admit(member.clone(), joining).await;
+            let throttle = node(&world, 1).admit(member.clone(), joining).await;
             assert!(
-                matches!(admission, Ok(Reception::Dismissed(why)) if why.contains("was removed"))
+                matches!(throttle, Ok(Reception::Dismissed(why)) if why.contains("was removed"))
             );
         }
         assert!(
@@ -227,12 +227,8 @@ fn a_newcomer_of_whom_others_tell_meanwhile_is_not_taken_for_somebody_else() {
         };
         let mut told = here.membership();
         told.members.insert(newcomer.id, newcomer.clone());
-        let (admission, ()) =
-            tokio::join!(here.admit(newcomer, false), async { here.learn(&told) });
-        assert!(
-            matches!(admission, Ok(Reception::Known(_))),
-            "{admission:?}"
-        );
+        let (throttle, ()) = tokio::join!(here.admit(newcomer, false), async { here.learn(&told) });
+        assert!(matches!(throttle, Ok(Reception::Known(_))), "{throttle:?}");
         world.end();
     });
 }

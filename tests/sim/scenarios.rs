@@ -326,7 +326,7 @@ fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_
             let (world, at) = forgetful(seed).await;
             let told = send(&world, at, "INCR n").await;
             assert!(
-                told.is_error() && !world.node(at).unwrap().0.health().counted,
+                told.is_error() && !world.node(at).unwrap().0.health().votes,
                 "seed {seed}: {told:?}"
             );
             let unknown = starts_with(&told, "UNKNOWN");
@@ -371,7 +371,7 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
                     .unwrap()
                     .0
                     .coordinator
-                    .is_settled(Partition(0))
+                    .is_authoritative(Partition(0))
             );
             assert_eq!(send(&world, at, words).await, expected, "{words}");
             world.start_all();

@@ -20,7 +20,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_when_another_can_answer() {
                 bulk("1")
             );
         }
-        let patience = cluster.world.config.options.peer_timeout;
+        let timeout = cluster.world.config.options.peer_timeout;
         // Whichever of them is asked first, in one of the rounds it is the slow one.
         for slow in [1, 2] {
             cluster.world.set_paused(cluster.order[slow], true);
@@ -30,7 +30,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_when_another_can_answer() {
                 bulk("1")
             );
             assert!(
-                began.elapsed() < patience / 10,
+                began.elapsed() < timeout / 10,
                 "it took {:?}",
                 began.elapsed()
             );

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::scenarios::{config, started};
 use super::{number, simulate};
 
-/// Rows that a leaf of the hash tree has, about: as many as with a million keys in 256 partitions.
+/// Rows that a leaf of the Merkle tree has, about: as many as with a million keys in 256 partitions.
 const ROWS_PER_LEAF: u64 = 4;
 
 /// Writes keys at a node as a coordinator would, telling nobody.

@@ -17,7 +17,7 @@ pub struct Footprint {
     /// Where `MOVE` and `COPY` name the database of their destination, which is the first of the keys.
     pub db_argument: Option<usize>,
     /// Whether it may use keys that it does not name: a script, or `SORT` with patterns.
-    pub strays: bool,
+    pub reads_undeclared_keys: bool,
 }
 
 impl Footprint {
@@ -60,16 +60,16 @@ impl Footprint {
             Group::Generic | Group::Scripting if spec.name != "MIGRATE" => None,
             _ => return None,
         };
-        let strays = matches!(spec.run, Handler::Script(_))
+        let reads_undeclared_keys = matches!(spec.run, Handler::Script(_))
             || spec
-                .strays
-                .is_some_and(|strays| strays(&Call { spec, args }));
+                .reads_undeclared_keys
+                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(&Call { spec, args }));
         Some(Footprint {
             written: written.min(keys.len()),
             keys,
             kind,
             db_argument,
-            strays,
+            reads_undeclared_keys,
         })
     }
 }

@@ -269,7 +269,7 @@ impl Replay<'_, '_, '_> {
             recopy_on_error: live,
             ..TargetCommand::new(&keys[0].0, command)
         };
-        if !footprint.strays {
+        if !footprint.reads_undeclared_keys {
             return self.copier.push(op);
         }
         self.copier.flush()?;
@@ -284,7 +284,8 @@ impl Replay<'_, '_, '_> {
         let too_long = command
             .iter()
             .any(|word| word.len() as u64 > self.copier.job.facts.longest_value);
-        let mut replayable = !(too_long || live && (footprint.strays || several && by_type));
+        let mut replayable =
+            !(too_long || live && (footprint.reads_undeclared_keys || several && by_type));
         let (mut keys, mut written) = (NotedKeys::new(), 0);
         for (nth, (db, key)) in footprint.keys.iter().enumerate() {
             let writes = nth < footprint.written;

@@ -116,12 +116,12 @@ impl Spool {
     }
 
     /// Waits until the stream has been received up to `offset`, and says whether it has.
-    pub fn wait_for(&self, offset: u64, patience: Duration) -> bool {
+    pub fn wait_for(&self, offset: u64, timeout: Duration) -> bool {
         let mut marks = self.marks.lock();
         self.changed.wait_while_for(
             &mut marks,
             |marks| marks.received < offset && !marks.closed,
-            patience,
+            timeout,
         );
         marks.received >= offset
     }

@@ -56,7 +56,7 @@ impl Needs {
                     first: at, last, ..
                 } if last == at.cast_signed()
                     && spec.reach == Reach::None
-                    && spec.strays.is_none() =>
+                    && spec.reads_undeclared_keys.is_none() =>
                 {
                     Some((at, rights(first)))
                 }

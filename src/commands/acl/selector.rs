@@ -196,8 +196,8 @@ impl Selector {
             };
             if call
                 .spec
-                .strays
-                .is_some_and(|strays| strays(call) && !reads_all())
+                .reads_undeclared_keys
+                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(call) && !reads_all())
             {
                 let option = call
                     .args

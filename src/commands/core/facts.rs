@@ -90,9 +90,9 @@ pub struct ServerFacts {
     pub process_id: u32,
     /// 40 hex digits, other ones after each start.
     pub run_id: String,
-    /// Whether whoever asks came to the cluster face.
-    pub cluster_face: bool,
-    /// The port of the plain face; 0 if it is not open.
+    /// Whether whoever asks came to cluster mode.
+    pub cluster_mode: bool,
+    /// The port of standalone mode; 0 if it is not open.
     pub tcp_port: u16,
     /// Wall time in microseconds since the epoch.
     pub now_us: u64,
@@ -104,10 +104,10 @@ pub struct ServerFacts {
     pub config_file: String,
 }
 
-/// The cluster as its other face shows it.
+/// The cluster as cluster mode shows it.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterFacts {
-    /// Nodes that have such a face, in the order of their ids.
+    /// Nodes that have cluster mode, in the order of their ids.
     pub nodes: Vec<ClusterNode>,
     /// Runs of slots in order: first, last, and the place of who answers for them among the nodes.
     pub slots: Vec<(u16, u16, usize)>,
@@ -124,7 +124,7 @@ pub struct ClusterNode {
     pub name: String,
     /// Where clients reach it; empty for "where you reached me".
     pub host: String,
-    /// The port of its cluster face.
+    /// The port of its cluster mode.
     pub port: u16,
     /// Its port for other nodes.
     pub peer_port: u16,

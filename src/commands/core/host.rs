@@ -94,7 +94,7 @@ pub trait Host: Send + Sync {
     /// Sets back the sums in [`Facts`].
     fn reset_stats(&self);
 
-    /// The cluster as its other face shows it now.
+    /// The cluster as cluster mode shows it now.
     fn cluster(&self) -> ClusterFacts;
 
     /// What the node knows of itself now.

@@ -79,15 +79,15 @@ pub enum ReplyMode {
 
 /// What a connection takes the cluster for, by the port it came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Face {
+pub enum ClientMode {
     /// One Redis of any size.
     #[default]
-    Plain,
+    Standalone,
     /// A Redis Cluster.
     Cluster,
 }
 
-/// What a client is told before its node ends (`CLIENT MAINT_NOTIFICATIONS`); on the cluster face, of slots that have moved.
+/// What a client is told before its node ends (`CLIENT MAINT_NOTIFICATIONS`); in cluster mode, of slots that have moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Notices {
     /// Nothing.
@@ -177,8 +177,8 @@ pub struct Session {
     /// `host:port` it connected to.
     pub laddr: String,
     /// What it takes the cluster for.
-    pub face: Face,
-    /// Hash of the slots that a client of the cluster face was last told of; none if it was sent to ask for them, and has not.
+    pub mode: ClientMode,
+    /// Hash of the slots that a client in cluster mode was last told of; none if it was sent to ask for them, and has not.
     pub slots_seen: Option<u64>,
     /// When it was told of those slots by a notice, in milliseconds since the epoch, if it has not asked for them since.
     pub slots_noticed_ms: Option<u64>,
@@ -288,7 +288,7 @@ impl Session {
         *self = Session {
             lib_name: std::mem::take(&mut self.lib_name),
             lib_ver: std::mem::take(&mut self.lib_ver),
-            face: self.face,
+            mode: self.mode,
             tls: self.tls,
             early: self
                 .early

@@ -59,7 +59,7 @@ pub struct Spec {
     pub waits: Option<&'static Waits>,
     /// Whether, as it was called, it looks at keys that its arguments do not name (SORT with patterns): then it is run by
     /// steps, never over the rows of one partition. None for nearly all, which never do.
-    pub strays: Option<fn(&Call) -> bool>,
+    pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
     /// Whether it asks about keys without using them: OBJECT IDLETIME takes no notice of it.
     pub only_looks: bool,
     /// What it touches beside its keys and the connection's database.
@@ -460,7 +460,7 @@ impl Spec {
             deprecated: None,
             internal: false,
             waits: None,
-            strays: None,
+            reads_undeclared_keys: None,
             only_looks: false,
             reach: Reach::None,
         }
@@ -547,8 +547,8 @@ impl Spec {
     }
 
     /// Says when it looks at keys that its arguments do not name.
-    pub const fn strays(mut self, strays: fn(&Call) -> bool) -> Spec {
-        self.strays = Some(strays);
+    pub const fn reads_undeclared_keys(mut self, reads_undeclared_keys: fn(&Call) -> bool) -> Spec {
+        self.reads_undeclared_keys = Some(reads_undeclared_keys);
         self
     }
 

@@ -21,7 +21,7 @@ use crate::resp::Arguments;
 #[derive(Debug, Clone, Copy)]
 pub struct Waits {
     /// For how long; none if it does not wait as it was called.
-    pub patience: fn(&Call) -> Result<Option<BlockTimeout>, CommandError>,
+    pub timeout: fn(&Call) -> Result<Option<BlockTimeout>, CommandError>,
     /// Where among its arguments the keys stand that it waits for, in their order.
     pub keys: fn(&Call) -> Vec<usize>,
     /// What a key must hold for its turn to come; none: it comes whenever the key changes, also when it goes.
@@ -86,13 +86,13 @@ mod tests {
     #[test]
     fn timeouts_are_read_and_refused_as_in_redis() {
         let ms = |ms| Ok(BlockTimeout::For(Duration::from_millis(ms)));
-        for (arg, patience) in [
+        for (arg, timeout) in [
             ("0", Ok(BlockTimeout::Endless)),
             ("0.0001", ms(1)),
             ("1.5", ms(1500)),
             ("3e-1", ms(300)),
         ] {
-            assert_eq!(BlockTimeout::seconds(arg.as_bytes()), patience, "{arg}");
+            assert_eq!(BlockTimeout::seconds(arg.as_bytes()), timeout, "{arg}");
         }
         for (arg, error) in [
             ("x", "ERR timeout is not a float or out of range"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::commands::core::errors::SYNTAX;
-use crate::commands::core::session::Face;
+use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::{Call, CommandError, Session};
 
@@ -121,6 +121,6 @@ pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, Comma
         keys: call.keys().cloned().collect(),
         copy,
         replace,
-        asking: session.face == Face::Cluster,
+        asking: session.mode == ClientMode::Cluster,
     })))
 }

@@ -30,7 +30,7 @@ use crate::base::kind::Kind;
 use crate::base::limits::MAX_SIBLINGS;
 use crate::base::num::{format_f64, parse_f64};
 use crate::causality::context::Context;
-use crate::causality::counter::run_of;
+use crate::causality::counter::share_of;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
 use crate::model::score::{of_value, to_value};
@@ -352,7 +352,7 @@ fn runs(cell: &Cell) -> Reply {
     let live = cell
         .versions()
         .iter()
-        .filter_map(|version| Some((version, run_of(version)?)));
+        .filter_map(|version| Some((version, share_of(version)?)));
     Reply::array(live.map(|(version, (name, run))| {
         let added = match run.reached {
             None => Bytes::from(run.sum.to_string()),

@@ -6,7 +6,7 @@ use crate::base::id::Db;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
-use crate::commands::core::session::{Face, Session};
+use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
 
 /// What such a command asks for.
@@ -27,7 +27,7 @@ pub(super) fn copy(call: &Call, session: &Session) -> Asked {
             return Err(SYNTAX.into());
         }
     }
-    if session.face == Face::Cluster && db != session.db {
+    if session.mode == ClientMode::Cluster && db != session.db {
         return Err("ERR Copying to another database is not allowed in cluster mode".into());
     }
     if db == session.db && source == destination {
@@ -43,7 +43,7 @@ pub(super) fn copy(call: &Call, session: &Session) -> Asked {
 
 pub(super) fn move_key(call: &Call, session: &Session) -> Asked {
     // No client of a cluster can ask for what is in another database.
-    if session.face == Face::Cluster {
+    if session.mode == ClientMode::Cluster {
         return Err("ERR MOVE is not allowed in cluster mode".into());
     }
     let db = database(call.arg(2))?;
@@ -75,7 +75,7 @@ fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandError> {
 }
 
 pub(super) fn swapdb(_: &Call, session: &Session) -> Asked {
-    if session.face == Face::Cluster {
+    if session.mode == ClientMode::Cluster {
         return Err("ERR SWAPDB is not allowed in cluster mode".into());
     }
     Err("ERR SWAPDB is not supported: each database has a clock of its own on every replica, so two cannot change \

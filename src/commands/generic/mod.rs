@@ -194,13 +194,13 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::Found(sort::keys))
         .access(&[&["RO", "access"], &["OW", "update"]])
         .categories(SORTED)
-        .strays(sort::strays),
+        .reads_undeclared_keys(sort::reads_undeclared_keys),
     read("SORT_RO", SORT_RO_SYNTAX, sort::sort_ro)
         .doc("Returns the elements of a list, set or sorted set in order.", "7.0.0", SORTING)
         .arity(-2)
         .flags(Flags::MOVABLEKEYS)
         .categories(SORTED)
-        .strays(sort::strays),
+        .reads_undeclared_keys(sort::reads_undeclared_keys),
     Spec::new("OBJECT", "", Group::Generic, Handler::Container)
         .doc("Tells how a value is kept.", "2.2.3", "Depends on the subcommand")
         .arity(-2)

@@ -78,7 +78,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
             .into());
     }
     let elements = cell
-        .local()
+        .summary()
         .into_iter()
         .flat_map(|local| &local.parts)
         .map(|part| part.latest);

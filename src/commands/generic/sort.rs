@@ -142,7 +142,7 @@ impl Sort {
     }
 
     /// Whether it looks at keys that its arguments do not name.
-    fn strays(&self) -> bool {
+    fn reads_undeclared_keys(&self) -> bool {
         let key = |pattern: &Pattern| matches!(pattern, Pattern::Key { .. });
         self.weighed_by().is_some_and(key) || self.gets.iter().any(key)
     }
@@ -308,8 +308,8 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
 }
 
 /// Whether a call looks at keys that its arguments do not name.
-pub(super) fn strays(call: &Call) -> bool {
-    Sort::parse(call).is_ok_and(|sort| sort.strays())
+pub(super) fn reads_undeclared_keys(call: &Call) -> bool {
+    Sort::parse(call).is_ok_and(|sort| sort.reads_undeclared_keys())
 }
 
 pub(super) fn sort_ro(call: &Call, view: &mut View) -> Answer {

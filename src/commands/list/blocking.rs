@@ -55,7 +55,7 @@ pub(super) const BLMPOP: Spec = write(
 .keys(Keys::Found(counted_keys_after_timeout))
 .access(TAKES)
 .waits(&Waits {
-    patience: |call| {
+    timeout: |call| {
         Counted::parse(call, 2)?;
         BlockTimeout::seconds(call.arg(1)).map(Some)
     },
@@ -109,7 +109,7 @@ const ALL_BUT_TIMEOUT: Keys = Keys::Range {
 
 /// For any of the keys, with the timeout behind them.
 const FOR_ANY: &Waits = &Waits {
-    patience: last_as_seconds,
+    timeout: last_as_seconds,
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::List),
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
@@ -117,7 +117,7 @@ const FOR_ANY: &Waits = &Waits {
 
 /// Not at all: LMPOP takes from the first of its keys that has something, as those that wait do.
 pub(super) const NEVER: &Waits = &Waits {
-    patience: |call| Counted::parse(call, 1).map(|_| None),
+    timeout: |call| Counted::parse(call, 1).map(|_| None),
     keys: |call| counted_keys(call.args),
     kind: Some(Kind::List),
     alone: |call, at| {
@@ -132,7 +132,7 @@ pub(super) const NEVER: &Waits = &Waits {
 
 /// For the first key, with the timeout behind all others.
 const FOR_SOURCE: &Waits = &Waits {
-    patience: |call| {
+    timeout: |call| {
         ends_moved(call)?;
         last_as_seconds(call)
     },

@@ -1,5 +1,5 @@
-//! `CLUSTER` and its kin. On the plain face: a Redis without cluster support, of any size, where only KEYSLOT, which needs
-//! no cluster, answers. On the cluster face (`cluster-port`): one node for each slot, no replicas, the same from every
+//! `CLUSTER` and its kin. In standalone mode: a Redis without cluster support, of any size, where only KEYSLOT, which needs
+//! no cluster, answers. In cluster mode (`cluster-port`): one node for each slot, no replicas, the same from every
 //! node. Members come and go by this store's own ways; who asks for Redis' is told them.
 //!
 //! Cluster mode has its own port because clients change their behaviour when they see `cluster_enabled:1`, and plain
@@ -13,7 +13,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{ClusterFacts, ClusterNode};
 use crate::commands::core::host::Host;
-use crate::commands::core::session::{Face, Session};
+use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
@@ -233,9 +233,9 @@ const fn swept(
         .flags(Flags::STALE)
 }
 
-/// Refuses what is asked on the plain face.
-fn on_the_face(session: &Session) -> Result<(), CommandError> {
-    if session.face == Face::Cluster {
+/// Refuses what is asked in standalone mode.
+fn in_cluster_mode(session: &Session) -> Result<(), CommandError> {
+    if session.mode == ClientMode::Cluster {
         Ok(())
     } else {
         Err(DISABLED.into())
@@ -244,22 +244,22 @@ fn on_the_face(session: &Session) -> Result<(), CommandError> {
 
 /// Any node takes any key, and none is a replica: there is nothing to be changed.
 fn accept(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    on_the_face(session).map(|()| Reply::ok())
+    in_cluster_mode(session).map(|()| Reply::ok())
 }
 
 /// Membership is stored whenever it changes.
 fn save_config(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    on_the_face(session).map(|()| Reply::ok())
+    in_cluster_mode(session).map(|()| Reply::ok())
 }
 
 fn help(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     help::help(call, session, host)
 }
 
 /// What changes a Redis Cluster by hand has its own way here, or none.
 fn manage(call: &Call, session: &Session, _: &dyn Host) -> Answer {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     Err(format!(
         "ERR CLUSTER {} is not supported: {}",
         call.spec.name,
@@ -277,7 +277,7 @@ fn slot(arg: &[u8]) -> Option<Slot> {
 }
 
 fn count_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     call.int(2)?;
     Ok(ClusterCall::CountInSlot(
         slot(call.arg(2)).ok_or("ERR Invalid slot")?,
@@ -285,7 +285,7 @@ fn count_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandErro
 }
 
 fn get_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     call.int(2)?;
     let (slot, count) = (slot(call.arg(2)), usize::try_from(call.int(3)?).ok());
     let (slot, count) = slot
@@ -295,7 +295,7 @@ fn get_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError>
 }
 
 fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     let cluster = host.cluster();
     let me = cluster
         .nodes
@@ -306,7 +306,7 @@ fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 fn is_known(call: &Call, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     let id = call.arg(2);
     match host
         .cluster()
@@ -330,7 +330,7 @@ fn failure_reports(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 
 /// The cluster, for a client that is told of its slots with this answer.
 fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandError> {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     let cluster = host.cluster();
     (session.slots_seen, session.slots_noticed_ms) = (Some(cluster.hash), None);
     Ok(cluster)
@@ -439,7 +439,7 @@ fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 }
 
 fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     let ClusterFacts { nodes, slots, .. } = host.cluster();
     let covered: usize = slots
         .iter()
@@ -480,7 +480,7 @@ fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 
 /// A link in each direction to every other node that answers.
 fn links(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    on_the_face(session)?;
+    in_cluster_mode(session)?;
     let ClusterFacts { nodes, .. } = host.cluster();
     let others = nodes.iter().filter(|node| node.live && !node.myself);
     let link = |direction: &'static str, node: &ClusterNode| {
@@ -511,7 +511,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn the_plain_face_has_no_cluster_but_knows_slots() {
+    fn the_standalone_mode_has_no_cluster_but_knows_slots() {
         let mut bench = Bench::new();
         for command in [
             "CLUSTER SLOTS",
@@ -546,9 +546,9 @@ mod tests {
         );
     }
 
-    fn face() -> Bench {
+    fn mode() -> Bench {
         let mut bench = Bench::new();
-        bench.session.face = Face::Cluster;
+        bench.session.mode = ClientMode::Cluster;
         let node = |at: u16| ClusterNode {
             id: format!("{at:040}"),
             host: if at == 1 {
@@ -572,8 +572,8 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_face_names_one_node_for_each_slot() {
-        let mut bench = face();
+    fn the_cluster_mode_names_one_node_for_each_slot() {
+        let mut bench = mode();
         let text = bench.run("CLUSTER SLOTS");
         assert!(
             text.starts_with("*3\r\n*3\r\n:0\r\n:99\r\n*4\r\n$8\r\n10.0.0.2\r\n:7002\r\n$40\r\n"),
@@ -621,8 +621,8 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_face_is_a_redis_cluster_in_small_things() {
-        let mut bench = face();
+    fn the_cluster_mode_is_a_redis_cluster_in_small_things() {
+        let mut bench = mode();
         for command in [
             "READONLY",
             "READWRITE",
@@ -647,7 +647,7 @@ mod tests {
 
     #[test]
     fn who_manages_a_redis_cluster_is_told_the_own_command() {
-        let mut bench = face();
+        let mut bench = mode();
         for (command, own) in [
             ("MEET h 1", "--join"),
             ("FORGET x", "REMOVE"),

@@ -1,4 +1,4 @@
-//! What a client of the cluster face is told when nodes answer for no slot any more, if it asked for notices: `SMIGRATED`, as
+//! What a client in cluster mode is told when nodes answer for no slot any more, if it asked for notices: `SMIGRATED`, as
 //! Redis Enterprise words it. A client that gives up a node because of a `MOVED` fails whatever waits for that node; with a
 //! notice it sends that to where the slots are now.
 

@@ -10,7 +10,7 @@ use crate::base::num::parse_i64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
-use crate::commands::core::session::{DEFAULT_USER, Face, Protocol, Session};
+use crate::commands::core::session::{ClientMode, DEFAULT_USER, Protocol, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
 use crate::resp::Reply;
 
@@ -201,7 +201,7 @@ fn greeting(session: &Session) -> Reply {
         ("id", Reply::Int(session.id.try_into().unwrap_or(i64::MAX))),
         (
             "mode",
-            Reply::bulk_static(if session.face == Face::Cluster {
+            Reply::bulk_static(if session.mode == ClientMode::Cluster {
                 "cluster"
             } else {
                 "standalone"
@@ -248,7 +248,7 @@ fn select(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
             "ERR value is out of range, value must between -2147483648 and 2147483647".into(),
         );
     }
-    if session.face == Face::Cluster && index != 0 {
+    if session.mode == ClientMode::Cluster && index != 0 {
         return Err("ERR SELECT is not allowed in cluster mode".into());
     }
     let known = u8::try_from(index)

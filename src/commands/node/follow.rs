@@ -28,7 +28,7 @@ pub struct Follower {
     pub without_functions: bool,
     /// The version of RDB; none for the oldest that holds the data.
     pub version: Option<RdbVersion>,
-    /// Whether it is `redynamo export`, which gets a summary, and all slots on either face.
+    /// Whether it is `redynamo export`, which gets a summary, and all slots in either mode.
     pub exports: bool,
 }
 

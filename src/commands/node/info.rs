@@ -9,7 +9,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::facts::{CommandFacts, Facts, FollowerFacts};
 use crate::commands::core::host::Host;
-use crate::commands::core::session::{Face, Session};
+use crate::commands::core::session::{ClientMode, Session};
 use crate::resp::Reply;
 
 /// The Redis that this node says it is.
@@ -24,7 +24,7 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
         .map(|section| String::from_utf8_lossy(section).to_ascii_lowercase())
         .collect();
     let mut facts = host.facts();
-    facts.server.cluster_face = session.face == Face::Cluster;
+    facts.server.cluster_mode = session.mode == ClientMode::Cluster;
     Ok(Reply::text(render(&facts, &asked)))
 }
 
@@ -161,7 +161,7 @@ impl Lines {
 }
 
 fn cluster(facts: &Facts, lines: &mut Lines) {
-    lines.add("cluster_enabled", u8::from(facts.server.cluster_face));
+    lines.add("cluster_enabled", u8::from(facts.server.cluster_mode));
 }
 
 fn server(facts: &Facts, lines: &mut Lines) {
@@ -173,7 +173,7 @@ fn server(facts: &Facts, lines: &mut Lines) {
     lines.add("redis_build_id", 0);
     lines.add(
         "redis_mode",
-        if server.cluster_face {
+        if server.cluster_mode {
             "cluster"
         } else {
             "standalone"
@@ -280,7 +280,7 @@ fn fragmentation(facts: &Facts, lines: &mut Lines) {
     pair("mem_fragmentation", "bytes", memory.rss, memory.used);
 }
 
-/// The store's journal stands for the append-only file, its syncs for Redis' saves.
+/// The store's write-ahead log stands for the append-only file, its syncs for Redis' saves.
 fn persistence(facts: &Facts, lines: &mut Lines) {
     let disk = &facts.persistence;
     let status = if disk.writable { "ok" } else { "err" };

@@ -196,12 +196,12 @@ mod tests {
     use crate::commands::resolve;
     use crate::commands::testing::{Bench, args};
     use crate::model::look::RowPage;
-    use crate::model::{Fault, Heads};
+    use crate::model::{Fault, RowSource};
 
     /// One key, `k`.
     struct OneKey(Arc<Cell>);
 
-    impl Heads for OneKey {
+    impl RowSource for OneKey {
         fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
             let there = RowKey::decode(row.clone()).is_ok_and(|row| row.key == "k");
             Ok(if there {
@@ -227,7 +227,7 @@ mod tests {
             stamp: Stamp::at(5),
             payload,
         };
-        let mut heads = OneKey(Arc::new(Cell::of([version])));
+        let mut row_source = OneKey(Arc::new(Cell::of([version])));
         let sealer = Sealer {
             cluster: ClusterId(1),
             key: ContextKey::derive(b"secret"),
@@ -240,7 +240,7 @@ mod tests {
         run(
             &Call { spec, args: &args },
             &mut View::new(
-                &mut heads,
+                &mut row_source,
                 &sealer,
                 Db(0),
                 Moment {

@@ -114,7 +114,11 @@ impl SinglePartitionRun<'_, '_, '_> {
     }
 
     fn covers(&self, call: &Call) -> bool {
-        if call.spec.strays.is_some_and(|strays| strays(call)) {
+        if call
+            .spec
+            .reads_undeclared_keys
+            .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(call))
+        {
             return false;
         }
         let mut keys = call.keys().peekable();

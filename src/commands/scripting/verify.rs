@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::base::id::Db;
 use crate::commands::acl::Denial;
-use crate::commands::core::session::Face;
+use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::{Call, Session, lookup, resolve};
 use crate::lua::Permissions;
@@ -70,8 +70,8 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
 }
 
 /// What the first line of a script forbids, whoever calls it with a command that may write or not.
-pub fn forbidden(permissions: Permissions, read_only: bool, face: Face) -> Option<Reply> {
-    if permissions.no_cluster && face == Face::Cluster {
+pub fn forbidden(permissions: Permissions, read_only: bool, mode: ClientMode) -> Option<Reply> {
+    if permissions.no_cluster && mode == ClientMode::Cluster {
         return Some(Reply::error(
             "ERR Can not run script on cluster, 'no-cluster' flag is set.",
         ));

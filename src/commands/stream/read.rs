@@ -120,7 +120,7 @@ pub(super) const FOR_ENTRIES: &Waits = &Waits {
 
 /// XREADGROUP is also told when its stream or group is gone.
 pub(super) const FOR_ANYTHING: Waits = Waits {
-    patience: |call| Ok(Reading::parse(call)?.block),
+    timeout: |call| Ok(Reading::parse(call)?.block),
     keys: |call| keys(call.args),
     kind: None,
     alone: |call, at| {

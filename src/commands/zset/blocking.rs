@@ -57,7 +57,7 @@ pub(super) const BZMPOP: Spec = write(
 })
 .access(POPS)
 .waits(&Waits {
-    patience: |call| {
+    timeout: |call| {
         Popping::parse(call, 2)?;
         BlockTimeout::seconds(call.arg(1)).map(Some)
     },
@@ -68,7 +68,7 @@ pub(super) const BZMPOP: Spec = write(
 
 /// Not at all: ZMPOP takes from the first of its keys that is there, as those that wait do.
 pub(super) const NEVER: &Waits = &Waits {
-    patience: |call| Popping::parse(call, 1).map(|_| None),
+    timeout: |call| Popping::parse(call, 1).map(|_| None),
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
     alone: |call, at| counted_alone(call, 1, at),
@@ -83,7 +83,7 @@ const ALL_BUT_TIMEOUT: Keys = Keys::Range {
 
 /// For any of the keys, with the timeout behind them.
 const FOR_ANY: &Waits = &Waits {
-    patience: |call| last_as_seconds(call).map(Some),
+    timeout: |call| last_as_seconds(call).map(Some),
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::Zset),
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),

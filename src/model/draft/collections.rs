@@ -3,9 +3,9 @@
 //! What adds begins with [`Draft::begin`], which refuses a key of another kind and sweeps away what is left of one that
 //! has expired. What removes needs nothing else: an empty collection is absent.
 //!
-//! A large collection is deleted by a range tombstone, `Cleared`, in its head row. That is an ordinary version, so
-//! replication, hints and repair need nothing special for it. Only a later `Cleared`, which includes it, or
-//! `replication::clears` supersedes it; no SET, PUT or withdrawal does. Local facts remember it until the hidden rows
+//! A large collection is deleted by a `RangeTombstone` in its head row. That is an ordinary version, so
+//! replication, hints and repair need nothing special for it. Only a later `RangeTombstone`, which includes it, or
+//! `replication::clears` supersedes it; no SET, PUT or withdrawal does. Key summaries remember it until the hidden rows
 //! are purged. Counter tombstones outlive the deletion; a key that holds nothing else is absent.
 //!
 //! Adding an element that exists still makes a new dot. Otherwise a concurrent removal would take it, against
@@ -18,7 +18,9 @@ use super::*;
 use crate::base::kind::{RowRole, Tag};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::{Clock, KeySummary, KindSummary};
-use crate::model::look::{Element, HeadFacts, HeldKind, KeyContents, Look, PAGE, Parcel, Parts};
+use crate::model::look::{
+    Element, ExportedElement, HeadFacts, HeldKind, KeyContents, Look, PAGE, Parts,
+};
 use crate::model::summarize::move_row;
 
 /// Collections of so many rows are ended row by row: that leaves nothing to be remembered or swept up later.
@@ -200,16 +202,20 @@ impl Draft<'_> {
         self.end_at(new, holds.text, holds.ends)?;
         let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
         while let Some(first) = from {
-            let (parcels, next) = self.parcels(key, &first)?;
-            self.put_parcels(new, parcels)?;
+            let (exported_elements, next) = self.exported_elements(key, &first)?;
+            self.put_exported_elements(new, exported_elements)?;
             from = next;
         }
         self.remove(key).map(drop)
     }
 
     /// Writes rows of a collection that were taken elsewhere; the key may hold other things as well.
-    pub fn put_parcels(&mut self, key: &[u8], parcels: Vec<Parcel>) -> Result<(), Fault> {
-        for Parcel { tag, name, image } in parcels {
+    pub fn put_exported_elements(
+        &mut self,
+        key: &[u8],
+        exported_elements: Vec<ExportedElement>,
+    ) -> Result<(), Fault> {
+        for ExportedElement { tag, name, image } in exported_elements {
             self.change(key, tag, &name, |edit| edit.put_image(&image))?;
         }
         Ok(())
@@ -367,7 +373,7 @@ impl Draft<'_> {
         Ok(reaped)
     }
 
-    /// Runs `change` on the row of an element.
+    /// Shares `change` on the row of an element.
     pub(super) fn change<T>(
         &mut self,
         key: &[u8],
@@ -433,8 +439,8 @@ impl Draft<'_> {
         }
         let parts = head
             .before
-            .local()
-            .map(|local| local.parts.clone())
+            .summary()
+            .map(|summary| summary.parts.clone())
             .unwrap_or_default();
         self.touched.push(Collections {
             head: head.key.clone(),
@@ -463,7 +469,7 @@ impl Draft<'_> {
         if parts.is_empty() {
             return Ok(());
         }
-        let clock = self.heads.clock();
+        let clock = self.row_source.clock();
         let untouched = !self
             .touched
             .iter()
@@ -548,7 +554,7 @@ impl Draft<'_> {
                 }
             }
             let Some(first) = from else { return Ok(()) };
-            (page, from) = self.heads.range(&first, &end, PAGE)?;
+            (page, from) = self.row_source.range(&first, &end, PAGE)?;
             page.retain(|(row, _)| self.place_of(row).is_none_or(|at| at >= known));
         }
     }
@@ -584,7 +590,7 @@ impl Draft<'_> {
         let at = self.locate(key)?;
         let head = &self.rows[at];
         let changed = self.touched_parts(&head.key).cloned();
-        debug_assert!(changed.is_some() || head.cell.local() == head.before.local());
+        debug_assert!(changed.is_some() || head.cell.summary() == head.before.summary());
         Ok(HeadFacts {
             head: head.cell.clone(),
             changed,
@@ -607,7 +613,7 @@ impl Draft<'_> {
             || (rows <= WALKED
                 && parts
                     .iter()
-                    .any(|part| part.has_foreign_runs(Some(actor), forgot)))
+                    .any(|part| part.has_foreign_shares(Some(actor), forgot)))
         {
             self.end_rows(key, by_row)?;
         }
@@ -620,9 +626,9 @@ impl Draft<'_> {
     /// Removes rows one by one: all of them, or those in which others' counters have run, or that remember it.
     fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
         let DraftContext { actor, forgot, .. } = self.context;
-        let runs_elsewhere = |run: Dot| run.actor != actor || run.counter <= forgot;
+        let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
         let foreign = |version: &Version| {
-            run_of(version).is_some_and(|(run, _)| runs_elsewhere(run))
+            share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
                 || seen_in(version).is_some()
         };
         self.change_each(key, |_, cell| {
@@ -644,17 +650,18 @@ impl Draft<'_> {
     }
 
     fn clear_by_clock(&mut self, head_at: usize, touched: usize) {
-        let mut clear = self.heads.clock();
+        let mut clear = self.row_source.clock();
         let head = self.rows[head_at].key.clone();
         self.keep(head_at);
         self.rows[head_at].supersede_clears(&mut clear);
-        self.edit_at(head_at).write(Payload::Cleared(clear));
+        self.edit_at(head_at).write(Payload::RangeTombstone(clear));
         let key = head.split_last().map(|(_, key)| key).unwrap_or_default();
         for at in 0..self.rows.len() {
             if self.rows[at].key != head && self.rows[at].key.starts_with(key) {
                 self.keep(at);
                 // What others' counters left behind is what stays.
-                self.rows[at].supersede(|version| !matches!(version.payload, Payload::Void(_)));
+                self.rows[at]
+                    .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
             }
         }
         let touched = &mut self.touched[touched];
@@ -686,8 +693,12 @@ impl Draft<'_> {
 
     /// Removes what is left in the head row of a key that is absent, or is to be; says whether there was anything.
     fn sweep_head(&mut self, key: &[u8]) -> Result<bool, Fault> {
-        let spent =
-            |version: &Version| matches!(version.payload, Payload::Void(_) | Payload::Cleared(_));
+        let spent = |version: &Version| {
+            matches!(
+                version.payload,
+                Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
+            )
+        };
         let mut head = self.edit(key)?;
         let all_spent = head.row.cell.versions().iter().all(spent);
         if !all_spent {
@@ -714,7 +725,7 @@ impl Edit<'_> {
             .collect();
         let seen = seen_by_replacing(going.iter());
         self.row.supersede(ended);
-        self.leave_void(self.still_needed(seen));
+        self.leave_counter_tombstone(self.still_needed(seen));
     }
 }
 
@@ -730,13 +741,13 @@ impl Row {
     }
 }
 
-/// A row as it is in a draft that has changed these collections: a head row with local facts that say so.
+/// A row as it is in a draft that has changed these collections: a head row with a key summary that says so.
 pub(super) fn facts_of(row: &Row, touched: &[Collections]) -> Arc<Cell> {
     let parts = match touched.iter().find(|touched| touched.head == row.key) {
         Some(touched) => touched.parts.clone(),
-        None => return with_local(&row.cell, row.before.local().cloned()),
+        None => return with_summary(&row.cell, row.before.summary().cloned()),
     };
-    with_local(
+    with_summary(
         &row.cell,
         Some(KeySummary {
             parts,
@@ -745,12 +756,12 @@ pub(super) fn facts_of(row: &Row, touched: &[Collections]) -> Arc<Cell> {
     )
 }
 
-fn with_local(cell: &Arc<Cell>, local: Option<KeySummary>) -> Arc<Cell> {
-    if cell.local() == local.as_ref() {
+fn with_summary(cell: &Arc<Cell>, summary: Option<KeySummary>) -> Arc<Cell> {
+    if cell.summary() == summary.as_ref() {
         return cell.clone();
     }
     let mut cell = Cell::clone(cell);
-    cell.set_local(local.map(Box::new));
+    cell.set_summary(summary.map(Box::new));
     Arc::new(cell)
 }
 

@@ -1,5 +1,5 @@
 //! Looking at rows as a draft has them: what is stored, with the draft's own changes laid over. Index rows are made when
-//! changes pass the door; here they follow from the elements that were changed.
+//! changes pass the apply path; here they follow from the elements that were changed.
 //!
 //! Only the changes of the key in question are laid over a range. Going through all of them would make RENAME of a
 //! large collection quadratic.
@@ -90,7 +90,7 @@ impl Draft<'_> {
         if self.is_cleared(row) {
             Ok(0)
         } else {
-            self.heads.rank(row)
+            self.row_source.rank(row)
         }
     }
 }
@@ -101,7 +101,7 @@ impl Look for Draft<'_> {
     }
 
     fn chance(&mut self) -> u64 {
-        self.heads.chance()
+        self.row_source.chance()
     }
 
     fn head_row(&self, key: &[u8]) -> Bytes {
@@ -124,7 +124,7 @@ impl Look for Draft<'_> {
         if self.is_cleared(row) {
             Ok(Arc::default())
         } else {
-            self.heads.head(row)
+            self.row_source.head(row)
         }
     }
 
@@ -133,7 +133,7 @@ impl Look for Draft<'_> {
         let (stored, next) = if self.is_cleared(from) {
             (Vec::new(), None)
         } else {
-            self.heads.range(from, to, limit)?
+            self.row_source.range(from, to, limit)?
         };
         if self.is_as_stored(from) {
             return Ok((stored, next));
@@ -153,7 +153,7 @@ impl Look for Draft<'_> {
         let (stored, next) = if self.is_cleared(from) {
             (Vec::new(), None)
         } else {
-            self.heads.range_back(from, to, limit)?
+            self.row_source.range_back(from, to, limit)?
         };
         if self.is_as_stored(from) {
             return Ok((stored, next));
@@ -177,7 +177,7 @@ impl Look for Draft<'_> {
         self.looked = true;
         let stored = !self.is_cleared(kin) && self.is_as_stored(kin);
         if stored {
-            self.heads.outermost(kin, last)
+            self.row_source.outermost(kin, last)
         } else {
             Ok(None)
         }
@@ -196,7 +196,7 @@ impl Look for Draft<'_> {
             if cleared {
                 Ok(None)
             } else {
-                draft.heads.at_rank(kin, rank)
+                draft.row_source.at_rank(kin, rank)
             }
         };
         at_rank_after(self, &moves, rank, Self::stored_rank, find)

@@ -13,7 +13,7 @@ use crate::base::kind::Tag;
 use crate::causality::{Cell, Clock, Moment};
 use crate::model::look::{Look, RowPage, has_ended};
 use crate::model::row::RowKey;
-use crate::model::view::{Fault, Heads, View};
+use crate::model::view::{Fault, RowSource, View};
 use crate::model::visible::Visible;
 
 /// Rows as they were, and the last counter given then.
@@ -28,7 +28,7 @@ pub(super) struct Savepoint {
 pub struct Became {
     /// Its head row's name.
     pub head: Bytes,
-    /// Its head row as it was, with local facts that say what its other rows were.
+    /// Its head row as it was, with a key summary that says what its other rows were.
     pub before: Arc<Cell>,
     /// The same as it is.
     pub after: Arc<Cell>,
@@ -185,7 +185,7 @@ impl<'a> Draft<'a> {
 }
 
 /// Heads as the draft has them.
-impl Heads for Draft<'_> {
+impl RowSource for Draft<'_> {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let at = self.locate_row(row.clone())?;
         Ok(facts_of(&self.rows[at], &self.touched))
@@ -208,10 +208,10 @@ impl Heads for Draft<'_> {
     }
 
     fn clock(&self) -> Clock {
-        self.heads.clock()
+        self.row_source.clock()
     }
 
     fn chance(&mut self) -> u64 {
-        self.heads.chance()
+        self.row_source.chance()
     }
 }

@@ -44,7 +44,7 @@ impl Edit<'_> {
             self.clear_out();
         }
         let until = expiry::of_key(self.row.cell.versions());
-        let (first, own) = self.take_run().unzip();
+        let (first, own) = self.take_share().unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
         let reached = ScoreReached {
             score: kept(sum).to_bits(),
@@ -53,7 +53,7 @@ impl Edit<'_> {
         let added = if own.is_nan() { by } else { own };
         self.write_until(
             until,
-            Payload::Run(CounterShare {
+            Payload::Share(CounterShare {
                 first,
                 sum: added.to_bits().into(),
                 reached: Some(reached),

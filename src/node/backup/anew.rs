@@ -28,7 +28,7 @@ use crate::storage::backup::{BackupReader, FramePosition};
 /// Keys that are written side by side.
 const KEYS_AT_ONCE: usize = 32;
 /// How long another node may take to read a frame.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is asked again, and after what pause: it may be starting again.
 const TRIES: usize = 12;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -141,7 +141,7 @@ impl Node {
         }
         let count = rows.len();
         self.coordinator
-            .admission
+            .throttle
             .take_rows(Work::Repair, count, 0)
             .await;
         if self.coordinator.write_anew(db, rows).await? {
@@ -235,7 +235,7 @@ impl Node {
         };
         let mut why = String::new();
         for _ in 0..TRIES {
-            why = match timeout(PATIENCE, self.env.call(node, &request)).await {
+            why = match timeout(TIMEOUT, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
                 Ok(Ok(Response::Refused(why))) => {
                     return Err(format!("{node} cannot read its file: {why}"));

@@ -23,7 +23,7 @@ use crate::ring::partition::Partitions;
 /// How often to look whether others have what was restored.
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long a restore waits for a handoff that makes no progress.
-const HANDOFF_PATIENCE: Duration = Duration::from_secs(5);
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions that are pulled side by side.
 const SIDE_BY_SIDE: usize = 8;
 
@@ -117,7 +117,7 @@ impl Node {
     async fn restore_rows(&self, restored: &mut Restored, rows: LeafRows) -> Result<(), String> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
         self.coordinator
-            .admission
+            .throttle
             .take_rows(Work::Repair, rows.len(), bytes)
             .await;
         let partitions = self.replica().partitions();
@@ -193,7 +193,7 @@ impl Node {
     /// Waits while regions of other owners are leaving this node, so that it does not come to hold the whole cluster's data.
     pub(super) async fn wait_for_handoff(&self) {
         let (mut fewest, mut progressed) = (usize::MAX, Instant::now());
-        while progressed.elapsed() < HANDOFF_PATIENCE {
+        while progressed.elapsed() < HANDOFF_TIMEOUT {
             let view = self.coordinator.view.load_full();
             let held = self
                 .replica()

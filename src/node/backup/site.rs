@@ -112,7 +112,7 @@ impl Node {
                 return Ok(reader.summary());
             }
             self.coordinator
-                .admission
+                .throttle
                 .take_rows(Work::Repair, 0, (reader.place().at - before) as usize)
                 .await;
         }

@@ -153,7 +153,7 @@ impl Node {
                 }
                 self.backup.lock().rows += count as u64;
                 self.coordinator
-                    .admission
+                    .throttle
                     .take_rows(Work::Repair, count, bytes)
                     .await;
             }

@@ -21,7 +21,7 @@ const BACKDATED: u8 = 0;
 const STEEPNESS: u64 = 10;
 
 /// The table.
-pub struct Uses {
+pub struct AccessStats {
     places: Box<[AtomicU64]>,
     /// Whether frequencies are counted.
     counted: AtomicBool,
@@ -57,10 +57,10 @@ impl Place {
     }
 }
 
-impl Default for Uses {
+impl Default for AccessStats {
     fn default() -> Self {
         let places = (0..PLACES).map(|_| AtomicU64::new(0)).collect();
-        Uses {
+        AccessStats {
             places,
             counted: AtomicBool::new(false),
             draws: AtomicU64::new(0),
@@ -68,7 +68,7 @@ impl Default for Uses {
     }
 }
 
-impl Uses {
+impl AccessStats {
     /// Says whether frequencies are to be counted.
     pub fn count(&self, counted: bool) {
         self.counted.store(counted, Relaxed);
@@ -170,22 +170,22 @@ mod tests {
 
     #[test]
     fn the_last_use_of_a_key_is_known() {
-        let uses = Uses::default();
-        assert_eq!(uses.of(Db(0), b"k", 9_000), KeyUsage::default());
-        uses.note(Db(0), b"k", 7_500);
-        assert_eq!(uses.of(Db(0), b"k", 9_000).last_ms, Some(7_000));
-        assert_eq!(uses.of(Db(1), b"k", 9_000).last_ms, None);
+        let access_stats = AccessStats::default();
+        assert_eq!(access_stats.of(Db(0), b"k", 9_000), KeyUsage::default());
+        access_stats.note(Db(0), b"k", 7_500);
+        assert_eq!(access_stats.of(Db(0), b"k", 9_000).last_ms, Some(7_000));
+        assert_eq!(access_stats.of(Db(1), b"k", 9_000).last_ms, None);
     }
 
     #[test]
     fn what_is_used_often_counts_more_and_less_after_a_while() {
-        let uses = Uses::default();
-        uses.count(true);
+        let access_stats = AccessStats::default();
+        access_stats.count(true);
         for _ in 0..10_000 {
-            uses.note(Db(0), b"hot", 60_000);
+            access_stats.note(Db(0), b"hot", 60_000);
         }
-        uses.note(Db(0), b"cold", 60_000);
-        let frequency = |key: &[u8], now| uses.of(Db(0), key, now).frequency.unwrap();
+        access_stats.note(Db(0), b"cold", 60_000);
+        let frequency = |key: &[u8], now| access_stats.of(Db(0), key, now).frequency.unwrap();
         let hot = frequency(b"hot", 60_000);
         assert!(hot > 20 && frequency(b"cold", 60_000) <= INITIAL, "{hot}");
         assert_eq!(frequency(b"hot", 60_000 + 10 * 60_000), hot - 10);

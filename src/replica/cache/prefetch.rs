@@ -1,7 +1,7 @@
 //! Looking ahead: what a command of several keys is about to need is asked of memory all at once.
 //!
-//! A row that lies nowhere near the processor is a dozen waits, one behind the other: its place in the cache of heads, its
-//! entry, its cell, its value, its leaf of the hash tree. Ten rows one by one are ten dozen; but memory answers many
+//! A row that lies nowhere near the processor is a dozen waits, one behind the other: its place in the row cache, its
+//! entry, its cell, its value, its leaf of the Merkle tree. Ten rows one by one are ten dozen; but memory answers many
 //! questions at once nearly as fast as one. So before such a command is evaluated, region by region and key by key, all
 //! its rows are looked at together, and what they hold is on its way while the next is searched for.
 //!
@@ -41,7 +41,8 @@ impl Replica {
             if some.is_empty() {
                 return;
             }
-            self.heads.look_at(some.iter().map(|sought| sought.hash));
+            self.row_cache
+                .look_at(some.iter().map(|sought| sought.hash));
             self.look_at_trees(db, &some);
         }
     }
@@ -51,7 +52,7 @@ impl Replica {
         row.clear();
         RowKey::put_head_at(db, token, key, row);
         Sought {
-            hash: self.heads.hash(row),
+            hash: self.row_cache.hash(row),
             token,
         }
     }

@@ -293,14 +293,14 @@ mod tests {
 
     /// Takes rows, reading what is lacking as the store would.
     fn take(
-        edges: &mut QueueEndCache,
+        queue_ends: &mut QueueEndCache,
         side: QueueEnd,
         there: &BTreeSet<Bytes>,
         (from, to): (&Bytes, &Bytes),
         limit: usize,
     ) -> Option<Taken> {
         loop {
-            let edge = edges.of(side, from, to)?;
+            let edge = queue_ends.of(side, from, to)?;
             let (from, to, count) =
                 match edge.take(if side == QueueEnd::First { to } else { from }, limit) {
                     Ok(taken) => return Some(taken),
@@ -326,19 +326,19 @@ mod tests {
             last: bool,
         ) {
             let side = if last { QueueEnd::Last } else { QueueEnd::First };
-            let (mut edges, mut there) = (QueueEndCache::default(), BTreeSet::new());
+            let (mut queue_ends, mut there) = (QueueEndCache::default(), BTreeSet::new());
             let kin = row(b"k", b"");
-            edges.changed(&row(b"k", &[0]), false);
+            queue_ends.changed(&row(b"k", &[0]), false);
             for (name, is_there, limit, end) in changes {
                 let name = row(b"k", &[name]);
                 if is_there { there.insert(name.clone()); } else { there.remove(&name); }
-                edges.changed(&name, is_there);
+                queue_ends.changed(&name, is_there);
                 if limit == 0 {
                     continue;
                 }
                 let end = row(b"k", &[end]);
                 let (from, to) = if last { (end, end_of(&kin)) } else { (kin.clone(), end) };
-                let (taken, next) = take(&mut edges, side, &there, (&from, &to), limit).unwrap();
+                let (taken, next) = take(&mut queue_ends, side, &there, (&from, &to), limit).unwrap();
                 let within: Vec<Bytes> = there.range(from..to).cloned().collect();
                 let expected: Vec<Bytes> = match side {
                     QueueEnd::First => within.iter().take(limit).cloned().collect(),
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn only_what_reaches_to_an_end_is_answered_from_it() {
-        let (mut edges, there) = (
+        let (mut queue_ends, there) = (
             QueueEndCache::default(),
             (0..9)
                 .map(|name| row(b"k", &[name]))
@@ -360,19 +360,27 @@ mod tests {
         );
         let (kin, end) = (row(b"k", b""), end_of(&row(b"k", b"")));
         assert!(
-            edges.of(QueueEnd::First, &kin, &end).is_none(),
+            queue_ends.of(QueueEnd::First, &kin, &end).is_none(),
             "nothing was removed yet"
         );
-        edges.changed(&row(b"k", &[9]), false);
-        let first = take(&mut edges, QueueEnd::First, &there, (&kin, &end), 1).unwrap();
+        queue_ends.changed(&row(b"k", &[9]), false);
+        let first = take(&mut queue_ends, QueueEnd::First, &there, (&kin, &end), 1).unwrap();
         assert_eq!(
             first,
             (vec![row(b"k", &[0])], Some(after(&row(b"k", &[0]))))
         );
-        assert!(edges.of(QueueEnd::First, &row(b"k", &[1]), &end).is_none());
-        assert!(edges.of(QueueEnd::Last, &kin, &row(b"k", &[8])).is_none());
+        assert!(
+            queue_ends
+                .of(QueueEnd::First, &row(b"k", &[1]), &end)
+                .is_none()
+        );
+        assert!(
+            queue_ends
+                .of(QueueEnd::Last, &kin, &row(b"k", &[8]))
+                .is_none()
+        );
         assert_eq!(
-            take(&mut edges, QueueEnd::Last, &there, (&kin, &end), 1)
+            take(&mut queue_ends, QueueEnd::Last, &there, (&kin, &end), 1)
                 .unwrap()
                 .0,
             [row(b"k", &[8])]
@@ -381,16 +389,16 @@ mod tests {
 
     #[test]
     fn the_orders_used_last_are_remembered() {
-        let mut edges = QueueEndCache::default();
+        let mut queue_ends = QueueEndCache::default();
         for n in 0..100u8 {
-            edges.changed(&row(&[n], b"a"), false);
-            edges.changed(&row(b"hot", b"a"), false);
+            queue_ends.changed(&row(&[n], b"a"), false);
+            queue_ends.changed(&row(b"hot", b"a"), false);
             assert!(
-                edges
+                queue_ends
                     .of(QueueEnd::First, &row(b"hot", b""), &row(b"hot", b"z"))
                     .is_some()
             );
         }
-        assert_eq!(edges.known.len(), KEPT);
+        assert_eq!(queue_ends.known.len(), KEPT);
     }
 }

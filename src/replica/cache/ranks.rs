@@ -1,7 +1,7 @@
 //! Counts over chunks of a key's rows, so that a place in the order of a large collection is found without a walk of the
 //! whole: a sum of counts, those of groups of chunks and those of one group's chunks, and a walk within one chunk.
 //!
-//! Kept in memory, for large collections that were asked by rank, from the first time on; the one door keeps them right. That
+//! Kept in memory, for large collections that were asked by rank, from the first time on; the apply path keeps them right. That
 //! first time all rows are counted, if need be in turns between which the region's lock is let go.
 //! Losing them costs a walk, so that whatever is not simple forgets them.
 //!
@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::rank::{find, walk};
-use crate::model::{Fault, Heads, RowKey};
+use crate::model::{Fault, RowKey, RowSource};
 use crate::replica::Replica;
 use crate::replica::region::RegionState;
 
@@ -57,12 +57,12 @@ impl Ranks {
     }
 
     /// How many rows stand before `row` among its kin.
-    pub fn rank(&mut self, heads: &mut impl Heads, row: &Bytes) -> Result<u64, Fault> {
+    pub fn rank(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::kin_of(row) else {
             return Ok(0);
         };
-        let (mut rank, chunk) = self.chunks(heads, first, &end)?.before(row);
-        walk(heads, &chunk, row, |_| {
+        let (mut rank, chunk) = self.chunks(row_source, first, &end)?.before(row);
+        walk(row_source, &chunk, row, |_| {
             rank += 1;
             ControlFlow::Continue(())
         })?;
@@ -72,23 +72,23 @@ impl Ranks {
     /// The row that has so many before it, of the kin of `kin`.
     pub fn at_rank(
         &mut self,
-        heads: &mut impl Heads,
+        row_source: &mut impl RowSource,
         kin: &Bytes,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
         let Some((first, end)) = RowKey::kin_of(kin) else {
             return Ok(None);
         };
-        let Some((chunk, left)) = self.chunks(heads, first, &end)?.holding(rank) else {
+        let Some((chunk, left)) = self.chunks(row_source, first, &end)?.holding(rank) else {
             return Ok(None);
         };
-        find(heads, &chunk, &end, left)
+        find(row_source, &chunk, &end, left)
     }
 
     /// The chunks of the rows from `first` to before `end`; made if they were not asked for before.
     fn chunks(
         &mut self,
-        heads: &mut impl Heads,
+        row_source: &mut impl RowSource,
         first: Bytes,
         end: &Bytes,
     ) -> Result<&Chunks, Fault> {
@@ -107,7 +107,7 @@ impl Ranks {
         }
         let chunks = self.known.entry(first).or_default();
         chunks.asked = self.asked;
-        chunks.go_on(heads, end, if self.in_turns { TURN } else { u64::MAX })?;
+        chunks.go_on(row_source, end, if self.in_turns { TURN } else { u64::MAX })?;
         self.stopped = chunks.rest.is_some();
         if self.stopped {
             Err(Fault::Uncounted)
@@ -141,13 +141,13 @@ impl Ranks {
     }
 
     /// Cuts the chunk of a row if it has too many.
-    fn cut(&mut self, heads: &mut impl Heads, row: &Bytes) -> Result<(), Fault> {
+    fn cut(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<(), Fault> {
         let Some((first, end)) = RowKey::kin_of(row) else {
             return Ok(());
         };
         self.known
             .get_mut(&first)
-            .map_or(Ok(()), |chunks| chunks.cut(heads, row, end))
+            .map_or(Ok(()), |chunks| chunks.cut(row_source, row, end))
     }
 }
 
@@ -168,7 +168,7 @@ pub fn moved_between(
 }
 
 impl Replica {
-    /// Takes the way of rows through the door into the counts that are kept.
+    /// Takes the way of rows through the apply path into the counts that are kept.
     pub(in crate::replica) fn move_ranks(&self, state: &RegionState, moved: Moved) {
         let mut ranks = state.ranks.borrow_mut();
         let grown: BTreeSet<Bytes> = moved
@@ -178,7 +178,7 @@ impl Replica {
             .collect();
         for row in grown {
             if ranks
-                .cut(&mut self.heads.of_region(&*self.store, state), &row)
+                .cut(&mut self.row_cache.of_region(&*self.store, state), &row)
                 .is_err()
             {
                 // The rows are in all the same: whoever asks next will hear why they cannot be read.
@@ -239,11 +239,16 @@ impl Group {
 
 impl Chunks {
     /// Counts `most` of the rows that are not counted yet. `end` is where the rows end.
-    fn go_on(&mut self, heads: &mut impl Heads, end: &Bytes, most: u64) -> Result<(), Fault> {
+    fn go_on(
+        &mut self,
+        row_source: &mut impl RowSource,
+        end: &Bytes,
+        most: u64,
+    ) -> Result<(), Fault> {
         let Some(rest) = &self.rest else {
             return Ok(());
         };
-        let (chunks, rest) = counted(heads, rest, end, most)?;
+        let (chunks, rest) = counted(row_source, rest, end, most)?;
         self.groups.extend(Group::all_of(&chunks));
         self.rest = rest;
         Ok(())
@@ -340,7 +345,12 @@ impl Chunks {
     }
 
     /// Cuts the chunk of `row` if it has too many, and its group. `end` is where the rows end.
-    fn cut(&mut self, heads: &mut impl Heads, row: &[u8], end: Bytes) -> Result<(), Fault> {
+    fn cut(
+        &mut self,
+        row_source: &mut impl RowSource,
+        row: &[u8],
+        end: Bytes,
+    ) -> Result<(), Fault> {
         let ((at, chunk), end) = (self.at(row), self.rest.clone().unwrap_or(end));
         let next = self
             .groups
@@ -358,7 +368,7 @@ impl Chunks {
             .chunks
             .get(chunk + 1)
             .map_or(next, |next| next.first.clone());
-        let (pieces, _) = counted(heads, first, &next, u64::MAX)?;
+        let (pieces, _) = counted(row_source, first, &next, u64::MAX)?;
         group.chunks.splice(chunk..=chunk, pieces);
         if group.chunks.len() > GROUP {
             let upper: Vec<Group> = Group::all_of(&group.chunks.split_off(GROUP / 2)).collect();
@@ -379,7 +389,7 @@ fn passes(left: &mut u64, rows: u64) -> bool {
 /// Counts the first `most` rows from `from` to before `to`, in chunks that have room for more; with them the row that comes
 /// next, if there is one.
 fn counted(
-    heads: &mut impl Heads,
+    row_source: &mut impl RowSource,
     from: &Bytes,
     to: &Bytes,
     most: u64,
@@ -390,7 +400,7 @@ fn counted(
         rows,
     };
     let (mut chunks, mut left, mut rest) = (vec![chunk(from, 0)], most, None);
-    walk(heads, from, to, |row| {
+    walk(row_source, from, to, |row| {
         if left == 0 {
             rest = Some(Bytes::copy_from_slice(row));
             return ControlFlow::Break(());

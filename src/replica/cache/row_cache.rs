@@ -9,7 +9,7 @@
 //! life of a cluster (below 2⁻⁶⁰ for ten billion rows), and without the cluster's secret nobody can look for them.
 //!
 //! It lies in shards, each behind a lock. Whoever will need several rows has them looked at beforehand
-//! ([`HeadCache::look_at`]): a search waits for memory three or four times over, one line behind the other, and a lock
+//! ([`RowCache::look_at`]): a search waits for memory three or four times over, one line behind the other, and a lock
 //! keeps the next search from beginning meanwhile. Under the locks of all of them the searches run side by side.
 
 mod ranges;
@@ -27,7 +27,7 @@ use quick_cache::{Lifecycle, Weighter};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::access_stats::Uses;
+use super::access_stats::AccessStats;
 use super::prefetch::AT_ONCE;
 use super::queue_ends::QueueEnd;
 use super::ranks::LARGE;
@@ -39,7 +39,7 @@ use crate::causality::{Cell, Clock, KeySummary, Payload};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::look::RowPage;
 use crate::model::view::{CellScroll, KeyUsage};
-use crate::model::{Fault, Heads, RowKey, TouchedRow, rank, summarize};
+use crate::model::{Fault, RowKey, RowSource, TouchedRow, rank, summarize};
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::{Committer, Space, Store, Ticket};
 
@@ -51,7 +51,7 @@ struct Entry {
 }
 
 /// The cache of all regions' heads.
-pub struct HeadCache {
+pub struct RowCache {
     /// By the upper half of the hash; a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
@@ -63,7 +63,7 @@ pub struct HeadCache {
     /// How often something was drawn at random.
     draws: AtomicU64,
     /// When and how often keys were used.
-    pub uses: Uses,
+    pub access_stats: AccessStats,
     /// How many entries of a stream go at a time, as it is set.
     pub stream_block: AtomicU64,
 }
@@ -149,9 +149,9 @@ impl Lifecycle<u128, Entry> for Keeper {
     }
 }
 
-impl HeadCache {
+impl RowCache {
     /// A cache of about `bytes` bytes in front of what `committer` feeds. It calls itself complete: the caller fills it
-    /// with [`HeadCache::warm`] before anyone asks.
+    /// with [`RowCache::warm`] before anyone asks.
     pub fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
         let items = (bytes / (ENTRY_BYTES + VERSION_BYTES + 64)).clamp(1_000, 50_000_000) as usize;
         let complete = Arc::new(AtomicBool::new(true));
@@ -172,8 +172,12 @@ impl HeadCache {
         };
         let shards = (0..count).map(shard).collect();
         let (misses, draws) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (hits, uses, stream_block) = (Lanes::default(), Uses::default(), AtomicU64::new(100));
-        HeadCache {
+        let (hits, access_stats, stream_block) = (
+            Lanes::default(),
+            AccessStats::default(),
+            AtomicU64::new(100),
+        );
+        RowCache {
             shards,
             committer,
             seed,
@@ -181,7 +185,7 @@ impl HeadCache {
             hits,
             misses,
             draws,
-            uses,
+            access_stats,
             stream_block,
         }
     }
@@ -274,12 +278,8 @@ impl HeadCache {
     }
 
     /// The rows of a region: from the cache, else from the store, without what clears hide.
-    pub fn of_region<'a>(
-        &'a self,
-        store: &'a dyn Store,
-        state: &'a RegionState,
-    ) -> RegionHeads<'a> {
-        RegionHeads {
+    pub fn of_region<'a>(&'a self, store: &'a dyn Store, state: &'a RegionState) -> RegionRows<'a> {
+        RegionRows {
             cache: self,
             store,
             state,
@@ -339,13 +339,13 @@ pub fn decode(raw: &[u8]) -> Result<Cell, Fault> {
 }
 
 /// Rows of one region, whose lock the caller holds.
-pub struct RegionHeads<'a> {
-    cache: &'a HeadCache,
+pub struct RegionRows<'a> {
+    cache: &'a RowCache,
     store: &'a dyn Store,
     state: &'a RegionState,
 }
 
-impl Heads for RegionHeads<'_> {
+impl RowSource for RegionRows<'_> {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let cell = without_hidden(self.cache.load(self.store, row)?, self.state.clear.as_ref());
         if cell.is_blank() {
@@ -382,7 +382,7 @@ impl Heads for RegionHeads<'_> {
         // After a failure more is remembered than may be told.
         let known = !self.cache.committer.has_failed();
         let Some(row) = known
-            .then(|| self.state.edges.borrow_mut().outermost(side, kin))
+            .then(|| self.state.queue_ends.borrow_mut().outermost(side, kin))
             .flatten()
         else {
             return Ok(None);
@@ -425,11 +425,11 @@ impl Heads for RegionHeads<'_> {
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.cache.uses.of(db, key, now)
+        self.cache.access_stats.of(db, key, now)
     }
 
     fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
-        self.cache.uses.restore(db, key, now, usage);
+        self.cache.access_stats.restore(db, key, now, usage);
     }
 
     fn stream_block(&self) -> u64 {
@@ -437,44 +437,44 @@ impl Heads for RegionHeads<'_> {
     }
 }
 
-impl RegionHeads<'_> {
+impl RegionRows<'_> {
     /// Whether counts are kept of the rows that are kin to this one. After a failure they know more than may be told.
     fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
         let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
             return Ok(false);
         };
         let head = self.head(&head)?;
-        let part = tag.kind().and_then(|kind| head.local()?.part(kind));
+        let part = tag.kind().and_then(|kind| head.summary()?.part(kind));
         Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.committer.has_failed())
     }
 
-    /// Whether a clear of the region has come since a key's local facts were made.
+    /// Whether a clear of the region has come since a key's summary was made.
     fn is_doubtful(&self, head: &Cell) -> bool {
         self.state.clear.is_some()
             && head
-                .local()
-                .is_some_and(|local| local.under != self.state.under)
+                .summary()
+                .is_some_and(|summary| summary.under != self.state.under)
     }
 
     /// The head with facts that go by the region's clear.
     fn with_sound_facts(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
-        let (Some(clear), Some(local)) = (&self.state.clear, head.local()) else {
+        let (Some(clear), Some(summary)) = (&self.state.clear, head.summary()) else {
             return Ok(head);
         };
-        let mut sound = if local
+        let mut sound = if summary
             .parts
             .iter()
             .all(|part| part.lies_within(clear, &self.state.clock))
         {
             KeySummary {
                 parts: SmallVec::new(),
-                ..local.clone()
+                ..summary.clone()
             }
         } else {
             self.recount(row, &head, &head, &[])?
         };
         sound.under = self.state.under;
-        Arc::make_mut(&mut head).set_local(Some(Box::new(sound)));
+        Arc::make_mut(&mut head).set_summary(Some(Box::new(sound)));
         Ok(head)
     }
 
@@ -490,10 +490,10 @@ impl RegionHeads<'_> {
             all.join(clear);
             all
         });
-        let mut local = summarize::recount(before, after);
+        let mut summary = summarize::recount(before, after);
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
             let left = without_hidden(cell.clone(), Some(&fresh));
-            summarize::count_row(&mut local, row, &left, |row, cell| {
+            summarize::count_row(&mut summary, row, &left, |row, cell| {
                 row_hash(self.cache.seed, row, cell)
             });
         };
@@ -519,7 +519,7 @@ impl RegionHeads<'_> {
         touched
             .iter()
             .for_each(|touched| count(&touched.row, &touched.after));
-        Ok(local)
+        Ok(summary)
     }
 }
 
@@ -552,9 +552,9 @@ mod tests {
     use crate::causality::{Dot, Stamp, Value, Version};
     use crate::storage::{MemoryStore, SyncPolicy};
 
-    fn cache(bytes: u64) -> HeadCache {
+    fn cache(bytes: u64) -> RowCache {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::No).unwrap();
-        HeadCache::new(bytes, committer, 7)
+        RowCache::new(bytes, committer, 7)
     }
 
     fn cell(counter: u64) -> Arc<Cell> {

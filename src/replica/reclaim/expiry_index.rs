@@ -1,7 +1,7 @@
 //! When the keys of a region end, in order: what is due is found without a look at what is not.
 //!
 //! An entry is a time and a token, 16 bytes and about 30 with what the map takes, only for keys that have an end; made anew
-//! when the region is opened, kept by the one door. Names are not in it: a token leads to its row in the store as quickly
+//! when the region is opened, kept by the apply path. Names are not in it: a token leads to its row in the store as quickly
 //! as a name would, and names would be most of the memory. An index in the store would cost every write with an end two
 //! rows more, and every takeover of it would have to be as right as the rows are.
 
@@ -17,12 +17,12 @@ use crate::ring::slot::Token;
 pub struct ExpiryIndex {
     /// How many keys of a token end at a time: two keys may share both.
     keys: BTreeMap<(u64, Token), u32>,
-    sum: EndsSum,
+    sum: ExpirySum,
 }
 
 /// How many keys end, and the sum of when they do, from which follows the mean.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct EndsSum {
+pub struct ExpirySum {
     /// Keys.
     pub keys: u64,
     /// Their times, in milliseconds since the epoch.
@@ -53,7 +53,7 @@ impl ExpiryIndex {
     }
 
     /// All of them together.
-    pub fn sum(&self) -> EndsSum {
+    pub fn sum(&self) -> ExpirySum {
         self.sum
     }
 
@@ -78,13 +78,16 @@ impl ExpiryIndex {
 pub fn end_of(row: &Cell) -> Option<u64> {
     end_of_text(row)
         .into_iter()
-        .chain(row.local().and_then(|local| end_of_collections(row, local)))
+        .chain(
+            row.summary()
+                .and_then(|summary| end_of_collections(row, summary)),
+        )
         .min()
 }
 
 /// What was written after the end of its key is never hidden: such a collection stays, and what is hidden of it.
-fn end_of_collections(row: &Cell, local: &KeySummary) -> Option<u64> {
-    let there = || local.parts.iter().filter(|part| part.is_there());
+fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
+    let there = || summary.parts.iter().filter(|part| part.is_there());
     let whole = of_whole(row.versions())
         .ms()
         .filter(|end| there().next().is_some() && there().all(|part| part.latest <= *end));

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::base::id::Region;
 use crate::model::Fault;
-use crate::replica::apply::void_notes;
+use crate::replica::apply::cancel_notes;
 use crate::replica::region::{RegionState, record_key};
 use crate::replica::{Intake, Replica};
 use crate::storage::{Change, Space, Ticket};
@@ -93,11 +93,11 @@ impl Replica {
         let removed = rows
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()));
-        let ticket = self.submit(removed.chain([record]), &void_notes(region))?;
+        let ticket = self.submit(removed.chain([record]), &cancel_notes(region))?;
         *state = after;
         // Not taken out: until the store has let go of them it would be asked.
         for row in rows {
-            self.heads.put(&row, Arc::default(), ticket);
+            self.row_cache.put(&row, Arc::default(), ticket);
             state.note_row(row, &Arc::default(), ticket, self.committer.committed());
         }
         Ok(Some(ticket))

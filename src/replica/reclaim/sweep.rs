@@ -11,8 +11,8 @@ use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::{Cell, Clock, Dot, KeySummary, KindSummary};
 use crate::model::look::{PAGE, kind_of_head};
-use crate::model::{Fault, Heads, Look, RowKey};
-use crate::replica::apply::Passing;
+use crate::model::{Fault, Look, RowKey, RowSource};
+use crate::replica::apply::RowUpdate;
 use crate::replica::cache::row_cache::{after, decode, without_hidden};
 use crate::replica::region::{RegionState, span};
 use crate::replica::{Intake, Replica};
@@ -68,7 +68,7 @@ impl Replica {
     pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
         let due = self
             .existing(region)
-            .map(|state| state.ends.due(now, limit))
+            .map(|state| state.expiry_index.due(now, limit))
             .unwrap_or_default();
         if due.is_empty() {
             return Ok(Vec::new());
@@ -85,8 +85,8 @@ impl Replica {
                         fields: BTreeSet::new(),
                     });
                 } else if cell
-                    .local()
-                    .is_some_and(|local| local.parts.iter().any(is_due))
+                    .summary()
+                    .is_some_and(|summary| summary.parts.iter().any(is_due))
                 {
                     doubtful.push(key);
                 }
@@ -107,13 +107,13 @@ impl Replica {
         Ok(keys)
     }
 
-    /// Whether fields of a hash have ended. If not, its local facts learn when the next one does.
+    /// Whether fields of a hash have ended. If not, its key summary learns when the next one does.
     fn has_ended_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
         let Some(mut state) = self.existing(region) else {
             return Ok(false);
         };
         let head = RowKey::head(region.db, key);
-        let mut rows = self.heads.of_region(&*self.store, &state);
+        let mut rows = self.row_cache.of_region(&*self.store, &state);
         let before = rows.head(&head)?;
         let (from, to) = (
             RowKey::element(&head, Tag::HASH_ENDS, b""),
@@ -131,13 +131,13 @@ impl Replica {
         if first.is_some_and(|first| first < now) {
             return Ok(true);
         }
-        let (Some(token), Some(mut local)) = (RowKey::token_of(&head), before.local().cloned())
+        let (Some(token), Some(mut summary)) = (RowKey::token_of(&head), before.summary().cloned())
         else {
             return Ok(false);
         };
-        local.part_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
+        summary.part_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
         let mut after = Cell::clone(&before);
-        after.set_local(Some(Box::new(local)));
+        after.set_summary(Some(Box::new(summary)));
         state.count(token, &before, &after);
         self.store_head(&mut state, &head, after)?;
         Ok(false)
@@ -177,7 +177,9 @@ impl Replica {
         };
         for (row, raw) in &rows {
             let cell = decode(raw)?;
-            let doubtful = cell.local().is_some_and(|local| local.under != state.under);
+            let doubtful = cell
+                .summary()
+                .is_some_and(|summary| summary.under != state.under);
             if doubtful || cell.dots().any(|dot| clear.contains(dot)) {
                 self.rewrite(&mut state, region, row, &clear)?;
             }
@@ -214,7 +216,7 @@ impl Replica {
         };
         // What a clear of the region took is nobody's business any more.
         let left = |head: &Bytes| {
-            let cell = self.heads.of_region(&*self.store, &state).head(head);
+            let cell = self.row_cache.of_region(&*self.store, &state).head(head);
             cell.map_or(true, |cell| cell.is_ended())
         };
         let ended: BTreeSet<Bytes> = state
@@ -249,8 +251,8 @@ impl Replica {
         let Some(mut state) = self.existing(region) else {
             return Ok(None);
         };
-        let cell = self.heads.of_region(&*self.store, &state).head(head)?;
-        let Some(hidden) = cell.local().and_then(|local| local.hidden.clone()) else {
+        let cell = self.row_cache.of_region(&*self.store, &state).head(head)?;
+        let Some(hidden) = cell.summary().and_then(|summary| summary.hidden.clone()) else {
             return Ok(None);
         };
         for (row, raw) in &rows {
@@ -269,8 +271,8 @@ impl Replica {
     pub fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
         Ok(self
             .cell(region, head)?
-            .local()
-            .and_then(|local| local.hidden.clone()))
+            .summary()
+            .and_then(|summary| summary.hidden.clone()))
     }
 
     /// All that `hidden` names has been taken out of the store; if more is hidden meanwhile, that stays to be done.
@@ -279,26 +281,28 @@ impl Replica {
         let Some(mut state) = self.existing(region) else {
             return Ok(());
         };
-        let before = self.heads.of_region(&*self.store, &state).head(head)?;
-        let Some(local) = before
-            .local()
-            .filter(|local| local.hidden.as_ref() == Some(hidden))
+        let before = self.row_cache.of_region(&*self.store, &state).head(head)?;
+        let Some(summary) = before
+            .summary()
+            .filter(|summary| summary.hidden.as_ref() == Some(hidden))
         else {
             return Ok(());
         };
-        let local = KeySummary {
+        let summary = KeySummary {
             hidden: None,
-            ..local.clone()
+            ..summary.clone()
         };
         let mut after = Cell::clone(&before);
-        after.set_local(Some(Box::new(local)));
+        after.set_summary(Some(Box::new(summary)));
         self.store_head(&mut state, head, after)
     }
 
     /// Of a key without anything hidden in the store: the clocks that ended it, with their dots.
     pub fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.cell(region, head)?;
-        let hidden = cell.local().is_some_and(|local| local.hidden.is_some());
+        let hidden = cell
+            .summary()
+            .is_some_and(|summary| summary.hidden.is_some());
         Ok(cell
             .cleared()
             .filter(|_| !hidden)
@@ -323,10 +327,10 @@ impl Replica {
         if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
             return self.rewrite_index(state, row, hidden);
         }
-        let cell = self.heads.of_region(&*self.store, state).head(row)?;
-        let mut passing: SmallVec<[Passing; 1]> = SmallVec::new();
-        passing.push(self.passing(region, row.clone(), cell.clone(), cell)?);
-        self.pass(state, region, passing, SmallVec::new(), None)
+        let cell = self.row_cache.of_region(&*self.store, state).head(row)?;
+        let mut row_update: SmallVec<[RowUpdate; 1]> = SmallVec::new();
+        row_update.push(self.row_update(region, row.clone(), cell.clone(), cell)?);
+        self.pass(state, region, row_update, SmallVec::new(), None)
             .map(drop)
     }
 
@@ -337,7 +341,7 @@ impl Replica {
         row: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        let mut cell = Cell::clone(&*self.heads.of_region(&*self.store, state).head(row)?);
+        let mut cell = Cell::clone(&*self.row_cache.of_region(&*self.store, state).head(row)?);
         cell.retain(|version| !hidden.contains(version.dot));
         self.store_rows(state, [(row.clone(), Arc::new(cell))])
     }
@@ -428,8 +432,8 @@ impl Replica {
         let parts = RowKey::decode(row.clone())
             .map_err(|error| Fault::Store(format!("a row key: {error}")))?;
         let cell = Arc::new(decode(raw)?);
-        match (clear, cell.local()) {
-            // Its local facts may be those of before the clear.
+        match (clear, cell.summary()) {
+            // Its key summary may be that of before the clear.
             (Some(_), Some(_)) => Ok((parts, self.cell(region, &row)?)),
             (clear, _) => Ok((parts, without_hidden(cell, clear))),
         }

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::base::id::{Db, Partition, Region};
 use crate::causality::{Cell, Clock, Known};
 use crate::model::{Fault, RowKey};
-use crate::replica::doubt::{clock_names_unborn, peer_names_unborn};
+use crate::replica::doubt::{clock_names_unissued, peer_names_unissued};
 use crate::replica::region::leaf_of;
 use crate::replica::{Intake, Replica};
 use crate::storage::Ticket;
@@ -26,7 +26,7 @@ pub struct Snapshot {
     pub clock: Clock,
     /// What its clear hides, if one is kept.
     pub clear: Option<Clock>,
-    /// Branches of its hash tree.
+    /// Branches of its Merkle tree.
     pub branches: Vec<u128>,
 }
 
@@ -108,7 +108,7 @@ impl Replica {
         let mut changed = 0;
         for (row, theirs) in rows {
             let mut state = self.region(region);
-            self.refuse_unborn(&state, || peer_names_unborn(&state, theirs, peer))?;
+            self.refuse_unissued(&state, || peer_names_unissued(&state, theirs, peer))?;
             changed += u64::from(
                 self.merge_locked(&mut state, region, row, theirs, peer)?
                     .is_some(),
@@ -119,7 +119,7 @@ impl Replica {
 
     /// Joins what a peer knew when the sync began: every differing row has been merged since. `mine` is this side's
     /// incarnation when the sync began and `theirs` the peer's now: if either side has forgotten, lost or reopened the
-    /// region since, nothing is joined and the answer is none; nor while a row is in doubt (see `pulls`).
+    /// region since, nothing is joined and the answer is none; nor while a row is in doubt (see `syncs_in_flight`).
     pub fn join(
         &self,
         region: Region,
@@ -129,8 +129,11 @@ impl Replica {
     ) -> Result<Option<Ticket>, Fault> {
         self.check_takes(Intake::Removals)?;
         let mut state = self.region(region);
-        self.refuse_unborn(&state, || clock_names_unborn(&state, peer.known()))?;
-        if state.incarnation != mine || peer.incarnation != theirs || state.pulls.has_doubts(peer) {
+        self.refuse_unissued(&state, || clock_names_unissued(&state, peer.known()))?;
+        if state.incarnation != mine
+            || peer.incarnation != theirs
+            || state.syncs_in_flight.has_doubts(peer)
+        {
             return Ok(None);
         }
         if let Some(clear) = &peer.clear
@@ -142,7 +145,7 @@ impl Replica {
             state.learn();
             let news = peer.clock.without(&state.clock);
             // Other pulls may find at their peers what is gone by this one's word.
-            state.pulls.note_gone(&news);
+            state.syncs_in_flight.note_gone(&news);
             state.clock.join(&peer.clock);
         }
         self.write_record(&mut state, region).map(Some)

@@ -1,6 +1,6 @@
 //! Which rows of a leaf two replicas hold differently: the side that pulls sends the hashes of its rows, the other answers
 //! with its rows that are not among them, and says which of the hashes it does not have. A leaf of very many rows is sent
-//! whole. So it is done with programs that cannot compare [stretches](super::range_digests), and only with those.
+//! whole. So it is done with programs that cannot compare [key ranges](super::range_digests), and only with those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::compare::LeafRows;
-use super::range_digests::Stretch;
+use super::range_digests::KeyRange;
 use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::Fault;
@@ -162,7 +162,7 @@ impl Replica {
         leaf: u16,
         mut each: impl FnMut(&[u8], Cell),
     ) -> Result<(), Fault> {
-        let Stretch { from, to } = self.stretch_of_leaf(region, leaf);
+        let KeyRange { from, to } = self.key_range_of_leaf(region, leaf);
         let each = |row: &[u8], cell: Cell| {
             each(row, cell);
             ControlFlow::Continue(())

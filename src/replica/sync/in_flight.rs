@@ -19,7 +19,7 @@ const MOST: usize = 1_000;
 
 /// The pulls of a region that are under way.
 #[derive(Debug, Default)]
-pub struct Pulls(Vec<Pull>);
+pub struct SyncsInFlight(Vec<Pull>);
 
 #[derive(Debug)]
 pub(in crate::replica) struct Pull {
@@ -46,7 +46,7 @@ impl Pull {
     }
 }
 
-impl Pulls {
+impl SyncsInFlight {
     /// That of a peer's snapshot.
     pub(in crate::replica) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
@@ -89,7 +89,7 @@ impl Pulls {
     }
 
     /// A row is compared with that of a peer, by its clock, now: whatever came before makes no doubt.
-    pub fn settle(&mut self, row: &Bytes, by: &Clock) {
+    pub fn note_compared(&mut self, row: &Bytes, by: &Clock) {
         for pull in self
             .0
             .iter_mut()
@@ -120,7 +120,7 @@ impl Replica {
     pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
         let mut state = self.region(region);
         let had = state.clock.clone();
-        state.pulls.0.push(Pull::new(peer.clone(), had));
+        state.syncs_in_flight.0.push(Pull::new(peer.clone(), had));
         drop(state);
         Pulling {
             replica: self.clone(),
@@ -135,7 +135,7 @@ impl Pulling {
     pub(in crate::replica) fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
         self.replica
             .region(self.region)
-            .pulls
+            .syncs_in_flight
             .of(&self.peer)
             .map(look)
     }
@@ -144,7 +144,7 @@ impl Pulling {
     pub fn is_doubtful(&self) -> bool {
         self.replica
             .region(self.region)
-            .pulls
+            .syncs_in_flight
             .has_doubts(&self.peer)
     }
 
@@ -152,7 +152,7 @@ impl Pulling {
     pub fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
         let mut state = self.replica.region(self.region);
         match state
-            .pulls
+            .syncs_in_flight
             .0
             .iter_mut()
             .find(|pull| Arc::ptr_eq(&pull.peer, &self.peer))
@@ -168,7 +168,7 @@ impl Drop for Pulling {
     fn drop(&mut self) {
         self.replica
             .region(self.region)
-            .pulls
+            .syncs_in_flight
             .0
             .retain(|pull| !Arc::ptr_eq(&pull.peer, &self.peer));
     }
@@ -190,16 +190,16 @@ mod tests {
             clear: None,
             branches: Vec::new(),
         });
-        let mut pulls = Pulls(vec![Pull::new(peer.clone(), Clock::new())]);
+        let mut syncs_in_flight = SyncsInFlight(vec![Pull::new(peer.clone(), Clock::new())]);
         let row = |at: usize| Bytes::from(at.to_string());
-        let note = |pulls: &mut Pulls, rows: std::ops::Range<usize>| {
-            rows.for_each(|at| pulls.note(&row(at), &[dot], None));
+        let note = |syncs_in_flight: &mut SyncsInFlight, rows: std::ops::Range<usize>| {
+            rows.for_each(|at| syncs_in_flight.note(&row(at), &[dot], None));
         };
-        note(&mut pulls, 0..MOST);
-        (0..MOST).for_each(|at| pulls.settle(&row(at), &peer.clock));
-        assert!(!pulls.has_doubts(&peer));
-        note(&mut pulls, 0..MOST + 2);
-        (0..MOST + 2).for_each(|at| pulls.settle(&row(at), &peer.clock));
-        assert!(pulls.has_doubts(&peer));
+        note(&mut syncs_in_flight, 0..MOST);
+        (0..MOST).for_each(|at| syncs_in_flight.note_compared(&row(at), &peer.clock));
+        assert!(!syncs_in_flight.has_doubts(&peer));
+        note(&mut syncs_in_flight, 0..MOST + 2);
+        (0..MOST + 2).for_each(|at| syncs_in_flight.note_compared(&row(at), &peer.clock));
+        assert!(syncs_in_flight.has_doubts(&peer));
     }
 }

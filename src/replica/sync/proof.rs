@@ -1,9 +1,9 @@
 //! Whether a pull has brought all that it was to bring: looked at before the peer's clock is joined, since what that clock
 //! contains and is not here counts as deleted from then on, for everybody.
 //!
-//! What differs is found by comparing [stretches](super::range_digests); this does not go by what that came to. A version that the
+//! What differs is found by comparing [key ranges](super::range_digests); this does not go by what that came to. A version that the
 //! peer had seen when the pull began, and still holds, must be here, in the same row, unless it was replaced here meanwhile. Leaves
-//! of the hash tree that are now as they were at the peer have all of them; in the others, mostly few, the peer names them.
+//! of the Merkle tree that are now as they were at the peer have all of them; in the others, mostly few, the peer names them.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::base::id::Region;
 use crate::causality::{Clock, Dot, Version};
 use crate::metrics;
-use crate::model::{Fault, Heads};
+use crate::model::{Fault, RowSource};
 use crate::replica::{Pulling, Replica};
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
@@ -47,12 +47,12 @@ impl Replica {
     ) -> Result<HeldVersions, Fault> {
         let (mut rows, mut next, mut left) = (DueRows::new(), None, READ);
         for leaf in leaves {
-            let stretch = self.stretch_of_leaf(region, *leaf);
-            if stretch.to <= *from {
+            let key_range = self.key_range_of_leaf(region, *leaf);
+            if key_range.to <= *from {
                 continue;
             }
-            let first = from.max(&stretch.from);
-            next = self.each_row(region, (first, &stretch.to), left, |row, cell| {
+            let first = from.max(&key_range.from);
+            next = self.each_row(region, (first, &key_range.to), left, |row, cell| {
                 if rows.len() >= NAMED {
                     return ControlFlow::Break(());
                 }
@@ -141,11 +141,11 @@ impl Pulling {
         let state = self.replica.region(self.region);
         let cell = self
             .replica
-            .heads
+            .row_cache
             .of_region(&*self.replica.store, &state)
             .head(row)?;
         let hides = self.replica.hides(&state, row)?;
-        let Some(pull) = state.pulls.of(&self.peer) else {
+        let Some(pull) = state.syncs_in_flight.of(&self.peer) else {
             return Ok(Vec::new());
         };
         let is_here =

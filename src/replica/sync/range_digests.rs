@@ -1,7 +1,7 @@
-//! Where the rows of two replicas differ, found by digests of ever shorter stretches of them.
+//! Where the rows of two replicas differ, found by digests of ever shorter key ranges.
 //!
-//! A leaf of the hash tree may hold a collection of millions of rows. The side that pulls reads its rows once, cuts them
-//! into a few stretches, and names the digest of each; the other side says in which of them it has something else. Those
+//! A leaf of the Merkle tree may hold a collection of millions of rows. The side that pulls reads its rows once, cuts them
+//! into a few key ranges, and names the digest of each; the other side says in which of them it has something else. Those
 //! are cut again, until there are so few rows that they are named one by one: then the other side sends what is not among
 //! them, and says which of them it lacks. So what travels is the rows that differ, and about a kilobyte to find one.
 //!
@@ -21,11 +21,11 @@ use crate::model::{Fault, RowKey};
 use crate::replica::region::{row_hash, tokens_of_leaf};
 use crate::replica::{Replica, Snapshot};
 
-/// Most rows of a stretch that are named one by one. Tests have few rows, and are to come to everything.
+/// Most rows of a key range that are named one by one. Tests have few rows, and are to come to everything.
 const FEW: usize = if cfg!(test) { 4 } else { 32 };
-/// Most stretches that a longer one is cut into.
+/// Most key ranges that a longer one is cut into.
 const CUTS: usize = if cfg!(test) { 2 } else { 8 };
-/// Rows that are read for one stretch, at most: those of a longer one are for further questions. It takes some tens of
+/// Rows that are read for one key range, at most: those of a longer one are for further questions. It takes some tens of
 /// milliseconds.
 const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
 /// Bytes that a question may take here, names of rows among them; it is a fraction of that on its way.
@@ -35,14 +35,14 @@ const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
 /// Rows by their names: from the first bound to before the second.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Stretch {
+pub struct KeyRange {
     /// The first name that belongs to it.
     pub from: Bytes,
     /// The first one behind it.
     pub to: Bytes,
 }
 
-/// What one side says of its rows in a stretch.
+/// What one side says of its rows in a key range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeContents {
     /// The hash of each.
@@ -51,42 +51,42 @@ pub enum RangeContents {
     Digest(u64, u128),
 }
 
-/// A stretch, and what the side that asks has there.
+/// A key range, and what the side that asks has there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
     /// Which.
-    pub stretch: Stretch,
+    pub key_range: KeyRange,
     /// What is there.
     pub said: RangeContents,
 }
 
-/// How many rows are said to be in some stretches.
-pub fn rows_said(stretches: &[Described]) -> usize {
+/// How many rows are said to be in some key ranges.
+pub fn rows_said(key_ranges: &[Described]) -> usize {
     let rows = |described: &Described| match &described.said {
         RangeContents::Rows(hashes) => hashes.len(),
         RangeContents::Digest(rows, _) => *rows as usize,
     };
-    stretches.iter().map(rows).sum()
+    key_ranges.iter().map(rows).sum()
 }
 
-/// How far a page came: stretches before this one were compared as a whole, those behind it not at all.
+/// How far a page came: key ranges before this one were compared as a whole, those behind it not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageEnd {
-    /// The stretch that it ends in, by its place among those asked about. Programs of before name the row alone.
-    pub stretch: Option<u32>,
+    /// The key range that it ends in, by its place among those asked about. Programs of before name the row alone.
+    pub key_range: Option<u32>,
     /// The row that it ends before.
     pub row: Bytes,
 }
 
-/// What a peer finds when it compares stretches with its own rows.
+/// What a peer finds when it compares key ranges with its own rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangeFindings {
     /// Its rows that are not among those named one by one.
     pub rows: LeafRows,
     /// Which of those it does not have, by their place among all that were named. They tell of rows on this page only.
     pub lacking: Vec<u32>,
-    /// Digested stretches in which it has something else, by their place among those asked about.
-    pub apart: Vec<u32>,
+    /// Digested key ranges in which it has something else, by their place among those asked about.
+    pub differing: Vec<u32>,
     /// The same where it has nothing.
     pub empty: Vec<u32>,
     /// What the page came to, if not to the end: of all behind it nothing was said.
@@ -101,9 +101,9 @@ impl RangeFindings {
     /// that has not asked in order would take for equal, and in the end for gone, what the page did not come to: it is told
     /// that the region is another one now, and so begins anew, without the rows that it has got meanwhile.
     pub fn by_row(mut self, asked: &[Described]) -> RangeFindings {
-        let in_order = asked.is_sorted_by(|one, next| one.stretch.to <= next.stretch.from);
+        let in_order = asked.is_sorted_by(|one, next| one.key_range.to <= next.key_range.from);
         if let Some(reached) = &mut self.reached {
-            reached.stretch = None;
+            reached.key_range = None;
             self.incarnation = if in_order {
                 self.incarnation
             } else {
@@ -122,7 +122,7 @@ impl RangeFindings {
 /// What to do next in a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// To ask the peer about these stretches, ascending, and to let [`Comparison::hear`] the answer.
+    /// To ask the peer about these key ranges, ascending, and to let [`Comparison::hear`] the answer.
     Ask(Vec<Described>),
     /// To merge these rows with nothing: the peer has seen something of them, and has none.
     Merge(LeafRows),
@@ -142,21 +142,21 @@ pub struct Comparison {
     asked: Vec<Piece>,
 }
 
-/// A stretch that is still to be compared.
+/// A key range that is still to be compared.
 #[derive(Debug, Clone)]
 enum Left {
     /// It has to be read here.
-    Unread(Stretch),
+    Unread(KeyRange),
     /// It was read, and asked about; a page did not come to it.
     Unsaid(Piece),
     /// The peer has nothing there.
-    Gone(Stretch),
+    Gone(KeyRange),
 }
 
-/// A stretch as it was read here.
+/// A key range as it was read here.
 #[derive(Debug, Clone)]
 struct Piece {
-    stretch: Stretch,
+    key_range: KeyRange,
     rows: u64,
     digest: u128,
     /// All of its rows with their hashes, if they are few.
@@ -167,9 +167,9 @@ impl Piece {
     /// Takes in the one that follows it, if both name their rows.
     fn join(&mut self, next: &mut Piece) -> bool {
         match (&mut self.named, &mut next.named) {
-            (Some(mine), Some(more)) if self.stretch.to == next.stretch.from => {
+            (Some(mine), Some(more)) if self.key_range.to == next.key_range.from => {
                 mine.append(more);
-                self.stretch.to = std::mem::take(&mut next.stretch.to);
+                self.key_range.to = std::mem::take(&mut next.key_range.to);
                 true
             }
             _ => false,
@@ -178,13 +178,13 @@ impl Piece {
 
     /// Forgets what lies before `row`; says whether there is something left.
     fn go_on_at(&mut self, row: &Bytes) -> bool {
-        if self.stretch.from < *row {
-            self.stretch.from = row.clone();
+        if self.key_range.from < *row {
+            self.key_range.from = row.clone();
             self.named
                 .iter_mut()
                 .for_each(|named| named.retain(|(name, _)| name >= row));
         }
-        self.stretch.from < self.stretch.to
+        self.key_range.from < self.key_range.to
     }
 
     /// How many rows were read for it; a look counts as one.
@@ -201,7 +201,7 @@ impl Piece {
             .iter()
             .flatten()
             .map(|(row, _)| row.len() + size_of::<u128>());
-        self.stretch.to.len() + size_of::<u128>() + names.sum::<usize>()
+        self.key_range.to.len() + size_of::<u128>() + names.sum::<usize>()
     }
 
     fn described(&self) -> Described {
@@ -210,16 +210,16 @@ impl Piece {
             None => RangeContents::Digest(self.rows, self.digest),
         };
         Described {
-            stretch: self.stretch.clone(),
+            key_range: self.key_range.clone(),
             said,
         }
     }
 }
 
 impl Comparison {
-    /// Of some stretches, ascending.
-    pub fn of(stretches: impl IntoIterator<Item = Stretch>) -> Comparison {
-        let mut left: Vec<Left> = stretches.into_iter().map(Left::Unread).collect();
+    /// Of some key ranges, ascending.
+    pub fn of(key_ranges: impl IntoIterator<Item = KeyRange>) -> Comparison {
+        let mut left: Vec<Left> = key_ranges.into_iter().map(Left::Unread).collect();
         left.reverse();
         Comparison {
             left,
@@ -239,16 +239,16 @@ impl Comparison {
             let pieces = match self.left.pop() {
                 None if self.asked.is_empty() => return Ok(Next::Done),
                 None => break,
-                Some(Left::Gone(stretch)) if self.asked.is_empty() => {
-                    return self.gone(replica, region, stretch, theirs);
+                Some(Left::Gone(key_range)) if self.asked.is_empty() => {
+                    return self.gone(replica, region, key_range, theirs);
                 }
                 Some(gone @ Left::Gone(_)) => {
                     self.left.push(gone);
                     break;
                 }
                 Some(Left::Unsaid(piece)) => vec![piece],
-                Some(Left::Unread(stretch)) => {
-                    let (pieces, rest) = replica.cut(region, stretch)?;
+                Some(Left::Unread(key_range)) => {
+                    let (pieces, rest) = replica.cut(region, key_range)?;
                     // Much was read then, hidden rows among it.
                     read += if rest.is_some() { READ } else { 0 };
                     self.left.extend(rest.map(Left::Unread));
@@ -275,7 +275,7 @@ impl Comparison {
         &mut self,
         replica: &Replica,
         region: Region,
-        at: Stretch,
+        at: KeyRange,
         theirs: &Snapshot,
     ) -> Result<Next, Fault> {
         let (mut rows, known) = (LeafRows::new(), theirs.known());
@@ -289,7 +289,7 @@ impl Comparison {
             ControlFlow::Continue(())
         })?;
         self.left
-            .extend(rest.map(|from| Left::Gone(Stretch { from, to: at.to })));
+            .extend(rest.map(|from| Left::Gone(KeyRange { from, to: at.to })));
         Ok(Next::Merge(rows))
     }
 
@@ -304,10 +304,10 @@ impl Comparison {
         let is_said =
             |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
         let is_answer = |(row, _): &(Bytes, Cell)| {
-            let at = asked.partition_point(|piece| piece.stretch.to <= *row);
+            let at = asked.partition_point(|piece| piece.key_range.to <= *row);
             asked
                 .get(at)
-                .is_some_and(|piece| piece.stretch.from <= *row)
+                .is_some_and(|piece| piece.key_range.from <= *row)
                 && is_said(at, row)
         };
         if !found.rows.iter().all(is_answer) {
@@ -327,8 +327,8 @@ impl Comparison {
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
         // A row that it has otherwise is lacking and sent.
         rows.extend(found.rows);
-        let (apart, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
-            found.apart.into_iter().collect(),
+        let (differing, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
+            found.differing.into_iter().collect(),
             found.empty.into_iter().collect(),
         );
         for (at, mut piece) in asked.into_iter().enumerate().rev() {
@@ -338,8 +338,8 @@ impl Comparison {
                     piece.go_on_at(&end.row).then_some(Left::Unsaid(piece))
                 }
                 _ if piece.named.is_some() => None,
-                _ if empty.contains(&(at as u32)) => Some(Left::Gone(piece.stretch)),
-                _ if apart.contains(&(at as u32)) => Some(Left::Unread(piece.stretch)),
+                _ if empty.contains(&(at as u32)) => Some(Left::Gone(piece.key_range)),
+                _ if differing.contains(&(at as u32)) => Some(Left::Unread(piece.key_range)),
                 _ => None,
             };
             self.left.extend(left);
@@ -358,13 +358,13 @@ struct End {
 
 impl End {
     /// None if that is no place in what was asked, or nothing was compared.
-    fn of(PageEnd { stretch, row }: PageEnd, asked: &[Piece]) -> Option<End> {
-        // Questions ascend, so the row tells the stretch where nobody names it.
-        let at = stretch.map_or_else(
-            || asked.partition_point(|piece| piece.stretch.to <= row),
+    fn of(PageEnd { key_range, row }: PageEnd, asked: &[Piece]) -> Option<End> {
+        // Questions ascend, so the row tells the key range where nobody names it.
+        let at = key_range.map_or_else(
+            || asked.partition_point(|piece| piece.key_range.to <= row),
             |at| at as usize,
         );
-        let Stretch { from, to } = &asked.get(at)?.stretch;
+        let KeyRange { from, to } = &asked.get(at)?.key_range;
         let gets_on = at > 0 || *from < row;
         (gets_on && *from <= row && row < *to).then_some(End { at, row })
     }
@@ -377,34 +377,39 @@ impl End {
 
 impl Replica {
     /// The rows of a leaf.
-    pub fn stretch_of_leaf(&self, region: Region, leaf: u16) -> Stretch {
+    pub fn key_range_of_leaf(&self, region: Region, leaf: u16) -> KeyRange {
         let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
-        Stretch {
+        KeyRange {
             from: RowKey::bound(region.db, first),
             to: RowKey::bound(region.db, end),
         }
     }
 
-    /// Reads a stretch and cuts it; what was too long for that is left over.
+    /// Reads a key range and cuts it; what was too long for that is left over.
     fn cut(
         &self,
         region: Region,
-        stretch: Stretch,
-    ) -> Result<(Vec<Piece>, Option<Stretch>), Fault> {
+        key_range: KeyRange,
+    ) -> Result<(Vec<Piece>, Option<KeyRange>), Fault> {
         let mut cutter = Cutter::default();
-        let rest = self.each_row(region, (&stretch.from, &stretch.to), READ, |row, cell| {
-            cutter.add(row, row_hash(self.hash_seed, row, &cell));
-            ControlFlow::Continue(())
-        })?;
-        let Stretch { from, to } = stretch;
+        let rest = self.each_row(
+            region,
+            (&key_range.from, &key_range.to),
+            READ,
+            |row, cell| {
+                cutter.add(row, row_hash(self.hash_seed, row, &cell));
+                ControlFlow::Continue(())
+            },
+        )?;
+        let KeyRange { from, to } = key_range;
         let end = rest.clone().unwrap_or_else(|| to.clone());
         Ok((
             cutter.finish(from, end),
-            rest.map(|from| Stretch { from, to }),
+            rest.map(|from| KeyRange { from, to }),
         ))
     }
 
-    /// Compares stretches with what is here, until rows are gathered that cost about `limit`.
+    /// Compares key ranges with what is here, until rows are gathered that cost about `limit`.
     pub fn compare(
         &self,
         region: Region,
@@ -412,14 +417,14 @@ impl Replica {
         limit: usize,
     ) -> Result<RangeFindings, Fault> {
         let (mut found, mut size, mut named) = (RangeFindings::default(), 0usize, 0u32);
-        for (at, Described { stretch, said }) in (0..).zip(asked) {
-            let range = (&stretch.from[..], &stretch.to[..]);
+        for (at, Described { key_range, said }) in (0..).zip(asked) {
+            let range = (&key_range.from[..], &key_range.to[..]);
             match said {
                 RangeContents::Digest(rows, digest) => {
                     match self.digest_of(region, range, *rows)? {
                         Some((0, _)) => found.empty.push(at),
                         Some(here) if here == (*rows, *digest) => {}
-                        _ => found.apart.push(at),
+                        _ => found.differing.push(at),
                     }
                 }
                 RangeContents::Rows(hashes) => {
@@ -442,7 +447,7 @@ impl Replica {
                     })?;
                     found.lacking.extend(lacking.into_values());
                     found.reached = stopped.map(|row| PageEnd {
-                        stretch: Some(at),
+                        key_range: Some(at),
                         row,
                     });
                 }
@@ -516,7 +521,7 @@ impl Cutter {
     fn finish(self, from: Bytes, to: Bytes) -> Vec<Piece> {
         if self.named.len() <= FEW {
             return vec![Piece {
-                stretch: Stretch { from, to },
+                key_range: KeyRange { from, to },
                 rows: 0,
                 digest: 0,
                 named: Some(self.named),
@@ -534,7 +539,7 @@ impl Cutter {
         let piece = |((_, rows, digest), to): (_, Bytes)| {
             let from = std::mem::replace(&mut begin, to.clone());
             Piece {
-                stretch: Stretch { from, to },
+                key_range: KeyRange { from, to },
                 rows,
                 digest,
                 named: None,

@@ -139,7 +139,7 @@ impl Coordinator {
     /// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
     fn hold_writes(&self, feed: &Arc<Feed>) {
         *feed.hold.lock() = Some(self.feeds.gate.close());
-        let (feed, longest) = (Arc::downgrade(feed), self.patience / 2);
+        let (feed, longest) = (Arc::downgrade(feed), self.timeout / 2);
         self.env.spawn(Box::pin(async move {
             sleep(longest).await;
             if let Some(feed) = feed.upgrade() {

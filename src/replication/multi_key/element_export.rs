@@ -10,7 +10,7 @@ use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
-use crate::model::look::Parcel;
+use crate::model::look::ExportedElement;
 use crate::model::{Draft, Image, Look, View};
 use crate::replication::migrate;
 use crate::replication::scripts::{script, transaction};
@@ -35,7 +35,7 @@ static INTERNAL: [Spec; 8] = [
         ".PARCELS",
         "key from",
         Group::Dynamo,
-        Handler::Read(parcels),
+        Handler::Read(exported_elements),
     )
     .arity(3)
     .keys(Keys::FIRST),
@@ -151,14 +151,16 @@ pub fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     })
 }
 
-/// `.PARCELS key from`: where to go on, or nothing, then rows of its collections.
-fn parcels(call: &Call, view: &mut View) -> Answer {
-    let (parcels, next) = view.parcels(call.arg(1), call.arg(2))?;
-    let parcels = parcels.iter().map(|parcel| Reply::Bulk(encode(parcel)));
+/// `.EXPORTED_ELEMENTS key from`: where to go on, or nothing, then rows of its collections.
+fn exported_elements(call: &Call, view: &mut View) -> Answer {
+    let (exported_elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
+    let exported_elements = exported_elements
+        .iter()
+        .map(|exported| Reply::Bulk(encode(exported)));
     Ok(Reply::Array(
         [Reply::bulk_or_nil(next)]
             .into_iter()
-            .chain(parcels)
+            .chain(exported_elements)
             .collect(),
     ))
 }
@@ -192,24 +194,26 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(1))
 }
 
-/// `.FILL key over deadline text parcel …`: writes rows of collections; in place of all that is there if `over` is 1. A
+/// `.FILL key over deadline text exported …`: writes rows of collections; in place of all that is there if `over` is 1. A
 /// deadline is for the collections, beside a string if `text` is 1; `-` says nothing of it. Answers how many rows.
 fn fill(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     if call.arg(2) == "1" {
         draft.remove(key)?;
     }
-    let parcels: Vec<Parcel> = call
+    let exported_elements: Vec<ExportedElement> = call
         .args
         .get(5..)
         .unwrap_or_default()
         .iter()
         .filter_map(|raw| decode(raw).ok())
         .collect();
-    if parcels.len() + 5 != call.args.len() {
+    if exported_elements.len() + 5 != call.args.len() {
         return Err(SYNTAX.into());
     }
-    if let Some(kind) = parcels.first().and_then(|parcel| parcel.tag.kind())
+    if let Some(kind) = exported_elements
+        .first()
+        .and_then(|exported| exported.tag.kind())
         && draft.kind(key)?.is_none()
     {
         draft.begin(key, kind)?;
@@ -218,8 +222,8 @@ fn fill(call: &Call, draft: &mut Draft) -> Answer {
         let text = call.arg(4) == "1";
         draft.end_at(key, text, Deadline::At(ms))?;
     }
-    let count = parcels.len();
-    draft.put_parcels(key, parcels)?;
+    let count = exported_elements.len();
+    draft.put_exported_elements(key, exported_elements)?;
     Ok(Reply::Int(count as i64))
 }
 
@@ -233,14 +237,14 @@ fn remove(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-/// A parcel as bytes.
-pub fn encode(parcel: &Parcel) -> Bytes {
-    let mut out = vec![parcel.tag.byte()];
-    put_bytes(&mut out, &parcel.name);
-    let values = [&parcel.image.winner]
+/// An exported element as bytes.
+pub fn encode(exported: &ExportedElement) -> Bytes {
+    let mut out = vec![exported.tag.byte()];
+    put_bytes(&mut out, &exported.name);
+    let values = [&exported.image.winner]
         .into_iter()
-        .chain(&parcel.image.siblings);
-    put_varint(&mut out, 1 + parcel.image.siblings.len() as u64);
+        .chain(&exported.image.siblings);
+    put_varint(&mut out, 1 + exported.image.siblings.len() as u64);
     for (data, deadline) in values {
         put_bytes(&mut out, data);
         put_varint(&mut out, deadline.ms().map_or(0, |ms| ms.saturating_add(1)));
@@ -249,7 +253,7 @@ pub fn encode(parcel: &Parcel) -> Bytes {
 }
 
 /// What [`encode`] wrote.
-pub fn decode(raw: &Bytes) -> Decoded<Parcel> {
+pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
     use crate::base::codec::DecodeError::Unknown;
     let mut reader = Reader::new(raw.clone());
     let (tag, name) = (
@@ -267,7 +271,7 @@ pub fn decode(raw: &Bytes) -> Decoded<Parcel> {
     reader.finish()?;
     let mut values = values.into_iter();
     let winner = values.next().ok_or(Unknown("parcel"))?;
-    Ok(Parcel {
+    Ok(ExportedElement {
         tag,
         name,
         image: Image {
@@ -306,19 +310,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_parcel_survives_its_encoding(
+        fn an_exported_element_survives_its_encoding(
             name: Vec<u8>,
             winner: Vec<u8>,
             siblings in proptest::collection::vec((any::<Vec<u8>>(), proptest::option::of(0u64..99)), 0..3),
         ) {
             let siblings = siblings.into_iter().map(|(data, end)| (data.into(), Deadline::from(end))).collect();
             let image = Image { winner: (winner.into(), Deadline::Never), siblings };
-            let parcel = Parcel { tag: Kind::Set.tag(), name: name.into(), image };
-            prop_assert_eq!(decode(&encode(&parcel)), Ok(parcel));
+            let exported = ExportedElement { tag: Kind::Set.tag(), name: name.into(), image };
+            prop_assert_eq!(decode(&encode(&exported)), Ok(exported));
         }
 
         #[test]
-        fn any_bytes_are_a_parcel_or_an_error(raw: Vec<u8>) {
+        fn any_bytes_are_an_exported_element_or_an_error(raw: Vec<u8>) {
             let _ = decode(&raw.into());
         }
     }

@@ -29,16 +29,16 @@ use crate::ring::{MemberRole, Slot, Token};
 /// Keys that one step of a scan of everything asks for.
 const PAGE: u32 = 10_000;
 
-/// How many patiences clearing may take: it is acknowledged behind all that was written before, by every region's owners. Whoever
+/// How many timeouts clearing may take: it is acknowledged behind all that was written before, by every region's owners. Whoever
 /// empties a database waits for that rather than not know whether it is empty.
 const CLEARING: u32 = 15;
 
 /// Which partitions a sweep goes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScanScope {
-    /// All: a client of the plain face asks one node.
+    /// All: a client in standalone mode asks one node.
     Everywhere,
-    /// Those of the slots that this node answers for: a client of the cluster face asks each node and adds up.
+    /// Those of the slots that this node answers for: a client in cluster mode asks each node and adds up.
     OwnSlots,
 }
 
@@ -226,13 +226,13 @@ impl Coordinator {
         };
         let partition = partitions.of_token(first);
         let region = Region { db, partition };
-        let (me, node, asked, _era) = {
+        let (me, node, asked, _epoch) = {
             let view = self.view.load();
             (
                 view.me,
                 view.coordinator(partition).map(|node| view.way_to(node)),
                 is_asked(scope, &view, partition),
-                view.era.clone(),
+                view.epoch.clone(),
             )
         };
         let node = node.ok_or("a partition has no reachable replica")?;
@@ -242,7 +242,7 @@ impl Coordinator {
             self.page_here(region, token, count, of).await?
         } else {
             match timeout(
-                self.patience * 5,
+                self.timeout * 5,
                 self.env.call(
                     node,
                     &Request::Scan {
@@ -349,13 +349,13 @@ impl Coordinator {
         }
     }
 
-    /// Local facts of a database, summed over all partitions.
+    /// Tallies of a database, summed over all partitions.
     pub async fn db_tally(self: &Arc<Self>, db: Db) -> Result<Tally, String> {
         self.tally_of(ScanScope::Everywhere, db).await
     }
 
     async fn tally_of(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Tally, String> {
-        let (mut sum, _era) = (Tally::default(), self.view.load().era.clone());
+        let (mut sum, _epoch) = (Tally::default(), self.view.load().epoch.clone());
         let asked =
             self.by_coordinator(scope, [db])?
                 .into_iter()
@@ -363,8 +363,7 @@ impl Coordinator {
                     if node == self.view.load().me {
                         return self.tally_here(&regions).await.ok();
                     }
-                    match timeout(self.patience, self.env.call(node, &Request::Tally(regions)))
-                        .await
+                    match timeout(self.timeout, self.env.call(node, &Request::Tally(regions))).await
                     {
                         Ok(Ok(Response::Tally(tally))) => Some(tally),
                         _ => None,
@@ -404,13 +403,10 @@ impl Coordinator {
                     if node == this.view.load().me {
                         return this.clear_here(&regions).await;
                     }
-                    let until_ms = this.until(node, this.patience * 5, None);
+                    let until_ms = this.until(node, this.timeout * 5, None);
                     let request = Request::Clear { regions, until_ms };
-                    match timeout(
-                        this.patience * (CLEARING + 5),
-                        this.env.call(node, &request),
-                    )
-                    .await
+                    match timeout(this.timeout * (CLEARING + 5), this.env.call(node, &request))
+                        .await
                     {
                         Ok(Ok(Response::Done)) => Ok(()),
                         Ok(Ok(Response::Refused(why))) => Err(why),
@@ -430,9 +426,9 @@ impl Coordinator {
             .copied()
             .filter(|region| self.replica.knows(*region))
             .collect();
-        let (deadline, _era) = (
-            Instant::now() + self.patience * CLEARING,
-            self.view.load().era.clone(),
+        let (deadline, _epoch) = (
+            Instant::now() + self.timeout * CLEARING,
+            self.view.load().epoch.clone(),
         );
         let (_pinned, mut left) = (self.pin(&known), known);
         for tried in 0.. {
@@ -468,17 +464,18 @@ impl Coordinator {
         let (mut clearing, mut empty, mut deposed) = (Vec::new(), Vec::new(), Vec::new());
         for region in regions {
             let (view, strict) = (self.view.load(), self.quorums.is_strict(region.db));
-            let (seats, term) = (
-                view.seats(*region),
-                self.held(region.partition).map(|hold| hold.term),
+            let (replica_slots, term) = (
+                view.replica_slots(*region),
+                self.held(region.partition)
+                    .map(|granted_term| granted_term.term),
             );
             if strict && term.is_none() {
                 deposed.push(*region);
                 continue;
             }
             let tell = |delta| {
-                self.tell_as_seated(
-                    &seats,
+                self.replicate_to_slots(
+                    &replica_slots,
                     delta,
                     Under {
                         term,
@@ -493,29 +490,29 @@ impl Coordinator {
                 .clear(*region, tell)
                 .map_err(|fault| fault.to_string())?;
             match cleared {
-                Some((ticket, mut telling)) => {
-                    telling.commit_here(self, self.seat_here(&seats), ticket);
-                    clearing.push((*region, telling));
+                Some((ticket, mut fan_out)) => {
+                    fan_out.commit_here(self, self.replica_slot_here(&replica_slots), ticket);
+                    clearing.push((*region, fan_out));
                 }
                 None => empty.extend(term.filter(|_| strict).map(|term| (*region, term))),
             }
         }
         deposed.extend(self.not_surely_empty(&empty).await);
-        for (region, mut telling) in clearing {
+        for (region, mut fan_out) in clearing {
             let need = self
                 .quorums
                 .write_all(region.db, self.view.load().ring.owner_count(region));
-            match telling.gather(self, need, deadline).await {
-                FanOutResult::Enough => self.tell_rest(telling),
+            match fan_out.await_acks(self, need, deadline).await {
+                FanOutResult::Enough => self.finish_fan_out(fan_out),
                 FanOutResult::Doubted => {
-                    telling
+                    fan_out
                         .deposed()
                         .into_iter()
                         .for_each(|term| self.adopt(region.partition, term));
                     deposed.push(region);
                 }
                 FanOutResult::Short => {
-                    let have = telling.have(0, need.strict);
+                    let have = fan_out.have(0, need.strict);
                     return Err(format!(
                         "{have} of {} replicas cleared {region} in time",
                         need.replicas
@@ -624,7 +621,7 @@ impl Coordinator {
             return Some(cell.dots().map(|dot| dot.to_string()).collect());
         }
         match timeout(
-            self.patience,
+            self.timeout,
             self.env.call(
                 node,
                 &Request::Row {
@@ -680,12 +677,12 @@ impl Coordinator {
         replicas: i64,
         timeout_ms: u64,
     ) -> Reply {
-        let patience = if timeout_ms == 0 {
-            self.patience * 10
+        let timeout = if timeout_ms == 0 {
+            self.timeout * 10
         } else {
             Duration::from_millis(timeout_ms)
         };
-        let here = local > 0 && self.synced(Instant::now() + patience).await;
+        let here = local > 0 && self.synced(Instant::now() + timeout).await;
         let want = usize::try_from(replicas).unwrap_or(0);
         let others = match wrote {
             Some((region, dot)) => {

@@ -19,14 +19,14 @@ struct Place {
 
 impl Coordinator {
     /// Starts a command of several regions, those of its keys in turn. What this node can evaluate takes effect before this returns.
-    pub(in crate::replication) fn start_spread(
+    pub(in crate::replication) fn start_scatter(
         self: &Arc<Self>,
         task: Task,
         regions: &[Region],
     ) -> Started {
         // Each part is done once for itself.
         let task = Task {
-            errand: None,
+            idempotency_id: None,
             ..task
         };
         if task.quorum.report {
@@ -38,7 +38,7 @@ impl Coordinator {
             Across::Split(combine) => self.start_split(task, regions, combine),
             Across::Gather => {
                 let this = self.clone();
-                Started::Later(self.detached(async move { this.gather(task).await }))
+                Started::Later(self.detached(async move { this.run_steps(task).await }))
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::causality::{Dot, Position};
 use crate::commands::Call;
 use crate::commands::generic::sort::{Pattern, Sort};
 use crate::model::Image;
-use crate::model::look::Parcel;
+use crate::model::look::ExportedElement;
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
@@ -113,7 +113,7 @@ impl Coordinator {
         target: &Bytes,
         elements: impl Iterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
-        let (mut last, mut parcels) = (None, Vec::new());
+        let (mut last, mut exported_elements) = (None, Vec::new());
         for (element, counter) in elements.zip(1..) {
             // Nobody gives such dots: what is pushed later has a place of its own.
             let position = Position::between(last.as_ref(), None, Dot::new(ActorId(0), counter));
@@ -121,14 +121,15 @@ impl Coordinator {
                 winner: (element, Deadline::Never),
                 siblings: Vec::new(),
             };
-            parcels.push(element_export::encode(&Parcel {
+            exported_elements.push(element_export::encode(&ExportedElement {
                 tag: Kind::List.tag(),
                 name: position.encode(),
                 image,
             }));
             last = Some(position);
         }
-        self.store_rows(task, target, parcels.into_iter()).await
+        self.store_rows(task, target, exported_elements.into_iter())
+            .await
     }
 }
 

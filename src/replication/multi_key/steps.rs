@@ -24,17 +24,17 @@ use crate::commands::set::{Operation, combine};
 use crate::commands::stream::Reading;
 use crate::commands::zset::Scored;
 use crate::commands::{Call, CommandError, Spec, bitmap, geo, hyperloglog, zset};
-use crate::model::look::{Parcel, Parcels, RowPage};
+use crate::model::look::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
-use crate::model::{Fault, Heads, Image, RowKey, View, summarize};
+use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
 use crate::replication::{Coordinator, Finished, Task, arguments};
 use crate::resp::Reply;
 
 impl Coordinator {
-    pub(in crate::replication) async fn gather(self: &Arc<Self>, task: Task) -> Finished {
+    pub(in crate::replication) async fn run_steps(self: &Arc<Self>, task: Task) -> Finished {
         if let Some(waits) = task.spec.waits
-            && let Err(error) = (waits.patience)(&Call {
+            && let Err(error) = (waits.timeout)(&Call {
                 spec: task.spec,
                 args: &task.args,
             })
@@ -193,18 +193,19 @@ impl Coordinator {
             combine(view, keys, operation, u64::MAX)
         });
         let elements = elements.map_err(|error| Finished::reply(error.into_reply()))?;
-        let parcels = elements.into_iter().map(|element| {
+        let exported_elements = elements.into_iter().map(|element| {
             let image = Image {
                 winner: (Bytes::new(), Deadline::Never),
                 siblings: Vec::new(),
             };
-            element_export::encode(&Parcel {
+            element_export::encode(&ExportedElement {
                 tag: Kind::Set.tag(),
                 name: element.name,
                 image,
             })
         });
-        self.store_rows(task, &arg(task, 1), parcels).await
+        self.store_rows(task, &arg(task, 1), exported_elements)
+            .await
     }
 
     /// Writes rows of a collection in place of all that a key holds.
@@ -212,7 +213,7 @@ impl Coordinator {
         self: &Arc<Self>,
         task: &Task,
         target: &Bytes,
-        parcels: impl Iterator<Item = Bytes>,
+        exported_elements: impl Iterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
         let head = [target.clone(), "1".into(), "-".into(), "0".into()];
         let done = self
@@ -220,7 +221,7 @@ impl Coordinator {
                 task,
                 task.db,
                 ".FILL",
-                head.into_iter().chain(parcels).collect(),
+                head.into_iter().chain(exported_elements).collect(),
             )
             .await?;
         if done.reply != Reply::Int(0) {
@@ -254,18 +255,18 @@ impl Coordinator {
         let members = self
             .over(&mut rows, task, |view| combine(&call, view))
             .map_err(refused)?;
-        let parcels = members.into_iter().map(|Scored { member, score }| {
+        let exported_elements = members.into_iter().map(|Scored { member, score }| {
             let image = Image {
                 winner: (to_value(score), Deadline::Never),
                 siblings: Vec::new(),
             };
-            element_export::encode(&Parcel {
+            element_export::encode(&ExportedElement {
                 tag: Kind::Zset.tag(),
                 name: name_of(&member),
                 image,
             })
         });
-        self.store_rows(task, target, parcels).await
+        self.store_rows(task, target, exported_elements).await
     }
 
     /// Runs a command that changes nothing over what all its keys hold.
@@ -304,15 +305,15 @@ impl Coordinator {
                 continue;
             };
             let mut cell = read.image.as_ref().map(cell_of).unwrap_or_default();
-            let (mut local, mut from) = (
+            let (mut summary, mut from) = (
                 summarize::recount(&cell, &cell),
                 Some(Bytes::new()).filter(|_| read.more),
             );
             while let Some(first) = from {
-                let (page, next) = self.read_parcels(task, key, first).await?;
-                for Parcel { tag, name, image } in page {
+                let (page, next) = self.read_exported_elements(task, key, first).await?;
+                for ExportedElement { tag, name, image } in page {
                     let (row, cell) = (RowKey::element(&head, tag, &name), cell_of(&image));
-                    summarize::count_row(&mut local, &row, &cell, |_, _| 0);
+                    summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
                     let index = summarize::index_of(&head, tag, &row, &cell);
                     rows.0
                         .extend(index.map(|(row, cell)| (row, Arc::new(cell))));
@@ -320,18 +321,18 @@ impl Coordinator {
                 }
                 from = next;
             }
-            cell.set_local(Some(Box::new(local)));
+            cell.set_summary(Some(Box::new(summary)));
             rows.0.insert(head, Arc::new(cell));
         }
         Ok(rows)
     }
 
-    async fn read_parcels(
+    async fn read_exported_elements(
         self: &Arc<Self>,
         task: &Task,
         key: &Bytes,
         from: Bytes,
-    ) -> Result<Parcels, Finished> {
+    ) -> Result<ExportedElements, Finished> {
         let done = self
             .step(task, task.db, ".PARCELS", vec![key.clone(), from])
             .await?;
@@ -372,7 +373,7 @@ impl Coordinator {
         let mut from = Some(Bytes::new()).filter(|_| read.more);
         let mut ends = element_export::text_of(read.ends);
         while let Some(first) = from {
-            let (page, next) = self.read_parcels(task, source, first).await?;
+            let (page, next) = self.read_exported_elements(task, source, first).await?;
             let text = if read.image.is_some() { "1" } else { "0" };
             let head = [
                 target.clone(),
@@ -469,7 +470,7 @@ impl Coordinator {
         let (mut found, mut wrote, mut ids) = (Vec::new(), None, Vec::new());
         for (key, id) in asked.each() {
             let options = task.args.iter().take(asked.at).chain([key, id]);
-            let done = Box::pin(self.run_apart(Task {
+            let done = Box::pin(self.run_streamed(Task {
                 args: arguments(options.cloned()),
                 ..task.clone()
             }))
@@ -607,7 +608,7 @@ impl Coordinator {
 #[derive(Default)]
 struct Gathered(BTreeMap<Bytes, Arc<Cell>>);
 
-impl Heads for Gathered {
+impl RowSource for Gathered {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         Ok(self.0.get(row).cloned().unwrap_or_default())
     }

@@ -52,8 +52,8 @@ impl Coordinator {
     ) -> Answer {
         let answer = match transaction::is(call.spec) {
             true => {
-                let apart = |head: &Bytes| self.watched.apart(head);
-                transaction::perform(call, draft, &apart, &mut |call, command, draft| {
+                let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
+                transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
                     self.change_one(call, command, draft, noted)
                 })
             }
@@ -112,7 +112,7 @@ impl Coordinator {
             Ok(())
         };
         self.replica
-            .update(region, now, reap, Some(|delta, _| self.tell(delta)))?;
+            .update(region, now, reap, Some(|delta, _| self.replicate(delta)))?;
         self.tell_of(region.db, noted);
         Ok(())
     }

@@ -78,7 +78,7 @@ impl Coordinator {
             .nodes
             .keys()
             .filter(|node| **node != view.me && view.is_live(**node));
-        let calls = others.map(|node| timeout(self.patience, self.env.call(*node, &request)));
+        let calls = others.map(|node| timeout(self.timeout, self.env.call(*node, &request)));
         let answers = join_all(calls)
             .await
             .into_iter()

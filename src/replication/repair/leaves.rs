@@ -1,4 +1,4 @@
-//! Syncs with peers whose programs compare whole leaves of the hash tree, not [stretches](super::range_sync) of rows. A large
+//! Syncs with peers whose programs compare whole leaves of the Merkle tree, not [key ranges](super::range_sync). A large
 //! collection is sent whole by them where one element differs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,20 +50,20 @@ impl Coordinator {
             self.replica.clone(),
             leaves[..leaves.len().min(LEAVES_AT_ONCE)].to_vec(),
         );
-        let hands = self.admission.hands(work).await;
+        let permit = self.throttle.permit(work).await;
         let hashed = blocking(&*self.env, move || replica.hashed(region, &some));
         let mine = hashed.await.ok_or(SyncError::Away)??;
-        drop(hands);
+        drop(permit);
         let (mut changed, mut at, mut from) = (Brought::default(), 0, Bytes::new());
         // Rows of leaves that are compared whole are merged with nothing, unless the peer sends them.
         let mut unsaid: BTreeSet<Bytes> = mine.whole().iter().cloned().collect();
         while let Some(left) = mine.leaves.get(at..).filter(|left| !left.is_empty()) {
-            let settling = work == Work::Settling;
+            let catch_up = work == Work::CatchUp;
             let request = Request::LeafRows {
                 region,
                 leaves: left.to_vec(),
                 from: from.clone(),
-                settling,
+                catch_up,
             };
             let Response::LeafRows(found) = self.ask_peer(peer, &request).await? else {
                 return Err(SyncError::Away);
@@ -72,7 +72,7 @@ impl Coordinator {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.weight();
-            self.admission.take_rows(work, rows, bytes).await;
+            self.throttle.take_rows(work, rows, bytes).await;
             unsaid.retain(|row| {
                 found
                     .rows

@@ -1,4 +1,4 @@
-//! The asking side of a comparison by stretches of rows: asks a peer what [`Comparison`] wants to know, and merges what
+//! The asking side of a comparison by key ranges: asks a peer what [`Comparison`] wants to know, and merges what
 //! that answers.
 //!
 //! A comparison that a command waits for must not queue behind repairs, or writes to large collections time out after a
@@ -9,24 +9,24 @@ use std::sync::Arc;
 use super::sync::{Brought, SyncError};
 use super::throttle::{Work, to_read};
 use crate::base::id::{NodeId, Region};
-use crate::cluster::STRETCHES;
+use crate::cluster::RANGE_DIGESTS;
 use crate::env::blocking;
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, Next, Snapshot, rows_said};
 use crate::replication::Coordinator;
 
 impl Coordinator {
-    /// Whether a peer's program knows of stretches.
-    pub(super) fn compares_stretches(&self, peer: NodeId) -> bool {
+    /// Whether a peer's program knows of key ranges.
+    pub(super) fn compares_key_ranges(&self, peer: NodeId) -> bool {
         self.view
             .load()
             .nodes
             .get(&peer)
-            .is_some_and(|standing| standing.member.features & STRETCHES != 0)
+            .is_some_and(|standing| standing.member.features & RANGE_DIGESTS != 0)
     }
 
     /// Merges what differs in all that is to be compared.
-    pub(super) async fn merge_stretches(
+    pub(super) async fn merge_key_ranges(
         self: &Arc<Self>,
         (peer, work): (NodeId, Work),
         region: Region,
@@ -36,28 +36,28 @@ impl Coordinator {
         let mut changed = Brought::default();
         loop {
             let (replica, known) = (self.replica.clone(), theirs.clone());
-            let hands = self.admission.hands(work).await;
+            let permit = self.throttle.permit(work).await;
             let read = blocking(&*self.env, move || {
                 let next = comparison.next(&replica, region, &known);
                 (comparison, next)
             });
             let (back, next) = read.await.ok_or(SyncError::Away)?;
             comparison = back;
-            drop(hands);
-            let stretches = match next? {
-                Next::Ask(stretches) => stretches,
+            drop(permit);
+            let key_ranges = match next? {
+                Next::Ask(key_ranges) => key_ranges,
                 Next::Merge(rows) => {
-                    self.admission.take_rows(work, rows.len(), 0).await;
+                    self.throttle.take_rows(work, rows.len(), 0).await;
                     changed.rows += self.merge((region, work), rows, theirs).await?;
                     continue;
                 }
                 Next::Done => return Ok(changed),
             };
-            let read = to_read(rows_said(&stretches));
+            let read = to_read(rows_said(&key_ranges));
             let request = Request::Compare {
                 region,
-                stretches,
-                settling: work == Work::Settling,
+                key_ranges,
+                catch_up: work == Work::CatchUp,
                 names_end: true,
             };
             let Response::Compared(found) = self.ask_peer(peer, &request).await? else {
@@ -67,7 +67,7 @@ impl Coordinator {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.weight();
-            self.admission.take_rows(work, rows, bytes + read).await;
+            self.throttle.take_rows(work, rows, bytes + read).await;
             let rows = comparison.hear(found).ok_or(SyncError::Away)?;
             changed += Brought {
                 rows: self.merge((region, work), rows, theirs).await?,

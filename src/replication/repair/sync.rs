@@ -3,7 +3,7 @@
 //! This side pulls: it takes the peer's clock and tree as of one moment, compares trees, fetches the rows of leaves that
 //! differ, merges them, and joins that first clock when all of them are merged. The peer pulls from here likewise. A
 //! region whose root and clock are the same on both sides costs one line of one message. Regions that differ are pulled a
-//! few side by side: most of a pull is waiting, for the other side, for disks, and for admission.
+//! few side by side: most of a pull is waiting, for the other side, for disks, and for throttling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
@@ -21,7 +21,7 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response};
-use crate::replica::{Comparison, LeafRows, Pinned, Pulling, Snapshot, Stretch, weigh};
+use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
 use crate::replication::{Coordinator, GrantedTerm};
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
@@ -32,7 +32,7 @@ const ROOTS_AT_ONCE: usize = 64;
 const fn side_by_side(work: Work) -> usize {
     match work {
         Work::Repair => 4,
-        Work::Settling => 16,
+        Work::CatchUp => 16,
     }
 }
 
@@ -42,7 +42,7 @@ pub struct Pulled {
     /// What came.
     pub brought: Brought,
     /// The peer counts in quorums: it held all that it ever acknowledged.
-    pub counted: bool,
+    pub votes: bool,
     /// Partitions of which everything was pulled.
     pub partitions: Vec<Partition>,
     /// Why it ended before it was through with the others.
@@ -93,7 +93,7 @@ impl Coordinator {
         foreign.map(|region| self.replica.pin(*region)).collect()
     }
 
-    /// For what is asked of whole regions: where this node coordinates but is not settled, it pulls what enough other
+    /// For what is asked of whole regions: where this node coordinates but is not authoritative, it pulls what enough other
     /// owners have. One that took over may lack acknowledged writes: a scan would not show them, a clear would leave them;
     /// for that one it claims a term first. Where stand-ins count, whoever can be reached will do.
     pub async fn catch_up(
@@ -107,29 +107,29 @@ impl Coordinator {
         let lacking: Vec<Region> = regions
             .iter()
             .copied()
-            .filter(|region| !self.is_settled_in(*region))
+            .filter(|region| !self.is_authoritative_in(*region))
             .collect();
         if lacking.is_empty() {
             return Ok(());
         }
-        let unsettled: BTreeSet<Partition> =
+        let catching_up: BTreeSet<Partition> =
             lacking.iter().map(|region| region.partition).collect();
-        let unsettled: Vec<Partition> = unsettled.into_iter().collect();
+        let catching_up: Vec<Partition> = catching_up.into_iter().collect();
         let behind = |why: &str| format!("this node has not caught up with the others: {why}");
         let pulling = async {
             let holds = if claims {
-                self.claim(&unsettled).await
+                self.claim(&catching_up).await
             } else {
                 BTreeMap::new()
             };
-            let enough = self.pull_from_enough(&unsettled, &lacking, &holds).await;
+            let enough = self.pull_from_enough(&catching_up, &lacking, &holds).await;
             (enough, holds)
         };
-        match timeout(self.patience * 5, pulling).await {
+        match timeout(self.timeout * 5, pulling).await {
             Ok((true, holds)) => {
-                holds
-                    .into_iter()
-                    .for_each(|(partition, hold)| self.set_settled(partition, hold.term));
+                holds.into_iter().for_each(|(partition, granted_term)| {
+                    self.set_authoritative(partition, granted_term.term)
+                });
                 Ok(())
             }
             Ok((false, _)) if !strict => Ok(()),
@@ -153,27 +153,30 @@ impl Coordinator {
                 .kinds(&view, *partition)
                 .into_iter()
                 .map(|(region, _)| region);
-            for seat in kinds
-                .flat_map(|region| view.seats(region).to_vec())
-                .filter(|seat| seat.node != view.me)
+            for replica_slot in kinds
+                .flat_map(|region| view.replica_slots(region).to_vec())
+                .filter(|replica_slot| replica_slot.node != view.me)
             {
-                peers.entry(seat.node).or_default().insert(*partition);
+                peers
+                    .entry(replica_slot.node)
+                    .or_default()
+                    .insert(*partition);
             }
         }
         let mut heard: BTreeMap<Partition, Vec<NodeId>> = BTreeMap::new();
         for (peer, shared) in peers {
             let shared: Vec<Partition> = shared.into_iter().collect();
-            let pulled = self.sync_also(peer, &shared, asked, Work::Settling).await;
+            let pulled = self.sync_also(peer, &shared, asked, Work::CatchUp).await;
             let granted = |at: &Partition| {
                 holds
                     .get(at)
-                    .is_none_or(|hold| hold.granted.contains(&peer))
+                    .is_none_or(|granted_term| granted_term.granted.contains(&peer))
             };
-            let counted = pulled
+            let votes = pulled
                 .partitions
                 .into_iter()
-                .filter(|at| pulled.counted && granted(at));
-            counted.for_each(|partition| heard.entry(partition).or_default().push(peer));
+                .filter(|at| pulled.votes && granted(at));
+            votes.for_each(|partition| heard.entry(partition).or_default().push(peer));
         }
         let of = |partition: &Partition| heard.get(partition).map_or(&[][..], Vec::as_slice);
         let enough = |region: &Region| {
@@ -207,7 +210,7 @@ impl Coordinator {
     ) -> Pulled {
         let mut pulled = Pulled {
             brought: Brought::default(),
-            counted: true,
+            votes: true,
             partitions: Vec::new(),
             ended: None,
         };
@@ -230,13 +233,13 @@ impl Coordinator {
         work: Work,
         pulled: &mut Pulled,
     ) -> Result<(), SyncError> {
-        let Response::Roots { regions, counted } = self
+        let Response::Roots { regions, votes } = self
             .ask_peer(peer, &Request::Roots(partitions.to_vec()))
             .await?
         else {
             return Err(SyncError::Away);
         };
-        pulled.counted &= counted;
+        pulled.votes &= votes;
         let (mine, view) = (self.digests(partitions), self.view.load_full());
         // What the peer has of a database that has fewer owners is none of this node's.
         let wanted = |region: Region| {
@@ -451,12 +454,12 @@ impl Coordinator {
             }));
         }
         let leaves: Vec<u16> = differing.iter().map(|(leaf, _)| *leaf).collect();
-        let stretches = leaves
+        let key_ranges = leaves
             .iter()
-            .map(|leaf| self.replica.stretch_of_leaf(region, *leaf));
-        let brought = match self.compares_stretches(peer) {
+            .map(|leaf| self.replica.key_range_of_leaf(region, *leaf));
+        let brought = match self.compares_key_ranges(peer) {
             true => {
-                self.merge_stretches((peer, work), region, Comparison::of(stretches), theirs)
+                self.merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
                     .await
             }
             false => {
@@ -487,16 +490,16 @@ impl Coordinator {
             .wait(committer.last())
             .await
             .map_err(|error| Fault::Store(error.to_string()))?;
-        let changed = if self.compares_stretches(peer) {
+        let changed = if self.compares_key_ranges(peer) {
             let keys: BTreeSet<&Bytes> = heads.iter().collect();
-            let stretches = keys.into_iter().map(|head| Stretch {
+            let key_ranges = keys.into_iter().map(|head| KeyRange {
                 from: head.clone(),
                 to: RowKey::after_key(head),
             });
-            self.merge_stretches(
-                (peer, Work::Settling),
+            self.merge_key_ranges(
+                (peer, Work::CatchUp),
                 region,
-                Comparison::of(stretches),
+                Comparison::of(key_ranges),
                 &theirs,
             )
             .await?
@@ -506,7 +509,7 @@ impl Coordinator {
                 .filter_map(|head| self.replica.leaf(head))
                 .collect();
             let leaves: Vec<u16> = leaves.into_iter().collect();
-            self.merge_leaves((peer, Work::Settling), region, &leaves, &theirs)
+            self.merge_leaves((peer, Work::CatchUp), region, &leaves, &theirs)
                 .await?
         };
         metrics::repaired(metrics::Cause::Read, changed.rows);
@@ -526,12 +529,12 @@ impl Coordinator {
         metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
         let (replica, theirs) = (self.replica.clone(), theirs.clone());
         let (count, bytes) = weigh(&rows);
-        let hands = self.admission.hands(work).await;
+        let permit = self.throttle.permit(work).await;
         let merged = blocking(&*self.env, move || {
             replica.merge_rows(region, &rows, theirs.known())
         })
         .await;
-        hands.moved(count, bytes);
+        permit.moved(count, bytes);
         Ok(merged.ok_or(SyncError::Away)??)
     }
 
@@ -556,7 +559,7 @@ impl Coordinator {
                 answer => answer,
             }
         };
-        match timeout(self.patience * 5, asking).await {
+        match timeout(self.timeout * 5, asking).await {
             Ok(Ok(response)) => Ok(response),
             _ => Err(SyncError::Away),
         }

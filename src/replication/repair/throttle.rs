@@ -1,5 +1,5 @@
-//! Admission of background work (paper §6.5): a slice of bytes a second that shrinks as the foreground's 99th percentile
-//! approaches its limit and grows while there is room. [`Controller`] decides, from what it is given; [`Admission`] is
+//! Throttling of background work (paper §6.5): a slice of bytes a second that shrinks as the foreground's 99th percentile
+//! approaches its limit and grows while there is room. [`Controller`] decides, from what it is given; [`Throttle`] is
 //! the gate at which background work waits, and counts how long commands of clients took.
 //!
 //! The limit is twice what the percentile is while no background work runs. That is known from idle times; work that
@@ -13,7 +13,7 @@
 //!
 //! The slice changes in proportion to the headroom, which converges where halving and adding oscillates. The baseline
 //! is a recent median because a pooled one would take an earlier bulk load for normal. Both ends of a sync ask for
-//! admission, since either may have the clients.
+//! throttling, since either may have the clients.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,9 +35,9 @@ const READ_COST: usize = 16;
 /// The slice that background work begins with, and the largest, in bytes a second.
 const START: u64 = 4 << 20;
 const MOST: u64 = 1 << 30;
-/// What settling may take at least, whatever the foreground says: that waits for it.
-const SETTLING: u64 = 16 << 20;
-/// How far settling may take ahead what repairs would have had: they go on, if slowly.
+/// What catch-up may take at least, whatever the foreground says: that waits for it.
+const CATCH_UP: u64 = 16 << 20;
+/// How far catch-up may take ahead what repairs would have had: they go on, if slowly.
 const AHEAD: Duration = Duration::from_secs(1);
 /// What may be taken at once is what comes in so long a time.
 const BURST: Duration = Duration::from_millis(20);
@@ -94,14 +94,14 @@ pub enum Work {
     /// Nobody waits for it: repairs, hints, clean-ups.
     Repair,
     /// Commands wait for it, or cost more until it is done: a coordinator pulls what it may have missed.
-    Settling,
+    CatchUp,
 }
 
 impl Work {
     /// As a peer says it.
-    pub fn of(settling: bool) -> Work {
-        if settling {
-            Work::Settling
+    pub fn of(catch_up: bool) -> Work {
+        if catch_up {
+            Work::CatchUp
         } else {
             Work::Repair
         }
@@ -348,7 +348,7 @@ impl Controller {
             self.listen -= 1;
         } else if known
             && self.rules.limit.is_none()
-            && (self.worked >= self.patience() || self.is_new())
+            && (self.worked >= self.work_intervals() || self.is_new())
         {
             self.listen = LISTEN;
             self.listened += 1;
@@ -360,7 +360,7 @@ impl Controller {
     }
 
     /// Intervals of work between two times of listening.
-    fn patience(&self) -> u32 {
+    fn work_intervals(&self) -> u32 {
         if self.listened < BEGINNER {
             WORK.0
         } else {
@@ -448,14 +448,14 @@ impl Controller {
     }
 }
 
-/// The gate. Pieces are let through in the order in which they were asked for, those of settling beside the others.
+/// The gate. Pieces are let through in the order in which they were asked for, those of catch-up beside the others.
 #[derive(Debug)]
-pub struct Admission {
+pub struct Throttle {
     foreground: Lanes<Latencies>,
     state: Mutex<State>,
     turns: [tokio::sync::Mutex<()>; 2],
     /// Held by whoever repairs with a processor.
-    hands: tokio::sync::Mutex<()>,
+    permit: tokio::sync::Mutex<()>,
     /// Somebody asked in this interval.
     wanted: AtomicBool,
     throttled_micros: AtomicU64,
@@ -466,27 +466,27 @@ struct State {
     controller: Controller,
     /// Bytes that may be taken; below 0 what was taken ahead.
     balance: f64,
-    /// The same of what settling may take at least.
-    settling: f64,
+    /// The same of what catch-up may take at least.
+    catch_up: f64,
     at: Instant,
     used: u64,
 }
 
-impl Admission {
+impl Throttle {
     /// An open gate.
-    pub fn new(rules: Rules) -> Admission {
+    pub fn new(rules: Rules) -> Throttle {
         let state = State {
             controller: Controller::new(rules),
             balance: 0.0,
-            settling: 0.0,
+            catch_up: 0.0,
             at: Instant::now(),
             used: 0,
         };
-        Admission {
+        Throttle {
             foreground: Lanes::default(),
             state: Mutex::new(state),
             turns: Default::default(),
-            hands: tokio::sync::Mutex::default(),
+            permit: tokio::sync::Mutex::default(),
             wanted: AtomicBool::new(false),
             throttled_micros: AtomicU64::new(0),
         }
@@ -536,12 +536,12 @@ impl Admission {
 
     /// To be held while a piece is read, compared or merged. Repairs do that one at a time, however many wait for others:
     /// what a piece takes of a processor no slice can take back.
-    pub async fn hands(&self, work: Work) -> Hands<'_> {
+    pub async fn permit(&self, work: Work) -> Permit<'_> {
         let turn = match work {
-            Work::Repair => Some(self.hands.lock().await),
-            Work::Settling => None,
+            Work::Repair => Some(self.permit.lock().await),
+            Work::CatchUp => None,
         };
-        Hands {
+        Permit {
             _turn: turn,
             began: Instant::now(),
             state: &self.state,
@@ -554,8 +554,8 @@ impl Admission {
         let slice = state.controller.slice();
         state.refill(slice.bytes_per_s);
         let mut due = due(state.balance, slice.bytes_per_s);
-        if work == Work::Settling {
-            due = due.min(self::due(state.settling, SETTLING));
+        if work == Work::CatchUp {
+            due = due.min(self::due(state.catch_up, CATCH_UP));
         }
         if slice.reason == ThrottleReason::Unlimited || due.is_zero() {
             state.spend(work, bytes);
@@ -582,7 +582,7 @@ impl Admission {
 
     /// What the rows of one message may cost.
     pub fn page(&self, work: Work) -> usize {
-        let least = if work == Work::Settling { SETTLING } else { 0 };
+        let least = if work == Work::CatchUp { CATCH_UP } else { 0 };
         let state = self.state.lock();
         let most = state.controller.rules.page;
         (state.controller.slice().bytes_per_s.max(least) / PAGES_PER_S)
@@ -595,14 +595,14 @@ impl Admission {
     }
 }
 
-/// See [`Admission::hands`].
-pub struct Hands<'a> {
+/// See [`Throttle::permit`].
+pub struct Permit<'a> {
     _turn: Option<MutexGuard<'a, ()>>,
     began: Instant,
     state: &'a Mutex<State>,
 }
 
-impl Hands<'_> {
+impl Permit<'_> {
     /// The piece is done, and it was so many rows of so many bytes together.
     pub fn moved(self, rows: usize, bytes: usize) {
         self.state
@@ -619,8 +619,8 @@ impl State {
         let after = self.balance - bytes as f64;
         match work {
             Work::Repair => self.balance = after,
-            Work::Settling => {
-                self.settling -= bytes as f64;
+            Work::CatchUp => {
+                self.catch_up -= bytes as f64;
                 let rate = self.controller.slice;
                 self.balance = after.max((-rate * AHEAD.as_secs_f64()).min(self.balance));
             }
@@ -633,7 +633,7 @@ impl State {
         let refilled =
             |balance: f64, rate: f64| (balance + rate * past).min(rate * BURST.as_secs_f64());
         self.balance = refilled(self.balance, bytes_per_s as f64);
-        self.settling = refilled(self.settling, SETTLING as f64);
+        self.catch_up = refilled(self.catch_up, CATCH_UP as f64);
         self.at = now;
     }
 }

@@ -309,7 +309,7 @@ proptest! {
 
 /// Takes `pieces` of `bytes` while a clock that is paused steps the gate; answers how long that took.
 async fn take_all(
-    admission: &std::sync::Arc<Admission>,
+    throttle: &std::sync::Arc<Throttle>,
     work: Work,
     pieces: u64,
     bytes: u64,
@@ -318,12 +318,12 @@ async fn take_all(
     let stepping = async {
         loop {
             sleep(INTERVAL).await;
-            admission.step();
+            throttle.step();
         }
     };
     let taking = async {
         for _ in 0..pieces {
-            admission.take(work, bytes).await;
+            throttle.take(work, bytes).await;
         }
     };
     tokio::select! {
@@ -340,23 +340,23 @@ async fn the_gate_lets_through_a_slice_a_second_and_no_more() {
         floor: MIB,
         ..Rules::default()
     };
-    let admission = std::sync::Arc::new(Admission::new(rules));
+    let throttle = std::sync::Arc::new(Throttle::new(rules));
     // A foreground that is always too slow keeps it at the floor.
-    let load = admission.clone();
+    let load = throttle.clone();
     let slow = tokio::spawn(async move {
         loop {
             (0..50).for_each(|_| load.note(Duration::from_millis(50)));
             sleep(INTERVAL / 4).await;
         }
     });
-    take_all(&admission, Work::Repair, 100, MIB / 4).await;
-    assert_eq!(admission.slice().reason, ThrottleReason::Floor);
-    let took = take_all(&admission, Work::Repair, 80, MIB / 4).await;
+    take_all(&throttle, Work::Repair, 100, MIB / 4).await;
+    assert_eq!(throttle.slice().reason, ThrottleReason::Floor);
+    let took = take_all(&throttle, Work::Repair, 80, MIB / 4).await;
     assert!(
         (19.0..22.0).contains(&took.as_secs_f64()),
         "20 MiB at 1 MiB a second took {took:?}"
     );
-    assert!(admission.throttled() > Duration::from_secs(15));
+    assert!(throttle.throttled() > Duration::from_secs(15));
     slow.abort();
 }
 
@@ -367,26 +367,26 @@ async fn what_commands_wait_for_is_not_held_back_by_repairs_and_holds_them_back_
         floor: MIB,
         ..Rules::default()
     };
-    let admission = std::sync::Arc::new(Admission::new(rules));
-    let load = admission.clone();
+    let throttle = std::sync::Arc::new(Throttle::new(rules));
+    let load = throttle.clone();
     let slow = tokio::spawn(async move {
         loop {
             (0..50).for_each(|_| load.note(Duration::from_millis(50)));
             sleep(INTERVAL / 4).await;
         }
     });
-    take_all(&admission, Work::Repair, 100, MIB / 4).await;
-    let repairs = admission.clone();
+    take_all(&throttle, Work::Repair, 100, MIB / 4).await;
+    let repairs = throttle.clone();
     let waiting = tokio::spawn(async move { repairs.take(Work::Repair, 64 * MIB).await });
-    let took = take_all(&admission, Work::Settling, 128, MIB / 4).await;
+    let took = take_all(&throttle, Work::CatchUp, 128, MIB / 4).await;
     assert!(
         (1.5..3.0).contains(&took.as_secs_f64()),
         "32 MiB at 16 MiB a second took {took:?}"
     );
     waiting.abort();
 
-    let fresh = std::sync::Arc::new(Admission::new(rules));
-    take_all(&fresh, Work::Settling, 128, MIB / 4).await;
+    let fresh = std::sync::Arc::new(Throttle::new(rules));
+    take_all(&fresh, Work::CatchUp, 128, MIB / 4).await;
     let began = Instant::now();
     take_all(&fresh, Work::Repair, 1, 1).await;
     assert!(
@@ -399,13 +399,13 @@ async fn what_commands_wait_for_is_not_held_back_by_repairs_and_holds_them_back_
 
 #[tokio::test(start_paused = true)]
 async fn pieces_go_through_in_the_order_in_which_they_were_asked_for() {
-    let admission = std::sync::Arc::new(Admission::new(Rules::default()));
+    let throttle = std::sync::Arc::new(Throttle::new(Rules::default()));
     let order = std::sync::Arc::new(Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for at in 0..8 {
-        let (admission, order) = (admission.clone(), order.clone());
+        let (throttle, order) = (throttle.clone(), order.clone());
         tasks.push(tokio::spawn(async move {
-            admission.take(Work::Repair, 3 * MIB).await;
+            throttle.take(Work::Repair, 3 * MIB).await;
             order.lock().push(at);
         }));
     }
@@ -417,22 +417,21 @@ async fn pieces_go_through_in_the_order_in_which_they_were_asked_for() {
 
 #[tokio::test(start_paused = true)]
 async fn an_open_gate_costs_no_time_and_one_who_leaves_takes_nothing() {
-    let admission = Admission::new(Rules {
+    let gate = Throttle::new(Rules {
         throttle: false,
         ..Rules::default()
     });
-    admission.step();
+    gate.step();
     let began = Instant::now();
     for _ in 0..1000 {
-        admission.take_rows(Work::Repair, 1000, 1 << 30).await;
+        gate.take_rows(Work::Repair, 1000, 1 << 30).await;
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
 
-    let admission = Admission::new(Rules::default());
-    admission.take(Work::Repair, 40 * MIB).await;
+    let gate = Throttle::new(Rules::default());
+    gate.take(Work::Repair, 40 * MIB).await;
     let began = Instant::now();
-    admission
-        .take_rows_within(Work::Repair, 1, 0, Duration::from_millis(300))
+    gate.take_rows_within(Work::Repair, 1, 0, Duration::from_millis(300))
         .await;
     assert_eq!(
         began.elapsed(),
@@ -440,15 +439,12 @@ async fn an_open_gate_costs_no_time_and_one_who_leaves_takes_nothing() {
         "who is waited for waits no longer"
     );
     assert!(
-        tokio::time::timeout(
-            Duration::from_secs(1),
-            admission.take(Work::Repair, 1 << 40)
-        )
-        .await
-        .is_err()
+        tokio::time::timeout(Duration::from_secs(1), gate.take(Work::Repair, 1 << 40))
+            .await
+            .is_err()
     );
     let began = Instant::now();
-    admission.take(Work::Repair, 1).await;
+    gate.take(Work::Repair, 1).await;
     assert!(
         began.elapsed() < Duration::from_secs(12),
         "what gave up waiting was not taken"

@@ -1,17 +1,17 @@
-//! Wills: scripts whose commands are run one by one, since their keys lie in several partitions, and which another node
+//! Failover logs: scripts whose commands are run one by one, since their keys lie in several partitions, and which another node
 //! finishes if the one that runs them ends in the middle. Half of such a script is worse than none.
 //!
 //! ```text
-//! testator    runs the script ─▶ before its first write: makes its will ─▶ … replies … ─▶ done
-//! heir                            keeps it, and the replies ───────────────────────────▶ forgets it
-//!                                     └─▶ the testator is gone: runs the script with the replies there were, then goes on
+//! runner      runs the script ─▶ before its first write: makes its failover log ─▶ … replies … ─▶ done
+//! standby                         keeps it, and the replies ───────────────────────────▶ forgets it
+//!                                     └─▶ the runner is gone: runs the script with the replies there were, then goes on
 //! ```
 //!
 //! A script does the same when it is told the same, so the replies lead it to where it was. Only the first of them are
-//! waited for: those that were on their way when the testator ended may be lacking, and a write that the heir does not know of
-//! may have been done. So writes are errands, and the heir asks whether anybody has heard of them.
+//! waited for: those that were on their way when the runner ended may be lacking, and a write that the standby does not know of
+//! may have been done. So writes are idempotent, and the standby asks whether anybody has heard of them.
 //!
-//! Deliberately absent: heirs of heirs. Who finishes a script makes no will.
+//! Deliberately absent: standbys of standbys. Who finishes a script makes no failover log.
 //!
 //! This costs one round trip per script and one message per write: about a tenth of a job queue's throughput.
 
@@ -25,29 +25,29 @@ use tokio::time::{Instant, timeout};
 
 use crate::base::codec::Reader;
 use crate::base::id::NodeId;
-use crate::cluster::ERRANDS;
-use crate::peer::{AboutWill, Request, Response, Will};
+use crate::cluster::IDEMPOTENT_WRITES;
+use crate::peer::{FailoverLog, FailoverUpdate, Request, Response};
 use crate::replication::Coordinator;
-use crate::replication::write::idempotency::PATIENCES;
+use crate::replication::write::idempotency::TIMEOUTS;
 use crate::resp::Reply;
 
-/// After this a testator that is there is asked whether it still runs the script: it may have begun anew.
+/// After this a runner that is there is asked whether it still runs the script: it may have begun anew.
 const LONG: Duration = Duration::from_secs(1);
 
-/// The wills of scripts that run.
+/// The failover logs of scripts that run.
 #[derive(Default)]
-pub struct Wills {
-    /// Those of other nodes that this one is heir of.
+pub struct FailoverLogs {
+    /// Those of other nodes that this one is standby of.
     kept: Mutex<BTreeMap<u64, Kept>>,
     /// Numbers of this node's own.
     own: Mutex<BTreeSet<u64>>,
 }
 
 struct Kept {
-    testator: NodeId,
-    will: Will,
+    runner: NodeId,
+    failover_log: FailoverLog,
     replies: BytesMut,
-    /// When the testator was last known to run it.
+    /// When the runner was last known to run it.
     seen: Instant,
     /// It was gone, or did not run it any more, when it was last looked at. Once may be too early: what it said last may be
     /// on its way.
@@ -55,82 +55,96 @@ struct Kept {
 }
 
 /// This node's own will. Whoever drops it has come to the end of the script.
-pub struct Testament {
+pub struct FailoverHandle {
     coordinator: Arc<Coordinator>,
-    heir: NodeId,
+    standby: NodeId,
     number: u64,
 }
 
-impl Testament {
-    /// Tells the heir which replies came next.
+impl FailoverHandle {
+    /// Tells the standby which replies came next.
     pub fn add(&self, replies: Bytes) {
-        self.tell(AboutWill::Heard(self.number, replies));
+        self.tell(FailoverUpdate::Heard(self.number, replies));
     }
 
-    fn tell(&self, about: AboutWill) {
-        drop(self.coordinator.env.call(self.heir, &Request::Will(about)));
+    fn tell(&self, about: FailoverUpdate) {
+        drop(
+            self.coordinator
+                .env
+                .call(self.standby, &Request::FailoverLog(about)),
+        );
     }
 }
 
-impl Drop for Testament {
+impl Drop for FailoverHandle {
     fn drop(&mut self) {
-        self.coordinator.wills.own.lock().remove(&self.number);
-        self.tell(AboutWill::Done(self.number));
+        self.coordinator
+            .failover_logs
+            .own
+            .lock()
+            .remove(&self.number);
+        self.tell(FailoverUpdate::Done(self.number));
     }
 }
 
 impl Coordinator {
     /// Has another node finish a script if this one ends in the middle; none if nobody can.
-    pub async fn make_will(self: &Arc<Self>, will: Will, replies: Bytes) -> Option<Testament> {
-        let number = will.number;
-        let heir = {
+    pub async fn open_failover_log(
+        self: &Arc<Self>,
+        failover_log: FailoverLog,
+        replies: Bytes,
+    ) -> Option<FailoverHandle> {
+        let number = failover_log.number;
+        let standby = {
             let view = self.view.load();
-            let able =
-                |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
+            let able = |node: &NodeId| {
+                *node != view.me && view.is_live(*node) && view.can(*node, IDEMPOTENT_WRITES)
+            };
             let able: Vec<NodeId> = view.nodes.keys().copied().filter(able).collect();
             *able.get(usize::try_from(number).unwrap_or(0) % able.len().max(1))?
         };
-        self.wills.own.lock().insert(number);
-        let testament = Testament {
+        self.failover_logs.own.lock().insert(number);
+        let testament = FailoverHandle {
             coordinator: self.clone(),
-            heir,
+            standby,
             number,
         };
-        let made = self
-            .env
-            .call(heir, &Request::Will(AboutWill::Made(will, replies)));
+        let made = self.env.call(
+            standby,
+            &Request::FailoverLog(FailoverUpdate::Made(failover_log, replies)),
+        );
         matches!(
-            timeout(self.patience / 4, made).await,
+            timeout(self.timeout / 4, made).await,
             Ok(Ok(Response::Reply { .. }))
         )
         .then_some(testament)
     }
 
-    /// Does what `testator` says of a will.
-    pub fn heed_will(&self, testator: NodeId, about: AboutWill) -> Reply {
-        let mut kept = self.wills.kept.lock();
+    /// Does what `runner` says of a failover log.
+    pub fn apply_failover_update(&self, runner: NodeId, about: FailoverUpdate) -> Reply {
+        let mut kept = self.failover_logs.kept.lock();
         match about {
-            AboutWill::Made(will, replies) => {
+            FailoverUpdate::Made(failover_log, replies) => {
                 let (seen, replies) = (Instant::now(), replies[..].into());
                 kept.insert(
-                    will.number,
+                    failover_log.number,
                     Kept {
-                        testator,
-                        will,
+                        runner,
+                        failover_log,
                         replies,
                         seen,
                         is_orphan: false,
                     },
                 );
             }
-            AboutWill::Heard(number, replies) => {
+            FailoverUpdate::Heard(number, replies) => {
                 if let Some(kept) = kept.get_mut(&number) {
                     kept.replies.extend_from_slice(&replies);
                 }
             }
-            AboutWill::Done(number) => drop(kept.remove(&number)),
-            AboutWill::Runs(number) => {
-                return Reply::Int(self.wills.own.lock().contains(&number).into());
+            FailoverUpdate::Done(number) => drop(kept.remove(&number)),
+            FailoverUpdate::Runs(number) => {
+                return Reply::Int(self.failover_logs.own.lock().contains(&number).into());
             }
         }
         Reply::ok()
@@ -138,20 +152,20 @@ impl Coordinator {
 
     /// Scripts that ended in the middle, with the replies that their commands had. To be asked now and then: it tells of what
     /// was so the last time as well.
-    pub async fn take_orphans(&self) -> Vec<(Will, VecDeque<Reply>)> {
+    pub async fn take_orphans(&self) -> Vec<(FailoverLog, VecDeque<Reply>)> {
         let mut gone = Vec::new();
-        for (number, testator) in self.doubtful_wills() {
-            if self.view.load().is_live(testator) {
+        for (number, runner) in self.doubtful_failover_logs() {
+            if self.view.load().is_live(runner) {
                 let call = self
                     .env
-                    .call(testator, &Request::Will(AboutWill::Runs(number)));
-                match timeout(self.patience / 4, call).await {
+                    .call(runner, &Request::FailoverLog(FailoverUpdate::Runs(number)));
+                match timeout(self.timeout / 4, call).await {
                     Ok(Ok(Response::Reply {
                         reply: Reply::Int(0),
                         ..
                     })) => {}
                     Ok(Ok(_)) => {
-                        if let Some(kept) = self.wills.kept.lock().get_mut(&number) {
+                        if let Some(kept) = self.failover_logs.kept.lock().get_mut(&number) {
                             kept.seen = Instant::now();
                         }
                         continue;
@@ -163,14 +177,14 @@ impl Coordinator {
             gone.push(number);
         }
         let mut orphans = Vec::new();
-        self.wills.kept.lock().retain(|number, kept| {
+        self.failover_logs.kept.lock().retain(|number, kept| {
             let is_gone = gone.contains(number);
             let was_gone = std::mem::replace(&mut kept.is_orphan, is_gone);
             if was_gone && is_gone {
                 // Later than that nobody would know what was done of it.
-                match kept.seen.elapsed() < self.patience * PATIENCES {
+                match kept.seen.elapsed() < self.timeout * TIMEOUTS {
                     true => orphans.push((
-                        kept.will.clone(),
+                        kept.failover_log.clone(),
                         read(std::mem::take(&mut kept.replies).freeze()),
                     )),
                     false => tracing::warn!(
@@ -184,13 +198,13 @@ impl Coordinator {
     }
 
     /// Those whose testators are gone, or have not been heard of for long.
-    fn doubtful_wills(&self) -> Vec<(u64, NodeId)> {
-        let (view, kept) = (self.view.load(), self.wills.kept.lock());
+    fn doubtful_failover_logs(&self) -> Vec<(u64, NodeId)> {
+        let (view, kept) = (self.view.load(), self.failover_logs.kept.lock());
         let doubtful = kept
             .iter()
-            .filter(|(_, kept)| !view.is_live(kept.testator) || kept.seen.elapsed() >= LONG);
+            .filter(|(_, kept)| !view.is_live(kept.runner) || kept.seen.elapsed() >= LONG);
         doubtful
-            .map(|(number, kept)| (*number, kept.testator))
+            .map(|(number, kept)| (*number, kept.runner))
             .collect()
     }
 }

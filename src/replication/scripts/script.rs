@@ -509,7 +509,7 @@ impl Coordinator {
             .keys()
             .filter(|node| **node != view.me && view.is_live(**node));
         let request = Request::Scripts(notice);
-        let calls = others.map(|node| timeout(self.patience, self.env.call(*node, &request)));
+        let calls = others.map(|node| timeout(self.timeout, self.env.call(*node, &request)));
         let answers = join_all(calls)
             .await
             .into_iter()

@@ -6,7 +6,7 @@
 //! other ones, also one of its time to live; so does its end. One that was absent, and is again, has not changed.
 //!
 //! What a sync or a read repairs travels by rows: a replica that missed a transaction's delta may have parts of it for a
-//! moment, but no coordinator that is settled evaluates on such.
+//! moment, but no coordinator that is authoritative evaluates on such.
 
 use std::sync::Arc;
 
@@ -133,19 +133,24 @@ fn exec(call: &Call, draft: &mut Draft) -> Answer {
     })
 }
 
-/// Runs a transaction, of which `change` does what may change rows. `apart` says by what a watched key's digest differs from the
+/// Runs a transaction, of which `change` does what may change rows. `digest_offset` says by what a watched key's digest differs from the
 /// one by which it is known again. A command that fails changes nothing, and the others
 /// are done all the same, as in Redis. A script that cannot come to its end here leaves nothing of all.
 pub(in crate::replication) fn perform(
     call: &Call,
     draft: &mut Draft,
-    apart: &dyn Fn(&Bytes) -> u128,
+    digest_offset: &dyn Fn(&Bytes) -> u128,
     change: &mut dyn FnMut(&Call, WriteCommand, &mut Draft) -> Answer,
 ) -> Answer {
     let parts = Parts::read(call.args).ok_or(SYNTAX)?;
     for [key, seen] in parts.watched.as_chunks::<2>().0 {
         let cell = draft.cell(key)?;
-        if fingerprint(&cell, draft.now(), apart(&RowKey::head(draft.db(), key))) != *seen {
+        if fingerprint(
+            &cell,
+            draft.now(),
+            digest_offset(&RowKey::head(draft.db(), key)),
+        ) != *seen
+        {
             return Ok(Reply::NilArray);
         }
     }
@@ -180,21 +185,21 @@ fn seen(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }
 
-/// By what a watched key is known again, whose digest is `apart` from the one that it is known by: nothing if it is absent.
-pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, apart: u128) -> Bytes {
+/// By what a watched key is known again, whose digest is `digest_offset` from the one that it is known by: nothing if it is absent.
+pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: u128) -> Bytes {
     if kind_of_head(cell, now).is_none() {
         return Bytes::new();
     }
-    // Voids come and go without anything being done to the key.
+    // Counter tombstones come and go without anything being done to the key.
     let shown = cell
         .versions()
         .iter()
-        .filter(|version| !matches!(version.payload, Payload::Void(_)));
+        .filter(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
     let dots: Vec<Dot> = shown.map(|version| version.dot).collect();
     let mut out = Vec::new();
     put_dots(&mut out, &dots);
     // Of a collection the other rows count as well.
-    out.put_u128(cell.local().map_or(0, KeySummary::digest) ^ apart);
+    out.put_u128(cell.summary().map_or(0, KeySummary::digest) ^ digest_offset);
     Bytes::copy_from_slice(&xxh3_128(&out).to_be_bytes())
 }
 

@@ -28,30 +28,30 @@ pub(in crate::replication) struct Watched {
     /// Until when writes look here, in milliseconds since the epoch.
     until_ms: AtomicU64,
     /// By the keys' head rows.
-    apart: Mutex<Cache<Bytes, u128>>,
+    digest_offset: Mutex<Cache<Bytes, u128>>,
 }
 
 impl Default for Watched {
     fn default() -> Self {
         Watched {
             until_ms: AtomicU64::new(0),
-            apart: Mutex::new(Cache::new(KEPT)),
+            digest_offset: Mutex::new(Cache::new(KEPT)),
         }
     }
 }
 
 impl Watched {
     /// By what the digest of a key differs from the one by which it is known again.
-    pub fn apart(&self, head: &Bytes) -> u128 {
-        self.apart.lock().get(head).copied().unwrap_or(0)
+    pub fn digest_offset(&self, head: &Bytes) -> u128 {
+        self.digest_offset.lock().get(head).copied().unwrap_or(0)
     }
 
     fn begin(&self, head: Bytes, now: u64) {
         self.until_ms
             .store(now.saturating_add(LATELY_MS), Ordering::Relaxed);
-        let mut apart = self.apart.lock();
-        if apart.get(&head).is_none() {
-            apart.insert(head, 0);
+        let mut digest_offset = self.digest_offset.lock();
+        if digest_offset.get(&head).is_none() {
+            digest_offset.insert(head, 0);
         }
     }
 }
@@ -65,7 +65,7 @@ impl Coordinator {
         Ok(Reply::Bulk(super::transaction::fingerprint(
             &cell,
             now,
-            self.watched.apart(&head),
+            self.watched.digest_offset(&head),
         )))
     }
 
@@ -75,7 +75,7 @@ impl Coordinator {
             && may_change_nothing(call.spec)
             && call.keys().any(|key| {
                 self.watched
-                    .apart
+                    .digest_offset
                     .lock()
                     .peek(&RowKey::head(draft.db(), key))
                     .is_some()
@@ -90,8 +90,9 @@ impl Coordinator {
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)
             });
-            if let Some(mut apart) = self.watched.apart.lock().get_mut(&became.head) {
-                *apart ^= by;
+            if let Some(mut digest_offset) = self.watched.digest_offset.lock().get_mut(&became.head)
+            {
+                *digest_offset ^= by;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Telling the seats of a region what changed: owners are sent the delta, stand-ins are sent it to keep, and whoever fails
+//! Telling the replica slots of a region what changed: owners are sent the delta, stand-ins are sent it to keep, and whoever fails
 //! or is slow is replaced by the next stand-in of the preference list (paper §4.6).
 //!
 //! ```text
@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::cluster::view::{Seat, Seats};
+use crate::cluster::view::{ReplicaSlot, ReplicaSlots};
 use crate::env::CallError;
 use crate::metrics;
 use crate::model::Delta;
@@ -33,8 +33,8 @@ use crate::storage::Ticket;
 /// Nodes, few.
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
-/// What a seat said.
-type Said = (Seat, Result<Response, CallError>);
+/// What a replica slot said.
+type Said = (ReplicaSlot, Result<Response, CallError>);
 
 /// How a delta is told.
 #[derive(Debug, Clone, Copy)]
@@ -52,20 +52,20 @@ pub(in crate::replication) struct Under {
 pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
 
 /// A delta that is being told.
-pub(in crate::replication) struct Telling {
+pub(in crate::replication) struct FanOut {
     delta: Delta,
     conditional: bool,
     stand_ins_look: bool,
     asked: FuturesUnordered<BoxFuture<'static, Said>>,
     /// Who has not answered yet.
-    pending: SmallVec<[Seat; 4]>,
+    pending: SmallVec<[ReplicaSlot; 4]>,
     /// Who was told, or has it: none is told twice.
     used: Nodes,
     /// Who was replaced: once is enough.
     replaced: Nodes,
     /// Who has it.
-    stored: SmallVec<[Seat; 4]>,
-    /// How many owners there are on each side: see [`Seats::owners`].
+    stored: SmallVec<[ReplicaSlot; 4]>,
+    /// How many owners there are on each side: see [`ReplicaSlots::owners`].
     owners: [usize; 2],
     began: Instant,
     /// When those that have not answered are late.
@@ -89,14 +89,14 @@ pub(in crate::replication) enum FanOutResult {
 }
 
 impl Coordinator {
-    /// Tells every seat but this node's own, in the order in which they sit. The calls leave before this returns.
-    pub(super) fn tell_seats(
+    /// Tells every replica slot but this node's own, in the order in which they sit. The calls leave before this returns.
+    pub(super) fn start_fan_out(
         &self,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         delta: Delta,
         under: Under,
         conditional: bool,
-    ) -> Telling {
+    ) -> FanOut {
         let (me, now) = (self.view.load().me, Instant::now());
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
@@ -107,14 +107,14 @@ impl Coordinator {
             conditional,
             exact: under.exact,
         };
-        let owners = seats
+        let owners = replica_slots
             .iter()
-            .filter(|seat| seat.node != me && seat.stands_in_for.is_none());
-        let calls: SmallVec<[(Seat, _); 4]> = owners
-            .map(|seat| (*seat, self.env.call(seat.node, &request)))
+            .filter(|replica_slot| replica_slot.node != me && replica_slot.stands_in_for.is_none());
+        let calls: SmallVec<[(ReplicaSlot, _); 4]> = owners
+            .map(|replica_slot| (*replica_slot, self.env.call(replica_slot.node, &request)))
             .collect();
-        let mut telling = Telling {
-            delta: told_by(request),
+        let mut fan_out = FanOut {
+            delta: delta_in(request),
             conditional,
             stand_ins_look: conditional && under.stand_ins_look,
             asked: FuturesUnordered::new(),
@@ -122,72 +122,79 @@ impl Coordinator {
             used: SmallVec::new(),
             replaced: SmallVec::new(),
             stored: SmallVec::new(),
-            owners: seats.owners,
+            owners: replica_slots.owners,
             began: now,
             late_at: now,
             hurried: false,
             deposed: None,
             conflicts: SmallVec::new(),
         };
-        telling.used.push(me);
+        fan_out.used.push(me);
         trace::note(Step::Tells(
-            seats.iter().filter(|seat| seat.node != me).count(),
+            replica_slots
+                .iter()
+                .filter(|replica_slot| replica_slot.node != me)
+                .count(),
         ));
         calls
             .into_iter()
-            .for_each(|(seat, call)| telling.await_answer(seat, call));
-        for seat in seats.iter().filter(|seat| seat.node != me) {
-            if let Some(owner) = seat.stands_in_for {
-                telling.keep(self, *seat, owner);
+            .for_each(|(replica_slot, call)| fan_out.await_answer(replica_slot, call));
+        for replica_slot in replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.node != me)
+        {
+            if let Some(owner) = replica_slot.stands_in_for {
+                fan_out.keep(self, *replica_slot, owner);
             }
         }
-        let late = telling
+        let late = fan_out
             .pending
             .iter()
-            .map(|seat| self.paces.give_up_after(seat.node))
+            .map(|replica_slot| self.peer_latencies.give_up_after(replica_slot.node))
             .max();
         // There must be time left for who is told instead.
-        telling.late_at = now + late.unwrap_or(Duration::ZERO).min(self.patience / 2);
-        telling
+        fan_out.late_at = now + late.unwrap_or(Duration::ZERO).min(self.timeout / 2);
+        fan_out
     }
 
     /// Goes on telling those that have not answered when the reply was given, so that whoever fails still has a stand-in.
-    pub(in crate::replication) fn tell_rest(self: &Arc<Self>, mut telling: Telling) {
-        if telling.pending.is_empty() {
+    pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
+        if fan_out.pending.is_empty() {
             return;
         }
         // What is dropped here, a sync heals.
-        let Some(entered) = self.behind.enter(telling.delta.weight()) else {
+        let Some(entered) = self.behind.enter(fan_out.delta.weight()) else {
             return;
         };
         let this = self.clone();
         self.env.spawn(Box::pin(async move {
-            let deadline = telling.began + this.patience;
+            let deadline = fan_out.began + this.timeout;
             // Nobody waits any more: there is time to see who only was slow.
-            telling.hurried = true;
-            while let FanOutResult::Doubted = telling.gather(&this, Need::MORE, deadline).await {
-                telling.acquit();
+            fan_out.hurried = true;
+            while let FanOutResult::Doubted = fan_out.await_acks(&this, Need::MORE, deadline).await
+            {
+                fan_out.acquit();
             }
-            telling.hurry(&this);
+            fan_out.hurry(&this);
             drop(entered);
         }));
     }
 }
 
-impl Telling {
-    /// This node's own commit, which counts as what its seat does.
+impl FanOut {
+    /// This node's own commit, which counts as what its replica slot does.
     pub(in crate::replication) fn commit_here(
         &mut self,
         coordinator: &Coordinator,
-        seat: Seat,
+        replica_slot: ReplicaSlot,
         ticket: Ticket,
     ) {
         let committer = coordinator.replica.committer().clone();
-        self.pending.push(seat);
+        self.pending.push(replica_slot);
         self.asked.push(Box::pin(async move {
             let stored = committer.wait(ticket).await;
             (
-                seat,
+                replica_slot,
                 stored
                     .map(|()| Response::Done)
                     .map_err(|_| CallError::NoAnswer),
@@ -196,7 +203,7 @@ impl Telling {
     }
 
     /// Waits until as many replicas that count have it as are needed, or somebody knows better.
-    pub(in crate::replication) async fn gather(
+    pub(in crate::replication) async fn await_acks(
         &mut self,
         coordinator: &Coordinator,
         need: Need,
@@ -230,17 +237,18 @@ impl Telling {
         if need.lacks_zones(&view, region, &self.stored).is_none() {
             return false;
         }
-        let told: SmallVec<[Seat; 8]> = self.stored.iter().chain(&self.pending).copied().collect();
+        let told: SmallVec<[ReplicaSlot; 8]> =
+            self.stored.iter().chain(&self.pending).copied().collect();
         if !need.strict && need.lacks_zones(&view, region, &told).is_some() {
-            let mut reached = view.zones_of(told.iter().map(|seat| seat.node));
+            let mut reached = view.zones_of(told.iter().map(|replica_slot| replica_slot.node));
             for owner in view
                 .holders(region)
                 .into_iter()
                 .filter(|owner| reached.insert(view.zone_of(*owner)))
             {
                 let is_free = |node| !self.used.contains(&node);
-                if let Some(seat) = view.stand_in_beside(region, owner, is_free) {
-                    self.keep(coordinator, seat, owner);
+                if let Some(replica_slot) = view.stand_in_beside(region, owner, is_free) {
+                    self.keep(coordinator, replica_slot, owner);
                 }
             }
         }
@@ -251,18 +259,18 @@ impl Telling {
     pub(in crate::replication) fn have(&self, side: usize, strict: bool) -> usize {
         self.stored
             .iter()
-            .filter(|seat| seat.counts(side, strict))
+            .filter(|replica_slot| replica_slot.counts(side, strict))
             .count()
     }
 
     /// Who has it.
-    pub(super) fn stored(&self) -> &[Seat] {
+    pub(super) fn stored(&self) -> &[ReplicaSlot] {
         &self.stored
     }
 
     /// Who has not answered yet.
     pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
-        self.pending.iter().map(|seat| seat.node)
+        self.pending.iter().map(|replica_slot| replica_slot.node)
     }
 
     /// How long it has been told.
@@ -302,49 +310,53 @@ impl Telling {
     }
 
     /// Has a stand-in keep it for an owner.
-    fn keep(&mut self, coordinator: &Coordinator, seat: Seat, owner: NodeId) {
+    fn keep(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Keep {
             owner,
             delta: self.delta.clone(),
             conditional: self.stand_ins_look,
         };
-        let call = coordinator.env.call(seat.node, &request);
-        self.await_answer(seat, call);
+        let call = coordinator.env.call(replica_slot.node, &request);
+        self.await_answer(replica_slot, call);
     }
 
-    fn await_answer(&mut self, seat: Seat, call: Call) {
-        self.used.push(seat.node);
-        self.pending.push(seat);
-        self.asked.push(Box::pin(async move { (seat, call.await) }));
+    fn await_answer(&mut self, replica_slot: ReplicaSlot, call: Call) {
+        self.used.push(replica_slot.node);
+        self.pending.push(replica_slot);
+        self.asked
+            .push(Box::pin(async move { (replica_slot, call.await) }));
     }
 
-    fn take(&mut self, coordinator: &Coordinator, (seat, said): Said) {
-        self.pending.retain(|pending| pending.node != seat.node);
+    fn take(&mut self, coordinator: &Coordinator, (replica_slot, said): Said) {
+        self.pending
+            .retain(|pending| pending.node != replica_slot.node);
         let me = coordinator.view.load().me;
-        if said.is_ok() && seat.node != me {
-            coordinator.paces.note(seat.node, self.began.elapsed());
+        if said.is_ok() && replica_slot.node != me {
+            coordinator
+                .peer_latencies
+                .note(replica_slot.node, self.began.elapsed());
         }
         trace::note(match said {
-            Ok(Response::Done) if seat.node == me => Step::Stored,
-            Ok(Response::Done) => Step::Has(seat.node, seat.stands_in_for),
-            _ => Step::Refused(seat.node),
+            Ok(Response::Done) if replica_slot.node == me => Step::Stored,
+            Ok(Response::Done) => Step::Has(replica_slot.node, replica_slot.stands_in_for),
+            _ => Step::Refused(replica_slot.node),
         });
         match said {
-            Ok(Response::Done) => self.stored.push(seat),
+            Ok(Response::Done) => self.stored.push(replica_slot),
             Ok(Response::Deposed(term)) => self.depose(term),
-            Ok(Response::Conflict) => self.conflicts.push(seat.node),
-            Ok(Response::Uncounted) => {
-                self.stored.push(Seat {
-                    counted: false,
-                    ..seat
+            Ok(Response::Conflict) => self.conflicts.push(replica_slot.node),
+            Ok(Response::NonVoting) => {
+                self.stored.push(ReplicaSlot {
+                    votes: false,
+                    ..replica_slot
                 });
                 // It has it, but somebody must count in its place; unless somebody sits there for that reason.
-                if seat.counted {
-                    self.replace(coordinator, seat);
+                if replica_slot.votes {
+                    self.replace(coordinator, replica_slot);
                 }
             }
-            _ => self.replace(coordinator, seat),
+            _ => self.replace(coordinator, replica_slot),
         }
     }
 
@@ -352,22 +364,22 @@ impl Telling {
     fn hurry(&mut self, coordinator: &Coordinator) {
         self.hurried = true;
         let me = coordinator.view.load().me;
-        for seat in self
+        for replica_slot in self
             .pending
             .clone()
             .into_iter()
-            .filter(|seat| seat.node != me)
+            .filter(|replica_slot| replica_slot.node != me)
         {
-            self.replace(coordinator, seat);
+            self.replace(coordinator, replica_slot);
         }
     }
 
-    /// Has the next stand-in that nobody has told yet keep it for the owner of this seat.
-    fn replace(&mut self, coordinator: &Coordinator, seat: Seat) {
-        if self.replaced.contains(&seat.node) {
+    /// Has the next stand-in that nobody has told yet keep it for the owner of this replica slot.
+    fn replace(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot) {
+        if self.replaced.contains(&replica_slot.node) {
             return;
         }
-        self.replaced.push(seat.node);
+        self.replaced.push(replica_slot.node);
         let view = coordinator.view.load();
         let stand_ins = view.ring.stand_ins_of(self.delta.region);
         if let Some(node) = stand_ins
@@ -377,15 +389,15 @@ impl Telling {
         {
             self.keep(
                 coordinator,
-                seat.taken_by(node),
-                seat.stands_in_for.unwrap_or(seat.node),
+                replica_slot.taken_by(node),
+                replica_slot.stands_in_for.unwrap_or(replica_slot.node),
             );
         }
     }
 }
 
 /// The delta that a request tells.
-fn told_by(request: Request) -> Delta {
+fn delta_in(request: Request) -> Delta {
     match request {
         Request::Apply { delta, .. } | Request::Keep { delta, .. } => delta,
         // Nothing else tells any.

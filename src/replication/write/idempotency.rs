@@ -1,8 +1,8 @@
-//! Errands: writes of which it matters that they are done once, although the coordinator that they are sent to may end before
+//! Idempotent writes: writes of which it matters that they are done once, although the coordinator that they are sent to may end before
 //! it answers. Those are the writes of scripts whose keys lie in several partitions: half of such a script is worse than none.
 //!
-//! An errand has a number. Replicas remember it with the reply, for a while, as the coordinator tells it with the change. When
-//! the coordinator falls silent, the errand is sent to the next one, which asks all others: whoever has heard of it has the
+//! An idempotent write has a number. Replicas remember it with the reply, for a while, as the coordinator tells it with the change. When
+//! the coordinator falls silent, the idempotent write is sent to the next one, which asks all others: whoever has heard of it has the
 //! change and the reply. If nobody has, it is done now.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //!                                 └─▶ nobody has: evaluated
 //! ```
 //!
-//! What a coordinator had stored and told nobody when it ended comes to light when it returns: such an errand is done twice. No
+//! What a coordinator had stored and told nobody when it ended comes to light when it returns: such an idempotent write is done twice. No
 //! other command is sent twice, for that reason: whoever reads UNKNOWN can look before it tries again.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,25 +25,25 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Writing;
 use crate::base::codec::Reader;
 use crate::base::id::{NodeId, Region};
-use crate::cluster::ERRANDS;
+use crate::cluster::IDEMPOTENT_WRITES;
 use crate::model::delta::Answered;
-use crate::peer::{Errand, Request, Response};
+use crate::peer::{IdempotencyId, Request, Response};
 use crate::replication::read::Asking;
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
 /// How many replies a node remembers, and how many bytes of them.
 const MOST: (usize, usize) = (65_536, 16 << 20);
-/// For how many patiences an errand is sent again, and what must be done here is told again.
-pub const PATIENCES: u32 = 5;
+/// For how many timeouts an idempotent write is sent again, and what must be done here is told again.
+pub const TIMEOUTS: u32 = 5;
 /// How long to wait before it is: the next coordinator must have seen that it is one.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A coordinator that was sent a write, and did not answer.
 pub(in crate::replication) struct Silent;
 
-/// The replies to the latest errands that this node has heard of since it began.
-pub(in crate::replication) struct Errands {
+/// The replies to the latest idempotent writes that this node has heard of since it began.
+pub(in crate::replication) struct IdempotentWrites {
     began: Instant,
     remembered: Mutex<Remembered>,
 }
@@ -57,21 +57,29 @@ struct Remembered {
     forgotten: Option<Instant>,
 }
 
-impl Errands {
+impl IdempotentWrites {
     /// None yet.
-    pub(in crate::replication) fn new() -> Errands {
-        Errands {
+    pub(in crate::replication) fn new() -> IdempotentWrites {
+        IdempotentWrites {
             began: Instant::now(),
             remembered: Mutex::default(),
         }
     }
 
-    fn note(&self, Answered { errand, reply }: &Answered) {
+    fn note(
+        &self,
+        Answered {
+            idempotency_id,
+            reply,
+        }: &Answered,
+    ) {
         let mut remembered = self.remembered.lock();
-        if let Some(before) = remembered.replies.insert(*errand, reply.clone()) {
+        if let Some(before) = remembered.replies.insert(*idempotency_id, reply.clone()) {
             remembered.bytes -= before.len();
         } else {
-            remembered.order.push_back((*errand, Instant::now()));
+            remembered
+                .order
+                .push_back((*idempotency_id, Instant::now()));
         }
         remembered.bytes += reply.len();
         while remembered.order.len() > MOST.0 || remembered.bytes > MOST.1 {
@@ -87,64 +95,76 @@ impl Errands {
         }
     }
 
-    /// Whether it would know of every errand that was heard of since then.
+    /// Whether it would know of every idempotent write that was heard of since then.
     fn remember_since(&self, past: Duration) -> bool {
         let since = self.remembered.lock().forgotten.unwrap_or(self.began);
         since.elapsed() >= past
     }
 
     /// Whether it has heard of one.
-    pub(super) fn know(&self, errand: u64) -> bool {
-        self.remembered.lock().replies.contains_key(&errand)
+    pub(super) fn know(&self, idempotency_id: u64) -> bool {
+        self.remembered.lock().replies.contains_key(&idempotency_id)
     }
 
-    fn reply(&self, errand: u64) -> Option<Reply> {
-        let raw = self.remembered.lock().replies.get(&errand).cloned()?;
+    fn reply(&self, idempotency_id: u64) -> Option<Reply> {
+        let raw = self
+            .remembered
+            .lock()
+            .replies
+            .get(&idempotency_id)
+            .cloned()?;
         Reply::read(&mut Reader::new(raw)).ok()
     }
 }
 
 impl Coordinator {
     /// Sends a write to its coordinator, and to the next one if that falls silent.
-    pub(in crate::replication) async fn send_errand(
+    pub(in crate::replication) async fn send_idempotent_write(
         self: Arc<Self>,
         region: Region,
         task: Task,
     ) -> Finished {
-        let mut errand = task.errand.unwrap_or_else(|| Errand {
+        let mut idempotency_id = task.idempotency_id.unwrap_or_else(|| IdempotencyId {
             number: self.env.random(),
             again: false,
         });
-        let latest = Instant::now() + self.patience * PATIENCES;
+        let latest = Instant::now() + self.timeout * TIMEOUTS;
         loop {
             let sent = Task {
-                errand: Some(errand),
+                idempotency_id: Some(idempotency_id),
                 ..task.clone()
             };
             match self.clone().send(region, sent).await {
-                Ok(finished) if !errand.again || !finished.was_not_done() => return finished,
+                Ok(finished) if !idempotency_id.again || !finished.was_not_done() => {
+                    return finished;
+                }
                 _ if Instant::now() >= latest => {
                     return Finished::unknown("no coordinator answered");
                 }
-                _ => errand.again = true,
+                _ => idempotency_id.again = true,
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// Remembers what a change that was told says of its errand.
-    pub fn note_errand(&self, answered: Option<&Answered>) {
+    /// Remembers what a change that was told says of its idempotent write.
+    pub fn note_idempotent_write(&self, answered: Option<&Answered>) {
         if let Some(answered) = answered {
-            self.errands.note(answered);
+            self.idempotent_writes.note(answered);
         }
     }
 
-    /// What this node knows of an errand: its reply, or nothing (`Done`). One that has just begun may have had it in an earlier
+    /// What this node knows of an idempotent write: its reply, or nothing (`Done`). One that has just begun may have had it in an earlier
     /// life, and one that hears of very many may have forgotten it.
-    pub fn errand(&self, number: u64) -> Response {
-        match self.errands.reply(number) {
+    pub fn idempotency_id(&self, number: u64) -> Response {
+        match self.idempotent_writes.reply(number) {
             Some(reply) => Response::Reply { reply, wrote: None },
-            None if !self.errands.remember_since(self.patience * PATIENCES) => Response::Uncounted,
+            None if !self
+                .idempotent_writes
+                .remember_since(self.timeout * TIMEOUTS) =>
+            {
+                Response::NonVoting
+            }
             None => Response::Done,
         }
     }
@@ -154,24 +174,25 @@ impl Coordinator {
         self: &Arc<Self>,
         writing: &Writing,
     ) -> Result<Option<Reply>, String> {
-        let Some(Errand { number, again }) = writing.task.errand else {
+        let Some(IdempotencyId { number, again }) = writing.task.idempotency_id else {
             return Ok(None);
         };
-        let mut silent = match self.errand(number) {
+        let mut silent = match self.idempotency_id(number) {
             Response::Reply { reply, .. } => return Ok(Some(reply)),
-            Response::Uncounted => 1,
+            Response::NonVoting => 1,
             _ => 0,
         };
         if !again {
             return Ok(None);
         }
         let (view, region) = (self.view.load_full(), writing.region);
-        let knows =
-            |node: &NodeId| *node != view.me && view.is_live(*node) && view.can(*node, ERRANDS);
+        let knows = |node: &NodeId| {
+            *node != view.me && view.is_live(*node) && view.can(*node, IDEMPOTENT_WRITES)
+        };
         let live = view.nodes.keys().copied().filter(knows);
         let asked = live.map(|node| async move {
-            let call = self.env.call(node, &Request::Errand(number));
-            (node, timeout(self.patience / 4, call).await)
+            let call = self.env.call(node, &Request::IdempotencyId(number));
+            (node, timeout(self.timeout / 4, call).await)
         });
         silent += view
             .holders(region)
@@ -186,7 +207,7 @@ impl Coordinator {
                     let asking = Asking {
                         others: 1,
                         candidates,
-                        patience: self.patience / 4,
+                        timeout: self.timeout / 4,
                         repairs: false,
                     };
                     let heard = self
@@ -212,16 +233,16 @@ impl Coordinator {
     }
 }
 
-/// An errand's reply, as it is told with the change.
+/// An idempotent write's reply, as it is told with the change.
 pub(in crate::replication) fn answered(
-    errand: Option<Errand>,
+    idempotency_id: Option<IdempotencyId>,
     reply: &Reply,
 ) -> Option<Box<Answered>> {
     let mut raw = BytesMut::new();
-    errand.map(|errand| {
+    idempotency_id.map(|idempotency_id| {
         reply.put(&mut raw);
         Box::new(Answered {
-            errand: errand.number,
+            idempotency_id: idempotency_id.number,
             reply: raw.freeze(),
         })
     })
@@ -232,27 +253,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_forgotten_an_errand_does_not_say_that_it_never_heard_of_it() {
-        let (errands, past) = (Errands::new(), Duration::from_secs(5));
-        let note = |errand| {
-            errands.note(&Answered {
-                errand,
+    async fn who_has_forgotten_an_idempotent_write_does_not_say_that_it_never_heard_of_it() {
+        let (idempotent_writes, past) = (IdempotentWrites::new(), Duration::from_secs(5));
+        let note = |idempotency_id| {
+            idempotent_writes.note(&Answered {
+                idempotency_id,
                 reply: Bytes::from_static(b"x"),
             })
         };
         assert!(
-            !errands.remember_since(past),
+            !idempotent_writes.remember_since(past),
             "it may have heard of some in an earlier life"
         );
         tokio::time::advance(past).await;
-        assert!(errands.remember_since(past));
+        assert!(idempotent_writes.remember_since(past));
         (0..=MOST.0 as u64).for_each(note);
         assert_eq!(
-            [0, 1, MOST.0 as u64].map(|errand| errands.know(errand)),
+            [0, 1, MOST.0 as u64].map(|idempotency_id| idempotent_writes.know(idempotency_id)),
             [false, true, true]
         );
-        assert!(!errands.remember_since(past));
+        assert!(!idempotent_writes.remember_since(past));
         tokio::time::advance(past).await;
-        assert!(errands.remember_since(past));
+        assert!(idempotent_writes.remember_since(past));
     }
 }

@@ -1,9 +1,9 @@
-//! A write: evaluate under a term, commit here, tell the other seats, answer at W.
+//! A write: evaluate under a term, commit here, tell the other replica slots, answer at W.
 //!
 //! ```text
-//! settled ──────────────▶ evaluate ─▶ tell ─▶ W have it ─▶ reply
+//! authoritative ────────▶ evaluate ─▶ tell ─▶ W have it ─▶ reply
 //! not ─▶ claim ─▶ hear ──────┘          │
-//!                    ▲                  └─▶ deposed, or a conflict: see reconsider
+//!                    ▲                  └─▶ deposed, or a conflict: see `resolve`
 //!                    └──────────────────────────┘
 //! ```
 //!
@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
-use self::fan_out::{FanOutResult, Nodes, Telling, Under};
+use self::fan_out::{FanOut, FanOutResult, Nodes, Under};
 use self::term::GrantedTerm;
 use super::load::Entered;
 use super::pubsub::events::Noted;
@@ -41,7 +41,7 @@ use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
-use crate::cluster::view::{QuorumRole, Seat, Seats};
+use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::commands::{Answer, Call, CommandError};
 use crate::metrics::{self, Acknowledged};
 use crate::model::{Delta, Draft, Fault};
@@ -49,7 +49,7 @@ use crate::peer::Request;
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
 
-/// For how many patiences a write is looked after of which the client knows nothing.
+/// For how many timeouts a write is looked after of which the client knows nothing.
 const GIVEN_UP_FOR: u32 = 10;
 /// How often to look whether a command that waits may go on.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -84,7 +84,7 @@ pub(super) struct Attempt {
     pub last: Dot,
     /// It ended counters' runs, whose sums only its reply tells.
     pub took_sums: bool,
-    pub telling: Telling,
+    pub fan_out: FanOut,
 }
 
 impl Coordinator {
@@ -95,16 +95,16 @@ impl Coordinator {
         task: Task,
         command: WriteCommand,
     ) -> Started {
-        let again = task
-            .errand
-            .is_some_and(|errand| errand.again || self.errands.know(errand.number));
+        let again = task.idempotency_id.is_some_and(|idempotency_id| {
+            idempotency_id.again || self.idempotent_writes.know(idempotency_id.number)
+        });
         if view.is_sole(region) && !again {
             return self.write_alone(region, &task, command);
         }
-        let (seats, owners) = (view.seats(region), view.ring.owner_count(region));
+        let (replica_slots, owners) = (view.replica_slots(region), view.ring.owner_count(region));
         let need = self.quorums.write(&task, owners);
-        let seated = self.has_seats(view, &seats, region, need);
-        if let Err(why) = &seated
+        let slots_filled = self.has_replica_slots(view, &replica_slots, region, need);
+        if let Err(why) = &slots_filled
             && !self.is_view_fresh()
         {
             return Started::Done(self.too_few(why));
@@ -114,12 +114,12 @@ impl Coordinator {
             Err(overloaded) => return Started::Done(overloaded),
         };
         let insists = if task.quorum.insists {
-            self.patience * idempotency::PATIENCES
+            self.timeout * idempotency::TIMEOUTS
         } else {
             Duration::ZERO
         };
         let (deadline, _pinned) = (
-            Instant::now() + insists.max(self.patience_for(&task.args)),
+            Instant::now() + insists.max(self.timeout_for(&task.args)),
             self.pin(&[region]),
         );
         let (abandoned, heard, _entered) = (false, false, entered);
@@ -137,17 +137,17 @@ impl Coordinator {
         let hears = again
             || need.strict
                 && (self.has_unheard(region.partition) || self.has_siblings(region, &writing.task));
-        let settled = self
-            .settled_in(view, region)
-            .filter(|_| seated.is_ok() && !hears && self.may_give_dots());
-        let Some(term) = settled else {
+        let authoritative = self
+            .authoritative_in(view, region)
+            .filter(|_| slots_filled.is_ok() && !hears && self.may_give_dots());
+        let Some(term) = authoritative else {
             let this = self.clone();
             return Started::Later(Box::pin(
                 async move { this.write_after_asking(writing).await },
             ));
         };
         let this = self.clone();
-        match self.evaluate(&writing, &seats, term) {
+        match self.evaluate(&writing, &replica_slots, term) {
             Ok((_, Some(attempt))) => {
                 Started::Later(Box::pin(
                     async move { this.conclude(writing, attempt).await },
@@ -164,25 +164,25 @@ impl Coordinator {
     }
 
     /// Whether enough replicas can be told, and this node may coordinate.
-    fn has_seats(
+    fn has_replica_slots(
         &self,
         view: &ClusterView,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         region: Region,
         need: Need,
     ) -> Result<(), String> {
         let live = |side| {
-            seats
+            replica_slots
                 .iter()
-                .filter(|seat| seat.counts(side, need.strict))
+                .filter(|replica_slot| replica_slot.counts(side, need.strict))
                 .count()
         };
         if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
             return Err("no owner of this key is reachable, and only owners count".into());
         }
-        match need.is_met(seats.owners, live) {
+        match need.is_met(replica_slots.owners, live) {
             true if need.zones > 1 => {
-                match need.lacks_zones(view, region, &view.takers(region, seats)) {
+                match need.lacks_zones(view, region, &view.takers(region, replica_slots)) {
                     Some(zones) => Err(format!("replicas in {zones} reachable")),
                     None => Ok(()),
                 }
@@ -223,7 +223,9 @@ impl Coordinator {
                 Started::Done(reported(reply.into()))
             }
             Ok((reply, Some(commit))) => {
-                self.note_errand(idempotency::answered(task.errand, &reply).as_deref());
+                self.note_idempotent_write(
+                    idempotency::answered(task.idempotency_id, &reply).as_deref(),
+                );
                 trace::note(Step::Tells(0));
                 self.tell_of(region.db, noted);
                 let finished = reported(Finished {
@@ -239,14 +241,14 @@ impl Coordinator {
         }
     }
 
-    /// A coordinator that is not settled may lack what a quorum has: it claims a term, asks, and only then evaluates.
+    /// A coordinator that is not authoritative may lack what a quorum has: it claims a term, asks, and only then evaluates.
     pub(super) async fn write_after_asking(self: Arc<Self>, writing: Writing) -> Finished {
         self.await_dots(writing.deadline).await;
-        if let Err(why) = self.await_seats(&writing).await {
+        if let Err(why) = self.await_replica_slots(&writing).await {
             return self.too_few(why);
         }
         if script::is(writing.task.spec) || transaction::has_scripts(&writing.task) {
-            self.await_settled(&writing).await;
+            self.await_authority(&writing).await;
         }
         if let Onwards::Elsewhere = self.onwards(writing.region, &writing.task) {
             // Somebody else took over, or came back, and nothing is written yet.
@@ -263,8 +265,8 @@ impl Coordinator {
             // Whoever sent it tries again until it is told, or gives up.
             Err(why) => return Finished::not_done(why),
         }
-        let seats = self.view.load().seats(writing.region);
-        match self.evaluate(&writing, &seats, term) {
+        let replica_slots = self.view.load().replica_slots(writing.region);
+        match self.evaluate(&writing, &replica_slots, term) {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
             Ok((reply, None)) => self.found(writing, reply).await,
             Err(error) => error.into_reply().into(),
@@ -279,24 +281,25 @@ impl Coordinator {
     /// A node that has just started, or doubts its actor, soon has one that may give dots, or sees another that coordinates:
     /// a command waits for that rather than fail.
     async fn await_dots(&self, deadline: Instant) {
-        let latest = deadline.checked_sub(self.patience / 4).unwrap_or(deadline);
+        let latest = deadline.checked_sub(self.timeout / 4).unwrap_or(deadline);
         while !self.may_give_dots() && Instant::now() < latest {
             sleep(PAUSE).await;
         }
     }
 
     /// Too few may be seen only because the view is a moment old: then the next one may show more, or another coordinator.
-    async fn await_seats(&self, writing: &Writing) -> Result<(), String> {
+    async fn await_replica_slots(&self, writing: &Writing) -> Result<(), String> {
         let Writing { region, need, .. } = *writing;
         loop {
             let view = self.view.load_full();
-            let Err(why) = self.has_seats(&view, &view.seats(region), region, need) else {
+            let Err(why) = self.has_replica_slots(&view, &view.replica_slots(region), region, need)
+            else {
                 return Ok(());
             };
             if let Onwards::Elsewhere = self.onwards(region, &writing.task) {
                 return Ok(());
             }
-            if !self.is_view_fresh() || Instant::now() + self.patience / 2 >= writing.deadline {
+            if !self.is_view_fresh() || Instant::now() + self.timeout / 2 >= writing.deadline {
                 return Err(why);
             }
             sleep(PAUSE).await;
@@ -305,17 +308,17 @@ impl Coordinator {
 
     /// Nobody knows beforehand which keys a script will look at: rather than of those that it names, it waits until all of the
     /// partition has been heard of. Where that does not come about it is run on what there is.
-    async fn await_settled(self: &Arc<Self>, writing: &Writing) {
+    async fn await_authority(self: &Arc<Self>, writing: &Writing) {
         let latest = writing
             .deadline
-            .checked_sub(self.patience / 2)
+            .checked_sub(self.timeout / 2)
             .unwrap_or(writing.deadline);
         if self.view.load().is_proxy(writing.region) {
-            // It never is settled here: owners that are not ready have to be asked each time.
+            // It never is authoritative here: owners that are not ready have to be asked each time.
             let _ = timeout_at(latest, self.catch_up(&[writing.region], false)).await;
             return;
         }
-        while !self.is_settled_in(writing.region) && Instant::now() < latest {
+        while !self.is_authoritative_in(writing.region) && Instant::now() < latest {
             sleep(PAUSE).await;
         }
     }
@@ -338,7 +341,7 @@ impl Coordinator {
         }
         for tried in 0.. {
             match self.try_to_take_over(writing, also).await {
-                Err(why) if Instant::now() + self.patience / 8 >= writing.deadline => {
+                Err(why) if Instant::now() + self.timeout / 8 >= writing.deadline => {
                     return Err(why);
                 }
                 // Whoever is live may answer the next time.
@@ -357,11 +360,11 @@ impl Coordinator {
         let (region, strict) = (writing.region, writing.need.strict);
         trace::note(Step::Claims(region.partition));
         let others = self.others_to_hear(region, self.quorums.write_of(region.db).into());
-        let hold = self
-            .hold(region, others, strict)
+        let granted_term = self
+            .granted_term(region, others, strict)
             .await
             .ok_or("another node coordinates this key as well")?;
-        let asking = self.to_hear(&hold, others, writing, also);
+        let asking = self.to_hear(&granted_term, others, writing, also);
         if strict && asking.candidates.len() < asking.others {
             return Err(format!(
                 "{} of {} other replicas granted to coordinate",
@@ -383,17 +386,17 @@ impl Coordinator {
             {
                 return Err("too few of the other replicas tell who wrote what is there".into());
             }
-            return Ok(hold.term);
+            return Ok(granted_term.term);
         }
         // Others must be asked to grant it, next time.
-        self.let_go(region.partition, hold.term);
+        self.let_go(region.partition, granted_term.term);
         match strict {
             true => Err(format!(
                 "{} of {} other replicas answered",
                 heard.len(),
                 asking.others
             )),
-            false => Ok(hold.term),
+            false => Ok(granted_term.term),
         }
     }
 
@@ -401,23 +404,23 @@ impl Coordinator {
     /// those that sit.
     fn to_hear(
         &self,
-        hold: &GrantedTerm,
+        granted_term: &GrantedTerm,
         others: usize,
         writing: &Writing,
         also: &[NodeId],
     ) -> Asking {
         let mut candidates: Nodes = also.iter().copied().collect();
         let (view, region) = (self.view.load(), writing.region);
-        let mut granted = self.live_of(region.partition, hold);
+        let mut granted = self.live_of(region.partition, granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
         let mut others = also.len() + others.saturating_sub(also.len());
         candidates.extend(granted);
         if !writing.need.strict {
-            let seats = view.seats(region);
-            let sitting = seats
+            let replica_slots = view.replica_slots(region);
+            let sitting = replica_slots
                 .iter()
-                .filter(|seat| seat.sides[0] != QuorumRole::Neither);
-            let sitting = sitting.map(|seat| seat.node);
+                .filter(|replica_slot| replica_slot.roles[0] != QuorumRole::Neither);
+            let sitting = sitting.map(|replica_slot| replica_slot.node);
             let more: Nodes = sitting
                 .filter(|node| *node != view.me && !candidates.contains(node))
                 .collect();
@@ -427,16 +430,16 @@ impl Coordinator {
         Asking {
             others,
             candidates,
-            patience: self.patience / 2,
+            timeout: self.timeout / 2,
             repairs: false,
         }
     }
 
-    /// Runs the command over a draft, commits it here and tells the other seats, in the order of changes.
+    /// Runs the command over a draft, commits it here and tells the other replica slots, in the order of changes.
     fn evaluate(
         &self,
         writing: &Writing,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         term: Term,
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
         let call = Call {
@@ -449,13 +452,13 @@ impl Coordinator {
             exact: self.is_exact(writing),
         };
         let (mut noted, said) = (Noted::default(), Cell::new(None));
-        let tell = |delta, conditional| {
+        let replicate = |delta, conditional| {
             let delta = Delta {
                 answered: said.take(),
                 ..delta
             };
-            self.note_errand(delta.answered.as_deref());
-            self.tell_as_seated(seats, delta, under, conditional)
+            self.note_idempotent_write(delta.answered.as_deref());
+            self.replicate_to_slots(replica_slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {
             trace::note(Step::Locked);
@@ -466,15 +469,15 @@ impl Coordinator {
                 answer
                     .as_ref()
                     .ok()
-                    .and_then(|reply| idempotency::answered(writing.task.errand, reply)),
+                    .and_then(|reply| idempotency::answered(writing.task.idempotency_id, reply)),
             );
             answer
         };
         let (reply, commit) =
             self.replica
-                .update(writing.region, self.env.now_ms(), change, Some(tell))?;
+                .update(writing.region, self.env.now_ms(), change, Some(replicate))?;
         self.tell_of(writing.region.db, noted);
-        Ok(self.attempted(writing.region, seats, term, reply, commit))
+        Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
     /// Refuses to begin what nobody waits for any more: whoever sent it was told that the outcome is unknown, and may have looked.
@@ -491,23 +494,23 @@ impl Coordinator {
     pub(super) fn attempted(
         &self,
         region: Region,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         term: Term,
         reply: Reply,
-        commit: Option<Commit<Telling>>,
+        commit: Option<Commit<FanOut>>,
     ) -> (Reply, Option<Attempt>) {
         let Some(Commit {
             last,
             ticket,
-            told: Some(mut telling),
+            told: Some(mut fan_out),
             took_sums,
             ..
         }) = commit
         else {
             return (reply, None);
         };
-        telling.commit_here(self, self.seat_here(seats), ticket);
-        self.doubt_if_deposed(region, term, &mut telling);
+        fan_out.commit_here(self, self.replica_slot_here(replica_slots), ticket);
+        self.doubt_if_deposed(region, term, &mut fan_out);
         (
             reply.clone(),
             Some(Attempt {
@@ -515,21 +518,21 @@ impl Coordinator {
                 term,
                 last,
                 took_sums,
-                telling,
+                fan_out,
             }),
         )
     }
 
     /// To be asked after the commit: whoever was granted a later term here before that may have read without it.
-    pub(super) fn doubt_if_deposed(&self, region: Region, term: Term, telling: &mut Telling) {
+    pub(super) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.replica.term(region.partition);
         if known > term {
-            telling.depose(known);
+            fan_out.depose(known);
         }
     }
 
     /// Tells the other live owners of something that nobody waits for, and that needs no term.
-    pub fn tell(&self, delta: Delta) {
+    pub fn replicate(&self, delta: Delta) {
         let peers = self.view.load().live_holders(delta.region);
         let request = Request::Apply {
             delta,
@@ -542,34 +545,34 @@ impl Coordinator {
             .for_each(|peer| drop(self.env.call(*peer, &request)));
     }
 
-    /// Tells the seats; a stand-in that coordinates keeps the hint itself.
-    pub(super) fn tell_as_seated(
+    /// Tells the replica slots; a stand-in that coordinates keeps the hint itself.
+    pub(super) fn replicate_to_slots(
         &self,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         delta: Delta,
         under: Under,
         conditional: bool,
-    ) -> Telling {
-        if let Some(owner) = self.seat_here(seats).stands_in_for {
+    ) -> FanOut {
+        if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
             // Without it, giving back the region delivers what it has.
             let _ = self.replica.keep_own(owner, &delta, self.env.now_ms());
         }
-        self.tell_seats(seats, delta, under, conditional)
+        self.start_fan_out(replica_slots, delta, under, conditional)
     }
 
-    /// This node's seat.
-    pub(super) fn seat_here(&self, seats: &[Seat]) -> Seat {
+    /// This node's replica slot.
+    pub(super) fn replica_slot_here(&self, replica_slots: &[ReplicaSlot]) -> ReplicaSlot {
         let me = self.view.load().me;
-        let none = Seat {
+        let none = ReplicaSlot {
             node: me,
             stands_in_for: None,
-            counted: false,
-            sides: [QuorumRole::Neither; 2],
+            votes: false,
+            roles: [QuorumRole::Neither; 2],
         };
-        seats
+        replica_slots
             .iter()
             .copied()
-            .find(|seat| seat.node == me)
+            .find(|replica_slot| replica_slot.node == me)
             .unwrap_or(none)
     }
 
@@ -584,17 +587,17 @@ impl Coordinator {
         } = writing.need;
         for tried in 0.. {
             match attempt
-                .telling
-                .gather(&self, writing.need, writing.deadline)
+                .fan_out
+                .await_acks(&self, writing.need, writing.deadline)
                 .await
             {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
-                    let have = attempt.telling.have(0, strict);
+                    let have = attempt.fan_out.have(0, strict);
                     let lacks = writing.need.lacks_zones(
                         &self.view.load(),
                         writing.region,
-                        attempt.telling.stored(),
+                        attempt.fan_out.stored(),
                     );
                     let zones = lacks.map_or(String::new(), |zones| format!(", in {zones},"));
                     let why =
@@ -602,8 +605,8 @@ impl Coordinator {
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
-                    trace::note(Step::Reconsiders);
-                    let again = self.reconsider(&writing, &mut attempt, tried);
+                    trace::note(Step::ResolvesConflict);
+                    let again = self.resolve_conflict(&writing, &mut attempt, tried);
                     match timeout_at(writing.deadline, again).await {
                         Ok(Ok(())) => {}
                         Ok(Err(why)) => return self.give_up(writing, attempt, why),
@@ -621,31 +624,31 @@ impl Coordinator {
         let Attempt {
             reply,
             last,
-            telling,
+            fan_out,
             ..
         } = attempt;
-        let stored: SmallVec<[Seat; 4]> = telling.stored().iter().copied().collect();
-        telling
+        let stored: SmallVec<[ReplicaSlot; 4]> = fan_out.stored().iter().copied().collect();
+        fan_out
             .waited_for()
             .for_each(|node| trace::note(Step::Leaves(node)));
-        trace::note(Step::Enough(telling.have(0, strict)));
-        metrics::write_waited(replicas, telling.took());
+        trace::note(Step::Enough(fan_out.have(0, strict)));
+        metrics::write_waited(replicas, fan_out.took());
         self.note_acknowledged(&stored);
-        self.tell_rest(telling);
+        self.finish_fan_out(fan_out);
         self.finished(&writing, reply, Some(last), stored)
     }
 
-    fn note_acknowledged(&self, stored: &[Seat]) {
+    fn note_acknowledged(&self, stored: &[ReplicaSlot]) {
         let me = self.view.load().me;
-        for Seat {
+        for ReplicaSlot {
             node,
             stands_in_for,
-            counted,
+            votes,
             ..
         } in stored
         {
-            metrics::acknowledged(match (*node == me, stands_in_for, counted) {
-                (_, _, false) => Acknowledged::Uncounted,
+            metrics::acknowledged(match (*node == me, stands_in_for, votes) {
+                (_, _, false) => Acknowledged::NonVoting,
                 (true, ..) => Acknowledged::Coordinator,
                 (_, None, _) => Acknowledged::Owner,
                 (_, Some(_), _) => Acknowledged::StandIn,
@@ -660,8 +663,8 @@ impl Coordinator {
             return Finished::unknown(why);
         }
         metrics::UNKNOWN_OUTCOMES.increment();
-        if let Some(entered) = self.behind.enter(attempt.telling.delta().weight()) {
-            let deadline = Instant::now() + self.patience * GIVEN_UP_FOR;
+        if let Some(entered) = self.behind.enter(attempt.fan_out.delta().weight()) {
+            let deadline = Instant::now() + self.timeout * GIVEN_UP_FOR;
             let writing = Writing {
                 deadline,
                 abandoned: true,
@@ -680,7 +683,7 @@ impl Coordinator {
         writing: &Writing,
         reply: Reply,
         last: Option<Dot>,
-        stored: impl IntoIterator<Item = Seat>,
+        stored: impl IntoIterator<Item = ReplicaSlot>,
     ) -> Finished {
         let Writing {
             region, task, need, ..
@@ -692,7 +695,10 @@ impl Coordinator {
         if !task.quorum.report {
             return finished;
         }
-        let mut nodes: Nodes = stored.into_iter().map(|seat| seat.node).collect();
+        let mut nodes: Nodes = stored
+            .into_iter()
+            .map(|replica_slot| replica_slot.node)
+            .collect();
         if nodes.is_empty() {
             // It changed nothing: this node alone decided so.
             nodes.push(self.view.load().me);
@@ -759,7 +765,7 @@ impl Coordinator {
             .map(|cell| {
                 (
                     cell.dots().collect(),
-                    cell.local().map_or(0, |local| local.digest()),
+                    cell.summary().map_or(0, |local| local.digest()),
                 )
             })
             .collect()
@@ -773,12 +779,12 @@ impl Coordinator {
         task: &Task,
     ) -> Result<(), Finished> {
         let view = self.view.load_full();
-        let seats = view.seats(region);
-        let replicas = need.asked.min(seats.owners[side]);
-        let counting = seats
+        let replica_slots = view.replica_slots(region);
+        let replicas = need.asked.min(replica_slots.owners[side]);
+        let counting = replica_slots
             .iter()
-            .filter(|seat| seat.counts(side, true))
-            .map(|seat| seat.node);
+            .filter(|replica_slot| replica_slot.counts(side, true))
+            .map(|replica_slot| replica_slot.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let (have, rows) = (here.len(), self.rows_of(region, task));
         let others = if rows.is_empty() {
@@ -789,7 +795,7 @@ impl Coordinator {
         let asking = Asking {
             others,
             candidates,
-            patience: self.patience / 2,
+            timeout: self.timeout / 2,
             repairs: true,
         };
         match self.hear_rows(region, &rows, &asking).await {

@@ -16,17 +16,17 @@
 
 use std::sync::Arc;
 
-use super::fan_out::{Telling, Under};
+use super::fan_out::{FanOut, Under};
 use super::strict::{Gone, Told, remembered};
 use super::{Attempt, Writing};
 use crate::base::id::{Region, Term};
-use crate::causality::counter::run_of;
+use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
-use crate::cluster::view::Seats;
+use crate::cluster::view::ReplicaSlots;
 use crate::commands::core::spec::Group;
 use crate::commands::{Call, CommandError};
 use crate::metrics;
-use crate::model::{Delta, Draft, Fate, Fault, RowKey};
+use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
 use crate::replica::Commit;
 use crate::replication::Coordinator;
 use crate::replication::pubsub::events::Noted;
@@ -48,14 +48,14 @@ enum Judgement {
 
 impl Coordinator {
     /// Makes of an attempt that met doubts one that has met none yet. `tried` says how often that was done.
-    pub(super) async fn reconsider(
+    pub(super) async fn resolve_conflict(
         self: &Arc<Self>,
         writing: &Writing,
         attempt: &mut Attempt,
         tried: u32,
     ) -> Result<(), String> {
-        let (region, deposed) = (writing.region, attempt.telling.deposed());
-        let conflicts = attempt.telling.conflicts().to_vec();
+        let (region, deposed) = (writing.region, attempt.fan_out.deposed());
+        let conflicts = attempt.fan_out.conflicts().to_vec();
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
             // Two that take terms from each other must not keep step.
@@ -66,16 +66,17 @@ impl Coordinator {
         let term = self.take_over(writing, deposed, &conflicts).await?;
         if term != attempt.term {
             // Whoever had one in between may not have answered yet.
-            attempt.telling.depose(term);
+            attempt.fan_out.depose(term);
         }
-        let seats = self.view.load().seats(region);
-        let fate = self
+        let replica_slots = self.view.load().replica_slots(region);
+        let outcome = self
             .replica
-            .fate(region, attempt.telling.delta(), self.env.now_ms())
+            .outcome(region, attempt.fan_out.delta(), self.env.now_ms())
             .map_err(|fault| fault.to_string())?;
         // What is not there any more stands under nobody's term; and what lies beside another value under none but that under which it
         // was written: the other one may have been acknowledged under a later one.
-        let stands = fate == Fate::Stands || fate == Fate::Contested && term == attempt.term;
+        let stands = outcome == WriteOutcome::Stands
+            || outcome == WriteOutcome::Contested && term == attempt.term;
         let exact = stands && self.is_exact(writing);
         let under = Under {
             term: Some(term),
@@ -86,10 +87,12 @@ impl Coordinator {
             Some(dots) => self.is_built_on(region, &dots, attempt.term).await,
             None => false,
         };
-        *attempt = match self.judge(writing, attempt, fate, is_built_on) {
-            Judgement::Stands => self.told_again(&seats, attempt, under, None),
-            Judgement::Replies(reply) => self.told_again(&seats, attempt, under, Some(reply)),
-            Judgement::Again => self.evaluate_again(writing, &seats, attempt, term)?,
+        *attempt = match self.judge(writing, attempt, outcome, is_built_on) {
+            Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
+            Judgement::Replies(reply) => {
+                self.replicated_again(&replica_slots, attempt, under, Some(reply))
+            }
+            Judgement::Again => self.evaluate_again(writing, &replica_slots, attempt, term)?,
             Judgement::Unknown => return Err("it was replaced before it was acknowledged".into()),
         };
         Ok(())
@@ -120,50 +123,50 @@ impl Coordinator {
         &self,
         writing: &Writing,
         attempt: &Attempt,
-        fate: Fate,
+        outcome: WriteOutcome,
         is_built_on: bool,
     ) -> Judgement {
-        let delta = attempt.telling.delta();
+        let delta = attempt.fan_out.delta();
         let (conditional, strict) = (
-            attempt.telling.is_conditional(),
+            attempt.fan_out.is_conditional(),
             self.quorums.is_strict(writing.region.db),
         );
         let went_on = delta
             .rows
             .iter()
             .any(|(_, change)| !change.superseded.is_empty());
-        let gone = self.written.fate(delta);
+        let gone = self.written.outcome(delta);
         let went_on_for_good =
             attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
-        match fate {
+        match outcome {
             // A client's context says what a PUT replaces, whatever else is there: siblings are its answer, and whoever has
             // seen what it wrote must be able to name it.
             _ if names_its_context(writing) => Judgement::Stands,
             // Whoever sent it elsewhere since may have been told that it was done.
-            _ if writing.abandoned && writing.task.errand.is_some() => Judgement::Stands,
+            _ if writing.abandoned && writing.task.idempotency_id.is_some() => Judgement::Stands,
             // Whoever told of a conflict had nothing that was not known here when the command was evaluated: it is to own the
             // key and its row is old. What has become of the attempt since, later commands did here.
-            _ if attempt.telling.deposed().is_none()
+            _ if attempt.fan_out.deposed().is_none()
                 && !self.replica.has_learned_since(writing.region, attempt.last) =>
             {
                 Judgement::Stands
             }
-            fate if transaction::is(writing.task.spec) || script::is(writing.task.spec) => {
-                self.judge_transaction(writing, attempt, fate)
+            outcome if transaction::is(writing.task.spec) || script::is(writing.task.spec) => {
+                self.judge_transaction(writing, attempt, outcome)
             }
             // Who has counted on from it may have been given the number that it would be given now.
-            _ if delta.only_runs() && is_built_on => Judgement::Unknown,
-            _ if delta.only_runs() => self
+            _ if delta.only_shares() && is_built_on => Judgement::Unknown,
+            _ if delta.only_shares() => self
                 .count_again(delta)
                 .map_or(Judgement::Stands, Judgement::Replies),
-            _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, fate),
+            _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, outcome),
             // Who coordinated meanwhile may have replaced what it went on from, and removed that: of which nothing is left, and
             // the reply would tell of what was gone.
-            Fate::Stands
+            WriteOutcome::Stands
                 if conditional
                     && went_on
                     && writing.need.strict
-                    && attempt.telling.deposed().is_some() =>
+                    && attempt.fan_out.deposed().is_some() =>
             {
                 if writing.abandoned {
                     Judgement::Stands
@@ -171,8 +174,8 @@ impl Coordinator {
                     Judgement::Unknown
                 }
             }
-            Fate::Stands => Judgement::Stands,
-            Fate::Replaced
+            WriteOutcome::Stands => Judgement::Stands,
+            WriteOutcome::Replaced
                 if writing.need.strict && !writing.abandoned && gone != Gone::Replaced =>
             {
                 match gone {
@@ -180,16 +183,16 @@ impl Coordinator {
                     _ => Judgement::Unknown,
                 }
             }
-            Fate::Replaced if writing.abandoned || !conditional || !writing.need.strict => {
+            WriteOutcome::Replaced if writing.abandoned || !conditional || !writing.need.strict => {
                 Judgement::Stands
             }
-            Fate::Replaced => Judgement::Unknown,
+            WriteOutcome::Replaced => Judgement::Unknown,
             // Taken back, it would take what it had replaced with it, which may have been acknowledged: what is beside it may
             // be of a write whose outcome nobody knows, and whose coordinator had not seen that. So both stay, as siblings.
             // Whoever has a later term may have been told otherwise meanwhile; and so may, where a database is not strict,
             // those who asked stand-ins.
-            Fate::Contested if conditional && went_on => {
-                let certain = strict && attempt.telling.deposed().is_none();
+            WriteOutcome::Contested if conditional && went_on => {
+                let certain = strict && attempt.fan_out.deposed().is_none();
                 let answers = certain || writing.abandoned || !writing.need.strict;
                 if answers {
                     Judgement::Stands
@@ -197,15 +200,20 @@ impl Coordinator {
                     Judgement::Unknown
                 }
             }
-            Fate::Contested => Judgement::Again,
+            WriteOutcome::Contested => Judgement::Again,
         }
     }
 
     /// A transaction is done over again only where it began from nothing, or looked at nothing: taken back, what it replaced
     /// would be lost where the second time it does something else, and what it counted would be counted twice. What it has
     /// read may have been gone when a later coordinator was there.
-    fn judge_transaction(&self, writing: &Writing, attempt: &Attempt, fate: Fate) -> Judgement {
-        let delta = attempt.telling.delta();
+    fn judge_transaction(
+        &self,
+        writing: &Writing,
+        attempt: &Attempt,
+        outcome: WriteOutcome,
+    ) -> Judgement {
+        let delta = attempt.fan_out.delta();
         let went_on = attempt.took_sums
             || delta
                 .rows
@@ -215,13 +223,15 @@ impl Coordinator {
             .rows
             .iter()
             .flat_map(|(_, change)| &change.new)
-            .any(|version| run_of(version).is_some());
-        let conditional = attempt.telling.is_conditional();
-        match fate {
-            Fate::Stands if !(counts || conditional && attempt.telling.deposed().is_some()) => {
+            .any(|version| share_of(version).is_some());
+        let conditional = attempt.fan_out.is_conditional();
+        match outcome {
+            WriteOutcome::Stands
+                if !(counts || conditional && attempt.fan_out.deposed().is_some()) =>
+            {
                 Judgement::Stands
             }
-            Fate::Contested if !(counts || went_on && conditional) => Judgement::Again,
+            WriteOutcome::Contested if !(counts || went_on && conditional) => Judgement::Again,
             _ if writing.abandoned || !writing.need.strict => Judgement::Stands,
             _ => Judgement::Unknown,
         }
@@ -231,14 +241,22 @@ impl Coordinator {
     /// (the sum of a counter, what is to be renamed). Nor can anybody tell whether what is there now was written by somebody
     /// who had seen it gone (a lock that was free again) and must stay, or had been there before and must go as well. Where
     /// only owners count such a guess would be an exact answer that is wrong.
-    fn judge_taken(&self, writing: &Writing, attempt: &Attempt, fate: Fate) -> Judgement {
-        let delta = attempt.telling.delta();
+    fn judge_taken(
+        &self,
+        writing: &Writing,
+        attempt: &Attempt,
+        outcome: WriteOutcome,
+    ) -> Judgement {
+        let delta = attempt.fan_out.delta();
         let only_removes = delta.rows.iter().all(|(_, change)| removes(change));
-        let left = fate == Fate::Contested || self.has_left_something(delta);
+        let left = outcome == WriteOutcome::Contested || self.has_left_something(delta);
         match () {
             () if writing.abandoned => Judgement::Stands,
             () if writing.need.strict => {
-                match left || fate == Fate::Replaced || attempt.telling.deposed().is_some() {
+                match left
+                    || outcome == WriteOutcome::Replaced
+                    || attempt.fan_out.deposed().is_some()
+                {
                     true => Judgement::Unknown,
                     false => Judgement::Stands,
                 }
@@ -271,10 +289,10 @@ impl Coordinator {
         let mine = change
             .new
             .iter()
-            .find(|version| matches!(version.payload, Payload::Run(_)))?;
-        let (name, then) = run_of(mine)?;
+            .find(|version| matches!(version.payload, Payload::Share(_)))?;
+        let (name, then) = share_of(mine)?;
         let cell = self.replica.cell(delta.region, row).ok()?;
-        let mut runs = cell.versions().iter().filter_map(run_of);
+        let mut runs = cell.versions().iter().filter_map(share_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
         let shown = self
@@ -287,9 +305,9 @@ impl Coordinator {
 
     /// Tells the same again, under another term. What has become known of its rows meanwhile is nothing new to it: it was
     /// decided that both stay, and owners that hold both must not say "conflict" for ever.
-    fn told_again(
+    fn replicated_again(
         &self,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         attempt: &Attempt,
         under: Under,
         reply: Option<Reply>,
@@ -298,25 +316,29 @@ impl Coordinator {
             reply: former,
             last,
             took_sums,
-            telling,
+            fan_out,
             ..
         } = attempt;
         let term = under.term.unwrap_or(attempt.term);
-        let (mut delta, conditional) = (telling.delta().clone(), telling.is_conditional());
+        let (mut delta, conditional) = (fan_out.delta().clone(), fan_out.is_conditional());
         if conditional {
             self.keep_what_is_known(&mut delta);
         }
         let region = delta.region;
-        let mut telling = self.tell_as_seated(seats, delta, under, conditional);
+        let mut fan_out = self.replicate_to_slots(replica_slots, delta, under, conditional);
         // It is committed here since long, or will be with what is committed now.
-        telling.commit_here(self, self.seat_here(seats), self.replica.committer().last());
-        self.doubt_if_deposed(region, term, &mut telling);
+        fan_out.commit_here(
+            self,
+            self.replica_slot_here(replica_slots),
+            self.replica.committer().last(),
+        );
+        self.doubt_if_deposed(region, term, &mut fan_out);
         Attempt {
             reply: reply.unwrap_or_else(|| former.clone()),
             term,
             last: *last,
             took_sums: *took_sums,
-            telling,
+            fan_out,
         }
     }
 
@@ -339,11 +361,11 @@ impl Coordinator {
     fn evaluate_again(
         &self,
         writing: &Writing,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         attempt: &Attempt,
         term: Term,
     ) -> Result<Attempt, String> {
-        let former = attempt.telling.delta();
+        let former = attempt.fan_out.delta();
         let call = Call {
             spec: writing.task.spec,
             args: &writing.task.args,
@@ -356,21 +378,24 @@ impl Coordinator {
             stand_ins_look: false,
             exact: self.is_exact(writing),
         };
-        let tell = |delta, conditional| self.tell_as_seated(seats, delta, under, conditional);
+        let replicate =
+            |delta, conditional| self.replicate_to_slots(replica_slots, delta, under, conditional);
         let now = self.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
             // Nobody waits for it: it must not begin to take effect now.
             Err(CommandError::from("ERR given up"))
         } else {
             self.replica
-                .update_again(former.region, now, former, change, Some(tell))
+                .update_again(former.region, now, former, change, Some(replicate))
         };
         let (reply, commit) = match again {
             Ok(done) => done,
             // It fails now: what is withdrawn goes all the same.
-            Err(error) => self.withdraw(former, seats, term, error)?,
+            Err(error) => self.withdraw(former, replica_slots, term, error)?,
         };
-        let again = self.attempted(writing.region, seats, term, reply, commit).1;
+        let again = self
+            .attempted(writing.region, replica_slots, term, reply, commit)
+            .1;
         let again = again.ok_or("nothing was left of it to withdraw")?;
         Ok(Attempt {
             took_sums: attempt.took_sums | again.took_sums,
@@ -381,23 +406,24 @@ impl Coordinator {
     fn withdraw(
         &self,
         former: &Delta,
-        seats: &Seats,
+        replica_slots: &ReplicaSlots,
         term: Term,
         error: CommandError,
-    ) -> Result<(Reply, Option<Commit<Telling>>), String> {
+    ) -> Result<(Reply, Option<Commit<FanOut>>), String> {
         let under = Under {
             term: Some(term),
             stand_ins_look: false,
             exact: false,
         };
-        let tell = |delta, conditional| self.tell_as_seated(seats, delta, under, conditional);
+        let replicate =
+            |delta, conditional| self.replicate_to_slots(replica_slots, delta, under, conditional);
         let nothing = |_: &mut Draft| Ok::<(), Fault>(());
         let withdrawn = self.replica.update_again(
             former.region,
             self.env.now_ms(),
             former,
             nothing,
-            Some(tell),
+            Some(replicate),
         );
         let ((), commit) = withdrawn.map_err(|fault| fault.to_string())?;
         Ok((error.into_reply(), commit))
@@ -406,7 +432,7 @@ impl Coordinator {
 
 /// What a strict increment wrote that a client waits for.
 fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
-    let delta = attempt.telling.delta();
+    let delta = attempt.fan_out.delta();
     let new = || {
         delta
             .rows
@@ -415,13 +441,14 @@ fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
             .map(|version| version.dot)
             .collect()
     };
-    (writing.need.strict && !writing.abandoned && delta.only_runs()).then(new)
+    (writing.need.strict && !writing.abandoned && delta.only_shares()).then(new)
 }
 
 /// Whether a change takes away what it found and writes nothing in its place.
 fn removes(change: &RowChange) -> bool {
-    let leaves_void = |version: &Version| matches!(version.payload, Payload::Void(_));
-    !change.superseded.is_empty() && change.new.iter().all(leaves_void)
+    let leaves_counter_tombstone =
+        |version: &Version| matches!(version.payload, Payload::CounterTombstone(_));
+    !change.superseded.is_empty() && change.new.iter().all(leaves_counter_tombstone)
 }
 
 /// Whether a client's context says what the command replaces: that of DYNAMO PUT and DEL, not of the commands between nodes.

@@ -165,7 +165,7 @@ impl Written {
     }
 
     /// What became of an attempt that is not there any more.
-    pub(super) fn fate(&self, attempt: &Delta) -> Gone {
+    pub(super) fn outcome(&self, attempt: &Delta) -> Gone {
         let removed = self.removed.lock();
         let mut gone = Gone::Replaced;
         for (row, change) in &attempt.rows {
@@ -248,12 +248,12 @@ impl Coordinator {
 
     /// Goes through keys that have come to have several values: nobody may write them any more, who would do it.
     pub async fn mend_siblings(self: &Arc<Self>) {
-        for (region, row) in self.replica.take_apart() {
+        for (region, row) in self.replica.take_new_siblings() {
             if self.view.load().coordinator(region.partition) == Some(self.view.load().me)
                 && self.may_be_deposed(region, &row)
                 && !self.mend_row(region, &row).await
             {
-                self.replica.note_apart(region, &row);
+                self.replica.note_new_siblings(region, &row);
             }
         }
     }
@@ -273,17 +273,17 @@ impl Coordinator {
     /// Says whether enough others were heard.
     async fn mend_row(self: &Arc<Self>, region: Region, row: &Bytes) -> bool {
         let others = self.others_to_hear_of(region);
-        if self.hold(region, others, true).await.is_none() {
+        if self.granted_term(region, others, true).await.is_none() {
             return false;
         }
         let Some(candidates) = self.granted(region) else {
             return false;
         };
-        let (rows, patience) = (std::slice::from_ref(row), self.patience / 2);
+        let (rows, timeout) = (std::slice::from_ref(row), self.timeout / 2);
         let asking = Asking {
             others,
             candidates,
-            patience,
+            timeout,
             repairs: false,
         };
         let heard = self.hear_rows(region, rows, &asking).await;
@@ -301,8 +301,8 @@ impl Coordinator {
 
     /// The owners of a region that granted what this node holds; nothing if a later term is known.
     fn granted(&self, region: Region) -> Option<Nodes> {
-        let (view, hold) = (self.view.load_full(), self.held(region.partition)?);
-        let mut granted = self.live_of(region.partition, &hold);
+        let (view, granted_term) = (self.view.load_full(), self.held(region.partition)?);
+        let mut granted = self.live_of(region.partition, &granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node));
         Some(granted)
     }
@@ -356,13 +356,13 @@ impl Coordinator {
                 self.written.note_removed(region, row.clone(), dots);
                 let former = Delta::of_row(region, row.clone(), change);
                 let nothing = |_: &mut Draft| Ok::<(), Fault>(());
-                let tell = |delta, _| self.tell(delta);
+                let replicate = |delta, _| self.replicate(delta);
                 self.replica.update_again(
                     region,
                     self.env.now_ms(),
                     &former,
                     nothing,
-                    Some(tell),
+                    Some(replicate),
                 )?;
             }
         }
@@ -391,7 +391,7 @@ impl Coordinator {
         };
         let asked = granted
             .iter()
-            .map(|node| timeout(self.patience / 2, self.env.call(*node, &request)));
+            .map(|node| timeout(self.timeout / 2, self.env.call(*node, &request)));
         let (mut heard, mut forgotten) = (0, false);
         for answer in join_all(asked).await {
             match answer {

@@ -7,7 +7,7 @@
 //!
 //! A [`GrantedTerm`] is a term with those who granted it. It serves all commands of the partition until a later term becomes
 //! known; commands that come while it is being claimed wait for it. A partition whose every row was pulled from those
-//! owners since is *settled*: its commands are evaluated at once.
+//! owners since is *authoritative*: its commands are evaluated at once.
 //!
 //! Only who takes itself for the coordinator may claim: every claim deposes whoever coordinates now. A node that just
 //! wants to hold what it should pulls, and claims nothing.
@@ -40,7 +40,7 @@ use crate::ring::Ring;
 
 /// How often a claim is renewed that others were faster than.
 const TRIES: u32 = 4;
-/// What part of a command's patience those who are slow to grant may take when enough have.
+/// What part of a command's timeout those who are slow to grant may take when enough have.
 const GRACE: u32 = 8;
 /// How long to leave the way to another who claims as well; doubled with each try, and never quite the same.
 const STEP_BACK: Duration = Duration::from_millis(5);
@@ -71,10 +71,10 @@ impl GrantedTerm {
 /// By what this node coordinates a partition.
 #[derive(Default)]
 struct PartitionTerm {
-    hold: Option<GrantedTerm>,
+    granted_term: Option<GrantedTerm>,
     /// The term that is being claimed, or was: it is not claimed again while it is the latest.
     claimed: Option<Term>,
-    settled: bool,
+    authoritative: bool,
     caught_up: bool,
     /// Owners that have come up and granted nothing since: they may know a later term.
     unheard: Nodes,
@@ -125,48 +125,49 @@ struct Claimed {
 
 impl Coordinator {
     /// Whether this node may coordinate what it owns of `partition` without asking others first.
-    pub fn is_settled(&self, partition: Partition) -> bool {
-        self.settled(partition).is_some()
+    pub fn is_authoritative(&self, partition: Partition) -> bool {
+        self.authoritative(partition).is_some()
     }
 
     /// Whether it may coordinate a region so.
-    pub fn is_settled_in(&self, region: Region) -> bool {
-        self.settled_in(&self.view.load(), region).is_some()
+    pub fn is_authoritative_in(&self, region: Region) -> bool {
+        self.authoritative_in(&self.view.load(), region).is_some()
     }
 
     /// The term under which it may. Whoever owns other regions of a partition coordinates one that it does not own only until
     /// an owner is ready, and may be rid of it at any time: it always asks.
-    pub(super) fn settled_in(&self, view: &ClusterView, region: Region) -> Option<Term> {
-        self.settled(region.partition)
+    pub(super) fn authoritative_in(&self, view: &ClusterView, region: Region) -> Option<Term> {
+        self.authoritative(region.partition)
             .filter(|_| view.owns_region(region))
     }
 
-    fn settled(&self, partition: Partition) -> Option<Term> {
+    fn authoritative(&self, partition: Partition) -> Option<Term> {
         let term = self.terms.with(partition, |place| {
             place
-                .hold
+                .granted_term
                 .as_ref()
-                .filter(|_| place.settled)
-                .map(|hold| hold.term)
+                .filter(|_| place.authoritative)
+                .map(|granted_term| granted_term.term)
         })??;
         (self.replica.term(partition) == term).then_some(term)
     }
 
     /// Everything that those who granted `term` had of `partition` since has been pulled. Of no effect if a later term has
     /// become known meanwhile.
-    pub fn set_settled(&self, partition: Partition, term: Term) {
+    pub fn set_authoritative(&self, partition: Partition, term: Term) {
         self.terms.with(partition, |place| {
-            let hold = place
-                .hold
+            let granted_term = place
+                .granted_term
                 .get_or_insert_with(|| GrantedTerm::new(term, Nodes::new()));
-            place.settled |= hold.term == term;
+            place.authoritative |= granted_term.term == term;
             place.caught_up = true;
         });
     }
 
     /// From now on this node asks before it evaluates: it may have missed something.
-    pub fn unsettle(&self, partition: Partition) {
-        self.terms.with(partition, |place| place.settled = false);
+    pub fn revoke_authority(&self, partition: Partition) {
+        self.terms
+            .with(partition, |place| place.authoritative = false);
     }
 
     /// Whether this node has pulled what enough other owners had of `partition`, since it may have missed something.
@@ -176,11 +177,11 @@ impl Coordinator {
             .unwrap_or(false)
     }
 
-    /// Says so; to say that it has not also unsettles.
+    /// Says so; to say that it has not also revokes its authority.
     pub fn set_caught_up(&self, partition: Partition, yes: bool) {
         self.terms.with(partition, |place| {
             place.caught_up = yes;
-            place.settled &= yes;
+            place.authoritative &= yes;
         });
     }
 
@@ -202,15 +203,15 @@ impl Coordinator {
         view: &ClusterView,
         partition: Partition,
     ) -> SmallVec<[(Region, usize); 4]> {
-        let apart = view.ring.apart();
+        let dbs_with_own_n = view.ring.dbs_with_own_n();
         let rest = (
             Region {
                 db: Db::OWN,
                 partition,
             },
-            self.quorums.least_write(apart),
+            self.quorums.least_write(dbs_with_own_n),
         );
-        let own = apart.iter().map(|db| {
+        let own = dbs_with_own_n.iter().map(|db| {
             (
                 Region { db: *db, partition },
                 usize::from(self.quorums.write_of(*db)).max(1),
@@ -239,15 +240,17 @@ impl Coordinator {
         self.owners_among(region, others) >= self.others_to_hear(region, write)
     }
 
-    /// Claims terms of partitions that this node is about to settle as their coordinator, and answers by what it holds
-    /// them then. Those to pull from are [`GrantedTerm::granted`]; those to pull from before [`Coordinator::set_settled`] are
+    /// Claims terms of partitions that this node is about to catch up on as their coordinator, and answers by what it holds
+    /// them then. Those to pull from are [`GrantedTerm::granted`]; those to pull from before [`Coordinator::set_authoritative`] are
     /// as many of them as [`Coordinator::is_enough`] wants.
     pub async fn claim(
         self: &Arc<Self>,
         partitions: &[Partition],
     ) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |partition: &Partition| match self.held(*partition) {
-            Some(hold) => !self.is_enough(*partition, &self.live_of(*partition, &hold)),
+            Some(granted_term) => {
+                !self.is_enough(*partition, &self.live_of(*partition, &granted_term))
+            }
             None => true,
         };
         let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
@@ -279,7 +282,10 @@ impl Coordinator {
     /// something is written, that write may have to be answered by "unknown".
     pub(super) fn has_unheard(&self, partition: Partition) -> bool {
         let came_up_since = |place: &mut PartitionTerm| {
-            let asked = place.hold.as_ref().map(|hold| hold.asked);
+            let asked = place
+                .granted_term
+                .as_ref()
+                .map(|granted_term| granted_term.asked);
             !place.unheard.is_empty() && place.came_up >= asked
         };
         self.terms.with(partition, came_up_since).unwrap_or(false)
@@ -301,14 +307,14 @@ impl Coordinator {
 
     /// Asks owners that came up since this node claimed its terms to grant them (again). One that took itself for the
     /// coordinator while it did not see this node knows a later term, and would say so only when something has been written.
-    pub async fn settle_doubts(&self, partitions: &[Partition]) {
+    pub async fn resolve_doubts(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
             let unheard = self
                 .terms
                 .with(*partition, |place| place.unheard.clone())
                 .unwrap_or_default();
-            let Some(hold) = self.held(*partition).filter(|_| !unheard.is_empty()) else {
+            let Some(granted_term) = self.held(*partition).filter(|_| !unheard.is_empty()) else {
                 continue;
             };
             let view = self.view.load();
@@ -321,7 +327,7 @@ impl Coordinator {
                     doubted
                         .entry(peer)
                         .or_default()
-                        .push((*partition, hold.term));
+                        .push((*partition, granted_term.term));
                 }
             }
         }
@@ -342,7 +348,7 @@ impl Coordinator {
     /// By what this node coordinates a region, claimed if need be. With fewer than `others` owners that granted it,
     /// which only those may go on with whose quorums are not strict.
     /// With `strict` everybody who answers soon is heard before it is claimed, see [`Coordinator::has_unheard`].
-    pub(super) async fn hold(
+    pub(super) async fn granted_term(
         &self,
         region: Region,
         others: usize,
@@ -350,18 +356,18 @@ impl Coordinator {
     ) -> Option<GrantedTerm> {
         let partition = region.partition;
         let grace = if strict {
-            self.patience / GRACE
+            self.timeout / GRACE
         } else {
             Duration::ZERO
         };
         let _turn = self.terms.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..TRIES {
-            if let Some(hold) = self.held(partition)
+            if let Some(granted_term) = self.held(partition)
                 && !(strict && self.has_unheard(partition))
-                && (self.owners_among(region, &self.live_of(partition, &hold)) >= others
-                    || self.was_asked_for(partition, &hold))
+                && (self.owners_among(region, &self.live_of(partition, &granted_term)) >= others
+                    || self.was_asked_for(partition, &granted_term))
             {
-                return Some(hold);
+                return Some(granted_term);
             }
             // Also where nobody need grant it: whoever has a later term says so now, not when something has been written.
             let enough = |_, by: &Nodes| !by.is_empty() && self.owners_among(region, by) >= others;
@@ -383,9 +389,9 @@ impl Coordinator {
     }
 
     /// Whether those who own the partition now were asked a moment ago: to ask them again is of no use.
-    fn was_asked_for(&self, partition: Partition, hold: &GrantedTerm) -> bool {
-        hold.asked.elapsed() < self.patience
-            && hold.owners[..] == *self.view.load().ring.owners(partition)
+    fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
+        granted_term.asked.elapsed() < self.timeout
+            && granted_term.owners[..] == *self.view.load().ring.owners(partition)
     }
 
     /// Leaves the way to others for a moment.
@@ -396,15 +402,21 @@ impl Coordinator {
 
     /// Its hold, if no later term is known.
     pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
-        let hold = self.terms.with(partition, |place| place.hold.clone())??;
-        (self.replica.term(partition) == hold.term).then_some(hold)
+        let granted_term = self
+            .terms
+            .with(partition, |place| place.granted_term.clone())??;
+        (self.replica.term(partition) == granted_term.term).then_some(granted_term)
     }
 
     /// Has the next command ask others to grant a term: of those who did too few answer.
     pub(super) fn let_go(&self, partition: Partition, term: Term) {
         self.terms.with(partition, |place| {
-            if place.hold.as_ref().is_some_and(|hold| hold.term == term) {
-                (place.hold, place.settled) = (None, false);
+            if place
+                .granted_term
+                .as_ref()
+                .is_some_and(|granted_term| granted_term.term == term)
+            {
+                (place.granted_term, place.authoritative) = (None, false);
             }
         });
     }
@@ -446,11 +458,11 @@ impl Coordinator {
 
     /// Those who granted what is held of a partition, are live, and own some of it still: by another layout others do, who
     /// know nothing of the term.
-    pub(super) fn live_of(&self, partition: Partition, hold: &GrantedTerm) -> Nodes {
+    pub(super) fn live_of(&self, partition: Partition, granted_term: &GrantedTerm) -> Nodes {
         let view = self.view.load();
         let owns =
             |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
-        hold.granted.iter().copied().filter(owns).collect()
+        granted_term.granted.iter().copied().filter(owns).collect()
     }
 
     /// Has more owners grant what is held, or claims the next term of what is not. Waits until those who have granted each are
@@ -480,8 +492,9 @@ impl Coordinator {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
             self.terms.with(partition, |place| {
                 place.grant(term, granted);
-                if let Some(hold) = &mut place.hold {
-                    (hold.asked, hold.owners) = (began, ring.owners(partition).into());
+                if let Some(granted_term) = &mut place.granted_term {
+                    (granted_term.asked, granted_term.owners) =
+                        (began, ring.owners(partition).into());
                 }
             });
         }
@@ -537,7 +550,7 @@ impl Coordinator {
             let call = self.env.call(peer, &Request::Claim(claims.clone()));
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
-        let (mut claimed, mut deadline) = (Claimed::default(), Instant::now() + self.patience / 2);
+        let (mut claimed, mut deadline) = (Claimed::default(), Instant::now() + self.timeout / 2);
         let mut waits = true;
         loop {
             if waits && has_enough(&claimed) {
@@ -587,18 +600,18 @@ impl Coordinator {
 impl PartitionTerm {
     fn grant(&mut self, term: Term, by: Nodes) {
         self.unheard.retain(|node| !by.contains(node));
-        match &mut self.hold {
-            Some(hold) if hold.term == term => {
+        match &mut self.granted_term {
+            Some(granted_term) if granted_term.term == term => {
                 by.into_iter().for_each(|node| {
-                    if !hold.granted.contains(&node) {
-                        hold.granted.push(node);
+                    if !granted_term.granted.contains(&node) {
+                        granted_term.granted.push(node);
                     }
                 });
             }
-            Some(hold) if hold.term > term => {}
+            Some(granted_term) if granted_term.term > term => {}
             _ => {
-                self.hold = Some(GrantedTerm::new(term, by));
-                self.settled = false;
+                self.granted_term = Some(GrantedTerm::new(term, by));
+                self.authoritative = false;
             }
         }
     }

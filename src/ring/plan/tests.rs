@@ -356,17 +356,22 @@ fn an_owner_that_fails_is_followed_by_each_co_owner_in_half_of_what_they_share()
             .iter()
             .map(|p| layout.owners(p))
             .filter(|list| list[0] == failed.id);
-        let (mut heirs, mut shared): (BTreeMap<_, u64>, BTreeMap<_, u64>) = Default::default();
+        let (mut replacements, mut shared): (BTreeMap<_, u64>, BTreeMap<_, u64>) =
+            Default::default();
         for list in lists {
-            *heirs.entry(list[1]).or_default() += 1;
+            *replacements.entry(list[1]).or_default() += 1;
             list[1..]
                 .iter()
                 .for_each(|id| *shared.entry(*id).or_default() += 1);
         }
         assert!(shared.iter().all(|(id, count)| {
-            Share::new((*count).into(), 2).allows(*heirs.get(id).unwrap_or(&0))
+            Share::new((*count).into(), 2).allows(*replacements.get(id).unwrap_or(&0))
         }));
-        assert!(heirs.len() >= 8, "{} of 11 follow", heirs.len());
+        assert!(
+            replacements.len() >= 8,
+            "{} of 11 follow",
+            replacements.len()
+        );
     }
 }
 

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use super::{Connection, End};
-use crate::commands::core::session::{Face, Notices};
+use crate::commands::core::session::{ClientMode, Notices};
 use crate::resp::{Reply, encode};
-use crate::server::handover::patience;
+use crate::server::handover::grace_period;
 use crate::tls::Stream;
 
 impl Connection {
@@ -22,9 +22,9 @@ impl Connection {
                 () = client.moving.notified() => {}
                 read = self.read(stream) => return read,
             }
-            match self.session.face {
-                Face::Plain => self.say_where_to_go(stream).await?,
-                Face::Cluster => self.say_where_slots_went(stream).await?,
+            match self.session.mode {
+                ClientMode::Standalone => self.say_where_to_go(stream).await?,
+                ClientMode::Cluster => self.say_where_slots_went(stream).await?,
             }
         }
         self.read(stream).await
@@ -48,7 +48,7 @@ impl Connection {
             Notices::Address => Reply::Bulk(address.into()),
             Notices::Bare | Notices::Off => Reply::Nil,
         };
-        let seconds = Reply::Int(patience(&self.server.settings.config()).as_secs() as i64);
+        let seconds = Reply::Int(grace_period(&self.server.settings.config()).as_secs() as i64);
         let number = Reply::Int(self.server.last_notice.load(Ordering::Relaxed) as i64);
         let notice = Reply::Push(vec![Reply::bulk_static("MOVING"), number, seconds, address]);
         encode(&notice, self.session.protocol, &mut self.output);

@@ -1,4 +1,4 @@
-//! The nudge: after slots have changed hands, each connection of the cluster face gets one `MOVED` on one plain command,
+//! The slot refresh: after slots have changed hands, each connection in cluster mode gets one `MOVED` on one plain command,
 //! and its client asks for the slots anew. Many clients never ask by themselves: they dial a node that has died, or pay a
 //! forwarded hop, for as long as they live.
 //!
@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::resp::{Reply, encode};
 use crate::ring::Slot;
 
-/// How long after a nudge the next one follows that tells of the same slots; then twice as long each time.
+/// How long after a slot refresh the next one follows that tells of the same slots; then twice as long each time.
 const AGAIN: Duration = Duration::from_millis(100);
 /// How often a connection is told of the same slots: for almost a minute.
 const ENOUGH: u32 = 10;
@@ -31,20 +31,20 @@ const ENOUGH: u32 = 10;
 const CALM: Duration = Duration::from_millis(100);
 /// How long it waits for that. While partitions change hands one after the other, a command would otherwise be sent from node to
 /// node until its client gives up.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a client has to heed a notice, in milliseconds: by then what waited for a dead node has gone elsewhere.
 const HEEDED_MS: u64 = 500;
 
 /// What a connection was last told of.
 #[derive(Debug, Default)]
-pub(super) struct Nudged {
+pub(super) struct SlotRefresh {
     /// Which slots, how often, and when last.
     told: Option<(u64, u32, Instant)>,
     /// The slots that its last request met, and since when.
     met: Option<(u64, Instant)>,
 }
 
-impl Nudged {
+impl SlotRefresh {
     /// Whether it is time to tell of these slots.
     fn is_due(&mut self, hash: u64, now: Instant) -> bool {
         let since = self
@@ -58,7 +58,7 @@ impl Nudged {
         let waited = now.saturating_duration_since(last);
         match told == hash {
             true => waited >= AGAIN * 2_u32.saturating_pow(times - 1),
-            false => waited >= PATIENCE || now.saturating_duration_since(since) >= CALM,
+            false => waited >= TIMEOUT || now.saturating_duration_since(since) >= CALM,
         }
     }
 
@@ -75,7 +75,7 @@ impl Nudged {
 
 impl Connection {
     /// The `MOVED` that this request is answered with, if its client is to ask for the slots.
-    pub(super) fn nudge(
+    pub(super) fn refresh_slots(
         &mut self,
         node: &Node,
         spec: Option<&'static Spec>,
@@ -98,11 +98,11 @@ impl Connection {
             encode(&notice, self.session.protocol, &mut self.output);
             return None;
         }
-        if !self.nudged.is_due(view.slots.hash, now) {
+        if !self.slot_refresh.is_due(view.slots.hash, now) {
             return None;
         }
         let is_enough =
-            self.nudged.note(view.slots.hash, now) || self.session.notices != Notices::Off;
+            self.slot_refresh.note(view.slots.hash, now) || self.session.notices != Notices::Off;
         let all_live = view.nodes.values().all(|standing| standing.live);
         self.session.slots_seen = (is_enough || all_live).then_some(view.slots.hash);
         self.session.slots_noticed_ms = None;
@@ -120,7 +120,7 @@ impl Connection {
             *id != view.me && standing.is_some_and(|standing| !standing.member.host.is_empty())
         };
         let target = others.find(fits)?;
-        metrics::NUDGES.increment();
+        metrics::SLOT_REFRESHES.increment();
         let addr = view.nodes.get(&target)?.member.cluster_addr();
         Some(Reply::error(format!("MOVED {} {addr}", slot.number())))
     }
@@ -147,12 +147,13 @@ mod tests {
 
     /// When a connection is told that has a command each millisecond, until it is told enough.
     fn told(hash: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (began, mut nudged, mut told) = (Instant::now(), Nudged::default(), Vec::new());
+        let (began, mut slot_refresh, mut told) =
+            (Instant::now(), SlotRefresh::default(), Vec::new());
         for n in 0..100_000 {
             let now = began + Duration::from_millis(n);
-            if nudged.is_due(hash(n), now) {
+            if slot_refresh.is_due(hash(n), now) {
                 told.push(n);
-                if nudged.note(hash(n), now) {
+                if slot_refresh.note(hash(n), now) {
                     break;
                 }
             }

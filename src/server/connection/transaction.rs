@@ -19,7 +19,7 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::commands::core::errors::miscounted;
 use crate::commands::core::host::Host;
-use crate::commands::core::session::{Face, Quorum};
+use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
@@ -52,17 +52,20 @@ pub(super) struct Queued {
 
 impl Queued {
     fn is_data(&self) -> bool {
-        let strays = || {
-            self.spec.strays.is_some_and(|strays| {
-                strays(&Call {
-                    spec: self.spec,
-                    args: &self.args,
+        let reads_undeclared_keys = || {
+            self.spec
+                .reads_undeclared_keys
+                .is_some_and(|reads_undeclared_keys| {
+                    reads_undeclared_keys(&Call {
+                        spec: self.spec,
+                        args: &self.args,
+                    })
                 })
-            })
         };
         !self.denied
             && (self.held.is_some()
-                || (matches!(self.spec.run, Handler::Read(_) | Handler::Write(_)) && !strays()))
+                || (matches!(self.spec.run, Handler::Read(_) | Handler::Write(_))
+                    && !reads_undeclared_keys()))
     }
 
     fn data(&self) -> &Arguments {
@@ -130,7 +133,7 @@ impl Connection {
                 if self.session.multi.is_none() {
                     self.queue.clear();
                 }
-                self.settle(
+                self.take_answer(
                     finished,
                     None,
                     Running::unwatched(Some(spec), *began),
@@ -156,7 +159,7 @@ impl Connection {
         if let Some(multi) = &mut self.session.multi {
             multi.failed = true;
         }
-        self.settle(
+        self.take_answer(
             error.into_reply().into(),
             None,
             Running::unwatched(None, *began),
@@ -181,7 +184,7 @@ impl Connection {
             denied: false,
         });
         let queued = Finished::reply(Reply::status("QUEUED"));
-        self.settle(queued, None, Running::unwatched(None, *began), began);
+        self.take_answer(queued, None, Running::unwatched(None, *began), began);
     }
 
     async fn exec(
@@ -203,7 +206,7 @@ impl Connection {
         let running = Running::unwatched(Some(spec), *began);
         let Multi { failed: false, .. } = multi else {
             self.show(Some(spec), args);
-            return self.settle(Reply::error(ABORTED).into(), None, running, began);
+            return self.take_answer(Reply::error(ABORTED).into(), None, running, began);
         };
         if self.server.is_paused() {
             let runs: Vec<_> = queue
@@ -222,7 +225,7 @@ impl Connection {
         let has_scripts = self.hold_scripts(node, &mut queue).await;
         let Some(region) = self.region_of_all(node, &queue) else {
             let (finished, ticket) = self.exec_in_order(node, queue, watched).await;
-            return self.settle(finished, ticket, running, began);
+            return self.take_answer(finished, ticket, running, began);
         };
         let again = has_scripts.then(|| (queue.clone(), watched.clone()));
         let done = self
@@ -238,7 +241,7 @@ impl Connection {
             }
             _ => (finished, ticket),
         };
-        self.settle(finished, ticket, running, began);
+        self.take_answer(finished, ticket, running, began);
     }
 
     /// Has scripts run as one with what reads and writes, where they name their keys. Says whether there are such.
@@ -284,7 +287,8 @@ impl Connection {
 
     /// The database of the command that follows this one, which may be a SELECT.
     fn db_after(&self, queued: &Queued) -> Db {
-        if queued.spec.name != "SELECT" || queued.denied || self.session.face == Face::Cluster {
+        if queued.spec.name != "SELECT" || queued.denied || self.session.mode == ClientMode::Cluster
+        {
             return queued.db;
         }
         let chosen = queued
@@ -396,7 +400,7 @@ impl Connection {
                 .as_ref()
                 .is_some_and(|keys| keys.iter().all(|key| !taken.contains(key)));
             if !may_overlap || waiting.len() >= SIDE_BY_SIDE {
-                settle(&mut done, &mut waiting).await;
+                take_answer(&mut done, &mut waiting).await;
                 taken.clear();
                 self.wrote = last_write(&done).or(self.wrote);
             }
@@ -419,10 +423,10 @@ impl Connection {
             };
             done.push((spec, finished));
             if !may_overlap {
-                settle(&mut done, &mut waiting).await;
+                take_answer(&mut done, &mut waiting).await;
             }
         }
-        settle(&mut done, &mut waiting).await;
+        take_answer(&mut done, &mut waiting).await;
         self.wrote = last_write(&done).or(self.wrote);
         done.iter().for_each(|(spec, finished)| {
             self.server
@@ -453,7 +457,7 @@ impl Connection {
 }
 
 /// Takes the answers of those that wait into their places.
-async fn settle(
+async fn take_answer(
     done: &mut [(&'static Spec, Finished)],
     waiting: &mut Vec<(usize, BoxFuture<'static, Finished>)>,
 ) {

@@ -28,7 +28,7 @@ pub(super) struct Waiting {
     /// As it was called, with its prefix if it has one.
     spec: &'static Spec,
     task: Task,
-    patience: BlockTimeout,
+    timeout: BlockTimeout,
     /// For the slow log, which hears of it once it has been served.
     held: Option<HeldArguments>,
 }
@@ -62,7 +62,7 @@ impl Connection {
             _ => (spec, args.clone(), self.session.quorum),
         };
         let waits = inner.waits.filter(|_| inner.allows(args.len()))?;
-        let patience = (waits.patience)(&Call {
+        let timeout = (waits.timeout)(&Call {
             spec: inner,
             args: &args,
         })
@@ -70,7 +70,7 @@ impl Connection {
         Some(Waiting {
             spec,
             task: Task::new(inner, args, self.session.db, quorum),
-            patience,
+            timeout,
             held: None,
         })
     }
@@ -81,7 +81,7 @@ impl Connection {
         let Waiting {
             spec,
             task,
-            patience,
+            timeout,
             held,
         } = waiting;
         let (unblock, unblocked) = oneshot::channel();
@@ -93,7 +93,7 @@ impl Connection {
                 biased;
                 error = forbidden => (Reply::error(error), None),
                 Ok(with_error) = unblocked => (if with_error { Reply::error(UNBLOCKED) } else { Reply::NilArray }, Some(spec)),
-                () = patience_is_over(patience) => (Reply::NilArray, Some(spec)),
+                () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
             }
         };
         let mut waited = pin!(waiting::wait(
@@ -134,10 +134,10 @@ impl Connection {
     }
 }
 
-async fn patience_is_over(patience: BlockTimeout) {
+async fn timeout_elapsed(timeout: BlockTimeout) {
     /// Nobody lives to see its end, and a timer can hold it.
     const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-    match patience {
+    match timeout {
         BlockTimeout::Endless => std::future::pending().await,
         BlockTimeout::For(time) => sleep(time.min(LONGEST)).await,
     }

@@ -18,7 +18,7 @@ use super::clients::Client;
 use super::{Server, run_id};
 use crate::base::crc64;
 use crate::base::num::parse_u64;
-use crate::commands::core::session::Face;
+use crate::commands::core::session::ClientMode;
 use crate::commands::node::follow::Follower;
 use crate::commands::node::info::{OWN_VERSION, REDIS_VERSION};
 use crate::commands::{Call, Session, find};
@@ -77,7 +77,7 @@ impl Server {
         client.state.lock().progress = Some(Box::new(FollowerProgress::new()));
         let wants = session.follower;
         // Tools for a Redis Cluster ask each of its nodes.
-        let scope = if session.face == Face::Cluster && !wants.exports {
+        let scope = if session.mode == ClientMode::Cluster && !wants.exports {
             ScanScope::OwnSlots
         } else {
             ScanScope::Everywhere

@@ -53,7 +53,7 @@ fn followers(server: &Server) -> ReplicationFacts {
     }
 }
 
-/// The cluster as its other face shows it.
+/// The cluster as cluster mode shows it.
 pub fn cluster(node: &Node) -> ClusterFacts {
     let view = node.coordinator.view.load();
     let members = view
@@ -95,7 +95,7 @@ pub fn cluster(node: &Node) -> ClusterFacts {
 fn server_facts(server: &Server) -> ServerFacts {
     let path = |path: &std::path::Path| path.display().to_string();
     ServerFacts {
-        cluster_face: false,
+        cluster_mode: false,
         os: system::os(),
         supervised: supervised(server.settings.config().supervised),
         process_id: std::process::id(),
@@ -391,7 +391,7 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
         ("partitions", layout.partitions().count().to_string()),
         ("partitions_owned", census.owned.to_string()),
         ("partitions_coordinated", census.coordinated.to_string()),
-        ("partitions_unsettled", census.unsettled.to_string()),
+        ("partitions_unsettled", census.catching_up.to_string()),
         ("layout_version", layout.layout().version().to_string()),
         ("layout_hash", format!("{:032x}", layout.hash())),
     ]
@@ -407,7 +407,7 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
         ("disk_size_bytes", room.size),
         ("disk_free_limit_bytes", room.least),
         ("storage_disk_bytes", usage.disk_bytes),
-        ("storage_journal_bytes", usage.journal_bytes),
+        ("storage_journal_bytes", usage.wal_bytes),
         ("storage_memtable_bytes", usage.memtable_bytes),
         ("storage_tables", usage.tables),
         ("storage_compactions_running", usage.compactions_running),
@@ -483,7 +483,7 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
         .min();
     let age = oldest.map_or(0, |ms| server.now_ms().saturating_sub(ms) / 1000);
     vec![
-        ("counted", flag(node.health().counted)),
+        ("counted", flag(node.health().votes)),
         ("amnesiac", flag(node.replica().is_amnesiac())),
         ("alone", flag(node.is_lonely())),
         ("hints", sum(|stats| stats.count)),
@@ -509,7 +509,7 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
 }
 
 fn background(server: &Server) -> Vec<(&'static str, String)> {
-    let slice = server.node().coordinator.admission.slice();
+    let slice = server.node().coordinator.throttle.slice();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
     vec![
@@ -523,7 +523,7 @@ fn background(server: &Server) -> Vec<(&'static str, String)> {
             server
                 .node()
                 .coordinator
-                .admission
+                .throttle
                 .throttled()
                 .as_millis()
                 .to_string(),
@@ -543,7 +543,7 @@ pub struct Census {
     /// Those that it coordinates.
     pub coordinated: u64,
     /// Of these, those that it may not coordinate on its own word yet.
-    pub unsettled: u64,
+    pub catching_up: u64,
     /// Partitions owned of which another owner is away or does not count.
     pub short: u64,
     /// Of these, those with fewer owners now than the largest W needs that a database is set to.
@@ -575,8 +575,8 @@ impl Census {
             live: view.nodes.values().filter(|standing| standing.live).count() as u64,
             owned: owned().count() as u64,
             coordinated: coordinated().count() as u64,
-            unsettled: coordinated()
-                .filter(|partition| !coordinator.is_settled(*partition))
+            catching_up: coordinated()
+                .filter(|partition| !coordinator.is_authoritative(*partition))
                 .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
             without_quorum: with_fewer_than(&|db| coordinator.quorums.write_of(db).into()),

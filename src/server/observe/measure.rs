@@ -201,7 +201,7 @@ impl Server {
         }
         page.whole(&m::PARTITIONS, &["owned"], census.owned);
         page.whole(&m::PARTITIONS, &["coordinated"], census.coordinated);
-        page.whole(&m::PARTITIONS_UNSETTLED, &[], census.unsettled);
+        page.whole(&m::PARTITIONS_UNSETTLED, &[], census.catching_up);
         page.whole(&m::PARTITIONS_SHORT, &[], census.short);
         page.whole(&m::PARTITIONS_WITHOUT_QUORUM, &[], census.without_quorum);
         page.whole(&m::LAYOUT_VERSION, &[], ring.layout().version());
@@ -218,18 +218,18 @@ impl Server {
     }
 
     fn background(&self, page: &mut MetricsPage) {
-        let admission = &self.node().coordinator.admission;
-        let slice = admission.slice();
+        let throttle = &self.node().coordinator.throttle;
+        let slice = throttle.slice();
         let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
-        page.whole(&m::ADMISSION_SLICE, &[], slice.bytes_per_s);
+        page.whole(&m::THROTTLE_SLICE, &[], slice.bytes_per_s);
         for reason in ThrottleReason::ALL {
             page.whole(
-                &m::ADMISSION_REASON,
+                &m::THROTTLE_REASON,
                 &[reason.name()],
                 (slice.reason == reason).into(),
             );
         }
-        page.fractions(&m::ADMISSION_THROTTLED, admission.throttled().as_secs_f64());
+        page.fractions(&m::THROTTLE_THROTTLED, throttle.throttled().as_secs_f64());
         page.gauge(&m::FOREGROUND, &[], seconds(slice.foreground));
         page.gauge(&m::FOREGROUND_CALM, &[], seconds(slice.calm));
         page.gauge(&m::FOREGROUND_LIMIT, &[], seconds(slice.limit));
@@ -238,7 +238,7 @@ impl Server {
     /// How this node is, to itself.
     fn standing(&self, page: &mut MetricsPage) {
         let node = self.node();
-        page.whole(&m::COUNTED, &[], node.health().counted.into());
+        page.whole(&m::COUNTED, &[], node.health().votes.into());
         page.whole(&m::AMNESIAC, &[], node.replica().is_amnesiac().into());
         page.whole(&m::ALONE, &[], node.is_lonely().into());
         page.gauge(
@@ -294,7 +294,7 @@ impl Server {
             );
             let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
             page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
-            let pace = self.node().coordinator.paces.of(id);
+            let pace = self.node().coordinator.peer_latencies.of(id);
             page.gauge(
                 &m::PEER_ROUND_TRIP_MEAN,
                 &[name],
@@ -369,8 +369,8 @@ fn age_s(since_ms: u64, now_ms: u64) -> f64 {
 fn storage(usage: &StoreUsage, page: &mut MetricsPage) {
     let gauges = [
         (&m::STORAGE_DISK_BYTES, usage.disk_bytes),
-        (&m::STORAGE_JOURNAL_BYTES, usage.journal_bytes),
-        (&m::STORAGE_JOURNALS, usage.journals),
+        (&m::STORAGE_WAL_BYTES, usage.wal_bytes),
+        (&m::STORAGE_WAL_SEGMENTS, usage.wal_segments),
         (&m::STORAGE_MEMTABLE_BYTES, usage.memtable_bytes),
         (&m::STORAGE_FLUSHES_PENDING, usage.flushes_pending),
         (&m::STORAGE_TABLES, usage.tables),

@@ -25,7 +25,7 @@ use crate::server::Server;
 
 /// Between two letters to the collector, and how long one may take.
 const EVERY: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Commands that wait for the next letter; more are left out.
 const MOST: usize = 1_000;
 /// Of an answer nothing but its first line is looked at.
@@ -111,7 +111,7 @@ impl Server {
                 .map(|member| member.name)
                 .unwrap_or_default();
             let letter = letter(&followed, &name);
-            let sent = timeout(PATIENCE, post(&collector, &letter.to_string())).await;
+            let sent = timeout(TIMEOUT, post(&collector, &letter.to_string())).await;
             let sent = sent.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
             if let Err(error) = &sent
                 && well

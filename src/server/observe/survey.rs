@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::commands::core::host::Host;
 use crate::commands::node::info::render;
-use crate::node::{Describes, Node as OwnNode};
+use crate::node::{Describes, Node};
 use crate::replication::Started;
 use crate::resp::Reply;
 use crate::resp::parts::{field, int, items, text};
@@ -173,14 +173,14 @@ impl Describes for Server {
 
 impl Server {
     /// Has a node describe itself to others in this server's words, and go by this server's users.
-    pub(in crate::server) fn speak_for(self: &Arc<Self>, node: &OwnNode) {
+    pub(in crate::server) fn speak_for(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn Describes> = self.clone();
         node.set_description(Arc::downgrade(&this));
         node.coordinator.set_access(Arc::<Server>::downgrade(self));
     }
 
     /// The screen of `redynamo status`, line by line.
-    pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<OwnNode>) -> Started {
+    pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> Started {
         let (server, node) = (self.clone(), node.clone());
         Started::Later(Box::pin(async move {
             let survey = server.survey(&node).await;
@@ -190,7 +190,7 @@ impl Server {
         }))
     }
 
-    async fn survey(&self, node: &OwnNode) -> Survey {
+    async fn survey(&self, node: &Node) -> Survey {
         let at = Instant::now();
         let mut said = node.descriptions().await;
         let members = self.nodes();

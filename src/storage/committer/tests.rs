@@ -602,11 +602,11 @@ fn many_tasks_submit_wait_and_lead_at_once() {
     many_tasks(true);
 }
 
-fn many_tasks(lead: bool) {
+fn many_tasks(lead_group_commit: bool) {
     const TASKS: usize = 16;
     const ROUNDS: usize = 200;
     let (store, committer) = setup(SyncPolicy::EverySec);
-    if lead {
+    if lead_group_commit {
         committer.let_waiters_lead();
     }
     let thread = running(&committer);

@@ -56,7 +56,7 @@ fn all(store: &DiskStore, space: Space) -> Vec<(Bytes, Bytes)> {
 }
 
 /// Until every full segment is in tables.
-fn carried(store: &DiskStore) {
+fn flushed(store: &DiskStore) {
     while store.usage().flushes_pending > 0 {
         store.tend().unwrap();
         thread::sleep(Duration::from_millis(2));
@@ -114,7 +114,7 @@ fn rows_are_the_same_in_memory_on_the_way_and_in_tables() {
             );
         }
     }
-    carried(&store);
+    flushed(&store);
     assert_eq!(
         all(&store, Space::Data),
         model.clone().into_iter().collect::<Vec<_>>()
@@ -122,7 +122,7 @@ fn rows_are_the_same_in_memory_on_the_way_and_in_tables() {
     assert!(store.usage().tables > 0);
     drop(store);
     let store = open(tmp.path()).unwrap();
-    carried(&store);
+    flushed(&store);
     assert_eq!(
         all(&store, Space::Data),
         model.into_iter().collect::<Vec<_>>()
@@ -130,7 +130,7 @@ fn rows_are_the_same_in_memory_on_the_way_and_in_tables() {
 }
 
 #[test]
-fn a_batch_is_seen_whole_or_not_at_all_while_rows_are_carried_over() {
+fn a_batch_is_seen_whole_or_not_at_all_while_rows_are_flushed() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     thread::scope(|scope| {
@@ -153,7 +153,7 @@ fn a_batch_is_seen_whole_or_not_at_all_while_rows_are_carried_over() {
 }
 
 #[test]
-fn a_kill_at_any_moment_of_carrying_over_loses_nothing_and_brings_nothing_back() {
+fn a_kill_at_any_moment_of_flushing_loses_nothing_and_brings_nothing_back() {
     let tmp = tempfile::tempdir().unwrap();
     let (live, killed) = (tmp.path().join("live"), tmp.path().join("killed"));
     let store = with_large_segments(&live);
@@ -163,7 +163,7 @@ fn a_kill_at_any_moment_of_carrying_over_loses_nothing_and_brings_nothing_back()
     }
     drop(store);
     let store = open(&live).unwrap();
-    carried(&store);
+    flushed(&store);
     for space in Space::ALL {
         put(&store, space, "kept", "2");
         store
@@ -181,7 +181,7 @@ fn a_kill_at_any_moment_of_carrying_over_loses_nothing_and_brings_nothing_back()
                 .all(|space| all(&store, *space) == expected),
             "{what}"
         );
-        carried(&store);
+        flushed(&store);
         assert!(
             Space::ALL
                 .iter()
@@ -189,12 +189,11 @@ fn a_kill_at_any_moment_of_carrying_over_loses_nothing_and_brings_nothing_back()
             "{what}, carried over"
         );
     };
-    let journal = segments(&killed);
-    let aside: Vec<_> = journal.iter().map(|path| fs::read(path).unwrap()).collect();
+    let wal = segments(&killed);
+    let aside: Vec<_> = wal.iter().map(|path| fs::read(path).unwrap()).collect();
     check(&killed, "before anything was carried over");
     let put_back = || {
-        journal
-            .iter()
+        wal.iter()
             .zip(&aside)
             .for_each(|(path, raw)| fs::write(path, raw).unwrap())
     };
@@ -206,9 +205,9 @@ fn a_kill_at_any_moment_of_carrying_over_loses_nothing_and_brings_nothing_back()
         // Only one space has come into the tables, and no marker.
         let dir = DataDir::open(&half).unwrap();
         let tables = Tables::open(&dir, &SMALL).unwrap();
-        let found = wal::recover(&dir.journal(), tables.marker().unwrap(), boot_id()).unwrap();
+        let found = wal::recover(&dir.wal(), tables.marker().unwrap(), boot_id()).unwrap();
         tables
-            .ingest_space(Space::Hints, &found.sealed[0].overlay, None)
+            .ingest_space(Space::Hints, &found.sealed[0].memtable, None)
             .unwrap();
     }
     check(&half, "between two spaces");
@@ -248,10 +247,10 @@ fn writes_wait_for_room_and_say_so_beforehand() {
             "a value of some length",
         );
         let usage = store.usage();
-        assert!(usage.flushes_pending <= 1 && usage.journals == usage.flushes_pending + 1);
+        assert!(usage.flushes_pending <= 1 && usage.wal_segments == usage.flushes_pending + 1);
         assert!(usage.memtable_bytes < 2 * 2_100, "{usage:?}");
     }
-    carried(&store);
+    flushed(&store);
     while !store.is_ready() {
         thread::sleep(Duration::from_millis(1));
     }
@@ -270,7 +269,7 @@ fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more()
             &format!("a value of some length, the {n}th"),
         );
     }
-    carried(&store);
+    flushed(&store);
     // Eight unmerged ones of a space are too many.
     while store.usage().tables >= 18 || store.shared.tables.behind(store.shared.room()) {
         thread::sleep(Duration::from_millis(5));
@@ -325,10 +324,10 @@ fn after_a_failed_append_or_sync_writes_fail_and_reads_go_on_until_reopened() {
         let change = || vec![Change::put(Space::Data, "k", "v")];
         let failed = if synced {
             put(&store, Space::Data, "l", "v");
-            store.shared.journal.writer().break_with(full);
+            store.shared.wal.writer().break_with(full);
             store.sync().unwrap_err()
         } else {
-            store.shared.journal.writer().break_with(full);
+            store.shared.wal.writer().break_with(full);
             store.write(change(), Durability::Buffered).unwrap_err()
         };
         assert!(
@@ -385,15 +384,15 @@ fn missing_files_are_damage_not_an_empty_database() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_journal_is_refused_with_one_line_and_changes_nothing() {
+fn a_flipped_bit_in_the_wal_is_refused_with_one_line_and_changes_nothing() {
     let tmp = tempfile::tempdir().unwrap();
     drop(filled(tmp.path()));
-    let journal = tmp.path().join("journal/segment-000000000001");
-    let good = fs::read(&journal).unwrap();
+    let wal = tmp.path().join("journal/segment-000000000001");
+    let good = fs::read(&wal).unwrap();
     for at in (20..8_000).step_by(1997) {
         let mut bad = good.clone();
         bad[at] ^= 0x10;
-        fs::write(&journal, bad).unwrap();
+        fs::write(&wal, bad).unwrap();
         let error = open(tmp.path()).unwrap_err();
         assert!(
             error
@@ -402,15 +401,15 @@ fn a_flipped_bit_in_the_journal_is_refused_with_one_line_and_changes_nothing() {
             "{error}"
         );
     }
-    fs::write(&journal, good).unwrap();
+    fs::write(&wal, good).unwrap();
     assert_eq!(all(&open(tmp.path()).unwrap(), Space::Data).len(), 200);
 }
 
 #[test]
-fn a_directory_of_the_first_format_is_taken_over_and_its_old_journal_never_counts_again() {
+fn a_directory_of_the_first_format_is_taken_over_and_its_old_fjall_log_never_counts_again() {
     let tmp = tempfile::tempdir().unwrap();
     {
-        // As a program of the first format left it: rows in fjall's own journal, no journal of ours.
+        // As a program of the first format left it: rows in fjall's own journal, no write-ahead log of ours.
         let mut dir = DataDir::open(tmp.path()).unwrap();
         let tables = Tables::open(&dir, &SMALL).unwrap();
         let rows = Space::ALL
@@ -436,7 +435,7 @@ fn a_directory_of_the_first_format_is_taken_over_and_its_old_journal_never_count
     drop(store);
     for _ in 0..3 {
         let store = open(tmp.path()).unwrap();
-        carried(&store);
+        flushed(&store);
         assert!(
             Space::ALL
                 .iter()
@@ -491,11 +490,11 @@ fn usage_says_something_of_what_was_written() {
     let usage = store.usage();
     assert!(
         usage.memtable_bytes > 200 * 9
-            && usage.journals == 1
-            && usage.disk_bytes >= usage.journal_bytes
+            && usage.wal_segments == 1
+            && usage.disk_bytes >= usage.wal_bytes
     );
     assert_eq!(
-        usage.journal_bytes,
+        usage.wal_bytes,
         fs::metadata(tmp.path().join("journal/segment-000000000001"))
             .unwrap()
             .len()

@@ -1,4 +1,4 @@
-//! Reading an overlay: rows of a range in order, from either end, as they were when it was asked for.
+//! Reading a memtable: rows of a range in order, from either end, as they were when it was asked for.
 
 use std::sync::Arc;
 

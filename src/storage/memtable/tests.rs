@@ -1,4 +1,4 @@
-//! The overlay beside an ordered map.
+//! The memtable beside an ordered map.
 
 use super::*;
 use crate::base::rng::Rng;
@@ -28,27 +28,27 @@ proptest! {
         rows in prop::collection::vec((key(), prop::option::of(prop::collection::vec(any::<u8>(), 0..4))), 0..400),
         from in key(), to in key(),
     ) {
-        let (mut overlay, mut model) = (Overlay::default(), BTreeMap::new());
-        overlay.put_all(rows.iter().map(|(key, value)| (Space::Data, row(key, value.as_deref()))));
+        let (mut memtable, mut model) = (Memtable::default(), BTreeMap::new());
+        memtable.put_all(rows.iter().map(|(key, value)| (Space::Data, row(key, value.as_deref()))));
         for (key, value) in &rows {
             model.insert(Bytes::from(key.clone()), value.clone().map(Bytes::from));
         }
-        prop_assert_eq!(overlay.rows(Space::Data), model.len());
-        prop_assert_eq!(overlay.rows(Space::Node), 0);
+        prop_assert_eq!(memtable.rows(Space::Data), model.len());
+        prop_assert_eq!(memtable.rows(Space::Node), 0);
         for (key, _) in &rows {
-            prop_assert_eq!(overlay.get(Space::Data, key).map(Row::value), model.get(&key[..]).cloned());
+            prop_assert_eq!(memtable.get(Space::Data, key).map(Row::value), model.get(&key[..]).cloned());
         }
-        prop_assert_eq!(overlay.get(Space::Data, &from).map(Row::value), model.get(&from[..]).cloned());
+        prop_assert_eq!(memtable.get(Space::Data, &from).map(Row::value), model.get(&from[..]).cloned());
         let within = model.iter().filter(|(k, _)| from[..] <= k[..] && k[..] < to[..]);
         let expected: Vec<_> = within.map(|(k, v)| (k.clone(), v.clone())).collect();
-        prop_assert_eq!(&listed(overlay.range(Space::Data, &from, &to)), &expected);
-        let mut back = overlay.range(Space::Data, &from, &to).back();
+        prop_assert_eq!(&listed(memtable.range(Space::Data, &from, &to)), &expected);
+        let mut back = memtable.range(Space::Data, &from, &to).back();
         for (key, value) in expected.iter().rev() {
             prop_assert_eq!(back.peek().map(|row| (row.key_bytes(), row.value())), Some((key.clone(), value.clone())));
             back.advance();
         }
         prop_assert!(back.peek().is_none());
-        prop_assert_eq!(listed(overlay.range(Space::Data, b"", b"")), model.into_iter().collect::<Vec<_>>());
+        prop_assert_eq!(listed(memtable.range(Space::Data, b"", b"")), model.into_iter().collect::<Vec<_>>());
     }
 }
 
@@ -71,16 +71,16 @@ fn many_rows_stay_in_order_whatever_order_they_come_in() {
     ];
     for key in ways {
         for order in [&ascending, &shuffled, &descending] {
-            let mut overlay = Overlay::default();
+            let mut memtable = Memtable::default();
             order
                 .iter()
-                .for_each(|n| overlay.put(Space::Hints, row(&key(n), Some(b"v"))));
-            let keys: Vec<_> = overlay
+                .for_each(|n| memtable.put(Space::Hints, row(&key(n), Some(b"v"))));
+            let keys: Vec<_> = memtable
                 .range(Space::Hints, b"", b"")
                 .map(|row| row.key().to_vec())
                 .collect();
             assert_eq!(keys, ascending.iter().map(key).collect::<Vec<_>>());
-            let mut back = overlay
+            let mut back = memtable
                 .range(Space::Hints, &key(&100), &key(&39_000))
                 .back();
             for n in (100..39_000).rev() {
@@ -88,11 +88,11 @@ fn many_rows_stay_in_order_whatever_order_they_come_in() {
                 back.advance();
             }
             assert!(back.peek().is_none());
-            assert_eq!(overlay.rows(Space::Hints), ascending.len());
+            assert_eq!(memtable.rows(Space::Hints), ascending.len());
             assert!(
                 order
                     .iter()
-                    .all(|n| overlay.get(Space::Hints, &key(n)).is_some())
+                    .all(|n| memtable.get(Space::Hints, &key(n)).is_some())
             );
         }
     }
@@ -100,14 +100,14 @@ fn many_rows_stay_in_order_whatever_order_they_come_in() {
 
 #[test]
 fn a_range_is_the_state_of_the_moment_it_was_taken() {
-    let mut overlay = Overlay::default();
-    (0..200u8).for_each(|n| overlay.put(Space::Data, row(&[n], Some(b"old"))));
-    let rows = overlay.range(Space::Data, &[10], &[20]);
-    (0..200u8).for_each(|n| overlay.put(Space::Data, row(&[n], None)));
-    (0..200u8).for_each(|n| overlay.put(Space::Data, row(&[n, 1], Some(b"new"))));
+    let mut memtable = Memtable::default();
+    (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n], Some(b"old"))));
+    let rows = memtable.range(Space::Data, &[10], &[20]);
+    (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n], None)));
+    (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n, 1], Some(b"new"))));
     let expected: Vec<_> = (10..20u8)
         .map(|n| (Bytes::from(vec![n]), Some(Bytes::from("old"))))
         .collect();
     assert_eq!(listed(rows), expected);
-    assert_eq!(overlay.rows(Space::Data), 400);
+    assert_eq!(memtable.rows(Space::Data), 400);
 }

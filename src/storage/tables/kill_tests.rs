@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::tests::{LITTLE, all, open, overlay};
+use super::tests::{LITTLE, all, memtable, open};
 use super::{Marker, Space};
 use crate::base::rng::Rng;
 
@@ -72,12 +72,12 @@ fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
             .status()
             .unwrap();
         let (_dir, tables) = open(tmp.path());
-        // A batch that was not written to its end is written again, as it would be from the journal.
+        // A batch that was not written to its end is written again, as it would be from the write-ahead log.
         let now = tables.marker().unwrap().segment + 1;
         moving += usize::from(tables.is_moving(Space::Data));
         tables
             .ingest(
-                &overlay(&changes(now)),
+                &memtable(&changes(now)),
                 Marker {
                     segment: now,
                     sequence: now,
@@ -114,7 +114,7 @@ fn the_child_moves_rows_until_it_is_killed() {
     for batch in written + 1..=written + BATCHES {
         tables
             .ingest(
-                &overlay(&changes(batch)),
+                &memtable(&changes(batch)),
                 Marker {
                     segment: batch,
                     sequence: batch,

@@ -35,7 +35,7 @@ const STEP_BYTES: u64 = 16 << 20;
 const LEAST_ROOM: u64 = 1 << 20;
 /// Stale bytes that are not worth a move, whatever their part.
 const WORTHLESS: u64 = 1 << 20;
-/// Of an overlay's rows so many are looked up at least, and of many every so-manieth, to estimate how much they make stale.
+/// Of a memtable's rows so many are looked up at least, and of many every so-manieth, to estimate how much they make stale.
 const SAMPLES: (usize, usize) = (64, 16);
 
 /// Where the rows of all spaces lie.
@@ -343,7 +343,7 @@ mod tests {
 
     use super::super::super::disk::DiskOptions;
     use super::super::super::format::DataDir;
-    use super::super::super::memtable::Overlay;
+    use super::super::super::memtable::Memtable;
     use super::*;
     use crate::base::rng::Rng;
 
@@ -367,16 +367,16 @@ mod tests {
         (dir, tables)
     }
 
-    pub fn overlay(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Overlay {
-        let mut overlay = Overlay::default();
+    pub fn memtable(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Memtable {
+        let mut memtable = Memtable::default();
         for (key, value) in rows {
             let bytes = [key.clone(), value.clone().unwrap_or_default()].concat();
-            overlay.put(
+            memtable.put(
                 Space::Data,
                 Row::new(bytes.into(), key.len() as u16, value.is_none()),
             );
         }
-        overlay
+        memtable
     }
 
     pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
@@ -412,7 +412,7 @@ mod tests {
                 .collect();
             tables
                 .ingest(
-                    &overlay(&changes),
+                    &memtable(&changes),
                     Marker {
                         segment: round,
                         sequence: round,
@@ -468,16 +468,16 @@ mod tests {
         let rows = (0..200u8)
             .map(|n| (vec![n], Some(vec![n; 2_000])))
             .collect();
-        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
         // As if the process had ended before the cut was written; then what it had copied was removed.
         let other = tables.tree(Space::Data, 1);
-        ingest(other, overlay(&rows).range(Space::Data, &[150], b""), None).unwrap();
+        ingest(other, memtable(&rows).range(Space::Data, &[150], b""), None).unwrap();
         drop((tables, dir));
         let (_dir, tables) = open(tmp.path());
         let removed = (150..200u8).map(|n| (vec![n], None)).collect();
         tables
-            .ingest(&overlay(&removed), Marker::default())
+            .ingest(&memtable(&removed), Marker::default())
             .unwrap();
         while tables.is_moving(Space::Data) {
             assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
@@ -492,7 +492,7 @@ mod tests {
         let rows = (0..200u8)
             .map(|n| (vec![n], Some(vec![n; 2_000])))
             .collect();
-        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
         // The rows can be moved, the cut cannot be written.
         let (lists, aside) = (
@@ -502,10 +502,10 @@ mod tests {
         std::fs::rename(&lists, &aside).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).is_err());
         std::fs::rename(&aside, &lists).unwrap();
-        assert!(tables.ingest(&overlay(&rows), Marker::default()).is_err());
+        assert!(tables.ingest(&memtable(&rows), Marker::default()).is_err());
         drop((tables, dir));
         let (_dir, tables) = open(tmp.path());
-        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert_eq!(all(&tables).len(), 200);
     }
 
@@ -522,14 +522,14 @@ mod tests {
         let rows: BTreeMap<_, _> = (0..2_000u32)
             .map(|n| (n.to_be_bytes().to_vec(), Some(random(&mut rng))))
             .collect();
-        tables.ingest(&overlay(&rows), Marker::default()).unwrap();
+        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         let removed = rows
             .into_keys()
             .filter(|key| key[3] % 4 > 0)
             .map(|key| (key, None))
             .collect();
         tables
-            .ingest(&overlay(&removed), Marker::default())
+            .ingest(&memtable(&removed), Marker::default())
             .unwrap();
         let idle = Room {
             free: 1 << 29,

@@ -1,4 +1,4 @@
-//! The journal, whole and damaged.
+//! The write-ahead log, whole and damaged.
 
 use super::*;
 use crate::storage::Space;
@@ -6,7 +6,7 @@ use crate::storage::memtable::Row;
 
 const BOOT: u128 = 7;
 
-/// A journal's directory in a data directory, and what goes into it.
+/// A write-ahead log's directory in a data directory, and what goes into it.
 struct Place(tempfile::TempDir);
 
 impl Place {
@@ -20,8 +20,8 @@ impl Place {
         self.0.path().join("journal")
     }
 
-    fn begin(&self, found: &Recovered) -> Journal {
-        Journal::begin(&self.dir(), BOOT, found).unwrap()
+    fn begin(&self, found: &Recovered) -> Wal {
+        Wal::begin(&self.dir(), BOOT, found).unwrap()
     }
 
     fn recover(&self) -> Result<Recovered, OpenError> {
@@ -34,19 +34,19 @@ impl Place {
 }
 
 /// Appends the frames `numbers`: one row each, named so.
-fn append(journal: &Journal, numbers: std::ops::Range<u8>) {
+fn append(wal: &Wal, numbers: std::ops::Range<u8>) {
     for number in numbers {
-        append_one(journal, number).unwrap();
+        append_one(wal, number).unwrap();
     }
 }
 
-fn append_one(journal: &Journal, number: u8) -> io::Result<()> {
+fn append_one(wal: &Wal, number: u8) -> io::Result<()> {
     let change = Change::put(Space::Data, vec![number], vec![number; 3]);
-    journal.append(&mut journal.writer(), &[change]).map(drop)
+    wal.append(&mut wal.writer(), &[change]).map(drop)
 }
 
-fn rotate(journal: &Journal) -> Marker {
-    journal.rotate(&mut journal.writer()).unwrap().0
+fn rotate(wal: &Wal) -> Marker {
+    wal.rotate(&mut wal.writer()).unwrap().0
 }
 
 /// The numbers of all rows, each of which must be whole.
@@ -54,7 +54,7 @@ fn rows(found: &Recovered) -> Vec<u8> {
     let rows = found
         .sealed
         .iter()
-        .flat_map(|sealed| sealed.overlay.range(Space::Data, b"", b""));
+        .flat_map(|sealed| sealed.memtable.range(Space::Data, b"", b""));
     let number = |row: Row| {
         assert_eq!(row.value().unwrap(), vec![row.key()[0]; 3]);
         row.key()[0]
@@ -75,28 +75,28 @@ fn is_damage(found: Result<Recovered, OpenError>) -> bool {
 #[test]
 fn what_was_appended_is_read_back_over_segments_and_lives() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..3);
-    rotate(&journal);
-    append(&journal, 3..5);
-    journal.prepare().unwrap();
-    journal.prepare().unwrap();
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..3);
+    rotate(&wal);
+    append(&wal, 3..5);
+    wal.prepare().unwrap();
+    wal.prepare().unwrap();
     assert_eq!(
-        rotate(&journal),
+        rotate(&wal),
         Marker {
             segment: 2,
             sequence: 5
         }
     );
-    drop(journal);
+    drop(wal);
     let found = place.recover().unwrap();
     assert_eq!(
         (rows(&found), found.sealed.len(), found.notice.is_none()),
         ((0..5).collect(), 2, true)
     );
-    let journal = place.begin(&found);
+    let wal = place.begin(&found);
     found.clean_up().unwrap();
-    append(&journal, 5..7);
+    append(&wal, 5..7);
     let again = place.recover().unwrap();
     assert_eq!((rows(&again), again.last), ((0..7).collect(), 7));
     assert_eq!(
@@ -111,25 +111,25 @@ fn what_was_appended_is_read_back_over_segments_and_lives() {
 #[test]
 fn a_spare_segment_that_comes_too_late_is_not_used() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    journal.prepare().unwrap();
-    append(&journal, 0..1);
-    rotate(&journal);
-    append(&journal, 1..2);
-    rotate(&journal);
-    append(&journal, 2..3);
+    let wal = place.begin(&Recovered::none());
+    wal.prepare().unwrap();
+    append(&wal, 0..1);
+    rotate(&wal);
+    append(&wal, 1..2);
+    rotate(&wal);
+    append(&wal, 2..3);
     assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2]);
     assert_eq!(segment_files(&place.dir()).unwrap().len(), 3);
 }
 
 #[test]
-fn a_journal_cut_anywhere_has_every_whole_frame_before_the_cut() {
+fn a_wal_cut_anywhere_has_every_whole_frame_before_the_cut() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    let mut ends = vec![journal.writer().len() as usize];
+    let wal = place.begin(&Recovered::none());
+    let mut ends = vec![wal.writer().len() as usize];
     for number in 0..5 {
-        append(&journal, number..number + 1);
-        ends.push(journal.writer().len() as usize);
+        append(&wal, number..number + 1);
+        ends.push(wal.writer().len() as usize);
     }
     let good = fs::read(place.segment(1)).unwrap();
     assert_eq!(good.len(), ends[5]);
@@ -157,10 +157,10 @@ fn a_journal_cut_anywhere_has_every_whole_frame_before_the_cut() {
 #[test]
 fn a_flipped_bit_is_a_torn_tail_at_the_end_and_damage_anywhere_else() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..4);
-    let last = journal.writer().len() as usize;
-    append(&journal, 4..5);
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..4);
+    let last = wal.writer().len() as usize;
+    append(&wal, 4..5);
     let good = fs::read(place.segment(1)).unwrap();
     for at in 0..good.len() {
         let mut bad = good.clone();
@@ -182,13 +182,13 @@ fn a_flipped_bit_is_a_torn_tail_at_the_end_and_damage_anywhere_else() {
 #[test]
 fn a_power_cut_may_take_what_was_not_synced_and_nothing_else() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..2);
-    journal.sync().unwrap();
-    let synced = journal.writer().len() as usize;
-    append(&journal, 2..4);
-    rotate(&journal);
-    append(&journal, 4..5);
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..2);
+    wal.sync().unwrap();
+    let synced = wal.writer().len() as usize;
+    append(&wal, 2..4);
+    rotate(&wal);
+    append(&wal, 4..5);
     let good = [1, 2].map(|number| fs::read(place.segment(number)).unwrap());
     let ends = good[0].len();
     for at in HEADER_BYTES..ends {
@@ -232,10 +232,10 @@ fn a_power_cut_may_take_what_was_not_synced_and_nothing_else() {
 fn frames_in_the_order_of_their_numbers_or_none() {
     let make = || {
         let place = Place::new();
-        let journal = place.begin(&Recovered::none());
+        let wal = place.begin(&Recovered::none());
         for number in 0..4 {
-            append(&journal, number..number + 1);
-            rotate(&journal);
+            append(&wal, number..number + 1);
+            rotate(&wal);
         }
         place
     };
@@ -262,10 +262,10 @@ fn frames_in_the_order_of_their_numbers_or_none() {
 #[test]
 fn what_the_tables_have_is_not_read_again_even_if_it_is_damaged() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..2);
-    let marker = rotate(&journal);
-    append(&journal, 2..3);
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..2);
+    let marker = rotate(&wal);
+    append(&wal, 2..3);
     fs::write(place.segment(1), "rubbish").unwrap();
     assert!(is_damage(place.recover()));
     let found = recover(&place.dir(), marker, BOOT).unwrap();
@@ -288,34 +288,33 @@ fn what_the_tables_have_is_not_read_again_even_if_it_is_damaged() {
 #[test]
 fn a_frame_of_which_a_part_was_written_is_not_there() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..2);
-    journal
-        .writer()
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..2);
+    wal.writer()
         .break_with(File::options().write(true).open("/dev/full").unwrap());
-    assert!(append_one(&journal, 2).is_err());
-    assert!(journal.sync().is_err());
+    assert!(append_one(&wal, 2).is_err());
+    assert!(wal.sync().is_err());
     let whole = fs::read(place.segment(1)).unwrap();
     let half = [&whole[..], &whole[HEADER_BYTES..HEADER_BYTES + 40]].concat();
     fs::write(place.segment(1), half).unwrap();
     let found = place.recover().unwrap();
     assert_eq!(rows(&found), [0, 1]);
-    let journal = place.begin(&found);
-    append(&journal, 2..3);
+    let wal = place.begin(&found);
+    append(&wal, 2..3);
     assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2]);
 }
 
 #[test]
 fn what_looks_like_a_frame_inside_of_a_value_is_none() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..1);
-    // A client that has seen another node's journal puts a whole frame of it into a value.
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..1);
+    // A client that has seen another node's write-ahead log puts a whole frame of it into a value.
     let frame = fs::read(place.segment(1)).unwrap()[HEADER_BYTES..].to_vec();
     let other = Place::new();
-    let journal = other.begin(&Recovered::none());
+    let wal = other.begin(&Recovered::none());
     let change = Change::put(Space::Data, "k", frame);
-    journal.append(&mut journal.writer(), &[change]).unwrap();
+    wal.append(&mut wal.writer(), &[change]).unwrap();
     let raw = fs::read(other.segment(1)).unwrap();
     fs::write(other.segment(1), &raw[..raw.len() - 1]).unwrap();
     assert!(rows(&other.recover().unwrap()).is_empty());
@@ -325,10 +324,10 @@ fn what_looks_like_a_frame_inside_of_a_value_is_none() {
 #[test]
 fn what_is_read_back_counts_as_synced_only_when_it_was_written_anew() {
     let place = Place::new();
-    let journal = place.begin(&Recovered::none());
-    append(&journal, 0..3);
-    rotate(&journal);
-    append(&journal, 3..5);
+    let wal = place.begin(&Recovered::none());
+    append(&wal, 0..3);
+    rotate(&wal);
+    append(&wal, 3..5);
     let before = std::time::SystemTime::UNIX_EPOCH;
     let age = || {
         [1, 2].map(|number| {

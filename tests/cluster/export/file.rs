@@ -110,13 +110,13 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
 }
 
 #[test]
-fn redis_cli_gets_all_keys_on_the_plain_face_and_those_of_a_node_on_the_other() {
+fn redis_cli_gets_all_keys_in_standalone_mode_and_those_of_a_node_on_the_other() {
     let Some(_) = Redis::start(&[]) else { return };
-    let faces: [u16; 2] = free_ports();
+    let modes: [u16; 2] = free_ports();
     let cluster = Cluster::placed(2, PATIENT, |node| {
         node.words.extend([
             "--cluster-port".to_owned(),
-            faces[usize::from(node.name == "node-2")].to_string(),
+            modes[usize::from(node.name == "node-2")].to_string(),
         ]);
     });
     let dir = tempfile::tempdir().unwrap();
@@ -140,9 +140,9 @@ fn redis_cli_gets_all_keys_on_the_plain_face_and_those_of_a_node_on_the_other() 
         [100, 0]
     );
     eventually("the shares add up", || {
-        faces.map(|port| count(port, "--rdb")).iter().sum::<i64>() == 100
+        modes.map(|port| count(port, "--rdb")).iter().sum::<i64>() == 100
     });
-    assert!(summary(&export(faces[0], Path::new("-"), &[])).starts_with("Exported 100 keys"));
+    assert!(summary(&export(modes[0], Path::new("-"), &[])).starts_with("Exported 100 keys"));
 }
 
 #[test]

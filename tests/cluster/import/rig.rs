@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::process::{Node, PATIENCE, eventually, free_ports, program, signal};
+use crate::process::{Node, TIMEOUT, eventually, free_ports, program, signal};
 use crate::skip::skip;
 use crate::wire::{Value, Wire};
 
@@ -190,7 +190,7 @@ impl Importer {
 
     pub fn until(mut self, wanted: &str) -> Importer {
         let deadline =
-            Instant::now() + PATIENCE + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
+            Instant::now() + TIMEOUT + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
         loop {
             let runs = self.child.try_wait().unwrap().is_none();
             if self.said().0.contains(wanted) {

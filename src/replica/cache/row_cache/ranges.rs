@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AT_ONCE, RegionHeads, after, decode, without_hidden};
+use super::{AT_ONCE, RegionRows, after, decode, without_hidden};
 use crate::causality::Cell;
 use crate::model::look::RowPage;
 use crate::model::view::CellScroll;
@@ -14,7 +14,7 @@ use crate::model::{Fault, RowKey};
 use crate::replica::cache::queue_ends::{FEW, QueueEnd};
 use crate::storage::{Space, StoreError, Ticket};
 
-impl RegionHeads<'_> {
+impl RegionRows<'_> {
     /// Rows of a range from one of its ends on, without what clears hide.
     pub(super) fn page(
         &self,
@@ -25,7 +25,7 @@ impl RegionHeads<'_> {
     ) -> Result<RowPage, Fault> {
         let head = RowKey::head_of(from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
         let head = self.cache.load(self.store, &head)?;
-        let rows = match self.near_edge(side, from, to, limit)? {
+        let rows = match self.near_end(side, from, to, limit)? {
             Near::Rows(rows, next) => {
                 let cells = rows
                     .into_iter()
@@ -38,19 +38,19 @@ impl RegionHeads<'_> {
     }
 
     /// What is remembered of the end of an order at which a range begins; else where it has to be read.
-    fn near_edge(
+    fn near_end(
         &self,
         side: QueueEnd,
         from: &Bytes,
         to: &Bytes,
         limit: usize,
     ) -> Result<Near, Fault> {
-        let mut edges = self.state.edges.borrow_mut();
+        let mut queue_ends = self.state.queue_ends.borrow_mut();
         // After a failure more is remembered than may be told.
         let known = if self.cache.committer.has_failed() {
             None
         } else {
-            edges.of(side, from, to)
+            queue_ends.of(side, from, to)
         };
         let Some(edge) = known else {
             return Ok(Near::Range(from.clone(), to.clone()));

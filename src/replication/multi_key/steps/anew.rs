@@ -61,7 +61,7 @@ impl Coordinator {
         let mut ends = element_export::text_of(holds.ends);
         while let Some(first) = from {
             let (page, next) = self
-                .over(&mut rows, task, |view| view.parcels(key, &first))
+                .over(&mut rows, task, |view| view.exported_elements(key, &first))
                 .map_err(odd)?;
             let text = if image.is_some() { "1" } else { "0" };
             let head = [
@@ -97,9 +97,9 @@ impl Gathered {
             .filter(|(row, _)| *row == head)
             .map(|(_, cell)| cell.clone())
             .unwrap_or_default();
-        let mut local = summarize::recount(&cell, &cell);
+        let mut summary = summarize::recount(&cell, &cell);
         for (row, cell) in rows.into_iter().filter(|(row, _)| *row != head) {
-            summarize::count_row(&mut local, &row, &cell, |_, _| 0);
+            summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
             let index = RowKey::split(&row)
                 .and_then(|(tag, _)| summarize::index_of(&head, tag, &row, &cell));
             gathered
@@ -107,7 +107,7 @@ impl Gathered {
                 .extend(index.map(|(row, cell)| (row, Arc::new(cell))));
             gathered.0.insert(row, Arc::new(cell));
         }
-        cell.set_local(Some(Box::new(local)));
+        cell.set_summary(Some(Box::new(summary)));
         gathered.0.insert(head, Arc::new(cell));
         gathered
     }

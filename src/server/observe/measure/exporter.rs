@@ -111,7 +111,7 @@ fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
     page.whole(&r::LAST_SAVE_STATUS, &[], persistence.writable.into());
 }
 
-/// Slots as any node serves them, whichever face its clients use.
+/// Slots as any node serves them, whichever mode its clients use.
 fn cluster(server: &Server, page: &mut MetricsPage) {
     let view = server.node().coordinator.view.load_full();
     let partitions = view.ring.partitions();
