@@ -1,4 +1,4 @@
-//! What a stand-in took for others, and how they get it: hints are delivered to the owners they name, and regions that
+//! Hinted handoff: a stand-in's hints are delivered to the owners they name, and regions that
 //! this node holds without owning them are given back and then forgotten (see rule 4 (handoff)).
 //!
 //! Hints are the fast path for short absences, and losing all of them loses nothing: what makes sure is that owners pull

@@ -1,3 +1,5 @@
+//! Missed updates.
+//!
 //! Rows of which an earlier change did not arrive (see rule 11 (missed updates)).
 //!
 //! Whoever gets a delta that replaces what it never had does not know what that had replaced: an old value may still lie

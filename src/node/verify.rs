@@ -1,4 +1,5 @@
-//! Which partitions have been compared with whom, and when: whatever was verified longest ago is compared next, so that
+//! The anti-entropy schedule: which partitions were compared with which peer, and when.
+//! The one verified longest ago is compared next, so that
 //! every pair of a partition and a co-owner is verified within a period.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Watching the others: pings, what their answers and silences say, and what others say of whoever is silent.
+//! Gossip and failure detection: pings, what their answers and silences say, and what others say of whoever is silent.
 //!
 //! Every node pings every other one. Membership is a small set that people decide on, and liveness must be whether *this*
 //! node reaches a peer, so nothing is gained by asking a few at random and passing rumours on.

@@ -1,4 +1,4 @@
-//! Hints: deltas that a stand-in keeps for owners that are away (paper §4.6), in the order in which they came.
+//! Hints for hinted handoff: deltas that a stand-in keeps for owners that are away (paper §4.6), in the order in which they came.
 //!
 //! ```text
 //! owner (8 bytes) · number (8 bytes)  →  moment in ms (8 bytes) · delta

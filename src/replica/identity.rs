@@ -1,4 +1,4 @@
-//! Who gives this node's dots, and how far it may count: the durable mark.
+//! The actor that issues this node's dots, and its lease on them: the durable mark says how far it may count.
 //!
 //! Dots are never given twice. All regions count on their own, below one ceiling that is on disk, synced, before the
 //! first dot under it is given. After an unclean stop every region goes on above the ceiling of its former life, so

@@ -1,4 +1,4 @@
-//! Forgetting the clocks that ended collections (see rule 2 (range tombstones)).
+//! Collecting range tombstones, the clocks that deleted collections (see rule 2 (range tombstones)).
 //!
 //! A collection is ended by the clock of its coordinator, which stays in the head row: so a replica that gets a row late
 //! knows that it is gone. When every owner has seen the clearing and all that it names, nobody needs it any more, and it

@@ -1,3 +1,5 @@
+//! Peer latency and hedging.
+//!
 //! How fast each peer answers, and what follows from that: how long to wait for one before another is asked the same
 //! (a hedge), and how long one may take before its replica slot is given to a stand-in.
 //!

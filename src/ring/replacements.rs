@@ -1,3 +1,5 @@
+//! Replacement owners.
+//!
 //! Who gets the places of owners that are gone for good before their layout came into force.
 //!
 //! As long as one owner of every region is left, nobody has to: the next plan fills the gaps. Where none is, there is nobody

@@ -1,3 +1,5 @@
+//! Multi-partition scripts.
+//!
 //! Scripts that use keys of several regions: they run where their client is, and each of their commands by itself, as those of
 //! a transaction do then: in order, each exact, together neither isolated nor all or nothing. On a node that is alone nothing
 //! comes in between on its thread.

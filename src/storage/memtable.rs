@@ -1,4 +1,4 @@
-//! Rows that are in the write-ahead log and not yet in sorted tables, in order.
+//! The memtable: rows that are in the write-ahead log and not yet in sorted tables, in order.
 //!
 //! One [`Memtable`] belongs to one segment. A row is a slice of the frame that went to the write-ahead log: nothing is copied and
 //! memory is bounded by the segment's size, also when one row is written again and again.

@@ -1,4 +1,4 @@
-//! The digest by which two replicas find where their rows of a region differ.
+//! The Merkle tree: the digest by which two replicas find where their rows of a region differ.
 //!
 //! Three levels: a root, 32 branches, 1,024 leaves. A leaf stands for a range of tokens and is the XOR of the hashes of
 //! the rows in it, so adding and taking away a row is the same operation, order does not matter and equal sets are equal

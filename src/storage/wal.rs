@@ -1,4 +1,5 @@
-//! The write-ahead log: what was written, in order, in segments on disk, until tables have it.
+//! The write-ahead log (WAL): what was written, in order, in segments on disk, until tables have it.
+//! Its directory and its metrics are called `journal`.
 //!
 //! A batch is one frame and one `write(2)`, so it survives the end of the process when [`Wal::append`] returns; a
 //! [`Wal::sync`] makes it survive the machine, beside appends that go on meanwhile. A segment is made, synced and

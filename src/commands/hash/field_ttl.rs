@@ -1,3 +1,5 @@
+//! Field TTL.
+//!
 //! Fields that end by themselves: the HEXPIRE family of Redis 7.4, and HGETEX, HSETEX and HGETDEL of Redis 8.
 
 use bytes::Bytes;

@@ -1,3 +1,5 @@
+//! Single-partition scripts.
+//!
 //! A script over a draft: all its keys lie in one region, which is held while it runs. So it sees its own writes, nobody
 //! sees half of it, and what it did is one delta. An error in the middle leaves what was written before, as in Redis.
 //!

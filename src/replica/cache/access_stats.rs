@@ -1,3 +1,5 @@
+//! Access statistics (LRU, LFU).
+//!
 //! When keys were last used, and how often: what OBJECT IDLETIME and FREQ answer, and redis-cli finds hot keys by.
 //!
 //! A table of fixed size by hash, of which a key has one place: who shares it takes it away. So it knows the latest, it

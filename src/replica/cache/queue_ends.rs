@@ -1,3 +1,5 @@
+//! The queue-end cache.
+//!
 //! What lies at the ends of collections, so that whoever eats one from an end neither searches nor wades through what was
 //! eaten before.
 //!

@@ -1,3 +1,5 @@
+//! The row cache.
+//!
 //! The cache of hot head rows, decoded. Bounded by `maxmemory`; what is not yet committed stays in it, because the store
 //! does not have it.
 //!

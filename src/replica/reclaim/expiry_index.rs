@@ -1,3 +1,5 @@
+//! The expiry index.
+//!
 //! When the keys of a region end, in order: what is due is found without a look at what is not.
 //!
 //! An entry is a time and a token, 16 bytes and about 30 with what the map takes, only for keys that have an end; made anew

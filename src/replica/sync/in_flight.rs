@@ -1,3 +1,5 @@
+//! Syncs in flight.
+//!
 //! What others bring while a region is pulled from a peer.
 //!
 //! A pull ends with joining what the peer knew when it began (see rule 1 (clock join)): every row was compared, so

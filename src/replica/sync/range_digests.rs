@@ -1,3 +1,5 @@
+//! Range digests.
+//!
 //! Where the rows of two replicas differ, found by digests of ever shorter key ranges.
 //!
 //! A leaf of the Merkle tree may hold a collection of millions of rows. The side that pulls reads its rows once, cuts them

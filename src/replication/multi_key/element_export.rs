@@ -1,3 +1,5 @@
+//! Element export.
+//!
 //! Commands that only nodes send, each about one key at its coordinator: what a key holds, taken out a page at a time and
 //! written under another name. No client can name them.
 

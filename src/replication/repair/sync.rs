@@ -1,4 +1,4 @@
-//! Two replicas making a region equal: the one mechanism that heals everything (see rule 1 (clock join)).
+//! Anti-entropy: two replicas make a region equal. The one mechanism that heals everything (see rule 1 (clock join)).
 //!
 //! This side pulls: it takes the peer's clock and tree as of one moment, compares trees, fetches the rows of leaves that
 //! differ, merges them, and joins that first clock when all of them are merged. The peer pulls from here likewise. A

@@ -1,4 +1,4 @@
-//! Failover logs: scripts whose commands are run one by one, since their keys lie in several partitions, and which another node
+//! Script failover: scripts whose commands are run one by one, since their keys lie in several partitions, and which another node
 //! finishes if the one that runs them ends in the middle. Half of such a script is worse than none.
 //!
 //! ```text

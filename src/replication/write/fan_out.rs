@@ -1,4 +1,4 @@
-//! Telling the replica slots of a region what changed: owners are sent the delta, stand-ins are sent it to keep, and whoever fails
+//! The fan-out of a write to a sloppy quorum: owners are sent the delta, stand-ins are sent it to keep, and whoever fails
 //! or is slow is replaced by the next stand-in of the preference list (paper §4.6).
 //!
 //! ```text

@@ -1,7 +1,7 @@
-//! Idempotent writes: writes of which it matters that they are done once, although the coordinator that they are sent to may end before
+//! Idempotency: writes that must be done only once, although the coordinator that they are sent to may end before
 //! it answers. Those are the writes of scripts whose keys lie in several partitions: half of such a script is worse than none.
 //!
-//! An idempotent write has a number. Replicas remember it with the reply, for a while, as the coordinator tells it with the change. When
+//! An idempotent write has an id. Replicas remember it with the reply, for a while, as the coordinator tells it with the change. When
 //! the coordinator falls silent, the idempotent write is sent to the next one, which asks all others: whoever has heard of it has the
 //! change and the reply. If nobody has, it is done now.
 //!

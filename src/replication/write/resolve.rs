@@ -1,3 +1,5 @@
+//! Conflict resolution.
+//!
 //! A write whose coordinator was deposed, or that met versions which it had not seen, is not answered yet (see
 //! rule 7 (terms)). The coordinator takes a new term if it needs one, hears of the rows again, and looks at what became
 //! of what it wrote:
