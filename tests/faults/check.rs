@@ -105,7 +105,7 @@ pub fn check_own_reads(ops: &[Op]) -> Result<(), String> {
             }
             (Deed::Set(_) | Deed::Delete, Outcome::Done) => last = op.value().cloned(),
             (Deed::Set(_) | Deed::Delete, Outcome::Unknown) => {
-                drop(unknown.insert(op.value().cloned()))
+                unknown.insert(op.value().cloned());
             }
             _ => {}
         }
