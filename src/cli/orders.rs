@@ -11,16 +11,16 @@ use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
 use super::backup;
-use super::client::{Client, field, int, items, text};
+use super::client::{NodeClient, field, int, items, text};
 use super::raw_words;
 use super::survey::{Entrance, connect};
 use crate::resp::Reply;
-use crate::server::survey::status::{bytes, duration, table};
+use crate::server::observe::survey::status::{bytes, duration, table};
 
 /// How often to ask how a change gets on.
 const LOOK: Duration = Duration::from_millis(300);
 /// How long a node that has just come may take until the change begins that gives it its part.
-const JOIN_PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Characters of the bar that shows it.
 const BAR: usize = 30;
 
@@ -161,11 +161,11 @@ impl Order {
         }
     }
 
-    async fn give(&self, client: &mut Client, entrance: &Entrance) -> io::Result<bool> {
+    async fn give(&self, client: &mut NodeClient, entrance: &Entrance) -> io::Result<bool> {
         let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         match words[..] {
             ["transfers"] if !self.json => {
-                let until = Instant::now() + JOIN_PATIENCE;
+                let until = Instant::now() + JOIN_TIMEOUT;
                 loop {
                     self.follow(client).await?;
                     let layout = client.ask(&["DYNAMO.LAYOUT"])?;
@@ -224,7 +224,12 @@ impl Order {
     ///
     /// # Errors
     /// Another one that was begun elsewhere at the same time has won: only then is it known.
-    async fn change(&self, client: &mut Client, plan: &[&str], begin: &[&str]) -> io::Result<bool> {
+    async fn change(
+        &self,
+        client: &mut NodeClient,
+        plan: &[&str],
+        begin: &[&str],
+    ) -> io::Result<bool> {
         let plan = client.ask(plan)?;
         self.show(&plan);
         if !self.yes && !agrees()? {
@@ -244,7 +249,7 @@ impl Order {
     }
 
     /// Begins a change, or stages it and has it come next while another one is on its way.
-    async fn begin(&self, client: &mut Client, change: &[&str]) -> io::Result<()> {
+    async fn begin(&self, client: &mut NodeClient, change: &[&str]) -> io::Result<()> {
         let mut words = change;
         while let Err(error) = client.ask(words) {
             if !error.to_string().contains("is on its way") {
@@ -283,7 +288,7 @@ impl Order {
     }
 
     /// Waits until a change is over, and tells people how it gets on. On a terminal that is one line.
-    async fn follow(&self, client: &mut Client) -> io::Result<()> {
+    async fn follow(&self, client: &mut NodeClient) -> io::Result<()> {
         let (live, mut last) = (io::stderr().is_terminal(), String::new());
         loop {
             let transfers = client.ask(&["DYNAMO.TRANSFERS"])?;
@@ -303,7 +308,7 @@ impl Order {
     }
 }
 
-fn ask(client: &mut Client, words: &[&str]) -> io::Result<Reply> {
+fn ask(client: &mut NodeClient, words: &[&str]) -> io::Result<Reply> {
     let name = format!("DYNAMO.{}", words[0]);
     client.ask(&[&[name.as_str()][..], &words[1..]].concat())
 }

@@ -12,8 +12,8 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::call::Call;
-use super::spec::{Group, Spec};
+use super::core::call::Call;
+use super::core::spec::{Group, Spec};
 use super::zset;
 use super::{hash, list, stream};
 use crate::base::kind::Kind;
@@ -289,7 +289,7 @@ fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
             .collect();
     }
     let count = |cell: &Cell, kind| {
-        cell.local()
+        cell.summary()
             .and_then(|local| local.part(kind))
             .map_or(0, |part| part.count)
     };
@@ -335,11 +335,11 @@ fn own_event(spec: &Spec) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::harness::Replica;
+    use crate::commands::harness::TestReplica;
 
     /// Names of the events of a line on top of what others made of `k`, as far as they are about that key.
     fn events(before: &[&str], line: &str) -> Vec<Bytes> {
-        let mut replica = Replica::new(1);
+        let mut replica = TestReplica::new(1);
         before.iter().for_each(|line| drop(replica.run(line)));
         replica.now += 10;
         replica

@@ -10,17 +10,19 @@ use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
 use redynamo::base::kind::Kind;
 use redynamo::causality::context::{ContextKey, Sealer};
 use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
-use redynamo::commands::errors::DB_OUT_OF_RANGE;
+use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
+use redynamo::commands::core::session::ClientMode;
+use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
 use redynamo::commands::scripting::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
-use redynamo::commands::session::Face;
-use redynamo::commands::spec::{ClusterCall, Run};
 use redynamo::commands::{Call, CommandError, Session, list, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
-use redynamo::model::{Draft, DraftContext, Fault, Heads, Look, RowKey, View, reindex, settle};
+use redynamo::model::{
+    Draft, DraftContext, Fault, Look, RowKey, RowSource, View, reindex, summarize,
+};
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;
 
@@ -38,7 +40,7 @@ struct Rows {
     draws: u64,
 }
 
-impl Heads for Rows {
+impl RowSource for Rows {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         Ok(self.shown(row))
     }
@@ -84,7 +86,7 @@ impl Rows {
         cell
     }
 
-    /// A door without locks: takes in a change of rows, heads before others, and counts their keys anew.
+    /// An apply path without locks: takes in a change of rows, heads before others, and counts their keys anew.
     fn take_in(&mut self, changes: &[(Bytes, RowChange)]) {
         let (heads, others): (Vec<_>, Vec<_>) =
             changes.iter().partition(|(row, _)| RowKey::is_head(row));
@@ -102,8 +104,8 @@ impl Rows {
                 hides.as_ref().filter(|_| head != *row),
                 change,
             );
-            if head == *row && settle::fresh_clears(&before, &cell).next().is_some() {
-                let clear = settle::cleared_by(&before, &cell);
+            if head == *row && summarize::fresh_clears(&before, &cell).next().is_some() {
+                let clear = summarize::cleared_by(&before, &cell);
                 for (row, cell) in
                     reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory")
                 {
@@ -112,14 +114,14 @@ impl Rows {
                         false => self.cells.insert(row, cell),
                     };
                 }
-                let mut local = settle::recount(&before, &cell);
-                local.hidden = local
+                let mut summary = summarize::recount(&before, &cell);
+                summary.hidden = summary
                     .hidden
                     .filter(|_| self.rows_of(&head).next().is_some());
-                cell.set_local(Some(Box::new(local)));
+                cell.set_summary(Some(Box::new(summary)));
             }
             if let Some((tag, _)) = RowKey::split(row) {
-                let index = |cell: &Cell| settle::index_of(&head, tag, row, cell);
+                let index = |cell: &Cell| summarize::index_of(&head, tag, row, cell);
                 index(&before)
                     .into_iter()
                     .for_each(|(row, _)| drop(self.cells.remove(&row)));
@@ -145,11 +147,11 @@ impl Rows {
 
     fn count(&mut self, head: Bytes) {
         let mut cell = Cell::clone(&self.shown(&head));
-        let mut local = settle::recount(&cell, &cell);
+        let mut summary = summarize::recount(&cell, &cell);
         for row in self.rows_of(&head).cloned().collect::<Vec<_>>() {
-            settle::count_row(&mut local, &row, &self.shown(&row), |_, _| 0);
+            summarize::count_row(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
-        cell.set_local(Some(Box::new(local)));
+        cell.set_summary(Some(Box::new(summary)));
         match cell.is_blank() {
             true => self.cells.remove(&head),
             false => self.cells.insert(head, Arc::new(cell)),
@@ -171,11 +173,11 @@ impl lua::Overseer for Nobody {
 
 /// A script's commands, each by itself.
 struct Plain<'a> {
-    replica: &'a mut Replica,
+    replica: &'a mut TestReplica,
     read_only: bool,
 }
 
-impl lua::Host for Plain<'_> {
+impl lua::ScriptHost for Plain<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         Called::Answered(match verify(&args, self.read_only) {
             Ok(_) => self.replica.call(&args),
@@ -192,7 +194,7 @@ impl lua::Host for Plain<'_> {
 pub type News = (Db, Bytes, RowChange);
 
 /// A replica of everything.
-pub struct Replica {
+pub struct TestReplica {
     /// Who gives its dots.
     pub actor: ActorId,
     /// Wall time in milliseconds.
@@ -209,10 +211,10 @@ pub struct Replica {
     scripts: BTreeMap<Bytes, Program>,
 }
 
-impl Replica {
+impl TestReplica {
     /// An empty replica.
-    pub fn new(actor: u64) -> Replica {
-        Replica {
+    pub fn new(actor: u64) -> TestReplica {
+        TestReplica {
             actor: ActorId(actor),
             now: 1_000_000,
             session: Session::new(1, String::new(), String::new(), true),
@@ -242,7 +244,7 @@ impl Replica {
     pub fn events_of(&mut self, line: &str) -> Vec<Event> {
         let args = inline::split(line.as_bytes()).expect("balanced quotes");
         let spec = resolve(&args).expect("a command");
-        let Run::Write(run) = spec.run else {
+        let Handler::Write(run) = spec.run else {
             return Vec::new();
         };
         let call = Call { spec, args: &args };
@@ -255,7 +257,7 @@ impl Replica {
     }
 
     /// Tells `other` all that changed here since the last time.
-    pub fn tell(&mut self, other: &mut Replica) {
+    pub fn tell(&mut self, other: &mut TestReplica) {
         other.hear(&self.news());
     }
 
@@ -289,29 +291,34 @@ impl Replica {
         let spec = resolve(args)?;
         let call = Call { spec, args };
         match spec.run {
-            _ if spec.strays.is_some_and(|strays| strays(&call)) => self.sort(&call),
-            Run::Read(run) => self.view(self.session.db, |view| run(&call, view)),
-            Run::Write(run) => {
+            _ if spec
+                .reads_undeclared_keys
+                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(&call)) =>
+            {
+                self.sort(&call)
+            }
+            Handler::Read(run) => self.view(self.session.db, |view| run(&call, view)),
+            Handler::Write(run) => {
                 let reply = self.edit(self.session.db, |draft| run(&call, draft))?;
                 // Nobody else is there to bring something: its time passes.
                 let waits = spec.waits.filter(|_| self.session.multi.is_none());
                 let waits =
-                    waits.is_some_and(|waits| matches!((waits.patience)(&call), Ok(Some(_))));
+                    waits.is_some_and(|waits| matches!((waits.timeout)(&call), Ok(Some(_))));
                 Ok(if waits && reply == Reply::Nil {
                     Reply::NilArray
                 } else {
                     reply
                 })
             }
-            Run::Cluster(run) => self.sweep(run(&call, &self.session)?),
-            Run::Prefix(run) => {
+            Handler::Cluster(run) => self.sweep(run(&call, &self.session)?),
+            Handler::Prefix(run) => {
                 let (_, at) = run(&call)?;
                 self.answer(&args[at..])
             }
-            Run::Script(run) => self.script(run(&call)?, args),
-            Run::Session(run) => run(&call, &mut self.session, &self.host),
-            Run::Node(run) => run(&call, &self.session, &self.host),
-            Run::Container => {
+            Handler::Script(run) => self.script(run(&call)?, args),
+            Handler::Session(run) => run(&call, &mut self.session, &self.host),
+            Handler::Node(run) => run(&call, &self.session, &self.host),
+            Handler::Container => {
                 unreachable!("a container without a subcommand has a wrong number of arguments")
             }
         }
@@ -468,12 +475,16 @@ impl Replica {
             Script::Function(_) => return Err("ERR Function not found".into()),
         };
         self.scripts.insert(program.sha.clone(), program.clone());
-        if let Some(refused) = forbidden(program.permissions, called.read_only, Face::Plain) {
+        if let Some(refused) = forbidden(
+            program.permissions,
+            called.read_only,
+            ClientMode::Standalone,
+        ) {
             return Ok(refused);
         }
         let read_only = called.read_only || program.permissions.no_writes;
         let (session, end) = (self.session.clone(), called.keys.end);
-        let run = lua::Run {
+        let run = lua::ScriptInput {
             program: &program,
             function: None,
             keys: &args[called.keys],
@@ -591,11 +602,11 @@ impl Replica {
         if holds.kind().is_none() {
             return Ok(false);
         }
-        let (image, mut parcels) = (self.view(db, |view| view.image(key))?, Vec::new());
+        let (image, mut exported_elements) = (self.view(db, |view| view.image(key))?, Vec::new());
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (page, next) = self.view(db, |view| view.parcels(key, &first))?;
-            parcels.extend(page);
+            let (page, next) = self.view(db, |view| view.exported_elements(key, &first))?;
+            exported_elements.extend(page);
             from = next;
         }
         self.edit(to, |draft| {
@@ -607,7 +618,7 @@ impl Replica {
                 draft.put_image(name, image)?;
             }
             draft.end_at(name, holds.text, holds.ends)?;
-            draft.put_parcels(name, parcels)?;
+            draft.put_exported_elements(name, exported_elements)?;
             Ok(true)
         })
     }

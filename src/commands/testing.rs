@@ -9,15 +9,15 @@ use bytes::{Bytes, BytesMut};
 
 use redynamo::base::glob;
 use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
-use redynamo::commands::connection::WRONG_PASSWORD;
-use redynamo::commands::facts::{
+use redynamo::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use redynamo::commands::host::{Host, Pause};
-use redynamo::commands::operate::Asked;
-use redynamo::commands::pubsub::News;
-use redynamo::commands::session::{Session, Subscription};
-use redynamo::commands::spec::Run;
+use redynamo::commands::core::host::{Host, Pause};
+use redynamo::commands::core::session::{Session, Subscription};
+use redynamo::commands::core::spec::Handler;
+use redynamo::commands::dynamo::operate::OperatorRequest;
+use redynamo::commands::node::connection::WRONG_PASSWORD;
+use redynamo::commands::node::pubsub::News;
 use redynamo::commands::{Answer, Call, CommandError, resolve};
 use redynamo::resp::{Reply, encode};
 
@@ -45,7 +45,7 @@ pub struct FakeHost {
     pub stopping: AtomicBool,
     pub resets: AtomicUsize,
     pub syncs: AtomicUsize,
-    pub asked: Mutex<Option<Asked>>,
+    pub asked: Mutex<Option<OperatorRequest>>,
     pub refuses: AtomicBool,
     pub debug: &'static str,
     pub monitor: Mutex<Option<u64>>,
@@ -194,7 +194,7 @@ impl Host for FakeHost {
     fn allocator_report(&self) -> Option<String> {
         None
     }
-    fn operate(&self, asked: &Asked) -> Result<Reply, String> {
+    fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         if self.refuses.load(Relaxed) {
             return Err("ERR not here".into());
         }
@@ -273,8 +273,8 @@ impl Bench {
         self.session.admits(spec)?;
         let call = Call { spec, args };
         match spec.run {
-            Run::Session(run) => run(&call, &mut self.session, &self.host),
-            Run::Node(run) => run(&call, &self.session, &self.host),
+            Handler::Session(run) => run(&call, &mut self.session, &self.host),
+            Handler::Node(run) => run(&call, &self.session, &self.host),
             _ => panic!("{} does not run on a connection or node", spec.full_name()),
         }
     }

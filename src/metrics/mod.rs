@@ -2,7 +2,7 @@
 //! `_bytes` are the only ones, `_total` marks counters, `_info` what is always 1.
 //!
 //! What is counted on the way of a request is a plain atomic here ([`COUNTS`], [`SPLITS`], [`TIMES`]); everything else
-//! ([`FAMILIES`]) is looked up when somebody asks. Both come together on a [`Page`], made anew for each scrape, so that a request never pays for a
+//! ([`FAMILIES`]) is looked up when somebody asks. Both come together on a [`MetricsPage`], made anew for each scrape, so that a request never pays for a
 //! registry and no series outlives what it describes.
 //!
 //! Deliberately absent: labels whose values clients or their number choose (keys, clients, addresses).
@@ -14,7 +14,7 @@ mod times;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use page::{Page, Timings};
+pub use page::{MetricsPage, Timings};
 pub use times::{BUCKETS_US, Times, bucket_of};
 
 /// Whether anything is counted on the way of a request; not only where the cost of that is measured.
@@ -22,7 +22,7 @@ pub const COUNTS_ANYTHING: bool = !cfg!(feature = "unmeasured");
 
 /// How a metric behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum MetricKind {
     /// It only grows, until it is reset.
     Counter,
     /// The same, with fractions.
@@ -39,7 +39,7 @@ pub struct Metric {
     /// As Prometheus knows it.
     pub name: &'static str,
     /// How it behaves.
-    pub kind: Kind,
+    pub kind: MetricKind,
     /// Names of its labels.
     pub labels: &'static [&'static str],
     /// One sentence.
@@ -58,7 +58,7 @@ impl Count {
         Count {
             metric: Metric {
                 name,
-                kind: Kind::Counter,
+                kind: MetricKind::Counter,
                 labels: &[],
                 help,
             },
@@ -118,7 +118,7 @@ impl Split {
         );
         let metric = Metric {
             name,
-            kind: Kind::Counter,
+            kind: MetricKind::Counter,
             labels,
             help,
         };
@@ -191,7 +191,7 @@ pub enum Acknowledged {
     /// A stand-in, in an owner's place.
     StandIn,
     /// Somebody who does not count in quorums.
-    Uncounted,
+    NonVoting,
 }
 
 /// Somebody had a write when it was answered.
@@ -251,7 +251,7 @@ macro_rules! times {
 macro_rules! families {
     ($($name:ident: $kind:ident = $text:literal $labels:expr, $help:literal;)*) => {
         $(#[doc = $help] pub static $name: Metric =
-            Metric { name: $text, kind: Kind::$kind, labels: &$labels, help: $help };)*
+            Metric { name: $text, kind: MetricKind::$kind, labels: &$labels, help: $help };)*
 
         /// Everything that is looked up when somebody asks.
         pub static FAMILIES: &[&Metric] = &[$(&$name),*];
@@ -262,7 +262,7 @@ use families;
 counts! {
     FORWARDS = "redynamo_forwards_total", "Commands sent on to their coordinator.";
     SECOND_HOPS = "redynamo_second_hops_total", "Of these, commands that had been sent on once before, by a node that did not know better.";
-    NUDGES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
+    SLOT_REFRESHES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
     TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections that were refused for their TLS, or for the lack of it.";
     PUBLISHED = "redynamo_published_total", "Messages published at this node, keyspace events among them.";
     HEDGED_READS = "redynamo_hedged_reads_total", "Replicas asked in addition because another took long.";
@@ -351,9 +351,9 @@ families! {
     TRANSFERS_ETA: Gauge = "redynamo_transfer_eta_seconds" [], "How long that will take if it goes on as it did; 0 if nothing is left or nothing is known.";
     LAYOUT_LEFT: Gauge = "redynamo_layout_partitions_left" [], "Partitions whose owners are to change and have not yet.";
 
-    ADMISSION_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Bytes a second that background work may take now.";
-    ADMISSION_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for why background work may take that: idle, growing, latency, floor, listening, unlimited.";
-    ADMISSION_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Time that background work was held back for, all of it together.";
+    THROTTLE_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Bytes a second that background work may take now.";
+    THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for why background work may take that: idle, growing, latency, floor, listening, unlimited.";
+    THROTTLE_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Time that background work was held back for, all of it together.";
     FOREGROUND: Gauge = "redynamo_foreground_p99_seconds" [], "What 99 of 100 commands did not exceed lately; 0 if there were few.";
     FOREGROUND_CALM: Gauge = "redynamo_foreground_calm_p99_seconds" [], "The same without background work; 0 if that is not known.";
     FOREGROUND_LIMIT: Gauge = "redynamo_foreground_limit_p99_seconds" [], "What background work leaves to the foreground; 0 if that is not known.";
@@ -389,8 +389,8 @@ families! {
     COMMIT_UNSYNCED: Gauge = "redynamo_commit_unsynced_submissions" [], "Changes that are in the store and not forced to disk yet.";
 
     STORAGE_DISK_BYTES: Gauge = "redynamo_storage_disk_bytes" [], "Bytes on disk, journals included.";
-    STORAGE_JOURNAL_BYTES: Gauge = "redynamo_storage_journal_bytes" [], "Bytes of journals on disk.";
-    STORAGE_JOURNALS: Gauge = "redynamo_storage_journals" [], "Journals on disk.";
+    STORAGE_WAL_BYTES: Gauge = "redynamo_storage_journal_bytes" [], "Bytes of journals on disk.";
+    STORAGE_WAL_SEGMENTS: Gauge = "redynamo_storage_journals" [], "Journals on disk.";
     STORAGE_MEMTABLE_BYTES: Gauge = "redynamo_storage_memtable_bytes" [], "Bytes of rows in memory that are not in sorted files yet.";
     STORAGE_FLUSHES_PENDING: Gauge = "redynamo_storage_flushes_pending" [], "Full journals whose rows wait to be written into sorted files.";
     STORAGE_TABLES: Gauge = "redynamo_storage_tables" [], "Sorted files on disk.";
@@ -446,7 +446,7 @@ mod tests {
                     .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_'),
                 "{name}"
             );
-            let counts = matches!(kind, Kind::Counter | Kind::Fractions);
+            let counts = matches!(kind, MetricKind::Counter | MetricKind::Fractions);
             assert_eq!(
                 name.ends_with("_total"),
                 counts,
@@ -472,7 +472,7 @@ mod tests {
             let is_duration = name.contains("_seconds") && !is_gauge;
             assert_eq!(
                 is_duration,
-                matches!(kind, Kind::Histogram | Kind::Fractions),
+                matches!(kind, MetricKind::Histogram | MetricKind::Fractions),
                 "{name}"
             );
         }

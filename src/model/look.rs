@@ -9,11 +9,11 @@ use smallvec::SmallVec;
 use super::image::Image;
 use super::order;
 use super::row::RowKey;
-use super::view::{Fault, Scroll, View};
+use super::view::{CellScroll, Fault, View};
 use super::visible::Visible;
-use crate::base::kind::{Kind, Role, Tag};
+use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::expiry::{Deadline, of_whole};
-use crate::causality::{Cell, Part, Payload, Version};
+use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// Rows of a page where nobody says how many: enough that most collections are one page.
 pub const PAGE: usize = 256;
@@ -23,18 +23,18 @@ pub const NEAR: u64 = 32;
 
 /// What a key holds at a moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holds {
+pub struct KeyContents {
     /// A string or counter.
     pub text: bool,
     /// Collections, ascending by kind.
-    pub parts: SmallVec<[Held; 1]>,
+    pub parts: SmallVec<[HeldKind; 1]>,
     /// When the collections end.
     pub ends: Deadline,
 }
 
 /// What a key holds of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldKind {
     /// Which kind.
     pub kind: Kind,
     /// How many elements.
@@ -43,7 +43,7 @@ pub struct Held {
     pub hidden_until: Option<u64>,
 }
 
-impl Holds {
+impl KeyContents {
     /// The kind that answers plain commands: of several the greatest. None when the key is absent.
     pub fn kind(&self) -> Option<Kind> {
         self.parts
@@ -53,7 +53,7 @@ impl Holds {
     }
 
     /// What there is of `kind`.
-    pub fn part(&self, kind: Kind) -> Option<Held> {
+    pub fn part(&self, kind: Kind) -> Option<HeldKind> {
         self.parts.iter().copied().find(|held| held.kind == kind)
     }
 }
@@ -62,10 +62,10 @@ impl Holds {
 /// they are reaped.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = of_whole(head.versions()).ms().filter(|ms| *ms < now);
-    let there = |part: &&Part| part.is_there() && past.is_none_or(|past| part.latest > past);
+    let there = |part: &&KindSummary| part.is_there() && past.is_none_or(|past| part.latest > past);
     let last = head
-        .local()
-        .and_then(|local| local.parts.iter().rfind(there));
+        .summary()
+        .and_then(|summary| summary.parts.iter().rfind(there));
     let text = || Visible::of(head.versions(), now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
 }
@@ -86,10 +86,10 @@ pub fn has_ended(head: &Cell, now: u64) -> bool {
 /// When something of a key ends next, as far as its head row tells.
 pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
-    let Some(local) = head.local() else {
+    let Some(summary) = head.summary() else {
         return text;
     };
-    let there = || local.parts.iter().filter(|part| part.is_there());
+    let there = || summary.parts.iter().filter(|part| part.is_there());
     let whole = of_whole(head.versions())
         .ms()
         .filter(|_| there().next().is_some());
@@ -145,7 +145,7 @@ pub type Elements = (Vec<Element>, Option<Bytes>);
 
 /// A row of a collection, to be written under another name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parcel {
+pub struct ExportedElement {
     /// What it is.
     pub tag: Tag,
     /// Its element.
@@ -155,26 +155,30 @@ pub struct Parcel {
 }
 
 /// What is known of each kind.
-pub type Parts = SmallVec<[Part; 1]>;
+pub type Parts = SmallVec<[KindSummary; 1]>;
 
 /// What a key's head row tells.
-pub struct Known {
+pub struct HeadFacts {
     /// The row.
     pub head: Arc<Cell>,
-    /// What is known of the key's collections, where a draft has changed them: else it is what the row's local facts say.
+    /// What is known of the key's collections, where a draft has changed them: else it is what the row's key summary says.
     pub changed: Option<Parts>,
 }
 
-impl Known {
+impl HeadFacts {
     /// What is known of the key's collections, all deadlines aside.
-    pub fn parts(&self) -> &[Part] {
-        let stored = || self.head.local().map_or(&[][..], |local| &local.parts);
+    pub fn parts(&self) -> &[KindSummary] {
+        let stored = || {
+            self.head
+                .summary()
+                .map_or(&[][..], |summary| &summary.parts)
+        };
         self.changed.as_deref().unwrap_or_else(stored)
     }
 }
 
-/// Parcels of a page, and where to go on if there may be more.
-pub type Parcels = (Vec<Parcel>, Option<Bytes>);
+/// Exported elements of a page, and where to go on if there may be more.
+pub type ExportedElements = (Vec<ExportedElement>, Option<Bytes>);
 
 /// Reading a key's rows.
 pub trait Look {
@@ -197,24 +201,24 @@ pub trait Look {
     /// The same from the end: descending, and with them, if there may be more, the row before which to go on.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// See [`Heads::outermost`](super::Heads::outermost).
+    /// See [`RowSource::outermost`](super::RowSource::outermost).
     fn outermost_row(
         &mut self,
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault>;
 
-    /// See [`Heads::rank`](super::Heads::rank).
+    /// See [`RowSource::rank`](super::RowSource::rank).
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
 
-    /// See [`Heads::at_rank`](super::Heads::at_rank).
+    /// See [`RowSource::at_rank`](super::RowSource::at_rank).
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// A key's head row, and what is known of its collections.
-    fn known(&mut self, key: &[u8]) -> Result<Known, Fault>;
+    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault>;
 
     /// What is known of the key's part of `kind`.
-    fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<Part>, Fault> {
+    fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
         Ok(self
             .known(key)?
             .parts()
@@ -224,7 +228,7 @@ pub trait Look {
     }
 
     /// What `key` holds.
-    fn holds(&mut self, key: &[u8]) -> Result<Holds, Fault> {
+    fn holds(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
         let (known, now) = (self.known(key)?, self.now());
         let text = Visible::of(known.head.versions(), now).is_some();
         let ends = of_whole(known.head.versions());
@@ -233,7 +237,7 @@ pub trait Look {
         for part in known.parts() {
             parts.extend(self.held(key, part, past)?);
         }
-        Ok(Holds {
+        Ok(KeyContents {
             text,
             ends: if parts.is_empty() {
                 Deadline::Never
@@ -245,13 +249,18 @@ pub trait Look {
     }
 
     /// What is to be seen of a part whose deadline has passed at `past`, if it has.
-    fn held(&mut self, key: &[u8], part: &Part, past: Option<u64>) -> Result<Option<Held>, Fault> {
+    fn held(
+        &mut self,
+        key: &[u8],
+        part: &KindSummary,
+        past: Option<u64>,
+    ) -> Result<Option<HeldKind>, Fault> {
         let (kind, now) = (part.kind, self.now());
         let hidden_until = past.filter(|past| part.latest > *past);
         if !part.is_there() || (past.is_some() && hidden_until.is_none()) {
             return Ok(None);
         }
-        let held = Held {
+        let held = HeldKind {
             kind,
             count: part.count,
             hidden_until,
@@ -273,7 +282,7 @@ pub trait Look {
                 count
             }
         };
-        Ok((count > 0 || part.side > 0).then_some(Held { count, ..held }))
+        Ok((count > 0 || part.side > 0).then_some(HeldKind { count, ..held }))
     }
 
     /// Names of elements that had ends of their own, which have passed, and that are not reaped yet; at most so many.
@@ -306,7 +315,7 @@ pub trait Look {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] when plain commands find another kind there.
-    fn open(&mut self, key: &[u8], kind: Kind) -> Result<Option<Held>, Fault> {
+    fn open(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
         let holds = self.holds(key)?;
         match holds.kind() {
             None => Ok(None),
@@ -316,7 +325,12 @@ pub trait Look {
     }
 
     /// An element of what was opened, if it is there.
-    fn element(&mut self, key: &[u8], held: Held, name: &[u8]) -> Result<Option<Element>, Fault> {
+    fn element(
+        &mut self,
+        key: &[u8],
+        held: HeldKind,
+        name: &[u8],
+    ) -> Result<Option<Element>, Fault> {
         self.beside(key, held, held.kind.tag(), name)
     }
 
@@ -324,7 +338,7 @@ pub trait Look {
     fn beside(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
@@ -340,7 +354,7 @@ pub trait Look {
     fn page(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
@@ -351,7 +365,7 @@ pub trait Look {
     fn page_of(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
         limit: usize,
@@ -372,7 +386,7 @@ pub trait Look {
     fn page_back(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
@@ -383,7 +397,7 @@ pub trait Look {
     fn page_back_of(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
         limit: usize,
@@ -400,7 +414,12 @@ pub trait Look {
     }
 
     /// The first element of what was opened, or the last, if it is known without reading any: else a page tells.
-    fn outermost(&mut self, key: &[u8], held: Held, last: bool) -> Result<Option<Element>, Fault> {
+    fn outermost(
+        &mut self,
+        key: &[u8],
+        held: HeldKind,
+        last: bool,
+    ) -> Result<Option<Element>, Fault> {
         let (kin, now) = (
             RowKey::element(&self.head_row(key), held.kind.tag(), b""),
             self.now(),
@@ -415,7 +434,7 @@ pub trait Look {
     }
 
     /// How many rows of `tag` stand before `name`, be it there or not, of what was opened.
-    fn rank(&mut self, key: &[u8], held: Held, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
+    fn rank(&mut self, key: &[u8], held: HeldKind, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
         if held.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
         }
@@ -440,7 +459,7 @@ pub trait Look {
     fn at_rank(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
@@ -485,7 +504,7 @@ pub trait Look {
     }
 
     /// How many rows of `tag` lie in a span of what was opened.
-    fn count_in(&mut self, key: &[u8], held: Held, tag: Tag, span: Span) -> Result<u64, Fault> {
+    fn count_in(&mut self, key: &[u8], held: HeldKind, tag: Tag, span: Span) -> Result<u64, Fault> {
         let before = if span.from.is_empty() {
             0
         } else {
@@ -499,7 +518,7 @@ pub trait Look {
 
     /// All that is to be seen of a key's collections, of every kind, a page at a time: `from` is where the one before said
     /// to go on, empty to begin with. Those of a page are in the order in which they were put: what is made of them has it too.
-    fn parcels(&mut self, key: &[u8], from: &Bytes) -> Result<Parcels, Fault> {
+    fn exported_elements(&mut self, key: &[u8], from: &Bytes) -> Result<ExportedElements, Fault> {
         let (holds, head, now) = (self.holds(key)?, self.head_row(key), self.now());
         let first = if from.is_empty() {
             RowKey::element(&head, Kind::Hash.tag(), b"")
@@ -508,26 +527,26 @@ pub trait Look {
         };
         let (mut rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
         order::as_put(&mut rows, |(_, cell)| cell);
-        let parcels = rows.into_iter().filter_map(|(row, cell)| {
+        let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, name) = RowKey::split(&row)?;
             let held = holds
                 .part(tag.kind()?)
-                .filter(|_| tag.role() != Role::Index)?;
+                .filter(|_| tag.role() != RowRole::Index)?;
             let image = Image::of(&*seen(cell, held, now)?, now)?;
-            Some(Parcel {
+            Some(ExportedElement {
                 tag,
                 name: Bytes::copy_from_slice(name),
                 image,
             })
         });
-        Ok((parcels.collect(), next))
+        Ok((exported_elements.collect(), next))
     }
 
     /// Calls `each` with every element of what was opened, in order.
     fn each<E: From<Fault>>(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         mut each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut from = Some(Bytes::new());
@@ -552,7 +571,7 @@ pub trait Look {
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
 /// What is to be seen of an element's cell; none if nothing is.
-pub fn seen(mut cell: Arc<Cell>, held: Held, now: u64) -> Option<Arc<Cell>> {
+pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
             .versions()
@@ -571,12 +590,12 @@ impl View<'_> {
     pub fn scroll(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.rows(&self.head_row(key), tag);
-        let rows = self.heads().scroll(&from, &to)?;
+        let rows = self.row_source().scroll(&from, &to)?;
         Ok(elements(rows, held, View::now(self)))
     }
 
@@ -584,20 +603,20 @@ impl View<'_> {
     pub fn scroll_back(
         &mut self,
         key: &[u8],
-        held: Held,
+        held: HeldKind,
         tag: Tag,
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.rows(&self.head_row(key), tag);
-        let rows = self.heads().scroll_back(&from, &to)?;
+        let rows = self.row_source().scroll_back(&from, &to)?;
         Ok(elements(rows, held, View::now(self)))
     }
 }
 
 /// What is to be seen of rows.
 fn elements(
-    rows: Scroll,
-    held: Held,
+    rows: CellScroll,
+    held: HeldKind,
     now: u64,
 ) -> impl Iterator<Item = Result<Element, Fault>> + Send {
     rows.filter_map(move |row| match row {
@@ -615,7 +634,7 @@ impl Look for View<'_> {
     }
 
     fn chance(&mut self) -> u64 {
-        self.heads().chance()
+        self.row_source().chance()
     }
 
     fn head_row(&self, key: &[u8]) -> Bytes {
@@ -623,15 +642,15 @@ impl Look for View<'_> {
     }
 
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.heads().head(row)
+        self.row_source().head(row)
     }
 
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.heads().range(from, to, limit)
+        self.row_source().range(from, to, limit)
     }
 
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.heads().range_back(from, to, limit)
+        self.row_source().range_back(from, to, limit)
     }
 
     fn outermost_row(
@@ -639,19 +658,19 @@ impl Look for View<'_> {
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.heads().outermost(kin, last)
+        self.row_source().outermost(kin, last)
     }
 
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        self.heads().rank(row)
+        self.row_source().rank(row)
     }
 
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.heads().at_rank(kin, rank)
+        self.row_source().at_rank(kin, rank)
     }
 
-    fn known(&mut self, key: &[u8]) -> Result<Known, Fault> {
-        Ok(Known {
+    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+        Ok(HeadFacts {
             head: self.row(&self.head_row(key))?,
             changed: None,
         })

@@ -42,13 +42,13 @@ pub enum Fault {
 }
 
 /// Why there are no dots when somebody knows of one that this node has not given.
-pub const UNBORN: &str = "somebody names a change of this node that its disk does not have";
+pub const UNISSUED: &str = "somebody names a change of this node that its disk does not have";
 
 /// Rows in order, read when they are asked for.
-pub type Scroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
+pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
 
 /// Where rows come from. A row that is not there is an empty cell.
-pub trait Heads {
+pub trait RowSource {
     /// The cell of an encoded row key, without what a clear of the region or of its key hides.
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
@@ -91,7 +91,7 @@ pub trait Heads {
     }
 
     /// All rows of `[from, to)` as they are now, of one key and likewise, whatever is written while they are read.
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<Scroll, Fault> {
+    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let (mut rows, mut next) = (Vec::new(), Some(from.clone()));
         while let Some(first) = next {
             let (page, rest) = self.range(&first, to, PAGE)?;
@@ -102,7 +102,7 @@ pub trait Heads {
     }
 
     /// The same from the end: descending.
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<Scroll, Fault> {
+    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let (mut rows, mut next) = (Vec::new(), Some(to.clone()));
         while let Some(end) = next {
             let (page, rest) = self.range_back(from, &end, PAGE)?;
@@ -126,17 +126,17 @@ pub trait Heads {
     }
 
     /// When and how often a key was used, as far as that is known.
-    fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> Usage {
-        Usage::default()
+    fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> KeyUsage {
+        KeyUsage::default()
     }
 
     /// Sets when a key was last used or how often, whichever is tracked.
-    fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: Usage) {}
+    fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
 }
 
 /// How a key was used lately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Usage {
+pub struct KeyUsage {
     /// When it was last used, in milliseconds since the epoch, rounded down to seconds.
     pub last_ms: Option<u64>,
     /// Redis' logarithmic counter, if frequencies are counted.
@@ -147,7 +147,7 @@ pub struct Usage {
 
 /// Rows of one database at one moment.
 pub struct View<'a> {
-    heads: &'a mut dyn Heads,
+    row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
     db: Db,
     moment: Moment,
@@ -155,9 +155,14 @@ pub struct View<'a> {
 
 impl<'a> View<'a> {
     /// A view of `db` at `moment`.
-    pub fn new(heads: &'a mut dyn Heads, sealer: &'a Sealer, db: Db, moment: Moment) -> Self {
+    pub fn new(
+        row_source: &'a mut dyn RowSource,
+        sealer: &'a Sealer,
+        db: Db,
+        moment: Moment,
+    ) -> Self {
         View {
-            heads,
+            row_source,
             sealer,
             db,
             moment,
@@ -166,8 +171,10 @@ impl<'a> View<'a> {
 
     /// The context of having read `cell` under `key`, as text for the client.
     pub fn seal(&self, key: &[u8], cell: &Cell) -> String {
-        let more = cell.local().is_some_and(|local| !local.parts.is_empty());
-        let clear = more.then(|| self.heads.clock());
+        let more = cell
+            .summary()
+            .is_some_and(|summary| !summary.parts.is_empty());
+        let clear = more.then(|| self.row_source.clock());
         Context {
             clear,
             ..Context::of(cell.versions())
@@ -185,8 +192,8 @@ impl<'a> View<'a> {
         self.db
     }
 
-    pub(super) fn heads(&mut self) -> &mut dyn Heads {
-        self.heads
+    pub(super) fn row_source(&mut self) -> &mut dyn RowSource {
+        self.row_source
     }
 
     /// Wall time of the view, in milliseconds since the epoch.
@@ -196,12 +203,12 @@ impl<'a> View<'a> {
 
     /// The cell of a key, hidden versions and all.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        self.heads.head(&RowKey::head(self.db, key))
+        self.row_source.head(&RowKey::head(self.db, key))
     }
 
     /// When and how often `key` was used.
-    pub fn usage(&self, key: &[u8]) -> Usage {
-        self.heads.usage(self.db, key, self.moment.now)
+    pub fn usage(&self, key: &[u8]) -> KeyUsage {
+        self.row_source.usage(self.db, key, self.moment.now)
     }
 
     /// The string at `key`, if the key is there.
@@ -210,7 +217,7 @@ impl<'a> View<'a> {
     /// [`Fault::WrongKind`] for a collection.
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let cell = self.cell(key)?;
-        if cell.local().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
+        if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
         Ok(Visible::of(cell.versions(), self.now()).map(|visible| visible.text()))
@@ -225,14 +232,14 @@ impl<'a> View<'a> {
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).is_some();
-        Ok(text || (cell.local().is_some() && self.kind(key)?.is_some()))
+        Ok(text || (cell.summary().is_some() && self.kind(key)?.is_some()))
     }
 
     /// When `key` ends; none when it is absent.
     pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).map(|visible| visible.deadline());
-        if cell.local().is_none() {
+        if cell.summary().is_none() {
             return Ok(text);
         }
         let holds = self.holds(key)?;

@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::base::id::{Db, NodeId, Partition};
-use crate::cluster::view::Era;
-use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Place, Subject};
+use crate::cluster::view::OwnershipEpoch;
+use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Placement, Subject};
 use crate::metrics;
-use crate::replication::admission::Work;
-use crate::replication::sync::Brought;
+use crate::replication::repair::sync::Brought;
+use crate::replication::repair::throttle::Work;
 use crate::ring::Layout;
 
 /// How often to look when nobody rings.
@@ -184,13 +184,13 @@ impl Node {
     /// Whether the view is that of these members.
     fn acts_by(&self, membership: &Membership) -> bool {
         let view = self.coordinator.view.load();
-        Era::new(membership.in_force(), Some(&view.era)) == *view.era
+        OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
     /// Whether nothing is under way any more that began when owners stood otherwise than now.
     fn past_is_over(&self) -> bool {
         let mut past = self.past.lock();
-        past.retain(|era| era.strong_count() > 0);
+        past.retain(|epoch| epoch.strong_count() > 0);
         past.is_empty()
     }
 
@@ -212,7 +212,7 @@ impl Node {
         if own.state == MemberState::Up && !has_place && !membership.has_wish(self.me) {
             membership.wish(
                 self.me,
-                Some(Place {
+                Some(Placement {
                     weight: own.weight,
                     zone: own.zone,
                 }),
@@ -312,8 +312,8 @@ impl Node {
                 for pulled in join_all(pulls).await {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
                     self.transfer.lock().brought += pulled.brought;
-                    let counted = pulled.partitions.into_iter().filter(|_| pulled.counted);
-                    counted.for_each(|partition| *heard.entry(partition).or_default() += 1);
+                    let votes = pulled.partitions.into_iter().filter(|_| pulled.votes);
+                    votes.for_each(|partition| *heard.entry(partition).or_default() += 1);
                 }
             }
             let whole = |(at, owners): &&(Partition, Vec<NodeId>)| {
@@ -472,7 +472,7 @@ impl Node {
                     place.weight
                 };
                 let (weight, zone) = (weight.unwrap_or(usual), zone.clone().unwrap_or(place.zone));
-                next.wish(*node, Some(Place { weight, zone }));
+                next.wish(*node, Some(Placement { weight, zone }));
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Zone { node, zone } => {
@@ -480,7 +480,7 @@ impl Node {
                 let place = next.wished_place(*node).unwrap_or(own);
                 next.wish(
                     *node,
-                    Some(Place {
+                    Some(Placement {
                         zone: zone.clone(),
                         ..place
                     }),
@@ -592,13 +592,13 @@ fn log_proposal(next: &Layout) {
 }
 
 /// The place that a member names itself.
-fn own_place(members: &Membership, node: NodeId) -> Result<Place, String> {
+fn own_place(members: &Membership, node: NodeId) -> Result<Placement, String> {
     let member = members
         .members
         .get(&node)
         .filter(|member| member.is_present())
         .ok_or("no such member")?;
-    Ok(Place {
+    Ok(Placement {
         weight: member.weight,
         zone: member.zone.clone(),
     })

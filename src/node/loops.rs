@@ -12,7 +12,7 @@ use crate::base::id::Region;
 use crate::env::blocking;
 use crate::model::Fault;
 use crate::replica::Intake;
-use crate::replication::admission::{INTERVAL, Work};
+use crate::replication::repair::throttle::{INTERVAL, Work};
 
 const REAP_PAUSE: Duration = Duration::from_millis(100);
 /// How often it is looked for clients that wait although there is something.
@@ -70,7 +70,7 @@ impl Node {
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
             self.coordinator
-                .admission
+                .throttle
                 .take_rows(Work::Repair, PURGE_BATCH, 0)
                 .await;
             let replica = self.replica().clone();
@@ -93,7 +93,7 @@ impl Node {
             self.purge_key(region, head).await?;
         }
         if !ended.is_empty() && forgets {
-            self.coordinator.settle_counters(region, &ended).await?;
+            self.coordinator.reconcile_counters(region, &ended).await?;
             self.coordinator.forget_clears(region, &ended).await?;
         }
         Ok(())
@@ -117,7 +117,7 @@ impl Node {
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.coordinator
-                .admission
+                .throttle
                 .take_rows(
                     Work::Repair,
                     if from.is_some() { PURGE_BATCH } else { 0 },
@@ -131,10 +131,10 @@ impl Node {
     }
 
     /// Decides on the pace of background work anew, several times a second.
-    pub(super) async fn admission_loop(self: Arc<Self>) {
+    pub(super) async fn throttle_loop(self: Arc<Self>) {
         while !self.is_stopping() {
             sleep(INTERVAL).await;
-            self.coordinator.admission.step();
+            self.coordinator.throttle.step();
         }
     }
 

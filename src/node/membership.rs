@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Node;
 use crate::base::id::{NodeId, Partition};
-use crate::cluster::view::{Era, Standing};
+use crate::cluster::view::{OwnershipEpoch, Standing};
 use crate::cluster::{ClusterView, Health, Member, Membership};
 use crate::metrics;
 use crate::storage::{Change, Space};
@@ -148,7 +148,7 @@ impl Node {
     fn is_outlived(&self) {
         if !self.outlived.swap(true, Ordering::Relaxed) {
             tracing::warn!("Others know of a later life of this node than its disk does");
-            self.unsettled.notify_one();
+            self.catch_up_due.notify_one();
         }
     }
 
@@ -187,15 +187,15 @@ impl Node {
     ///
     /// # Errors
     /// Why it was refused, in one line.
-    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Entry, String> {
+    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, String> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
             if let Some(why) = self.displaced(&member, &newcomer).await {
-                return Ok(Entry::Dismissed(why));
+                return Ok(Reception::Dismissed(why));
             }
             next.members.insert(newcomer.id, newcomer);
             self.learn(&next);
-            return Ok(Entry::Known(member.incarnation));
+            return Ok(Reception::Known(member.incarnation));
         }
         let may_hold_data = self.may_hold_data().await;
         next = self.membership();
@@ -203,7 +203,7 @@ impl Node {
             let (id, life) = (other.id, other.incarnation);
             if id == newcomer.id {
                 // Others have told of it meanwhile.
-                return Ok(Entry::Known(life));
+                return Ok(Reception::Known(life));
             }
             let taken = format!("the name {} is taken by node {id}", newcomer.name);
             // One that has just started does not know who is there.
@@ -211,7 +211,7 @@ impl Node {
             let free =
                 id != self.me && joining && knows && !self.is_reached_by_anyone(id, u64::MAX).await;
             return if free {
-                Ok(Entry::Known(life))
+                Ok(Reception::Known(life))
             } else {
                 Err(taken)
             };
@@ -222,7 +222,7 @@ impl Node {
         }
         next.members.insert(newcomer.id, newcomer);
         self.learn(&next);
-        Ok(Entry::New)
+        Ok(Reception::New)
     }
 
     /// Why whoever comes under the id of a member cannot be it, if so: it was removed, or it lives elsewhere.
@@ -294,19 +294,19 @@ impl Node {
             let ids = || membership.present().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {
-                    Seen {
+                    PeerStatus {
                         live: true,
                         health: detector.health(id),
                         via: None,
                     }
                 } else {
-                    Seen {
+                    PeerStatus {
                         via: detector.way_to(id, now, ids()),
-                        ..Seen::default()
+                        ..PeerStatus::default()
                     }
                 }
             };
-            let own = Seen {
+            let own = PeerStatus {
                 live: true,
                 health: own,
                 via: None,
@@ -319,7 +319,7 @@ impl Node {
             let Standing {
                 live, health, via, ..
             } = *standing;
-            opinion.get(&standing.member.id) == Some(&Seen { live, health, via })
+            opinion.get(&standing.member.id) == Some(&PeerStatus { live, health, via })
         };
         if !members_changed && old.nodes.values().all(same) {
             return;
@@ -327,15 +327,15 @@ impl Node {
         let nodes = standings(&membership, self.me, own, |id| {
             opinion.get(&id).copied().unwrap_or_default()
         });
-        let era = if members_changed {
-            era_of(&membership, &old)
+        let epoch = if members_changed {
+            epoch_of(&membership, &old)
         } else {
-            old.era.clone()
+            old.epoch.clone()
         };
-        if !Arc::ptr_eq(&era, &old.era) {
-            self.past.lock().push(Arc::downgrade(&old.era));
+        if !Arc::ptr_eq(&epoch, &old.epoch) {
+            self.past.lock().push(Arc::downgrade(&old.epoch));
         }
-        let view = ClusterView::new(self.me, era, nodes);
+        let view = ClusterView::new(self.me, epoch, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
         let serves = |view: &ClusterView, id| {
@@ -347,7 +347,7 @@ impl Node {
             .nodes
             .keys()
             .any(|id| serves(&old, id) && !serves(&view, id));
-        self.unsettle(&old, &view);
+        self.revoke_authority(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.coordinator.swap(view);
         if is_missed {
@@ -361,7 +361,7 @@ impl Node {
     }
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
-    fn unsettle(&self, old: &ClusterView, new: &ClusterView) {
+    fn revoke_authority(&self, old: &ClusterView, new: &ClusterView) {
         let life = |view: &ClusterView, id| {
             view.nodes
                 .get(id)
@@ -389,7 +389,7 @@ impl Node {
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.me);
             // Who becomes an owner by a change of layout holds all that the others do.
-            let changing = old.era.is_changing() || new.era.is_changing();
+            let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
             // What it coordinated for others it has not heard of as an owner does.
             let gained = |(region, _)| new.owns_region(region) && !old.owns_region(region);
@@ -404,10 +404,10 @@ impl Node {
             if moved && !new.is_alone() {
                 self.coordinator.set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.coordinator.unsettle(partition);
+                self.coordinator.revoke_authority(partition);
             }
         }
-        self.unsettled.notify_one();
+        self.catch_up_due.notify_one();
     }
 
     fn log_changes(&self, old: &ClusterView, new: &ClusterView) {
@@ -447,7 +447,7 @@ impl Node {
 
 /// How a node that dials is met.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Entry {
+pub enum Reception {
     /// It is a member from now on.
     New,
     /// It was one before, under this incarnation; or it is to take the place of the member of its name, which had it.
@@ -461,18 +461,18 @@ fn removed(id: NodeId) -> String {
 }
 
 /// How owners stand by these members: as before, if nothing changed.
-fn era_of(membership: &Membership, old: &ClusterView) -> Arc<Era> {
-    let era = Era::new(membership.in_force(), Some(&old.era));
-    if era == *old.era {
-        old.era.clone()
+fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
+    let epoch = OwnershipEpoch::new(membership.in_force(), Some(&old.epoch));
+    if epoch == *old.epoch {
+        old.epoch.clone()
     } else {
-        Arc::new(era)
+        Arc::new(epoch)
     }
 }
 
 /// How another node looks from here: see [`Standing`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Seen {
+pub struct PeerStatus {
     live: bool,
     health: Health,
     via: Option<NodeId>,
@@ -483,11 +483,11 @@ pub fn standings(
     membership: &Membership,
     me: NodeId,
     own: Health,
-    others: impl Fn(NodeId) -> Seen,
+    others: impl Fn(NodeId) -> PeerStatus,
 ) -> BTreeMap<NodeId, Standing> {
     let standing = |member: &Member| {
         let seen = if member.id == me {
-            Seen {
+            PeerStatus {
                 live: true,
                 health: own,
                 via: None,
@@ -495,7 +495,7 @@ pub fn standings(
         } else {
             others(member.id)
         };
-        let Seen { live, health, via } = seen;
+        let PeerStatus { live, health, via } = seen;
         (
             member.id,
             Standing {

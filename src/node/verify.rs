@@ -1,4 +1,5 @@
-//! Which partitions have been compared with whom, and when: whatever was verified longest ago is compared next, so that
+//! The anti-entropy schedule: which partitions were compared with which peer, and when.
+//! The one verified longest ago is compared next, so that
 //! every pair of a partition and a co-owner is verified within a period.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Node;
 use crate::base::id::{NodeId, Partition};
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 
 /// In how many steps a period is done: each compares what is due then.
 const STEPS: u32 = 8;

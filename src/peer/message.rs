@@ -5,22 +5,24 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::awaited::Awaited;
-use super::errand::Errand;
 use super::export::FeedStep;
-use super::scripts::AboutWill;
+use super::idempotency::IdempotencyId;
+use super::scripts::FailoverUpdate;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::cell::RowAnswer;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, Outlook};
-use crate::commands::acl::Record;
-use crate::commands::pubsub::{Listening, News};
+use crate::commands::acl::UserRecord;
+use crate::commands::core::session::Quorum;
+use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
-use crate::commands::session::Quorum;
 use crate::model::Delta;
-use crate::replica::{Described, Difference, Found, Held, LeafHashes, Snapshot, Tally};
-use crate::resp::{Reply, Shape};
-use crate::storage::backup::Place;
+use crate::replica::{
+    Described, Difference, HeldVersions, LeafHashes, RangeFindings, Snapshot, Tally,
+};
+use crate::resp::{Reply, ReplyShape};
+use crate::storage::backup::FramePosition;
 
 /// What one node asks of another.
 #[derive(Debug, Clone)]
@@ -49,14 +51,14 @@ pub enum Request {
         /// Name and arguments.
         args: Vec<Bytes>,
         /// By what it is known again, if it must be done once.
-        errand: Option<Errand>,
+        idempotency_id: Option<IdempotencyId>,
         /// Until when it may be begun, as your clock shows it.
         until_ms: Option<u64>,
     },
-    /// Have you heard of this errand, and what was the reply?
-    Errand(u64),
+    /// Have you heard of this idempotent write, and what was the reply?
+    IdempotencyId(u64),
     /// About a script that one of us finishes if the other ends in the middle of it.
-    Will(AboutWill),
+    FailoverLog(FailoverUpdate),
     /// A delta of a region that you own.
     Apply {
         /// What changed.
@@ -115,18 +117,18 @@ pub enum Request {
         /// Numbers of branches.
         branches: Vec<u8>,
     },
-    /// This is what I have in some stretches of a region, ascending: what do you have that is not in them?
+    /// This is what I have in some key ranges of a region, ascending: what do you have that is not in them?
     Compare {
         /// Where.
         region: Region,
         /// What I have.
-        stretches: Vec<Described>,
+        key_ranges: Vec<Described>,
         /// Commands wait for it.
-        settling: bool,
-        /// The answer may say in which stretch it ended.
+        catch_up: bool,
+        /// The answer may say in which key range it ended.
         names_end: bool,
     },
-    /// The same of whole leaves, for programs that know of no stretches: your rows that I do not have as you have them.
+    /// The same of whole leaves, for programs that know of no key ranges: your rows that I do not have as you have them.
     LeafRows {
         /// Where.
         region: Region,
@@ -135,7 +137,7 @@ pub enum Request {
         /// Encoded row key to begin at in the first; empty for its first.
         from: Bytes,
         /// Commands wait for it.
-        settling: bool,
+        catch_up: bool,
     },
     /// What lies at this place of one of your files of a backup?
     Backup {
@@ -144,7 +146,7 @@ pub enum Request {
         /// Which file of it, from 0 on.
         number: u32,
         /// Where a frame begins.
-        place: Place,
+        place: FramePosition,
     },
     /// Which of these versions live in these leaves of a region, and where?
     Held {
@@ -170,7 +172,7 @@ pub enum Request {
         /// Only those that are of this kind.
         of: Option<Kind>,
     },
-    /// Local facts of regions.
+    /// Tallies of regions.
     Tally(Vec<Region>),
     /// Clear these regions, as their coordinator.
     Clear {
@@ -214,7 +216,7 @@ pub enum Request {
     /// Take in these users.
     Users {
         /// Some of mine, or all.
-        records: Vec<Record>,
+        records: Vec<UserRecord>,
         /// My digest, if you are to answer with all of yours where your own is another.
         digest: Option<u128>,
     },
@@ -246,12 +248,12 @@ pub enum Response {
     /// The reply is long: it is kept, and its elements are to be asked for by this number.
     Long {
         /// What they make up.
-        shape: Shape,
+        shape: ReplyShape,
         /// Its number.
         number: u64,
     },
     /// The same of several, each under its name: name, what its elements make up, and its number.
-    Named(Vec<(Reply, Shape, u64)>),
+    Named(Vec<(Reply, ReplyShape, u64)>),
     /// Elements of a long reply.
     Part {
         /// How many were left, these included.
@@ -262,7 +264,7 @@ pub enum Response {
     /// Done, and stored.
     Done,
     /// Done, and stored, by a node that counts in no quorum for now; or not answered for that reason.
-    Uncounted,
+    NonVoting,
     /// Done, and stored, but a later term is known.
     Deposed(Term),
     /// Done, and stored, but the row has live versions that the delta did not see.
@@ -280,18 +282,18 @@ pub enum Response {
         /// Regions with root and clock hash.
         regions: Vec<(Region, u128, u64)>,
         /// This node counts in quorums: it holds all that it ever acknowledged.
-        counted: bool,
+        votes: bool,
     },
     /// A region's state.
     Snapshot(Snapshot),
     /// Leaf hashes, in the order of the branches asked for.
     Leaves(Vec<u128>),
-    /// What differs in some stretches, and where to go on.
-    Compared(Found),
+    /// What differs in some key ranges, and where to go on.
+    Compared(RangeFindings),
     /// What lives of some versions.
-    Held(Held),
+    Held(HeldVersions),
     /// A frame of a backup, and where the next one begins; none behind the last, and of a file that is not there.
-    Backup(Option<(Bytes, Place)>),
+    Backup(Option<(Bytes, FramePosition)>),
     /// Rows, and where to go on.
     LeafRows(Difference),
     /// A number.
@@ -303,12 +305,12 @@ pub enum Response {
         /// Where to go on, if there may be more.
         next: Option<u64>,
     },
-    /// Sums of local facts.
+    /// Sums of tallies.
     Tally(Tally),
     /// What I know of users now.
     Users {
         /// All of them, if they were asked for.
-        records: Vec<Record>,
+        records: Vec<UserRecord>,
         /// The digest of all.
         digest: u128,
     },

@@ -6,12 +6,12 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
-use crate::cluster::{ERRANDS, TOLD_OF_PASSED};
-use crate::commands::session::{MAX_ZONES, Quorum};
+use crate::cluster::{IDEMPOTENT_WRITES, TOLD_OF_PASSED};
+use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::model::Delta;
 use crate::model::delta::Answered;
 use crate::replica::Snapshot;
-use crate::resp::Shape;
+use crate::resp::ReplyShape;
 
 pub(super) fn put_all<T>(out: &mut BytesMut, items: &[T], mut put: impl FnMut(&mut BytesMut, &T)) {
     put_varint(out, items.len() as u64);
@@ -31,12 +31,15 @@ pub(super) fn put_delta(delta: &Delta, features: u64, out: &mut BytesMut) {
         return delta.put_as_before(out);
     }
     delta.put(out);
-    if let Some(Answered { errand, reply }) = delta
+    if let Some(Answered {
+        idempotency_id,
+        reply,
+    }) = delta
         .answered
         .as_deref()
-        .filter(|_| features & ERRANDS != 0)
+        .filter(|_| features & IDEMPOTENT_WRITES != 0)
     {
-        out.put_u64(*errand);
+        out.put_u64(*idempotency_id);
         put_bytes(out, reply);
     }
 }
@@ -45,7 +48,7 @@ pub(super) fn read_delta(reader: &mut Reader) -> Decoded<Delta> {
     let mut delta = Delta::read(reader)?;
     if reader.remaining() > 0 {
         delta.answered = Some(Box::new(Answered {
-            errand: reader.u64()?,
+            idempotency_id: reader.u64()?,
             reply: reader.bytes()?,
         }));
     }
@@ -56,14 +59,14 @@ pub(super) fn read_kind(number: u8) -> Decoded<Kind> {
     Kind::of_number(number).ok_or(DecodeError::Unknown("kind"))
 }
 
-pub(super) fn read_shape(reader: &mut Reader) -> Decoded<Shape> {
+pub(super) fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
     let number = reader.u8()?;
     let shapes = [
-        Shape::Array,
-        Shape::Set,
-        Shape::Map,
-        Shape::Pairs,
-        Shape::Named,
+        ReplyShape::Array,
+        ReplyShape::Set,
+        ReplyShape::Map,
+        ReplyShape::Pairs,
+        ReplyShape::Named,
     ];
     shapes
         .into_iter()

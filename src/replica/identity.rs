@@ -1,4 +1,4 @@
-//! Who gives this node's dots, and how far it may count: the durable mark.
+//! The actor that issues this node's dots, and its lease on them: the durable mark says how far it may count.
 //!
 //! Dots are never given twice. All regions count on their own, below one ceiling that is on disk, synced, before the
 //! first dot under it is given. After an unclean stop every region goes on above the ceiling of its former life, so
@@ -15,7 +15,7 @@
 //! time.
 //!
 //! A node that stops in order writes a last row, then the mark that names it. So an end of the database that was lost
-//! while nobody looked (a damaged journal reads like one that a crash tore) is noticed at the next start.
+//! while nobody looked (a damaged write-ahead log reads like one that a crash tore) is noticed at the next start.
 //!
 //! One ceiling for all regions is one small file in place of thousands of leases.
 
@@ -78,7 +78,7 @@ pub struct Circumstances {
 
 /// One actor's time on this node.
 #[derive(Debug)]
-pub struct Life {
+pub struct ActorLife {
     /// Who gives dots.
     pub actor: ActorId,
     /// Counters go on after this, in every region.
@@ -95,7 +95,7 @@ pub struct Life {
 
 /// Who gives dots.
 pub struct Identity {
-    life: ArcSwap<Life>,
+    life: ArcSwap<ActorLife>,
     fingerprint: Fingerprint,
     boot: u128,
     continued: bool,
@@ -135,7 +135,7 @@ impl Identity {
         let skipped = known
             .filter(|mark| !mark.clean)
             .map_or((1, 0), |mark| (mark.ceiling.saturating_add(1), floor));
-        let life = Life {
+        let life = ActorLife {
             actor,
             floor,
             skipped,
@@ -158,7 +158,7 @@ impl Identity {
     }
 
     /// The life that gives dots now.
-    pub fn life(&self) -> Guard<Arc<Life>> {
+    pub fn life(&self) -> Guard<Arc<ActorLife>> {
         self.life.load()
     }
 
@@ -244,7 +244,7 @@ impl Identity {
         let _one_at_a_time = self.marking.lock();
         let before = self.life.load_full();
         let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
-        let life = Life {
+        let life = ActorLife {
             actor: fresh,
             floor: 0,
             skipped: (1, 0),
@@ -327,7 +327,7 @@ impl Identity {
         self.mark(&life, life.ceiling.load(Ordering::Acquire))
     }
 
-    fn mark(&self, life: &Life, ceiling: u64) -> Mark {
+    fn mark(&self, life: &ActorLife, ceiling: u64) -> Mark {
         Mark {
             actor: life.actor,
             ceiling,

@@ -1,5 +1,5 @@
 //! Opening a replica: identity first, then clocks (records and the notes after them), then a scan of all rows that
-//! rebuilds hash trees and counts. The scan costs about half a microsecond a row.
+//! rebuilds Merkle trees and counts. The scan costs about half a microsecond a row.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -10,16 +10,16 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::heads::{HeadCache, decode};
+use super::cache::row_cache::{RowCache, decode};
 use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
 use super::region::RegionState;
 use super::terms::Terms;
-use super::{Intake, Replica, door};
+use super::{Intake, Replica, apply};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Clock, Hlc, Stamp};
-use crate::model::{Fault, Heads, RowKey};
+use crate::model::{Fault, RowKey, RowSource};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
 
@@ -33,11 +33,11 @@ pub struct Options {
     pub databases: u16,
     /// How the slots are cut.
     pub partitions: Partitions,
-    /// Bytes for the cache of heads.
+    /// Bytes for the row cache.
     pub cache_bytes: u64,
     /// What seals contexts.
     pub sealer: Sealer,
-    /// Keys the hashes of hash trees: the same on all nodes of a cluster.
+    /// Keys the hashes of Merkle trees: the same on all nodes of a cluster.
     pub hash_seed: u64,
     /// The actor id to take if this directory has none to go on with; random, and another one at each opening.
     pub fresh_actor: ActorId,
@@ -51,7 +51,7 @@ pub struct Options {
 
 /// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum ReplicaOpenError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -63,15 +63,15 @@ pub enum StartError {
     Damaged(String),
 }
 
-impl From<Fault> for StartError {
+impl From<Fault> for ReplicaOpenError {
     fn from(fault: Fault) -> Self {
-        StartError::Damaged(fault.to_string())
+        ReplicaOpenError::Damaged(fault.to_string())
     }
 }
 
 impl Replica {
     /// Opens what `store` holds.
-    pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, StartError> {
+    pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, ReplicaOpenError> {
         let has_rows = !store.range(Space::Data, &[], &[], 1)?.is_empty();
         let given = Circumstances {
             fresh: options.fresh_actor,
@@ -85,7 +85,7 @@ impl Replica {
         let committer = Committer::new(store.clone(), options.sync)?;
         let places = (usize::from(options.databases) + 1) * usize::from(options.partitions.count());
         let replica = Replica {
-            heads: HeadCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
+            row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
             committer,
             partitions: options.partitions,
             regions: (0..places).map(|_| OnceLock::new()).collect(),
@@ -98,7 +98,7 @@ impl Replica {
             retired: AtomicBool::new(false),
             busy: OnceLock::new(),
             missed: AtomicU64::new(0),
-            apart: Mutex::default(),
+            new_siblings: Mutex::default(),
             intake: ArcSwapOption::empty(),
             terms: Terms::open(&*store, options.partitions)?,
             hints: Hints::open(&*store, options.partitions)?,
@@ -111,14 +111,16 @@ impl Replica {
         Ok(replica)
     }
 
-    fn load_clocks(&self) -> Result<(), StartError> {
+    fn load_clocks(&self) -> Result<(), ReplicaOpenError> {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
-            let region = region_of_record(&key)
-                .ok_or_else(|| StartError::Damaged("a clock that belongs to no region".into()))?;
+            let region = region_of_record(&key).ok_or_else(|| {
+                ReplicaOpenError::Damaged("a clock that belongs to no region".into())
+            })?;
             self.must_know(region)?;
-            let state = RegionState::of_record(record)
-                .map_err(|error| StartError::Damaged(format!("the clock of {region}: {error}")))?;
+            let state = RegionState::of_record(record).map_err(|error| {
+                ReplicaOpenError::Damaged(format!("the clock of {region}: {error}"))
+            })?;
             states.insert(region, state);
         }
         for (region, clock) in self.replay()? {
@@ -133,10 +135,10 @@ impl Replica {
     }
 
     /// What the notes say that clocks gained since their records were written, or since the region was forgotten.
-    fn replay(&self) -> Result<BTreeMap<Region, Clock>, StartError> {
+    fn replay(&self) -> Result<BTreeMap<Region, Clock>, ReplicaOpenError> {
         let (mut noted, mut damage) = (BTreeMap::<Region, Clock>::new(), None);
         replay_notes(&*self.store, |batch, notes| {
-            let read = door::read_notes(notes, |region, dots| match dots {
+            let read = apply::read_notes(notes, |region, dots| match dots {
                 [] => drop(noted.remove(&region)),
                 dots => noted
                     .entry(region)
@@ -144,7 +146,7 @@ impl Replica {
                     .join(&dots.iter().copied().collect()),
             });
             if let Err(error) = read {
-                damage = Some(StartError::Damaged(format!(
+                damage = Some(ReplicaOpenError::Damaged(format!(
                     "the notes of batch {batch}: {error}"
                 )));
             }
@@ -152,27 +154,27 @@ impl Replica {
         damage.map_or(Ok(noted), Err)
     }
 
-    fn must_know(&self, region: Region) -> Result<(), StartError> {
+    fn must_know(&self, region: Region) -> Result<(), ReplicaOpenError> {
         if self.knows(region) {
             Ok(())
         } else if self.partitions.count() > region.partition.0 {
-            Err(StartError::Database(region.db.0))
+            Err(ReplicaOpenError::Database(region.db.0))
         } else {
-            Err(StartError::Damaged(format!(
+            Err(ReplicaOpenError::Damaged(format!(
                 "a clock of {region}, which cannot be"
             )))
         }
     }
 
-    fn install(&self, region: Region, mut state: RegionState) -> Result<(), StartError> {
+    fn install(&self, region: Region, mut state: RegionState) -> Result<(), ReplicaOpenError> {
         self.must_know(region)?;
         state.wake(&self.identity.life(), self.identity.is_continued());
         let slot = &self.regions[self.place(region)];
         slot.set(Box::new(Mutex::new(state)))
-            .map_err(|_| StartError::Damaged(format!("{region} was opened twice")))
+            .map_err(|_| ReplicaOpenError::Damaged(format!("{region} was opened twice")))
     }
 
-    fn scan_rows(&self) -> Result<(), StartError> {
+    fn scan_rows(&self) -> Result<(), ReplicaOpenError> {
         let (mut fault, mut latest) = (None, Stamp::default());
         self.store.visit(
             Space::Data,
@@ -210,7 +212,7 @@ impl Replica {
         }
         let row = Bytes::copy_from_slice(row);
         let cell = Arc::new(decode(raw)?);
-        self.heads.warm(&row, &cell);
+        self.row_cache.warm(&row, &cell);
         let mut state = self.region(region);
         if !RowKey::is_head(&row) {
             return Ok(cell
@@ -220,7 +222,7 @@ impl Replica {
                 .max()
                 .unwrap_or_default());
         }
-        let visible = self.heads.of_region(&*self.store, &state).head(&row)?;
+        let visible = self.row_cache.of_region(&*self.store, &state).head(&row)?;
         let latest = visible
             .versions()
             .iter()

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! What the store had acknowledged is there when it is opened again; what was under way may be. So the node comes back as
-//! after a kill: above its old ceiling, settling with the others before it coordinates. Little room is no failure: less is
+//! after a kill: above its old ceiling, catching up with the others before it coordinates. Little room is no failure: less is
 //! taken in, and all of it again when there is room. What cannot be mended here ends the process, for a supervisor to start
 //! it again.
 //!
@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 use super::closable::ClosableStore;
-use super::disk::{Questions, probe};
+use super::disk_probe::{Questions, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
-use super::watch::{Needs, mb};
+use super::watch::{DiskNeeds, mb};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
 use crate::cluster::Membership;
@@ -34,9 +34,9 @@ use crate::config::{Config, Settings};
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::replica::{Intake, Replica};
-use crate::server::{Disk, Server};
+use crate::server::{DiskSpace, Server};
 use crate::storage::room::Room;
-use crate::storage::{Committer, Store, StoreError, Usage};
+use crate::storage::{Committer, Store, StoreError, StoreUsage};
 
 /// How often to look.
 const LOOK: Duration = Duration::from_millis(100);
@@ -51,14 +51,14 @@ const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 /// A store that was well for so long is not failing again and again.
 const WELL: Duration = Duration::from_secs(60);
 /// How long the disk may take for an answer about room, and for a probe.
-const PATIENCE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 /// How long threads may take to leave a store that has failed, and calls to leave one that is closed.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a store that does not open is tried.
 const TRIES: u32 = 5;
 
 /// A store that is open, and the threads that write to it.
-pub struct Life {
+pub struct OpenStore {
     /// The store.
     pub store: Arc<ClosableStore>,
     /// The committer's threads.
@@ -76,7 +76,7 @@ pub enum Ended {
 /// What is left of the disk, and what there is to be left of it.
 struct Left {
     room: Room,
-    needs: Needs,
+    needs: DiskNeeds,
 }
 
 /// See the module.
@@ -86,9 +86,9 @@ pub struct Keeper {
     current: CurrentNode,
     env: Arc<TokioEnv>,
     links: Arc<Links>,
-    life: Life,
+    life: OpenStore,
     recovered: Option<Instant>,
-    room: Questions<std::io::Result<(Room, Usage)>>,
+    room: Questions<std::io::Result<(Room, StoreUsage)>>,
     probes: Questions<std::io::Result<()>>,
     intake: Intake,
     intake_since: Instant,
@@ -100,7 +100,12 @@ pub struct Keeper {
 
 impl Keeper {
     /// A keeper of the server's node, which lives this `life`.
-    pub fn new(server: Arc<Server>, env: Arc<TokioEnv>, links: Arc<Links>, life: Life) -> Keeper {
+    pub fn new(
+        server: Arc<Server>,
+        env: Arc<TokioEnv>,
+        links: Arc<Links>,
+        life: OpenStore,
+    ) -> Keeper {
         Keeper {
             settings: server.settings.clone(),
             current: server.current.clone(),
@@ -157,7 +162,7 @@ impl Keeper {
     }
 
     /// The life that goes on now.
-    pub fn into_life(self) -> Life {
+    pub fn into_life(self) -> OpenStore {
         self.life
     }
 
@@ -248,11 +253,11 @@ impl Keeper {
         let began = Instant::now();
         loop {
             let left = self.life.committing.iter().all(JoinHandle::is_finished);
-            if !left && began.elapsed() > LEAVE_PATIENCE {
+            if !left && began.elapsed() > LEAVE_TIMEOUT {
                 return Err(self.lost("a write to it does not return"));
             }
             let dir = self.dir();
-            let writes = self.probes.ask(PATIENCE.1, move || probe(&dir)).await;
+            let writes = self.probes.ask(TIMEOUT.1, move || probe(&dir)).await;
             // Room for deletions is enough: they make more.
             let has_room = self.room().await.is_some_and(|Left { room, needs }| {
                 needs.intake(room.free, Intake::Nothing) != Intake::Nothing
@@ -268,8 +273,8 @@ impl Keeper {
 
     async fn close(&self) -> Result<(), StartError> {
         let store = self.life.store.clone();
-        let closing = tokio::task::spawn_blocking(move || store.close(LEAVE_PATIENCE));
-        match timeout(LEAVE_PATIENCE * 2, closing).await {
+        let closing = tokio::task::spawn_blocking(move || store.close(LEAVE_TIMEOUT));
+        match timeout(LEAVE_TIMEOUT * 2, closing).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err(self.lost("it cannot be closed")),
         }
@@ -311,9 +316,9 @@ impl Keeper {
     async fn room(&mut self) -> Option<Left> {
         let (dir, store) = (self.dir(), self.life.store.clone());
         let look = move || Ok((Room::at(&dir)?, store.usage()));
-        let (room, usage) = self.room.ask(PATIENCE.0, look).await?.ok()?;
-        let needs = Needs::of(self.settings.config().disk_free_min, room.size, &usage);
-        self.server.note_disk(Disk {
+        let (room, usage) = self.room.ask(TIMEOUT.0, look).await?.ok()?;
+        let needs = DiskNeeds::of(self.settings.config().disk_free_min, room.size, &usage);
+        self.server.note_disk(DiskSpace {
             free: room.free,
             size: room.size,
             least: needs.all(),
@@ -338,7 +343,7 @@ fn open(
     config: &Config,
     membership: &Membership,
     committed: u64,
-) -> Result<(Arc<Replica>, Life), StartError> {
+) -> Result<(Arc<Replica>, OpenStore), StartError> {
     let store = open_store(config)?;
     let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {
@@ -350,9 +355,9 @@ fn open(
         Ok((Arc::new(replica), committing))
     });
     match opened {
-        Ok((replica, committing)) => Ok((replica, Life { store, committing })),
+        Ok((replica, committing)) => Ok((replica, OpenStore { store, committing })),
         Err(error) => {
-            store.close(LEAVE_PATIENCE);
+            store.close(LEAVE_TIMEOUT);
             Err(error)
         }
     }

@@ -8,7 +8,7 @@
 //! ```
 
 mod closable;
-mod disk;
+mod disk_probe;
 pub mod env;
 mod files;
 mod founding;
@@ -37,8 +37,8 @@ use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
-use self::founding::{Claim, Claims, Halt};
-use self::keeper::{Ended, Keeper, Life};
+use self::founding::{Claims, ClusterClaim, Halt};
+use self::keeper::{Ended, Keeper, OpenStore};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
 use self::pidfile::PidFile;
@@ -53,8 +53,9 @@ use crate::config::{Config, Fsync, Settings};
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
+use crate::server::observe::system;
 use crate::server::rename::Renames;
-use crate::server::{self, Server, system};
+use crate::server::{self, Server};
 use crate::storage::format::BACKUPS;
 use crate::storage::{Committer, DiskOptions, DiskStore, Space, Store, StoreError, SyncPolicy};
 
@@ -65,15 +66,15 @@ const NODE_ID_KEY: &[u8] = b"id";
 const BLOCKING_THREADS: usize = 32;
 
 /// How long a node that starts waits for others to notice it, and how often it looks.
-const BE_KNOWN_PATIENCE: Duration = Duration::from_secs(1);
+const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(5);
 
 /// How long a node that has founded a cluster of several machines waits for members of another one that take it for one of
 /// theirs: they look for it once a second.
-const BE_CLAIMED_PATIENCE: Duration = Duration::from_millis(1500);
+const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long the threads of a store that has failed may take to leave it, at the end.
-const HANG_PATIENCE: Duration = Duration::from_secs(5);
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node did not start, or stopped without being told to: one line for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,7 +136,7 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
 /// Clients that there are no files for would take those of the store.
 fn lower_maxclients(settings: &Settings) {
     let wanted = settings.config().maxclients;
-    let most = server::files::allow(wanted);
+    let most = server::file_limit::allow(wanted);
     if most < wanted {
         tracing::warn!(
             "maxclients has been reduced from {wanted} to {most} to compensate for low ulimit. If you need higher maxclients \
@@ -209,7 +210,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         &membership,
         returning,
     )?);
-    let life = Life {
+    let life = OpenStore {
         committing: start_committing(replica.committer())?,
         store,
     };
@@ -289,7 +290,7 @@ async fn look_around(
     founded: bool,
 ) {
     if founded {
-        sleep(BE_CLAIMED_PATIENCE).await;
+        sleep(BE_CLAIMED_TIMEOUT).await;
     }
     links.first_attempts(current, introduction).await;
     let node = current.get();
@@ -299,7 +300,7 @@ async fn look_around(
                 sleep(LOOK).await;
             }
         };
-        let _ = timeout(BE_KNOWN_PATIENCE, met).await;
+        let _ = timeout(BE_KNOWN_TIMEOUT, met).await;
     }
     node.ping_all().await;
     let known = async {
@@ -308,11 +309,11 @@ async fn look_around(
         }
     };
     // Who cannot reach this node will not be waited for.
-    let _ = timeout(BE_KNOWN_PATIENCE, known).await;
+    let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 
 /// Everything is on the disk, and the mark says so, when this returns.
-fn end(node: &Node, life: Life) -> Result<(), StartError> {
+fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
     let replica = node.replica();
     tracing::info!("User requested shutdown...");
     node.stop();
@@ -320,7 +321,7 @@ fn end(node: &Node, life: Life) -> Result<(), StartError> {
         tracing::warn!("clocks were not written: {fault}");
     }
     replica.committer().stop();
-    let until = Instant::now() + HANG_PATIENCE;
+    let until = Instant::now() + HANG_TIMEOUT;
     while replica.committer().has_failed() && !life.committing.iter().all(JoinHandle::is_finished) {
         if Instant::now() > until {
             return Err(StartError(
@@ -341,7 +342,12 @@ fn end(node: &Node, life: Life) -> Result<(), StartError> {
 
 /// The same for one that another cluster has claimed; answers what is to become of it. Nobody writes here any more when it is
 /// looked whether anything was written.
-fn end_claimed(node: &Node, life: Life, config: &Config, claim: Claim) -> Result<Halt, StartError> {
+fn end_claimed(
+    node: &Node,
+    life: OpenStore,
+    config: &Config,
+    claim: ClusterClaim,
+) -> Result<Halt, StartError> {
     let store = life.store.clone();
     end(node, life)?;
     Ok(founding::judge(node, &*store, config, claim))
@@ -349,7 +355,7 @@ fn end_claimed(node: &Node, life: Life, config: &Config, claim: Claim) -> Result
 
 /// The same for one that is no member any more: nobody is to start it again as if it were. One that was told to leave did
 /// as it was told.
-fn end_dismissed(node: &Node, life: Life, why: String) -> Result<(), StartError> {
+fn end_dismissed(node: &Node, life: OpenStore, why: String) -> Result<(), StartError> {
     end(node, life)?;
     if node.has_left() {
         tracing::info!("{why}");
@@ -446,9 +452,9 @@ fn replica_over(
         },
     };
     Replica::open(store, options).map_err(|error| match error {
-        replica::StartError::Store(error) => unreadable(config, &error),
-        replica::StartError::Damaged(what) => damaged(config, what),
-        error @ replica::StartError::Database(_) => {
+        replica::ReplicaOpenError::Store(error) => unreadable(config, &error),
+        replica::ReplicaOpenError::Damaged(what) => damaged(config, what),
+        error @ replica::ReplicaOpenError::Database(_) => {
             StartError(format!("{}: {error}", config.dir.display()))
         }
     })

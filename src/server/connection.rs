@@ -10,8 +10,8 @@
 
 mod exchange;
 mod moving;
-mod nudge;
 mod pushes;
+mod slot_refresh;
 mod transaction;
 mod waiting;
 
@@ -29,25 +29,25 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use self::exchange::Exchange;
-use self::nudge::Nudged;
+use self::slot_refresh::SlotRefresh;
 use self::transaction::{Queued, finished};
 use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
-use super::dispatch::{Touched, Wrote, touched};
-use super::slow::Held;
-use super::spans::Followed;
-use super::system::wall;
-use crate::commands::host::{Host, Pause};
-use crate::commands::session::Face;
-use crate::commands::spec::Run;
+use super::dispatch::{TouchedKeys, Wrote, touched};
+use super::observe::slow::HeldArguments;
+use super::observe::spans::Followed;
+use super::observe::system::wall;
+use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::session::ClientMode;
+use crate::commands::core::spec::Handler;
 use crate::commands::{CommandError, Session, Spec};
 use crate::config::Requirement;
 use crate::node::Node;
+use crate::replication::blocking::waiting::is_nothing;
 use crate::replication::trace::Trace;
-use crate::replication::waiting::is_nothing;
 use crate::replication::{Finished, Started};
-use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, Shape, encode};
+use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, ReplyShape, encode};
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
 
@@ -76,7 +76,7 @@ enum End {
 struct Running {
     spec: Option<&'static Spec>,
     began: Instant,
-    held: Option<Held>,
+    held: Option<HeldArguments>,
     /// What becomes of it, if somebody wants to know, and whether that is for a collector.
     trace: Option<(Trace, bool)>,
 }
@@ -121,7 +121,7 @@ struct Connection {
     queue: Vec<Queued>,
     /// It was told to go on elsewhere.
     told: bool,
-    nudged: Nudged,
+    slot_refresh: SlotRefresh,
     /// The last command has found nothing, and is to wait.
     waits: Option<Waiting>,
     last: Option<&'static Spec>,
@@ -167,7 +167,7 @@ impl Server {
             wrote: None,
             queue: Vec::new(),
             told: false,
-            nudged: Nudged::default(),
+            slot_refresh: SlotRefresh::default(),
             waits: None,
             last: None,
             altered: false,
@@ -347,11 +347,12 @@ impl Connection {
             ));
         }
         let spec = called.as_ref().ok().copied();
-        self.altered |= !spec.is_some_and(|spec| matches!(spec.run, Run::Read(_) | Run::Write(_)));
-        if self.session.face == Face::Cluster
-            && let Some(moved) = self.nudge(node, spec, &args, *began)
+        self.altered |=
+            !spec.is_some_and(|spec| matches!(spec.run, Handler::Read(_) | Handler::Write(_)));
+        if self.session.mode == ClientMode::Cluster
+            && let Some(moved) = self.refresh_slots(node, spec, &args, *began)
         {
-            self.settle(moved.into(), None, Running::unwatched(None, *began), began);
+            self.take_answer(moved.into(), None, Running::unwatched(None, *began), began);
             return None;
         }
         let has_turn = self.waiting.is_empty() || self.may_overlap(spec, &args);
@@ -440,7 +441,7 @@ impl Connection {
         let (finished, ticket) = finished(started).await;
         match is_nothing(&finished.reply) {
             true => self.waits = Some(waiting.after(finished.reply, running.held)),
-            false => self.settle(finished, ticket, running, began),
+            false => self.take_answer(finished, ticket, running, began),
         }
     }
 
@@ -448,14 +449,14 @@ impl Connection {
     fn take_started<'a>(
         &'a mut self,
         started: Started,
-        keys: Option<Touched>,
+        keys: Option<TouchedKeys>,
         running: Running,
         began: &mut Instant,
     ) -> Rest<'a> {
         match started {
-            Started::Done(finished) => self.settle(finished, None, running, began),
+            Started::Done(finished) => self.take_answer(finished, None, running, began),
             Started::Committed(finished, ticket) => {
-                self.settle(finished, Some(ticket), running, began)
+                self.take_answer(finished, Some(ticket), running, began)
             }
             Started::Later(later) => {
                 self.waiting
@@ -470,7 +471,7 @@ impl Connection {
     }
 
     /// Takes an answer that is there; behind ones that are not, it waits for its turn.
-    fn settle(
+    fn take_answer(
         &mut self,
         finished: Finished,
         ticket: Option<Ticket>,
@@ -496,7 +497,7 @@ impl Connection {
         if let Some(spec) = running.spec {
             self.server.stats.ran(spec, took, reply.is_error());
             self.server.spikes.ran(spec, took);
-            if matches!(spec.run, Run::Read(_) | Run::Write(_)) {
+            if matches!(spec.run, Handler::Read(_) | Handler::Write(_)) {
                 self.server.current.load().coordinator.note(took, &reply);
             }
             self.server.stats.looked_up(spec, &reply);
@@ -543,9 +544,9 @@ impl Connection {
     /// Names of which some have long replies.
     fn put_named(&mut self, pairs: Vec<(Reply, Reply)>) {
         let (protocol, count) = (self.session.protocol, pairs.len() as u64 * 2);
-        Shape::Named.put_head(count, protocol, &mut self.output);
+        ReplyShape::Named.put_head(count, protocol, &mut self.output);
         for (name, value) in pairs {
-            Shape::Named.put_item(&name, 2, protocol, &mut self.output);
+            ReplyShape::Named.put_item(&name, 2, protocol, &mut self.output);
             self.put_one(value);
         }
     }
@@ -614,7 +615,7 @@ fn is_http(args: &Arguments) -> bool {
 
 /// Whether a command asks for what becomes of another.
 fn explains(spec: Option<&Spec>) -> bool {
-    spec.is_some_and(|spec| matches!(spec.run, Run::Prefix(_)) && spec.name.ends_with("TRACE"))
+    spec.is_some_and(|spec| matches!(spec.run, Handler::Prefix(_)) && spec.name.ends_with("TRACE"))
 }
 
 impl Server {
@@ -655,7 +656,7 @@ impl Server {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One write of the batch stands for all: they waited for the same.
-        node.coordinator.admission.note(began.elapsed());
+        node.coordinator.throttle.note(began.elapsed());
         self.spikes.note("commit", began.elapsed());
         committed
     }

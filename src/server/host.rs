@@ -6,22 +6,23 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::clients::Client;
-use super::system;
-use super::{Server, facts, files, users};
+use super::observe::facts;
+use super::observe::system;
+use super::{Server, file_limit, users};
 use crate::commands::acl::{DenialLog, Users};
-use crate::commands::events::Classes;
-use crate::commands::facts::{
+use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use crate::commands::host::{Host, Pause};
-use crate::commands::operate::Asked;
-use crate::commands::pubsub::News;
-use crate::commands::session::Subscription;
+use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::session::Subscription;
+use crate::commands::dynamo::operate::OperatorRequest;
+use crate::commands::events::Classes;
+use crate::commands::node::pubsub::News;
 use crate::commands::{Call, CommandError, Session};
 use crate::config::{Config, Fsync};
 use crate::env::blocking;
 use crate::node::Node;
-use crate::replication::admission::Rules;
+use crate::replication::repair::throttle::Rules;
 use crate::resp::Reply;
 use crate::storage::SyncPolicy;
 
@@ -253,7 +254,7 @@ impl Host for Server {
         }));
     }
 
-    fn operate(&self, asked: &Asked) -> Result<Reply, String> {
+    fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         self.answer_operator(asked)
     }
 
@@ -318,7 +319,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let most = files::allow(wanted);
+    let most = file_limit::allow(wanted);
     if most >= wanted {
         return Ok(());
     }
@@ -331,7 +332,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
 /// Tells a node what is set and may change while it runs, and is not in what it was started with. Being told again
 /// changes nothing.
 pub(super) fn configure(node: &Node, config: &Config) {
-    node.coordinator.admission.set_rules(rules(config));
+    node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
     node.replica().set_hint_limit(config.hint_limit);
     node.coordinator
@@ -342,7 +343,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .scripts
         .running
         .set_timeout(config.script_timeout_ms);
-    node.replica().uses().count(config.counts_uses);
+    node.replica().access_stats().count(config.counts_accesses);
     node.replica().set_stream_block(config.stream_block);
     node.coordinator
         .notified
@@ -393,7 +394,7 @@ pub(super) fn client_facts(client: &Client) -> ClientFacts {
 mod tests {
     use super::*;
     use crate::commands::find;
-    use crate::replication::admission::Reason;
+    use crate::replication::repair::throttle::ThrottleReason;
     use crate::server::testing::{run, server, server_and_store};
     use crate::storage::Ticket;
 
@@ -450,8 +451,11 @@ mod tests {
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.admission.step();
-        assert_eq!(coordinator.admission.slice().reason, Reason::Unlimited);
+        coordinator.throttle.step();
+        assert_eq!(
+            coordinator.throttle.slice().reason,
+            ThrottleReason::Unlimited
+        );
         set(&server, "slowlog-max-len", "0").unwrap();
         let args = [Bytes::from_static(b"get")].into_iter().collect();
         let held = server.slow.hold(find(b"get"), &args).unwrap();

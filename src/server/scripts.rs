@@ -1,7 +1,7 @@
 //! Running a script for a client. Where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
-//! One that uses several regions runs here, and each of its commands by itself: see [`super::roaming`]. A script that turns out
+//! One that uses several regions runs here, and each of its commands by itself: see [`super::multi_partition`]. A script that turns out
 //! to want more than its region has done nothing by then, and is begun anew.
 
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use bytes::Bytes;
 
 use super::Server;
 use crate::base::limits::MAX_KEY_BYTES;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::Handler;
 use crate::commands::scripting::ScriptCall;
 use crate::commands::scripting::verify::{forbidden, may_call, verify};
-use crate::commands::session::Quorum;
-use crate::commands::spec::Run;
 use crate::commands::{Call, Session, Spec};
-use crate::lua::{self, Called, Host, Overseer};
+use crate::lua::{self, Called, Overseer, ScriptHost};
 use crate::node::Node;
-use crate::replication::running;
-use crate::replication::script::{self, Found, wants_more};
+use crate::replication::scripts::running;
+use crate::replication::scripts::script::{self, ResolvedScript, wants_more};
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -26,7 +26,7 @@ use crate::resp::{Arguments, Reply};
 pub(super) struct Calling {
     pub server: Arc<Server>,
     pub node: Arc<Node>,
-    pub found: Found,
+    pub found: ResolvedScript,
     pub args: Arguments,
     pub called: ScriptCall,
     pub quorum: Quorum,
@@ -76,7 +76,7 @@ impl Server {
         spec: &'static Spec,
         args: &Arguments,
     ) -> bool {
-        let Run::Script(run) = spec.run else {
+        let Handler::Script(run) = spec.run else {
             return false;
         };
         let Ok(
@@ -99,7 +99,7 @@ impl Server {
         spec: &'static Spec,
         args: &Arguments,
     ) -> Option<Arguments> {
-        let Run::Script(run) = spec.run else {
+        let Handler::Script(run) = spec.run else {
             return None;
         };
         let called = run(&Call { spec, args }).ok()?;
@@ -141,7 +141,7 @@ impl Calling {
 
     /// What the first line of the script forbids; or that not every node could hold it to its user's rights.
     fn refusal(&self, session: &Session) -> Option<Reply> {
-        forbidden(self.found.permissions, self.called.read_only, session.face).or_else(|| {
+        forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(|| {
             session
                 .restricted()
                 .and_then(|_| self.server.all_know_users().err())
@@ -184,7 +184,7 @@ impl Calling {
         };
         match place {
             Some(place) => self.start_held(session, &place),
-            None => self.start_roaming(session.clone()),
+            None => self.start_multi_partition(session.clone()),
         }
     }
 
@@ -200,13 +200,13 @@ impl Calling {
         looking.found.ok_or(reply)
     }
 
-    pub(super) fn run_with(&self, host: &mut dyn Host, overseer: Arc<dyn Overseer>) -> Reply {
-        let Found {
+    pub(super) fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
+        let ResolvedScript {
             program, function, ..
         } = &self.found;
         let (keys, args) = (self.keys(), self.rest());
         lua::run(
-            &lua::Run {
+            &lua::ScriptInput {
                 program,
                 function: function.as_ref(),
                 keys,
@@ -218,8 +218,8 @@ impl Calling {
     }
 
     /// Notes that it runs now, and holds no region.
-    pub(super) fn begin(&self) -> running::Run {
-        let Found {
+    pub(super) fn begin(&self) -> running::RunGuard {
+        let ResolvedScript {
             program, function, ..
         } = &self.found;
         let (name, coordinator) = (
@@ -251,18 +251,22 @@ impl Calling {
     fn start_held(self, session: &Session, place: &Bytes) -> Started {
         let coordinator = self.node.coordinator.clone();
         match coordinator.start(self.task(session, place)) {
-            Started::Done(finished) if wants_more(&finished) => self.start_roaming(session.clone()),
+            Started::Done(finished) if wants_more(&finished) => {
+                self.start_multi_partition(session.clone())
+            }
             Started::Later(later) => {
                 let session = session.clone();
                 Started::Later(Box::pin(async move {
                     match later.await {
-                        finished if wants_more(&finished) => match self.start_roaming(session) {
-                            Started::Later(later) => later.await,
-                            Started::Committed(finished, ticket) => {
-                                coordinator.committed(finished, ticket).await
+                        finished if wants_more(&finished) => {
+                            match self.start_multi_partition(session) {
+                                Started::Later(later) => later.await,
+                                Started::Committed(finished, ticket) => {
+                                    coordinator.committed(finished, ticket).await
+                                }
+                                Started::Done(finished) => finished,
                             }
-                            Started::Done(finished) => finished,
-                        },
+                        }
                         finished => finished,
                     }
                 }))
@@ -279,7 +283,7 @@ struct Looking<'a> {
     found: Option<Option<Bytes>>,
 }
 
-impl Host for Looking<'_> {
+impl ScriptHost for Looking<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         match verify(&args, self.read_only) {
             Ok(spec) => {

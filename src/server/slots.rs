@@ -1,4 +1,4 @@
-//! How clients of the cluster face that asked for notices (`CLIENT MAINT_NOTIFICATIONS`) hear of a node that answers for no slot
+//! How clients in cluster mode that asked for notices (`CLIENT MAINT_NOTIFICATIONS`) hear of a node that answers for no slot
 //! any more: at once, also those that ask nothing because all of their commands wait for that node. Others, and of other
 //! changes all, are told by a `MOVED` when they next ask for something ([`super::connection`]).
 
@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Server, facts};
+use super::Server;
+use super::observe::facts;
 use crate::commands::Session;
-use crate::commands::cluster_moves::notice;
-use crate::commands::facts::ClusterFacts;
-use crate::commands::host::Host;
-use crate::commands::session::{Face, Notices};
+use crate::commands::core::facts::ClusterFacts;
+use crate::commands::core::host::Host;
+use crate::commands::core::session::{ClientMode, Notices};
+use crate::commands::node::cluster_moves::notice;
 use crate::node::Node;
 use crate::resp::Reply;
 
@@ -63,7 +64,7 @@ impl Server {
             let _ = timeout(LOOK, moved.notified()).await;
             if self.slots.note(&self.node()) {
                 let hears = |session: &Session| {
-                    session.face == Face::Cluster && session.notices != Notices::Off
+                    session.mode == ClientMode::Cluster && session.notices != Notices::Off
                 };
                 let clients = self
                     .clients

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::client::ask;
+use super::clients::ask;
 use super::env::EPOCH_MS;
 use super::world::{Crash, World};
 use crate::base::codec::Reader;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::kind::Role;
+use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
 use crate::model::RowKey;
 use crate::node::Node;
@@ -29,7 +29,7 @@ struct Held {
     clock: u64,
     keys: u64,
     expiring: u64,
-    voids: u64,
+    tombstones: u64,
     siblings: u64,
 }
 
@@ -141,7 +141,7 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .find(|node| coordinators.contains(&Some(node.me)))
             .filter(|_| nodes.len() > 1)
-            && !node.coordinator.is_settled(partition)
+            && !node.coordinator.is_authoritative(partition)
         {
             return Err(format!(
                 "{} coordinates {partition:?} and never settles in it",
@@ -159,7 +159,8 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .filter(|node| coordinators.contains(&Some(node.me)));
         let foreign = |node: &&Arc<Node>| {
-            node.coordinator.is_settled(partition) && node.replica().term(partition).node != node.me
+            node.coordinator.is_authoritative(partition)
+                && node.replica().term(partition).node != node.me
         };
         if let Some(node) = settled.filter(|_| nodes.len() > 1).find(foreign) {
             let term = node.replica().term(partition);
@@ -347,7 +348,7 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
     let Tally {
         keys,
         expiring,
-        voids,
+        tombstones,
         siblings,
         ..
     } = replica.tally(region);
@@ -362,7 +363,7 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
         clock,
         keys,
         expiring,
-        voids,
+        tombstones,
         siblings,
     })
 }
@@ -391,7 +392,8 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
         .store()
         .range(Space::Data, &from, &to, usize::MAX)
         .map_err(|error| error.to_string())?;
-    let index = |row: &Bytes| RowKey::split(row).is_some_and(|(tag, _)| tag.role() == Role::Index);
+    let index =
+        |row: &Bytes| RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
     let rows = rows
         .into_iter()
         .filter(|(row, _)| !index(row))

@@ -9,18 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::config::{Config, Faults};
+use super::config::{Faults, SimConfig};
 use crate::base::id::{ActorId, NodeId, Partition};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::cell::{RowAnswer, RowChange};
-use crate::causality::{Cell, Clock, Payload, Run, Value, Version};
+use crate::causality::{Cell, Clock, CounterShare, Payload, Value, Version};
 use crate::cluster::{Membership, Outlook};
 use crate::env::CallError;
 use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
 use crate::node::{Node, NodeOptions};
 use crate::peer::{Request, Response};
-use crate::replica::{Difference, Found, LAST_KEY};
+use crate::replica::{Difference, LAST_KEY, RangeFindings};
 use crate::storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
@@ -81,8 +81,8 @@ plants! {
     SyncedRowsStale,
     /// A sync misses the last row of each page.
     PagesCutShort,
-    /// Of the stretches of rows that differ, the last is never asked about.
-    StretchesSkipped,
+    /// Of the key ranges that differ, the last is never asked about.
+    KeyRangesSkipped,
     /// A clear names changes that are yet to come.
     ClearReachesTooFar,
     /// A clear is acknowledged and not applied.
@@ -222,7 +222,9 @@ impl Plant {
                     ..
                 },
             ) => miss_everybody(outlook),
-            (Plant::StretchesSkipped, Request::Compare { stretches, .. }) => drop(stretches.pop()),
+            (Plant::KeyRangesSkipped, Request::Compare { key_ranges, .. }) => {
+                drop(key_ranges.pop())
+            }
             (
                 Plant::ClearReachesTooFar,
                 Request::Apply {
@@ -318,11 +320,11 @@ impl Plant {
             | (
                 Plant::AmnesiaIgnored,
                 Request::Apply { .. } | Request::Keep { .. },
-                it @ Response::Uncounted,
+                it @ Response::NonVoting,
             ) => {
                 *it = Response::Done;
             }
-            (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.counted = true,
+            (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.votes = true,
             (Plant::RemovedHeard, _, Response::Members(theirs)) => {
                 drop(asker.member().map(|own| theirs.members.insert(own.id, own)));
             }
@@ -366,17 +368,17 @@ impl Plant {
             (
                 Plant::SyncedRowsStale,
                 _,
-                Response::Compared(Found { rows, .. })
+                Response::Compared(RangeFindings { rows, .. })
                 | Response::LeafRows(Difference { rows, .. }),
             ) => rows.iter_mut().for_each(|(_, cell)| forget_latest(cell)),
             (
                 Plant::PagesCutShort,
                 _,
-                Response::Compared(Found { rows, .. })
+                Response::Compared(RangeFindings { rows, .. })
                 | Response::LeafRows(Difference { rows, .. }),
             ) => drop(rows.pop()),
             (Plant::PagesTakenForAll, _, Response::Compared(found)) => found.reached = None,
-            (Plant::RowsMisplaced, _, Response::Compared(Found { rows, .. })) => {
+            (Plant::RowsMisplaced, _, Response::Compared(RangeFindings { rows, .. })) => {
                 if let [.., (_, one), (_, other)] = &mut rows[..] {
                     std::mem::swap(one, other);
                 }
@@ -417,7 +419,7 @@ impl Plant {
     }
 
     /// Whether runs of a configuration can show it.
-    pub fn shows_in(self, config: &Config) -> bool {
+    pub fn shows_in(self, config: &SimConfig) -> bool {
         let Faults {
             wipes,
             rollbacks,
@@ -622,12 +624,12 @@ fn forget_end(version: &mut Version) {
     match &mut version.payload {
         Payload::Value(value) => value.deadline = None,
         Payload::Expiry(expiry) => expiry.deadline = None,
-        Payload::Run(_) | Payload::Void(_) | Payload::Cleared(_) => {}
+        Payload::Share(_) | Payload::CounterTombstone(_) | Payload::RangeTombstone(_) => {}
     }
 }
 
 fn tell_as_value(version: &mut Version) {
-    if let Payload::Run(Run {
+    if let Payload::Share(CounterShare {
         reached: Some(reached),
         ..
     }) = version.payload

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
+use redynamo::commands::core::spec::Handler;
 use redynamo::commands::resolve;
-use redynamo::commands::spec::Run;
 use redynamo::resp::Protocol;
 
 use super::servers::Server;
@@ -331,7 +331,7 @@ fn random_commands_are_answered_by_the_program_as_redis_does() {
 #[test]
 fn every_command_that_draws_on_rows_is_among_the_templates() {
     for spec in redynamo::commands::all()
-        .filter(|spec| matches!(spec.run, Run::Write(_)) && spec.container.is_empty())
+        .filter(|spec| matches!(spec.run, Handler::Write(_)) && spec.container.is_empty())
     {
         let is_ours = spec.name.starts_with("DYNAMO");
         let twins = ["PSETEX", "PEXPIRE", "EXPIREAT"];

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
-use redynamo::commands::session::Quorum;
+use redynamo::commands::core::session::Quorum;
 use redynamo::model::RowKey;
 use redynamo::resp::Reply;
-use redynamo::sim::client::{Asking, ask_as};
+use redynamo::sim::clients::{Asking, ask_as};
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::scenarios::{config, started_deaf};
@@ -32,7 +32,7 @@ impl Cluster {
         Cluster::of(config(nodes, 3, 1), seed).await
     }
 
-    pub async fn of(config: Config, seed: u64) -> Cluster {
+    pub async fn of(config: SimConfig, seed: u64) -> Cluster {
         let nodes = config.nodes;
         let world = started_deaf(config, seed).await;
         let view = world.node(0).unwrap().0.coordinator.view.load_full();
@@ -42,7 +42,7 @@ impl Cluster {
             .map(|id| (0..nodes).find(|at| world.id(*at) == *id).unwrap())
             .collect();
         let cluster = Cluster { world, order };
-        while !cluster.node(0).coordinator.is_settled(Partition(0)) {
+        while !cluster.node(0).coordinator.is_authoritative(Partition(0)) {
             sleep(Duration::from_millis(10)).await;
         }
         cluster

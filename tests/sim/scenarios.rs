@@ -6,20 +6,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
+use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
-use redynamo::commands::session::Quorum;
 use redynamo::model::RowKey;
 use redynamo::node::NodeOptions;
 use redynamo::replication::Task;
 use redynamo::replication::trace::Trace;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
-use redynamo::sim::client::ask;
+use redynamo::sim::clients::ask;
 use redynamo::sim::config::Faults;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Config, Plant, World, check};
+use redynamo::sim::{Plant, SimConfig, World, check};
 use redynamo::storage::SyncPolicy;
 use tokio::time::sleep;
 
@@ -28,9 +28,9 @@ use super::simulate;
 const LONG: Duration = Duration::from_secs(30);
 
 /// A cluster in which nothing goes wrong by itself: N as given, R and W majorities.
-pub fn config(nodes: usize, replicas: u8, partitions: u16) -> Config {
+pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     let majority = replicas.min(nodes as u8) / 2 + 1;
-    Config {
+    SimConfig {
         nodes,
         replicas,
         earlier: 0,
@@ -62,18 +62,18 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> Config {
     }
 }
 
-pub async fn started(config: Config, seed: u64) -> Arc<World> {
+pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, None).await
 }
 
 /// The same where nodes do not hear whom others reach: as long as a link is broken there may be two coordinators. So it is for a
 /// moment when one breaks.
-pub async fn started_deaf(config: Config, seed: u64) -> Arc<World> {
+pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 
 /// The same with a planted bug.
-pub async fn started_with(config: Config, seed: u64, plant: Option<Plant>) -> Arc<World> {
+pub async fn started_with(config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
     let world = World::new(config, Rng::new(seed), plant);
     world.start_all();
     assert!(world.settled(LONG).await);
@@ -326,7 +326,7 @@ fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_
             let (world, at) = forgetful(seed).await;
             let told = send(&world, at, "INCR n").await;
             assert!(
-                told.is_error() && !world.node(at).unwrap().0.health().counted,
+                told.is_error() && !world.node(at).unwrap().0.health().votes,
                 "seed {seed}: {told:?}"
             );
             let unknown = starts_with(&told, "UNKNOWN");
@@ -371,7 +371,7 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
                     .unwrap()
                     .0
                     .coordinator
-                    .is_settled(Partition(0))
+                    .is_authoritative(Partition(0))
             );
             assert_eq!(send(&world, at, words).await, expected, "{words}");
             world.start_all();

@@ -10,13 +10,13 @@ use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::ring::Partitions;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
-use redynamo::sim::{Config, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, started};
 use super::{number, simulate};
 
-/// Rows that a leaf of the hash tree has, about: as many as with a million keys in 256 partitions.
+/// Rows that a leaf of the Merkle tree has, about: as many as with a million keys in 256 partitions.
 const ROWS_PER_LEAF: u64 = 4;
 
 /// Writes keys at a node as a coordinator would, telling nobody.
@@ -110,7 +110,7 @@ fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
             spares: 1,
             ..Operators::default()
         };
-        let mut config = Config {
+        let mut config = SimConfig {
             operators,
             ..config(nodes, 3, 16)
         };

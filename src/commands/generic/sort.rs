@@ -1,7 +1,7 @@
 //! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or by what other keys say of them.
 //!
 //! Without patterns all is done over the key's rows. Patterns name other keys, which may lie anywhere: then the coordinator
-//! fetches what they name (`replication/sort.rs`) and asks the same functions what that makes.
+//! fetches what they name (`replication/multi_key/sort.rs`) and asks the same functions what that makes.
 
 use std::cmp::Ordering;
 
@@ -9,11 +9,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
-use crate::commands::call::{Call, int};
+use crate::commands::core::call::{Call, int};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::elements::member_of;
-use crate::commands::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::list;
-use crate::commands::zset::Window;
+use crate::commands::zset::RankWindow;
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
 
@@ -142,7 +142,7 @@ impl Sort {
     }
 
     /// Whether it looks at keys that its arguments do not name.
-    fn strays(&self) -> bool {
+    fn reads_undeclared_keys(&self) -> bool {
         let key = |pattern: &Pattern| matches!(pattern, Pattern::Key { .. });
         self.weighed_by().is_some_and(key) || self.gets.iter().any(key)
     }
@@ -264,7 +264,7 @@ pub fn elements_of(
         return Err(WRONG_TYPE.into());
     };
     if kind == Kind::Zset {
-        let members = Window::end(false, u64::MAX).read(look, key, held)?;
+        let members = RankWindow::end(false, u64::MAX).read(look, key, held)?;
         return Ok((
             Some(kind),
             members.into_iter().map(|scored| scored.member).collect(),
@@ -272,7 +272,7 @@ pub fn elements_of(
     }
     let mut elements = Vec::new();
     if kind == Kind::Zset {
-        let members = Window::end(false, u64::MAX).read(look, key, held)?;
+        let members = RankWindow::end(false, u64::MAX).read(look, key, held)?;
         return Ok((
             Some(kind),
             members.into_iter().map(|scored| scored.member).collect(),
@@ -308,8 +308,8 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
 }
 
 /// Whether a call looks at keys that its arguments do not name.
-pub(super) fn strays(call: &Call) -> bool {
-    Sort::parse(call).is_ok_and(|sort| sort.strays())
+pub(super) fn reads_undeclared_keys(call: &Call) -> bool {
+    Sort::parse(call).is_ok_and(|sort| sort.reads_undeclared_keys())
 }
 
 pub(super) fn sort_ro(call: &Call, view: &mut View) -> Answer {

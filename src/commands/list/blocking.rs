@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 
-use super::ends::{Counted, counted_keys, counted_keys_at, ends_moved, move_element, pop_first};
+use super::push_pop::{
+    Counted, counted_keys, counted_keys_at, ends_moved, move_element, pop_first,
+};
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::base::kind::Kind;
-use crate::commands::call::Call;
-use crate::commands::errors::Answer;
-use crate::commands::spec::{Flags, Keys, Spec};
-use crate::commands::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::spec::{Flags, Keys, Spec};
+use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 
@@ -53,9 +55,9 @@ pub(super) const BLMPOP: Spec = write(
 .keys(Keys::Found(counted_keys_after_timeout))
 .access(TAKES)
 .waits(&Waits {
-    patience: |call| {
+    timeout: |call| {
         Counted::parse(call, 2)?;
-        Patience::seconds(call.arg(1)).map(Some)
+        BlockTimeout::seconds(call.arg(1)).map(Some)
     },
     keys: |call| counted_keys_after_timeout(call.args),
     kind: Some(Kind::List),
@@ -107,7 +109,7 @@ const ALL_BUT_TIMEOUT: Keys = Keys::Range {
 
 /// For any of the keys, with the timeout behind them.
 const FOR_ANY: &Waits = &Waits {
-    patience: last_as_seconds,
+    timeout: last_as_seconds,
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::List),
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
@@ -115,7 +117,7 @@ const FOR_ANY: &Waits = &Waits {
 
 /// Not at all: LMPOP takes from the first of its keys that has something, as those that wait do.
 pub(super) const NEVER: &Waits = &Waits {
-    patience: |call| Counted::parse(call, 1).map(|_| None),
+    timeout: |call| Counted::parse(call, 1).map(|_| None),
     keys: |call| counted_keys(call.args),
     kind: Some(Kind::List),
     alone: |call, at| {
@@ -130,7 +132,7 @@ pub(super) const NEVER: &Waits = &Waits {
 
 /// For the first key, with the timeout behind all others.
 const FOR_SOURCE: &Waits = &Waits {
-    patience: |call| {
+    timeout: |call| {
         ends_moved(call)?;
         last_as_seconds(call)
     },
@@ -139,8 +141,8 @@ const FOR_SOURCE: &Waits = &Waits {
     alone: |call, _| -> Arguments { call.args.iter().cloned().collect() },
 };
 
-fn last_as_seconds(call: &Call) -> Result<Option<Patience>, crate::commands::CommandError> {
-    Patience::seconds(call.arg(call.args.len() - 1)).map(Some)
+fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, crate::commands::CommandError> {
+    BlockTimeout::seconds(call.arg(call.args.len() - 1)).map(Some)
 }
 
 /// The keys of `timeout numkeys key [key ...] …`.
@@ -166,7 +168,7 @@ fn pop_any(call: &Call, draft: &mut Draft, end: End) -> Answer {
 
 fn blmpop(call: &Call, draft: &mut Draft) -> Answer {
     let asked = Counted::parse(call, 2)?;
-    Patience::seconds(call.arg(1))?;
+    BlockTimeout::seconds(call.arg(1))?;
     asked.pop(draft)
 }
 

@@ -1,10 +1,10 @@
-//! Scripts, as far as a client has to do with them: how they are called, loaded and ended. [`held`] runs one over a draft.
+//! Scripts, as far as a client has to do with them: how they are called, loaded and ended. [`single_partition`] runs one over a draft.
 //!
 //! A script is a transaction whose commands are not known beforehand. Who serves the connection finds its text and where it
 //! runs; this table only says what was asked for.
 
 pub mod functions;
-pub mod held;
+pub mod single_partition;
 pub mod verify;
 
 use std::ops::Range;
@@ -12,11 +12,11 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use self::functions::AboutFunctions;
-use super::call::Call;
-use super::errors::CommandError;
+use super::core::call::Call;
+use super::core::errors::CommandError;
+use super::core::session::Session;
+use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::help;
-use super::session::Session;
-use super::spec::{ClusterCall, Flags, Group, Keys, Run, Spec};
 use crate::base::num::parse_i64;
 
 /// The table.
@@ -50,7 +50,7 @@ pub static TABLE: &[Spec] = &[
         .flags(Flags::READONLY)
         .access(READS),
     functions::CONTAINER,
-    Spec::new("SCRIPT", "", Group::Scripting, Run::Container)
+    Spec::new("SCRIPT", "", Group::Scripting, Handler::Container)
         .doc("Manages scripts.", "2.6.0", "Depends on subcommand.")
         .arity(-2)
         .categories(&[])
@@ -76,7 +76,7 @@ const fn eval(
         b"sha1" => "sha1 numkeys [key [key ...]] [arg [arg ...]]",
         _ => "script numkeys [key [key ...]] [arg [arg ...]]",
     };
-    Spec::new(name, syntax, Group::Scripting, Run::Script(called))
+    Spec::new(name, syntax, Group::Scripting, Handler::Script(called))
         .doc(summary, since, "Depends on the script that is executed.")
         .arity(-3)
         .keys(Keys::Found(|args| {
@@ -93,34 +93,34 @@ const NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succee
 const ONE: &[&str] = &["request_policy:all_shards", "response_policy:one_succeeded"];
 
 const SCRIPT: &[Spec] = &[
-    sub("DEBUG", "<YES | SYNC | NO>", Run::Node(debug)).arity(3).doc(
+    sub("DEBUG", "<YES | SYNC | NO>", Handler::Node(debug)).arity(3).doc(
         "Refused: there is no debugger here.",
         "3.2.0",
         "O(1)",
     ),
-    sub("EXISTS", "sha1 [sha1 ...]", Run::Cluster(exists)).arity(-3).tips(EVERY).doc(
+    sub("EXISTS", "sha1 [sha1 ...]", Handler::Cluster(exists)).arity(-3).tips(EVERY).doc(
         "Says which scripts the cluster knows.",
         "2.6.0",
         "O(N) with N being the number of scripts to check (so checking a single script is an O(1) operation).",
     ),
-    sub("FLUSH", "[ASYNC | SYNC]", Run::Cluster(flush)).arity(-2).tips(NODES).doc(
+    sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).arity(-2).tips(NODES).doc(
         "Forgets all scripts, on all nodes.",
         "2.6.0",
         "O(N) with N being the number of scripts in cache",
     ),
     help::spec("SCRIPT", Group::Scripting, "5.0.0"),
-    sub("KILL", "", Run::Cluster(|_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: false }))))
+    sub("KILL", "", Handler::Cluster(|_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: false }))))
         .flags(Flags::ALLOW_BUSY)
         .tips(ONE)
         .doc("Ends the script that has run for too long, unless it has written.", "2.6.0", "O(1)"),
-    sub("LOAD", "script", Run::Cluster(load)).arity(3).flags(Flags::STALE).tips(NODES).doc(
+    sub("LOAD", "script", Handler::Cluster(load)).arity(3).flags(Flags::STALE).tips(NODES).doc(
         "Makes a script known to the cluster without running it.",
         "2.6.0",
         "O(N) with N being the length in bytes of the script body.",
     ),
 ];
 
-const fn sub(name: &'static str, syntax: &'static str, run: Run) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Scripting, run)
         .of("SCRIPT")
         .arity(2)
@@ -204,7 +204,7 @@ fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
     let count = args
         .get(2)
         .and_then(|count| parse_i64(count))
-        .ok_or(super::errors::NOT_AN_INTEGER)?;
+        .ok_or(super::core::errors::NOT_AN_INTEGER)?;
     if count < 0 {
         return Err("ERR Number of keys can't be negative".into());
     }
@@ -247,7 +247,7 @@ fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     Ok(ClusterCall::Scripts(AboutScripts::Flush))
 }
 
-fn debug(call: &Call, _: &Session, _: &dyn super::host::Host) -> super::Answer {
+fn debug(call: &Call, _: &Session, _: &dyn super::core::host::Host) -> super::Answer {
     match call.arg(2).eq_ignore_ascii_case(b"no") {
         true => Ok(crate::resp::Reply::ok()),
         false => {

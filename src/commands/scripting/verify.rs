@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::base::id::Db;
 use crate::commands::acl::Denial;
-use crate::commands::session::Face;
-use crate::commands::spec::{Flags, Spec};
+use crate::commands::core::session::ClientMode;
+use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::{Call, Session, lookup, resolve};
 use crate::lua::Permissions;
 use crate::resp::Reply;
@@ -70,8 +70,8 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
 }
 
 /// What the first line of a script forbids, whoever calls it with a command that may write or not.
-pub fn forbidden(permissions: Permissions, read_only: bool, face: Face) -> Option<Reply> {
-    if permissions.no_cluster && face == Face::Cluster {
+pub fn forbidden(permissions: Permissions, read_only: bool, mode: ClientMode) -> Option<Reply> {
+    if permissions.no_cluster && mode == ClientMode::Cluster {
         return Some(Reply::error(
             "ERR Can not run script on cluster, 'no-cluster' flag is set.",
         ));
@@ -118,13 +118,13 @@ pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<boo
 }
 
 /// The message that a command sends to subscribers, if that is what it does.
-pub fn news_of(call: &Call) -> Option<crate::commands::pubsub::News> {
+pub fn news_of(call: &Call) -> Option<crate::commands::node::pubsub::News> {
     let shard = match call.spec.name {
         "PUBLISH" => false,
         "SPUBLISH" => true,
         _ => return None,
     };
-    Some(crate::commands::pubsub::News {
+    Some(crate::commands::node::pubsub::News {
         shard,
         channel: call.arg(1).clone(),
         message: call.arg(2).clone(),

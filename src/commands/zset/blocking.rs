@@ -6,10 +6,10 @@ use super::members::Scored;
 use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::base::kind::Kind;
-use crate::commands::call::Call;
-use crate::commands::errors::{Answer, CommandError};
-use crate::commands::spec::{Flags, Keys, Spec};
-use crate::commands::waiting::{Patience, Waits, with_arguments};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::spec::{Flags, Keys, Spec};
+use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 
@@ -57,9 +57,9 @@ pub(super) const BZMPOP: Spec = write(
 })
 .access(POPS)
 .waits(&Waits {
-    patience: |call| {
+    timeout: |call| {
         Popping::parse(call, 2)?;
-        Patience::seconds(call.arg(1)).map(Some)
+        BlockTimeout::seconds(call.arg(1)).map(Some)
     },
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
@@ -68,7 +68,7 @@ pub(super) const BZMPOP: Spec = write(
 
 /// Not at all: ZMPOP takes from the first of its keys that is there, as those that wait do.
 pub(super) const NEVER: &Waits = &Waits {
-    patience: |call| Popping::parse(call, 1).map(|_| None),
+    timeout: |call| Popping::parse(call, 1).map(|_| None),
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
     alone: |call, at| counted_alone(call, 1, at),
@@ -83,7 +83,7 @@ const ALL_BUT_TIMEOUT: Keys = Keys::Range {
 
 /// For any of the keys, with the timeout behind them.
 const FOR_ANY: &Waits = &Waits {
-    patience: |call| last_as_seconds(call).map(Some),
+    timeout: |call| last_as_seconds(call).map(Some),
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::Zset),
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
@@ -99,8 +99,8 @@ fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     )
 }
 
-fn last_as_seconds(call: &Call) -> Result<Patience, CommandError> {
-    Patience::seconds(call.arg(call.args.len() - 1))
+fn last_as_seconds(call: &Call) -> Result<BlockTimeout, CommandError> {
+    BlockTimeout::seconds(call.arg(call.args.len() - 1))
 }
 
 fn bzpopmin(call: &Call, draft: &mut Draft) -> Answer {
@@ -129,6 +129,6 @@ fn pop_any(call: &Call, draft: &mut Draft, max: bool) -> Answer {
 
 fn bzmpop(call: &Call, draft: &mut Draft) -> Answer {
     let asked = Popping::parse(call, 2)?;
-    Patience::seconds(call.arg(1))?;
+    BlockTimeout::seconds(call.arg(1))?;
     Ok(asked.run(draft)?.unwrap_or(Reply::NilArray))
 }

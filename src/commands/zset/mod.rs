@@ -14,16 +14,16 @@ mod tests;
 
 use bytes::Bytes;
 
-use super::call::Call;
+use super::core::call::Call;
+use super::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use super::elements::{name_of, scan};
-use super::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
 use crate::model::{Draft, Element, Fault, Look, View};
 use crate::resp::Reply;
 
 pub use add::{Conditions, add, added};
-pub use members::{Scored, Window, place_at, replace, score, score_of};
+pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
 pub use pop::popped;
 pub use table::TABLE;
 

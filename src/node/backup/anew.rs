@@ -21,14 +21,14 @@ use crate::cluster::OUTLOOKS;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
-use crate::replication::admission::Work;
+use crate::replication::repair::throttle::Work;
 use crate::ring::partition::Partitions;
-use crate::storage::backup::{BackupReader, Place};
+use crate::storage::backup::{BackupReader, FramePosition};
 
 /// Keys that are written side by side.
 const KEYS_AT_ONCE: usize = 32;
 /// How long another node may take to read a frame.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is asked again, and after what pause: it may be starting again.
 const TRIES: usize = 12;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ enum Source {
     Node {
         node: NodeId,
         number: u32,
-        place: Place,
+        place: FramePosition,
     },
     /// A file in the shared location.
     Shared(Site, BackupReader),
@@ -141,7 +141,7 @@ impl Node {
         }
         let count = rows.len();
         self.coordinator
-            .admission
+            .throttle
             .take_rows(Work::Repair, count, 0)
             .await;
         if self.coordinator.write_anew(db, rows).await? {
@@ -160,7 +160,7 @@ impl Node {
                 continue;
             }
             for number in 0.. {
-                let place = Place::default();
+                let place = FramePosition::default();
                 if self.frame_at(*node, name, number, place).await?.is_none() {
                     break;
                 }
@@ -220,8 +220,8 @@ impl Node {
         node: NodeId,
         name: &str,
         number: u32,
-        place: Place,
-    ) -> Result<Option<(Bytes, Place)>, String> {
+        place: FramePosition,
+    ) -> Result<Option<(Bytes, FramePosition)>, String> {
         if node == self.me {
             let directory = self.options.backups.join(name);
             return self
@@ -235,7 +235,7 @@ impl Node {
         };
         let mut why = String::new();
         for _ in 0..TRIES {
-            why = match timeout(PATIENCE, self.env.call(node, &request)).await {
+            why = match timeout(TIMEOUT, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
                 Ok(Ok(Response::Refused(why))) => {
                     return Err(format!("{node} cannot read its file: {why}"));

@@ -16,7 +16,7 @@ use crate::commands::dump::changes::Changes;
 use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
-use crate::rdb::write::Version;
+use crate::rdb::write::RdbVersion;
 use crate::replica::Tap;
 use crate::replication::Coordinator;
 use crate::replication::quorum::to_meet_all;
@@ -139,7 +139,7 @@ impl Coordinator {
     /// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
     fn hold_writes(&self, feed: &Arc<Feed>) {
         *feed.hold.lock() = Some(self.feeds.gate.close());
-        let (feed, longest) = (Arc::downgrade(feed), self.patience / 2);
+        let (feed, longest) = (Arc::downgrade(feed), self.timeout / 2);
         self.env.spawn(Box::pin(async move {
             sleep(longest).await;
             if let Some(feed) = feed.upgrade() {
@@ -235,7 +235,7 @@ impl Output {
     fn read_changes(
         &mut self,
         coordinator: &Coordinator,
-        version: Option<Version>,
+        version: Option<RdbVersion>,
     ) -> Result<(Bytes, bool), ExportError> {
         let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;
         if self.round.is_empty() && self.unsent.is_empty() {
@@ -271,7 +271,7 @@ fn changes_of(
     view: &mut View,
     tap: &Tap,
     region: Region,
-    version: Option<Version>,
+    version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {
     // A view that did not get the region's lock fails here, before anything is taken from the tap.
     view.cell(b"")?;

@@ -8,15 +8,16 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
-use crate::commands::acl::Context;
-use crate::commands::spec::Run;
-use crate::commands::waiting::Patience;
+use crate::commands::acl::CallSite;
+use crate::commands::core::spec::Handler;
+use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::replication::access::Access;
-use crate::replication::{Finished, Task, waiting};
+use crate::replication::blocking::waiting;
+use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
-use crate::server::slow::Held;
+use crate::server::observe::slow::HeldArguments;
 use crate::tls::Stream;
 
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
@@ -27,14 +28,14 @@ pub(super) struct Waiting {
     /// As it was called, with its prefix if it has one.
     spec: &'static Spec,
     task: Task,
-    patience: Patience,
+    timeout: BlockTimeout,
     /// For the slow log, which hears of it once it has been served.
-    held: Option<Held>,
+    held: Option<HeldArguments>,
 }
 
 impl Waiting {
     /// The same once it has found nothing.
-    pub(super) fn after(self, found: Reply, held: Option<Held>) -> Waiting {
+    pub(super) fn after(self, found: Reply, held: Option<HeldArguments>) -> Waiting {
         Waiting {
             task: waiting::from_then_on(self.task, found),
             held,
@@ -51,9 +52,9 @@ impl Connection {
         args: &Arguments,
     ) -> Option<Waiting> {
         let spec =
-            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Run::Prefix(_)))?;
+            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Handler::Prefix(_)))?;
         let (inner, args, quorum) = match spec.run {
-            Run::Prefix(run) => {
+            Handler::Prefix(run) => {
                 let (quorum, at) = run(&Call { spec, args }).ok()?;
                 let args: Arguments = args.iter().skip(at).cloned().collect();
                 (resolve(&args).ok()?, args, quorum.or(self.session.quorum))
@@ -61,7 +62,7 @@ impl Connection {
             _ => (spec, args.clone(), self.session.quorum),
         };
         let waits = inner.waits.filter(|_| inner.allows(args.len()))?;
-        let patience = (waits.patience)(&Call {
+        let timeout = (waits.timeout)(&Call {
             spec: inner,
             args: &args,
         })
@@ -69,7 +70,7 @@ impl Connection {
         Some(Waiting {
             spec,
             task: Task::new(inner, args, self.session.db, quorum),
-            patience,
+            timeout,
             held: None,
         })
     }
@@ -80,7 +81,7 @@ impl Connection {
         let Waiting {
             spec,
             task,
-            patience,
+            timeout,
             held,
         } = waiting;
         let (unblock, unblocked) = oneshot::channel();
@@ -92,7 +93,7 @@ impl Connection {
                 biased;
                 error = forbidden => (Reply::error(error), None),
                 Ok(with_error) = unblocked => (if with_error { Reply::error(UNBLOCKED) } else { Reply::NilArray }, Some(spec)),
-                () = patience_is_over(patience) => (Reply::NilArray, Some(spec)),
+                () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
             }
         };
         let mut waited = pin!(waiting::wait(
@@ -133,12 +134,12 @@ impl Connection {
     }
 }
 
-async fn patience_is_over(patience: Patience) {
+async fn timeout_elapsed(timeout: BlockTimeout) {
     /// Nobody lives to see its end, and a timer can hold it.
     const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-    match patience {
-        Patience::Endless => std::future::pending().await,
-        Patience::For(time) => sleep(time.min(LONGEST)).await,
+    match timeout {
+        BlockTimeout::Endless => std::future::pending().await,
+        BlockTimeout::For(time) => sleep(time.min(LONGEST)).await,
     }
 }
 
@@ -155,7 +156,12 @@ async fn forbidden(server: &Server, mut session: Session, task: Task) -> String 
             task.db,
         ) {
             server.stats.rejected(task.spec);
-            return server.deny(&session, &task.spec.full_name(), &denial, Context::TopLevel);
+            return server.deny(
+                &session,
+                &task.spec.full_name(),
+                &denial,
+                CallSite::TopLevel,
+            );
         }
         // The sender lives as long as the server.
         let _ = changes.changed().await;

@@ -8,7 +8,7 @@ use std::process::Output;
 use std::thread;
 
 use bytes::BytesMut;
-use redynamo::replication::export::Summary;
+use redynamo::replication::export::ExportSummary;
 use redynamo::resp::{Protocol, encode};
 
 use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};
@@ -110,13 +110,13 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
 }
 
 #[test]
-fn redis_cli_gets_all_keys_on_the_plain_face_and_those_of_a_node_on_the_other() {
+fn redis_cli_gets_all_keys_in_standalone_mode_and_those_of_a_node_on_the_other() {
     let Some(_) = Redis::start(&[]) else { return };
-    let faces: [u16; 2] = free_ports();
+    let modes: [u16; 2] = free_ports();
     let cluster = Cluster::placed(2, PATIENT, |node| {
         node.words.extend([
             "--cluster-port".to_owned(),
-            faces[usize::from(node.name == "node-2")].to_string(),
+            modes[usize::from(node.name == "node-2")].to_string(),
         ]);
     });
     let dir = tempfile::tempdir().unwrap();
@@ -140,9 +140,9 @@ fn redis_cli_gets_all_keys_on_the_plain_face_and_those_of_a_node_on_the_other() 
         [100, 0]
     );
     eventually("the shares add up", || {
-        faces.map(|port| count(port, "--rdb")).iter().sum::<i64>() == 100
+        modes.map(|port| count(port, "--rdb")).iter().sum::<i64>() == 100
     });
-    assert!(summary(&export(faces[0], Path::new("-"), &[])).starts_with("Exported 100 keys"));
+    assert!(summary(&export(modes[0], Path::new("-"), &[])).starts_with("Exported 100 keys"));
 }
 
 #[test]
@@ -282,9 +282,9 @@ fn node_that_sends(snapshot: &'static [u8]) -> u16 {
         let (mut socket, _) = listener.accept().unwrap();
         let mut replies = BytesMut::from("+OK\r\n+OK\r\n\n\n");
         encode(
-            &Summary {
+            &ExportSummary {
                 bytes: 18,
-                ..Summary::default()
+                ..ExportSummary::default()
             }
             .to_reply(),
             Protocol::Resp3,

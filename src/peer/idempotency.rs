@@ -1,0 +1,106 @@
+//! What a forwarded write carries that is to be done once, whoever does it: see [`crate::replication::write::idempotency`].
+
+use bytes::{BufMut, BytesMut};
+
+use crate::base::codec::{Decoded, Reader};
+use crate::cluster::IDEMPOTENT_WRITES;
+
+/// A write that is to be done once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IdempotencyId {
+    /// By which it is known again.
+    pub number: u64,
+    /// Somebody was sent with it before, and fell silent.
+    pub again: bool,
+}
+
+/// Comes last in its message.
+pub(super) fn put_idempotency_id(
+    idempotency_id: Option<IdempotencyId>,
+    features: u64,
+    out: &mut BytesMut,
+) {
+    if let Some(IdempotencyId { number, again }) =
+        idempotency_id.filter(|_| features & IDEMPOTENT_WRITES != 0)
+    {
+        out.put_u64(number);
+        out.put_u8(again.into());
+    }
+}
+
+pub(super) fn read_idempotency_id(reader: &mut Reader) -> Decoded<Option<IdempotencyId>> {
+    match reader.remaining() {
+        0 => Ok(None),
+        _ => Ok(Some(IdempotencyId {
+            number: reader.u64()?,
+            again: reader.u8()? != 0,
+        })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::base::id::{Db, Partition, Region};
+    use crate::cluster::FEATURES;
+    use crate::commands::core::session::Quorum;
+    use crate::model::Delta;
+    use crate::model::delta::Answered;
+    use crate::peer::Request;
+
+    fn sent(request: &Request, features: u64) -> Request {
+        let mut wire = BytesMut::new();
+        request.put(features, &mut wire);
+        Request::read(wire.freeze()).unwrap()
+    }
+
+    #[test]
+    fn an_idempotent_write_and_its_reply_reach_programs_that_know_of_them_and_do_not_disturb_others()
+     {
+        let (idempotency_id, args) = (
+            Some(IdempotencyId {
+                number: 7,
+                again: true,
+            }),
+            vec![Bytes::from("GET")],
+        );
+        let execute = Request::Execute {
+            hops: 1,
+            db: Db(0),
+            quorum: Quorum::default(),
+            args,
+            idempotency_id,
+            until_ms: None,
+        };
+        let answered = Some(Box::new(Answered {
+            idempotency_id: 7,
+            reply: "+OK".into(),
+        }));
+        let delta = Delta {
+            answered: answered.clone(),
+            ..Delta::new(Region {
+                db: Db(0),
+                partition: Partition(1),
+            })
+        };
+        let apply = Request::Apply {
+            delta,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
+        for (features, idempotency_id, answered) in [
+            (FEATURES, idempotency_id, answered),
+            (FEATURES & !IDEMPOTENT_WRITES, None, None),
+        ] {
+            assert!(
+                matches!(sent(&execute, features), Request::Execute { idempotency_id: read, .. } if read == idempotency_id)
+            );
+            assert!(
+                matches!(sent(&apply, features), Request::Apply { delta, .. } if delta.answered == answered)
+            );
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Questions about key ranges, and their answers, as bytes.
+//!
+//! Names of rows that follow each other begin alike: of each only that is written which is not in the one before.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::parts::{put_all, put_option, read_all, read_option};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use crate::base::limits::MAX_ROW_KEY_BYTES;
+use crate::causality::Cell;
+use crate::causality::dot::{put_dots, read_dots};
+use crate::replica::{Described, HeldVersions, KeyRange, PageEnd, RangeContents, RangeFindings};
+
+pub(super) fn put_described(out: &mut BytesMut, key_ranges: &[Described]) {
+    let mut last = Bytes::new();
+    put_all(out, key_ranges, |out, Described { key_range, said }| {
+        put_name(out, &last, &key_range.from);
+        put_name(out, &key_range.from, &key_range.to);
+        last = key_range.to.clone();
+        match said {
+            RangeContents::Rows(hashes) => {
+                out.put_u8(0);
+                put_all(out, hashes, |out, hash| out.put_u128(*hash));
+            }
+            RangeContents::Digest(rows, digest) => {
+                out.put_u8(1);
+                put_varint(out, *rows);
+                out.put_u128(*digest);
+            }
+        }
+    });
+}
+
+pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
+    let mut last = Bytes::new();
+    read_all(reader, |reader| {
+        let from = read_name(reader, &last)?;
+        let to = read_name(reader, &from)?;
+        last = to.clone();
+        let said = match reader.u8()? {
+            0 => RangeContents::Rows(read_all(reader, Reader::u128)?),
+            1 => RangeContents::Digest(reader.varint()?, reader.u128()?),
+            _ => return Err(DecodeError::Unknown("stretch")),
+        };
+        Ok(Described {
+            key_range: KeyRange { from, to },
+            said,
+        })
+    })
+}
+
+/// Writes how much of a name is as in `last`, and the rest.
+fn put_name(out: &mut BytesMut, last: &[u8], name: &[u8]) {
+    let same = last
+        .iter()
+        .zip(name)
+        .take_while(|(last, name)| last == name)
+        .count();
+    put_varint(out, same as u64);
+    put_bytes(out, name.get(same..).unwrap_or_default());
+}
+
+fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
+    let same = usize::try_from(reader.varint()?)
+        .ok()
+        .and_then(|same| last.get(..same));
+    let (same, rest) = (same.ok_or(DecodeError::Invalid("name"))?, reader.bytes()?);
+    match same.len() + rest.len() {
+        _ if rest.is_empty() && same.len() == last.len() => Ok(last.clone()),
+        0..=MAX_ROW_KEY_BYTES => Ok([same, &rest].concat().into()),
+        _ => Err(DecodeError::Invalid("name")),
+    }
+}
+
+/// Without the key range that the page ended in: see [`super::Response`].
+pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
+    put_all(out, &found.rows, |out, (row, cell)| {
+        put_bytes(out, row);
+        cell.put(out);
+    });
+    for places in [&found.lacking, &found.differing, &found.empty] {
+        put_all(out, places, |out, place| put_varint(out, (*place).into()));
+    }
+    put_option(out, found.reached.as_ref(), |out, reached| {
+        put_bytes(out, &reached.row)
+    });
+    out.put_u64(found.incarnation);
+}
+
+pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
+    let place = |reader: &mut Reader| {
+        u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
+    };
+    Ok(RangeFindings {
+        rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
+        lacking: read_all(reader, place)?,
+        differing: read_all(reader, place)?,
+        empty: read_all(reader, place)?,
+        reached: read_option(reader, |reader| {
+            Ok(PageEnd {
+                key_range: None,
+                row: reader.bytes()?,
+            })
+        })?,
+        incarnation: reader.u64()?,
+    })
+}
+
+pub(super) fn put_held(out: &mut BytesMut, held: &HeldVersions) {
+    let mut last = Bytes::new();
+    put_all(out, &held.rows, |out, (row, dots)| {
+        put_name(out, &last, row);
+        last = row.clone();
+        put_dots(out, dots);
+    });
+    put_option(out, held.next.as_ref(), |out, row| put_bytes(out, row));
+    out.put_u64(held.incarnation);
+}
+
+pub(super) fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
+    let mut last = Bytes::new();
+    let rows = read_all(reader, |reader| {
+        last = read_name(reader, &last)?;
+        Ok((last.clone(), read_dots(reader)?))
+    })?;
+    Ok(HeldVersions {
+        rows,
+        next: read_option(reader, Reader::bytes)?,
+        incarnation: reader.u64()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn described() -> impl Strategy<Value = Described> {
+        let said = prop_oneof![
+            prop::collection::vec(any::<u128>(), 0..4).prop_map(RangeContents::Rows),
+            any::<(u64, u128)>().prop_map(|(rows, digest)| RangeContents::Digest(rows, digest)),
+        ];
+        let name = || prop::collection::vec(0u8..3, 0..6).prop_map(Bytes::from);
+        (name(), name(), said).prop_map(|(from, to, said)| Described {
+            key_range: KeyRange { from, to },
+            said,
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn key_ranges_arrive_as_they_were_sent(key_ranges in prop::collection::vec(described(), 0..6)) {
+            let mut wire = BytesMut::new();
+            put_described(&mut wire, &key_ranges);
+            let mut reader = Reader::new(wire.freeze());
+            prop_assert_eq!(read_described(&mut reader), Ok(key_ranges));
+            prop_assert_eq!(reader.remaining(), 0);
+        }
+
+        #[test]
+        fn any_bytes_are_key_ranges_or_not(raw: Vec<u8>) {
+            let _ = read_described(&mut Reader::new(raw.clone().into()));
+            let _ = read_found(&mut Reader::new(raw.into()));
+        }
+    }
+
+    #[test]
+    fn a_name_that_follows_another_takes_a_few_bytes() {
+        let names: Vec<Bytes> = (0..3u8)
+            .map(|last| [&[7; 200][..], &[last]].concat().into())
+            .collect();
+        let key_range = |at: usize| KeyRange {
+            from: names[at].clone(),
+            to: names[at + 1].clone(),
+        };
+        let said = |at| Described {
+            key_range: key_range(at),
+            said: RangeContents::Digest(1, 2),
+        };
+        let mut wire = BytesMut::new();
+        put_described(&mut wire, &[said(0), said(1)]);
+        assert!(wire.len() < 200 + 2 * (16 + 12), "{} bytes", wire.len());
+    }
+}

@@ -1,0 +1,807 @@
+//! The apply path through which rows change. In one batch: rows, the note of what the clock gained; under the same lock:
+//! clock, Merkle tree, counts, the row cache.
+//!
+//! Changes are submitted first and taken into memory only when the committer has them: a refused change leaves no trace.
+//!
+//! A dot is searched in its own row only, never in the whole change, which may have a million rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::cache::ranks::{Moved, moved_between};
+use super::cache::row_cache::without_hidden;
+use super::hints::NewHint;
+use super::region::{RegionState, difference, leaf_of, makes_siblings, record_key, row_hash};
+use super::{Applied, Intake, Replica};
+use crate::base::codec::{Decoded, Reader};
+use crate::base::id::Region;
+use crate::base::kind::{Kind, RowRole, Tag};
+use crate::base::scratch::carve;
+use crate::causality::dot::{put_dots, read_dots};
+use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
+use crate::metrics;
+use crate::model::delta::{put_region, read_region};
+use crate::model::draft::Changed;
+use crate::model::rank::has_place;
+use crate::model::summarize::{cleared_by, index_of, summarize};
+use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow, reindex};
+use crate::ring::slot::Token;
+use crate::storage::{Change, Space, StoreError, Ticket};
+
+/// A row on its way through the apply path.
+pub(super) struct RowUpdate {
+    pub row: Bytes,
+    token: Token,
+    /// What of its key it is.
+    pub tag: Tag,
+    pub before: Arc<Cell>,
+    pub after: Arc<Cell>,
+}
+
+impl RowUpdate {
+    /// Whether nothing but this row changes with it.
+    fn is_alone(&self) -> bool {
+        self.tag == Tag::HEAD && self.before.summary().is_none() && self.after.summary().is_none()
+    }
+}
+
+impl Replica {
+    /// Commits what a draft changed. The delta has its rows only if somebody is to be told; `fan_out` says so, and whether
+    /// the change is conditional.
+    pub(super) fn commit_draft(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        changed: SmallVec<[Changed; 1]>,
+        counter: u64,
+        fan_out: Option<bool>,
+    ) -> Result<(Delta, Ticket), Fault> {
+        let mut gained = Gained::default();
+        gained.extend((state.counter + 1..=counter).map(|n| state.dot(n)));
+        let mut delta = Delta::new(region);
+        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        let first = state.dot(state.counter + 1);
+        let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
+        delta.first = changed
+            .iter()
+            .any(|changed| changed.superseded.iter().any(passed))
+            .then_some(first);
+        for changed in changed {
+            // A client's context may name dots that have not arrived here.
+            for dot in changed
+                .superseded
+                .iter()
+                .filter(|dot| !passed(dot) && !state.clock.contains(**dot))
+            {
+                if !gained.contains(dot) {
+                    gained.push(*dot);
+                }
+            }
+            if let Some(conditional) = fan_out {
+                delta.rows.push((changed.row.clone(), changed.change()));
+                delta.kept.extend(changed.kept().filter(|_| conditional));
+            }
+            row_update.push(self.row_update(region, changed.row, changed.before, changed.after)?);
+        }
+        let ticket = self.pass(state, region, row_update, gained, None)?;
+        state.counter = counter;
+        Ok((delta, ticket))
+    }
+
+    /// Applies a peer's delta to a region whose lock is held; with it goes a hint. Conflicts are looked for at the moment
+    /// that is given, if one is.
+    pub(super) fn apply_locked(
+        &self,
+        state: &mut RegionState,
+        delta: &Delta,
+        conflicts_at: Option<u64>,
+        hint: Option<NewHint>,
+    ) -> Result<Applied, Fault> {
+        let (mut missed_updates, mut conflict) = (Vec::new(), false);
+        if let Some(clear) = &delta.clear {
+            self.receive_clear(state, delta.region, clear)?;
+        }
+        let (mut row_update, mut gained) = (SmallVec::<[RowUpdate; 1]>::new(), Gained::default());
+        for (row, change) in in_order(&delta.rows) {
+            let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+            let hides = self.hides_within(state, row, &row_update)?;
+            let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
+            let stands = after.as_ref().unwrap_or(&before);
+            if let Some(now) = conflicts_at {
+                conflict |= delta.conflicts(change, stands, now);
+            }
+            let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.passed(*dot);
+            let is_new = |dot: Dot| change.new.iter().any(|version| version.dot == dot);
+            if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
+                missed_updates.push(row.clone());
+            }
+            state.note_arrival(row, change, None);
+            if let Some(after) = after {
+                row_update.push(self.row_update(
+                    delta.region,
+                    row.clone(),
+                    before,
+                    Arc::new(after),
+                )?);
+            }
+        }
+        // A stand-in lacks most of what a coordinator has seen, and gives no exact numbers.
+        if hint.is_none() {
+            missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
+        }
+        if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
+            self.pass(state, delta.region, row_update, gained, hint)?;
+        }
+        // Also of what was known already: it may still be on its way to the store.
+        Ok(Applied {
+            ticket: state.last,
+            missed_updates,
+            conflict,
+        })
+    }
+
+    /// Merges a peer's cell of a row, given what the peer knew when it read its clock.
+    pub(super) fn merge_locked(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        row: &Bytes,
+        theirs: &Cell,
+        peer: Known<'_>,
+    ) -> Result<Option<Ticket>, Fault> {
+        let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+        state.syncs_in_flight.note_compared(row, peer.clock);
+        let mut change = RowChange::default();
+        let mine_gone = before
+            .dots()
+            .filter(|dot| !theirs.holds(*dot) && peer.contains(*dot));
+        change.superseded.extend(mine_gone);
+        change.new.extend(
+            theirs
+                .versions()
+                .iter()
+                .filter(|version| !before.holds(version.dot))
+                .cloned(),
+        );
+        let (mut gained, hides) = (Gained::default(), self.hides(state, row)?);
+        let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
+        if after.is_none() && gained.is_empty() {
+            return Ok(None);
+        }
+        state.note_arrival(row, &change, Some(peer.clock));
+        state
+            .syncs_in_flight
+            .note_dropped(&change.superseded, peer.clock);
+        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        if let Some(after) = after {
+            row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
+        }
+        self.pass(state, region, row_update, gained, None).map(Some)
+    }
+
+    /// Puts versions into a row whatever the clock says of them.
+    pub(super) fn put_back<'v>(
+        &self,
+        region: Region,
+        row: &Bytes,
+        versions: impl Iterator<Item = &'v Version>,
+    ) -> Result<(), Fault> {
+        let mut state = self.region(region);
+        let before = self.row_cache.of_region(&*self.store, &state).head(row)?;
+        let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
+        for version in versions.filter(|version| !before.holds(version.dot)) {
+            after.insert(version.clone());
+            gained.push(version.dot);
+        }
+        gained.retain(|dot| !state.clock.contains(*dot));
+        let row_update = self.row_update(region, row.clone(), before, Arc::new(after))?;
+        self.pass(
+            &mut state,
+            region,
+            [row_update].into_iter().collect(),
+            gained,
+            None,
+        )
+        .map(drop)
+    }
+
+    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB).
+    pub fn clear<S>(
+        &self,
+        region: Region,
+        replicate: impl FnOnce(Delta) -> S,
+    ) -> Result<Option<(Ticket, S)>, Fault> {
+        self.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.existing(region) else {
+            return Ok(None);
+        };
+        if state.clock.is_empty() {
+            return Ok(None);
+        }
+        let clear = state.clock.clone();
+        let ticket = self.hide(&mut state, region, &clear)?;
+        state.reset_derived();
+        Ok(Some((
+            ticket,
+            replicate(Delta {
+                clear: Some(clear),
+                ..Delta::new(region)
+            }),
+        )))
+    }
+
+    /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (see
+    /// rule 9 (digests)).
+    pub(super) fn receive_clear(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<(), Fault> {
+        if state
+            .clear
+            .as_ref()
+            .is_some_and(|known| known.covers(clear))
+        {
+            return Ok(());
+        }
+        state.learn();
+        let hides_all = clear.covers(&state.clock);
+        self.hide(state, region, clear)?;
+        if hides_all {
+            state.reset_derived();
+        } else {
+            self.rescan(state, region)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the region's whole record, in order with its rows.
+    pub(super) fn write_record(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+    ) -> Result<Ticket, Fault> {
+        let record = Change::put(Space::Clocks, record_key(region), state.record());
+        let ticket = self.submit([record], &[])?;
+        (state.noted, state.last) = (false, ticket);
+        Ok(ticket)
+    }
+
+    fn hide(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<Ticket, Fault> {
+        self.tap_clear(region);
+        let mut all = state.clear.take().unwrap_or_default();
+        all.join(clear);
+        state.syncs_in_flight.note_gone(clear);
+        state.set_clear(Some(all));
+        let ticket = self.write_record(state, region)?;
+        state.hidden_until = Some(ticket);
+        Ok(ticket)
+    }
+
+    pub(super) fn row_update(
+        &self,
+        region: Region,
+        row: Bytes,
+        before: Arc<Cell>,
+        after: Arc<Cell>,
+    ) -> Result<RowUpdate, Fault> {
+        // A peer's word is not taken for it: a row of another region would be counted and compared in the wrong place.
+        let token = RowKey::token_of(&row).filter(|token| {
+            self.partitions.of_token(*token) == region.partition
+                && row.first() == Some(&region.db.0)
+        });
+        let tag = RowKey::split(&row)
+            .map(|(tag, _)| tag)
+            .filter(|tag| tag.role() != RowRole::Index);
+        let (Some(token), Some(tag)) = (token, tag) else {
+            return Err(Fault::Store(
+                "a row key of another region, or of no row that travels".into(),
+            ));
+        };
+        Ok(RowUpdate {
+            row,
+            token,
+            tag,
+            before,
+            after,
+        })
+    }
+
+    /// What clears hide of a row, those included that rows on their way bring.
+    fn hides_within(
+        &self,
+        state: &RegionState,
+        row: &Bytes,
+        row_update: &[RowUpdate],
+    ) -> Result<Option<Clock>, Fault> {
+        let mut hides = self.hides(state, row)?;
+        if row_update.is_empty() || RowKey::is_head(row) {
+            return Ok(hides);
+        }
+        let head = RowKey::head_of(row);
+        // They come first: see [`in_order`].
+        let heads = row_update
+            .iter()
+            .take_while(|row_update| row_update.tag == Tag::HEAD);
+        for row_update in heads.filter(|row_update| Some(&row_update.row) == head.as_ref()) {
+            let clear = cleared_by(&row_update.before, &row_update.after);
+            clear
+                .iter()
+                .for_each(|clear| hides.get_or_insert_default().join(clear));
+        }
+        Ok(hides)
+    }
+
+    /// The apply path.
+    pub(super) fn pass(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        row_update: SmallVec<[RowUpdate; 1]>,
+        gained: Gained,
+        hint: Option<NewHint>,
+    ) -> Result<Ticket, Fault> {
+        if self.taps.any() {
+            self.tap_rows(state, region, &row_update);
+        }
+        if !state.syncs_in_flight.is_empty() {
+            state
+                .syncs_in_flight
+                .note_gone(&gone_with(&row_update, &gained));
+        }
+        let (heads, others, moved) = match row_update.iter().all(RowUpdate::is_alone) {
+            true => (row_update, Others::new(), Moved::new()),
+            false => self.with_row_source(state, row_update)?,
+        };
+        let marks = heads.iter().map(
+            |RowUpdate {
+                 row, before, after, ..
+             }| {
+                (
+                    self.row_cache.hash(row),
+                    difference(self.hash_seed, row, before, after),
+                )
+            },
+        );
+        let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
+        for RowUpdate {
+            row, before, after, ..
+        } in &heads
+        {
+            if after.versions().len() > 1
+                && after.values().count() > 1
+                && before.values().count() < 2
+            {
+                self.note_new_siblings(region, row);
+            }
+            // Nearly never: only clearings of collections hide anything.
+            if after.is_ended() || !state.ended.is_empty() {
+                state.note_ended(row, after);
+            }
+        }
+        let put = |key: Bytes, cell: &Cell| Change {
+            space: Space::Data,
+            key,
+            value: (!cell.is_blank()).then(|| encode(cell)),
+        };
+        let mut heads = heads;
+        let of_heads = heads
+            .iter_mut()
+            .map(|row_update| put(std::mem::take(&mut row_update.row), &row_update.after));
+        let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
+        let ticket =
+            self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
+        state.last = ticket;
+        for (
+            RowUpdate {
+                token,
+                before,
+                after,
+                ..
+            },
+            (hash, difference),
+        ) in heads.into_iter().zip(marks)
+        {
+            state
+                .tree
+                .toggle(leaf_of(self.partitions, token), difference);
+            if state.count(token, &before, &after) {
+                metrics::siblings_made(Kind::Text);
+            }
+            self.row_cache.put_at(hash, after, ticket);
+        }
+        let committed = self.committer.committed();
+        for (row, after) in others {
+            state.note_row(row.clone(), &after, ticket, committed);
+            self.row_cache.put(&row, after, ticket);
+        }
+        if !moved.is_empty() {
+            self.move_ranks(state, moved);
+        }
+        state.noted |= !gained.is_empty();
+        if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
+            state.learn();
+        }
+        gained.into_iter().for_each(|dot| {
+            state.clock.add(dot);
+        });
+        Ok(ticket)
+    }
+
+    /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
+    /// index rows among them.
+    fn with_row_source(
+        &self,
+        state: &RegionState,
+        row_update: SmallVec<[RowUpdate; 1]>,
+    ) -> Result<WithRowSource, Fault> {
+        let mut keys = Keys::default();
+        for row_update in row_update {
+            let key = match keys.of(&row_update.row) {
+                Some(key) => key,
+                None => {
+                    let Some(row) = RowKey::head_of(&row_update.row) else {
+                        continue;
+                    };
+                    let head = self.row_cache.of_region(&*self.store, state).head(&row)?;
+                    let (before, after, touched) = (head.clone(), head, SmallVec::new());
+                    keys.add(OneKey {
+                        row,
+                        token: row_update.token,
+                        before,
+                        after,
+                        touched,
+                    })
+                }
+            };
+            let RowUpdate {
+                row,
+                tag,
+                before,
+                after,
+                ..
+            } = row_update;
+            match tag {
+                Tag::HEAD => (key.before, key.after) = (before, after),
+                tag => key.touched.push(TouchedRow {
+                    tag,
+                    row,
+                    before,
+                    after,
+                }),
+            }
+        }
+        let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
+        let ranked = !state.ranks.borrow().is_empty();
+        for OneKey {
+            row,
+            token,
+            before,
+            after,
+            touched,
+        } in keys.list
+        {
+            let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
+            let clear = cleared_by(&before, &after);
+            let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
+                Some(summary) => summary,
+                None => {
+                    let mut heads = self.row_cache.of_region(&*self.store, state);
+                    others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
+                    heads.recount(&row, &before, &after, &touched)?
+                }
+            };
+            if ranked && clear.is_some() {
+                state.ranks.borrow_mut().forget(&row);
+            }
+            others.extend(self.keep_seen(
+                state,
+                &row,
+                (&before, &after),
+                &touched,
+                &mut summary,
+            )?);
+            summary.under = state.under;
+            let after = Arc::new(after.with_summary(summary));
+            for TouchedRow {
+                tag,
+                row: other,
+                before,
+                after,
+            } in touched
+            {
+                if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
+                    metrics::siblings_made(kind);
+                }
+                let shown = without_hidden(after.clone(), clear.as_ref());
+                let index = (
+                    index_of(&row, tag, &other, &before),
+                    index_of(&row, tag, &other, &shown),
+                );
+                if ranked {
+                    let place = |cell: &Cell| has_place(cell).then(|| other.clone());
+                    moved.extend(moved_between(place(&before), place(&after)));
+                    let place =
+                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
+                    moved.extend(moved_between(place(&index.0), place(&index.1)));
+                }
+                if index.0 != index.1 {
+                    others.extend(index.0.map(|(row, _)| (row, Arc::default())));
+                    others.extend(index.1.map(|(row, cell)| (row, Arc::new(cell))));
+                }
+                others.push((other, after));
+            }
+            heads.push(RowUpdate {
+                row,
+                token,
+                tag: Tag::HEAD,
+                before,
+                after,
+            });
+        }
+        Ok((heads, others, moved))
+    }
+
+    /// Stores rows that nobody else knows of, or of which nobody else sees a difference.
+    pub(super) fn store_rows(
+        &self,
+        state: &mut RegionState,
+        rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
+    ) -> Result<(), Fault> {
+        for (row, cell) in rows {
+            let value = (!cell.is_blank()).then(|| encode(&cell));
+            let ticket = self.submit(
+                [Change {
+                    space: Space::Data,
+                    key: row.clone(),
+                    value,
+                }],
+                &[],
+            )?;
+            state.note_row(row.clone(), &cell, ticket, self.committer.committed());
+            self.row_cache.put(&row, cell, ticket);
+        }
+        Ok(())
+    }
+
+    /// Stores a head row of which only parts of the key summary have changed that are neither counted nor digested.
+    pub(super) fn store_head(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        after: Cell,
+    ) -> Result<(), Fault> {
+        state.note_ended(row, &after);
+        self.store_rows(state, [(row.clone(), Arc::new(after))])
+    }
+
+    pub(super) fn submit(
+        &self,
+        changes: impl IntoIterator<Item = Change>,
+        note: &[u8],
+    ) -> Result<Ticket, Fault> {
+        self.committer
+            .submit(changes, note)
+            .map_err(|error: StoreError| Fault::Store(error.to_string()))
+    }
+
+    /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.
+    fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
+        state.reset_derived();
+        let mut fault = None;
+        for row in self.stored_rows(region)? {
+            match self.row_cache.of_region(&*self.store, state).head(&row) {
+                Ok(cell) => self.take_in(state, &row, &cell),
+                Err(error) => fault = Some(error),
+            }
+            let anew = reindex::of_row(
+                &mut self.row_cache.of_region(&*self.store, state),
+                &row,
+                None,
+            );
+            anew.and_then(|rows| self.store_rows(state, rows))
+                .unwrap_or_else(|error| fault = Some(error));
+        }
+        fault.map_or(Ok(()), Err)
+    }
+
+    /// Adds a visible head row to counts and digest, and with it what its key summary says of the key's other rows.
+    pub(super) fn take_in(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
+        let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
+            return;
+        };
+        state.note_ended(row, cell);
+        state.digest(
+            leaf_of(self.partitions, token),
+            self.hash_seed,
+            row,
+            &Cell::default(),
+            cell,
+        );
+        state.count(token, &Cell::default(), cell);
+    }
+}
+
+/// A key of which rows change: its head row as it was and as it will be, and its other rows.
+struct OneKey {
+    row: Bytes,
+    token: Token,
+    before: Arc<Cell>,
+    after: Arc<Cell>,
+    touched: SmallVec<[TouchedRow; 1]>,
+}
+
+/// Keys of which rows change: one after the other, and nearly always a single one.
+#[derive(Default)]
+struct Keys {
+    list: SmallVec<[OneKey; 1]>,
+    /// By head row, once there are several.
+    places: BTreeMap<Bytes, usize>,
+}
+
+impl Keys {
+    /// The key that a row is of, if another of its rows was met.
+    fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
+        let last = self.list.len().checked_sub(1)?;
+        let at = match RowKey::is_of(row, &self.list.get(last)?.row) {
+            true => last,
+            false => *self.places.get(&RowKey::head_of(row)?)?,
+        };
+        self.list.get_mut(at)
+    }
+
+    fn add(&mut self, key: OneKey) -> &mut OneKey {
+        if self.list.len() == 1 {
+            self.places
+                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
+        }
+        let at = self.list.len();
+        if at > 0 {
+            self.places.insert(key.row.clone(), at);
+        }
+        self.list.push(key);
+        &mut self.list[at]
+    }
+}
+
+/// Rows with what they will be.
+type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
+
+/// Head rows on their way, other rows, and what of that came or went.
+type WithRowSource = (SmallVec<[RowUpdate; 1]>, Others, Moved);
+
+/// Head rows first: what they clear goes before what comes with it.
+fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
+    let (mut heads, mut others) = (rows, &rows[..0]);
+    if rows.len() > 1 && rows.iter().any(|(row, _)| !RowKey::is_head(row)) {
+        others = rows;
+        heads = rows;
+    }
+    let split = !others.is_empty();
+    let heads = heads
+        .iter()
+        .filter(move |(row, _)| !split || RowKey::is_head(row));
+    heads.chain(others.iter().filter(|(row, _)| !RowKey::is_head(row)))
+}
+
+/// Rows that are looked through rather than put in order.
+const FEW: usize = 4;
+
+/// What is replaced, removed or hidden with these rows, and what was so before it arrived.
+fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
+    let mut gone = Clock::new();
+    let mut add = |dot: Dot| _ = gone.add(dot);
+    // A pull brings rows one by one, and there are many.
+    let many: BTreeSet<Dot> = match row_update.len() {
+        0..=FEW => BTreeSet::new(),
+        _ => row_update
+            .iter()
+            .flat_map(|row_update| row_update.after.dots())
+            .collect(),
+    };
+    let stays = |dot: &Dot| match row_update.len() {
+        0..=FEW => row_update
+            .iter()
+            .any(|row_update| row_update.after.holds(*dot)),
+        _ => many.contains(dot),
+    };
+    row_update
+        .iter()
+        .flat_map(|row_update| row_update.before.dots())
+        .filter(|dot| !stays(dot))
+        .for_each(&mut add);
+    gained
+        .iter()
+        .copied()
+        .filter(|dot| !stays(dot))
+        .for_each(&mut add);
+    gone
+}
+
+/// Dots that a change brings.
+type Gained = SmallVec<[Dot; 2]>;
+
+/// What `change` makes of a cell of which clears hide what `hides` says; none if it stays as it is. `gained` collects the
+/// dots that are new to the region.
+fn changed_by(
+    before: &Cell,
+    state: &RegionState,
+    hides: Option<&Clock>,
+    gained: &mut Gained,
+    change: &RowChange,
+) -> Option<Cell> {
+    let known = Known {
+        clock: &state.clock,
+        clear: hides,
+    };
+    // A dot is of one row: what others gained need not be looked through, which for a million rows would take for ever.
+    let (mut after, from) = (None, gained.len());
+    for dot in &change.superseded {
+        if before.holds(*dot) {
+            after.get_or_insert_with(|| before.clone()).remove(*dot);
+        }
+        if !known.clock.contains(*dot) && !gained[from..].contains(dot) {
+            gained.push(*dot);
+        }
+    }
+    for version in &change.new {
+        if gained[from..].contains(&version.dot) || known.clock.contains(version.dot) {
+            continue;
+        }
+        if !known.clears(version.dot) {
+            after
+                .get_or_insert_with(|| before.clone())
+                .insert(version.clone());
+        }
+        gained.push(version.dot);
+    }
+    after
+}
+
+fn encode(cell: &Cell) -> Bytes {
+    let expect = cell
+        .versions()
+        .iter()
+        .map(|version| version.payload.data_len() + 64)
+        .sum();
+    carve(expect, |out| cell.put_stored(out))
+}
+
+/// A note: which region gained which dots; nothing for none.
+fn note(region: Region, gained: &[Dot]) -> Bytes {
+    if gained.is_empty() {
+        return Bytes::new();
+    }
+    carve(gained.len() * 16, |out| {
+        put_region(region, out);
+        put_dots(out, gained);
+    })
+}
+
+/// A note without dots: all that the log had of the region before it is void.
+pub(super) fn cancel_notes(region: Region) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_region(region, &mut out);
+    put_dots(&mut out, &[]);
+    out
+}
+
+/// Reads notes one after the other. One without dots voids those of its region before it.
+pub(super) fn read_notes(raw: Bytes, mut each: impl FnMut(Region, &[Dot])) -> Decoded<()> {
+    let mut reader = Reader::new(raw);
+    while reader.remaining() > 0 {
+        let region = read_region(&mut reader)?;
+        let dots: SmallVec<[Dot; 4]> = read_dots(&mut reader)?;
+        each(region, &dots);
+    }
+    Ok(())
+}

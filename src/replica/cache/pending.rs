@@ -1,0 +1,104 @@
+//! Rows of collections that the store may not have yet, in their order. Point reads find such rows in the cache; a range
+//! is read from the store, and these are laid over it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::causality::Cell;
+use crate::storage::Ticket;
+
+/// Rows that were submitted and, when last looked, not committed.
+#[derive(Debug, Default)]
+pub struct PendingRows {
+    /// As they were submitted; none for one that was removed.
+    submitted: VecDeque<(Ticket, Bytes, Option<Arc<Cell>>)>,
+    /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in when a range is asked
+    /// for: whoever only writes, or takes from an end, asks for none.
+    rows: BTreeMap<Bytes, (Option<Arc<Cell>>, Ticket)>,
+    sorted: usize,
+}
+
+impl PendingRows {
+    /// A row was submitted with `ticket`; none if it was removed. What was `committed` by now is let go.
+    pub fn put(&mut self, row: Bytes, cell: Option<Arc<Cell>>, ticket: Ticket, committed: Ticket) {
+        while self
+            .submitted
+            .front()
+            .is_some_and(|(oldest, ..)| *oldest <= committed)
+            && let Some((oldest, row, _)) = self.submitted.pop_front()
+        {
+            if self.sorted > 0 {
+                self.sorted -= 1;
+                if self
+                    .rows
+                    .get(&row)
+                    .is_some_and(|(_, latest)| *latest <= oldest)
+                {
+                    self.rows.remove(&row);
+                }
+            }
+        }
+        self.submitted.push_back((ticket, row, cell));
+    }
+
+    /// Rows of `[from, to)` that were submitted until `latest`, in order.
+    pub fn range(
+        &mut self,
+        from: &[u8],
+        to: &[u8],
+        latest: Ticket,
+    ) -> Vec<(Bytes, Option<Arc<Cell>>)> {
+        for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
+            self.rows.insert(row.clone(), (cell.clone(), *ticket));
+        }
+        self.sorted = self.submitted.len();
+        let bounds = (
+            std::ops::Bound::Included(from),
+            std::ops::Bound::Excluded(to),
+        );
+        let empty = from >= to || self.rows.is_empty();
+        let rows = (!empty).then(|| self.rows.range::<[u8], _>(bounds));
+        let submitted = rows
+            .into_iter()
+            .flatten()
+            .filter(|(_, (_, ticket))| *ticket <= latest);
+        submitted
+            .map(|(row, (cell, _))| (row.clone(), cell.clone()))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(pending: &mut PendingRows, latest: u64) -> Vec<(Bytes, bool)> {
+        let rows = pending.range(b"a", b"z", Ticket(latest)).into_iter();
+        rows.map(|(row, cell)| (row, cell.is_some())).collect()
+    }
+
+    #[test]
+    fn rows_stay_until_what_they_were_last_submitted_with_is_committed() {
+        let (mut pending, cell) = (PendingRows::default(), Arc::<Cell>::default());
+        pending.put("b".into(), Some(cell.clone()), Ticket(1), Ticket(0));
+        pending.put("a".into(), Some(cell.clone()), Ticket(2), Ticket(0));
+        pending.put("b".into(), None, Ticket(3), Ticket(0));
+        assert_eq!(
+            names(&mut pending, 9),
+            [("a".into(), true), ("b".into(), false)]
+        );
+        assert_eq!(
+            names(&mut pending, 2),
+            [("a".into(), true)],
+            "of a failed commit nothing is told"
+        );
+        pending.put("c".into(), Some(cell), Ticket(4), Ticket(2));
+        assert_eq!(
+            names(&mut pending, 9),
+            [("b".into(), false), ("c".into(), true)]
+        );
+        assert!(pending.range(b"z", b"a", Ticket(9)).is_empty());
+    }
+}

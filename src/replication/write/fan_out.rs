@@ -1,0 +1,409 @@
+//! The fan-out of a write to a sloppy quorum: owners are sent the delta, stand-ins are sent it to keep, and whoever fails
+//! or is slow is replaced by the next stand-in of the preference list (paper §4.6).
+//!
+//! ```text
+//! told at once ─▶ answers ─▶ enough nodes that count have it: answered; the rest goes on behind the reply
+//!                    ├─▶ failed, refused, or late: the next stand-in keeps it for that owner
+//!                    └─▶ deposed, or a conflict: the coordinator must think again
+//! ```
+//!
+//! A slow owner and its stand-in may both get the delta, which is harmless: W counts distinct nodes. If the nodes that
+//! have it are in fewer than `write-zones` zones, a stand-in of a missing zone gets it too.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use smallvec::SmallVec;
+use tokio::time::{Instant, timeout_at};
+
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::cluster::view::{ReplicaSlot, ReplicaSlots};
+use crate::env::CallError;
+use crate::metrics;
+use crate::model::Delta;
+use crate::peer::{Request, Response};
+use crate::replication::Coordinator;
+use crate::replication::quorum::Need;
+use crate::replication::trace::{self, Step};
+use crate::storage::Ticket;
+
+/// Nodes, few.
+pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
+
+/// What a replica slot said.
+type Said = (ReplicaSlot, Result<Response, CallError>);
+
+/// How a delta is told.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::replication) struct Under {
+    /// The coordinator's term, if it holds one.
+    pub term: Option<Term>,
+    /// Whether stand-ins are to look for what a conditional command had not seen. They hold what they were given to keep,
+    /// which often was replaced since: where they do not count nobody asks them, and where they do they are asked once.
+    pub stand_ins_look: bool,
+    /// Whether it is a strict write that was decided under that term, see [`written`](super::strict).
+    pub exact: bool,
+}
+
+/// A call on its way.
+pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
+
+/// A delta that is being told.
+pub(in crate::replication) struct FanOut {
+    delta: Delta,
+    conditional: bool,
+    stand_ins_look: bool,
+    asked: FuturesUnordered<BoxFuture<'static, Said>>,
+    /// Who has not answered yet.
+    pending: SmallVec<[ReplicaSlot; 4]>,
+    /// Who was told, or has it: none is told twice.
+    used: Nodes,
+    /// Who was replaced: once is enough.
+    replaced: Nodes,
+    /// Who has it.
+    stored: SmallVec<[ReplicaSlot; 4]>,
+    /// How many owners there are on each side: see [`ReplicaSlots::owners`].
+    owners: [usize; 2],
+    began: Instant,
+    /// When those that have not answered are late.
+    late_at: Instant,
+    hurried: bool,
+    /// The latest term that somebody named.
+    deposed: Option<Term>,
+    /// Who has versions that the delta did not see.
+    conflicts: Nodes,
+}
+
+/// What telling came to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::replication) enum FanOutResult {
+    /// Enough have it.
+    Enough,
+    /// Somebody knows better.
+    Doubted,
+    /// Too few have it, and nobody is left to ask, or no time.
+    Short,
+}
+
+impl Coordinator {
+    /// Tells every replica slot but this node's own, in the order in which they sit. The calls leave before this returns.
+    pub(super) fn start_fan_out(
+        &self,
+        replica_slots: &ReplicaSlots,
+        delta: Delta,
+        under: Under,
+        conditional: bool,
+    ) -> FanOut {
+        let (me, now) = (self.view.load().me, Instant::now());
+        if let Some(term) = under.term.filter(|_| under.exact) {
+            self.note_written(&delta, term);
+        }
+        let request = Request::Apply {
+            delta,
+            term: under.term,
+            conditional,
+            exact: under.exact,
+        };
+        let owners = replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.node != me && replica_slot.stands_in_for.is_none());
+        let calls: SmallVec<[(ReplicaSlot, _); 4]> = owners
+            .map(|replica_slot| (*replica_slot, self.env.call(replica_slot.node, &request)))
+            .collect();
+        let mut fan_out = FanOut {
+            delta: delta_in(request),
+            conditional,
+            stand_ins_look: conditional && under.stand_ins_look,
+            asked: FuturesUnordered::new(),
+            pending: SmallVec::new(),
+            used: SmallVec::new(),
+            replaced: SmallVec::new(),
+            stored: SmallVec::new(),
+            owners: replica_slots.owners,
+            began: now,
+            late_at: now,
+            hurried: false,
+            deposed: None,
+            conflicts: SmallVec::new(),
+        };
+        fan_out.used.push(me);
+        trace::note(Step::Tells(
+            replica_slots
+                .iter()
+                .filter(|replica_slot| replica_slot.node != me)
+                .count(),
+        ));
+        calls
+            .into_iter()
+            .for_each(|(replica_slot, call)| fan_out.await_answer(replica_slot, call));
+        for replica_slot in replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.node != me)
+        {
+            if let Some(owner) = replica_slot.stands_in_for {
+                fan_out.keep(self, *replica_slot, owner);
+            }
+        }
+        let late = fan_out
+            .pending
+            .iter()
+            .map(|replica_slot| self.peer_latencies.give_up_after(replica_slot.node))
+            .max();
+        // There must be time left for who is told instead.
+        fan_out.late_at = now + late.unwrap_or(Duration::ZERO).min(self.timeout / 2);
+        fan_out
+    }
+
+    /// Goes on telling those that have not answered when the reply was given, so that whoever fails still has a stand-in.
+    pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
+        if fan_out.pending.is_empty() {
+            return;
+        }
+        // What is dropped here, a sync heals.
+        let Some(entered) = self.behind.enter(fan_out.delta.weight()) else {
+            return;
+        };
+        let this = self.clone();
+        self.env.spawn(Box::pin(async move {
+            let deadline = fan_out.began + this.timeout;
+            // Nobody waits any more: there is time to see who only was slow.
+            fan_out.hurried = true;
+            while let FanOutResult::Doubted = fan_out.await_acks(&this, Need::MORE, deadline).await
+            {
+                fan_out.acquit();
+            }
+            fan_out.hurry(&this);
+            drop(entered);
+        }));
+    }
+}
+
+impl FanOut {
+    /// This node's own commit, which counts as what its replica slot does.
+    pub(in crate::replication) fn commit_here(
+        &mut self,
+        coordinator: &Coordinator,
+        replica_slot: ReplicaSlot,
+        ticket: Ticket,
+    ) {
+        let committer = coordinator.replica.committer().clone();
+        self.pending.push(replica_slot);
+        self.asked.push(Box::pin(async move {
+            let stored = committer.wait(ticket).await;
+            (
+                replica_slot,
+                stored
+                    .map(|()| Response::Done)
+                    .map_err(|_| CallError::NoAnswer),
+            )
+        }));
+    }
+
+    /// Waits until as many replicas that count have it as are needed, or somebody knows better.
+    pub(in crate::replication) async fn await_acks(
+        &mut self,
+        coordinator: &Coordinator,
+        need: Need,
+        deadline: Instant,
+    ) -> FanOutResult {
+        loop {
+            if self.deposed.is_some() || !self.conflicts.is_empty() {
+                return FanOutResult::Doubted;
+            }
+            let enough = need.is_met(self.owners, |side| self.have(side, need.strict));
+            if enough && (need.zones <= 1 || !self.reach_zones(coordinator, need)) {
+                return FanOutResult::Enough;
+            }
+            let until = if self.hurried {
+                deadline
+            } else {
+                self.late_at.min(deadline)
+            };
+            match timeout_at(until, self.asked.next()).await {
+                Ok(Some(said)) => self.take(coordinator, said),
+                Ok(None) => return FanOutResult::Short,
+                Err(_) if until < deadline => self.hurry(coordinator),
+                Err(_) => return FanOutResult::Short,
+            }
+        }
+    }
+
+    /// Whether it lacks a zone. Where nobody who was told is there, somebody who is keeps it for an owner of that zone.
+    fn reach_zones(&mut self, coordinator: &Coordinator, need: Need) -> bool {
+        let (view, region) = (coordinator.view.load(), self.delta.region);
+        if need.lacks_zones(&view, region, &self.stored).is_none() {
+            return false;
+        }
+        let told: SmallVec<[ReplicaSlot; 8]> =
+            self.stored.iter().chain(&self.pending).copied().collect();
+        if !need.strict && need.lacks_zones(&view, region, &told).is_some() {
+            let mut reached = view.zones_of(told.iter().map(|replica_slot| replica_slot.node));
+            for owner in view
+                .holders(region)
+                .into_iter()
+                .filter(|owner| reached.insert(view.zone_of(*owner)))
+            {
+                let is_free = |node| !self.used.contains(&node);
+                if let Some(replica_slot) = view.stand_in_beside(region, owner, is_free) {
+                    self.keep(coordinator, replica_slot, owner);
+                }
+            }
+        }
+        true
+    }
+
+    /// How many have it, and count on a side.
+    pub(in crate::replication) fn have(&self, side: usize, strict: bool) -> usize {
+        self.stored
+            .iter()
+            .filter(|replica_slot| replica_slot.counts(side, strict))
+            .count()
+    }
+
+    /// Who has it.
+    pub(super) fn stored(&self) -> &[ReplicaSlot] {
+        &self.stored
+    }
+
+    /// Who has not answered yet.
+    pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
+        self.pending.iter().map(|replica_slot| replica_slot.node)
+    }
+
+    /// How long it has been told.
+    pub(super) fn took(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// What is told.
+    pub(super) fn delta(&self) -> &Delta {
+        &self.delta
+    }
+
+    /// Whether its command looked before it wrote.
+    pub(super) fn is_conditional(&self) -> bool {
+        self.conditional
+    }
+
+    /// The latest term that somebody named.
+    pub(in crate::replication) fn deposed(&self) -> Option<Term> {
+        self.deposed
+    }
+
+    /// A later term was granted here.
+    pub(super) fn depose(&mut self, term: Term) {
+        self.deposed = self.deposed.max(Some(term));
+    }
+
+    /// Who has versions that the delta did not see.
+    pub(super) fn conflicts(&self) -> &[NodeId] {
+        &self.conflicts
+    }
+
+    /// Goes on although somebody knew better.
+    fn acquit(&mut self) {
+        self.deposed = None;
+        self.conflicts.clear();
+    }
+
+    /// Has a stand-in keep it for an owner.
+    fn keep(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot, owner: NodeId) {
+        metrics::HINTS_SENT.increment();
+        let request = Request::Keep {
+            owner,
+            delta: self.delta.clone(),
+            conditional: self.stand_ins_look,
+        };
+        let call = coordinator.env.call(replica_slot.node, &request);
+        self.await_answer(replica_slot, call);
+    }
+
+    fn await_answer(&mut self, replica_slot: ReplicaSlot, call: Call) {
+        self.used.push(replica_slot.node);
+        self.pending.push(replica_slot);
+        self.asked
+            .push(Box::pin(async move { (replica_slot, call.await) }));
+    }
+
+    fn take(&mut self, coordinator: &Coordinator, (replica_slot, said): Said) {
+        self.pending
+            .retain(|pending| pending.node != replica_slot.node);
+        let me = coordinator.view.load().me;
+        if said.is_ok() && replica_slot.node != me {
+            coordinator
+                .peer_latencies
+                .note(replica_slot.node, self.began.elapsed());
+        }
+        trace::note(match said {
+            Ok(Response::Done) if replica_slot.node == me => Step::Stored,
+            Ok(Response::Done) => Step::Has(replica_slot.node, replica_slot.stands_in_for),
+            _ => Step::Refused(replica_slot.node),
+        });
+        match said {
+            Ok(Response::Done) => self.stored.push(replica_slot),
+            Ok(Response::Deposed(term)) => self.depose(term),
+            Ok(Response::Conflict) => self.conflicts.push(replica_slot.node),
+            Ok(Response::NonVoting) => {
+                self.stored.push(ReplicaSlot {
+                    votes: false,
+                    ..replica_slot
+                });
+                // It has it, but somebody must count in its place; unless somebody sits there for that reason.
+                if replica_slot.votes {
+                    self.replace(coordinator, replica_slot);
+                }
+            }
+            _ => self.replace(coordinator, replica_slot),
+        }
+    }
+
+    /// Whoever has not answered by now gets a stand-in; if it answers later, so much the better.
+    fn hurry(&mut self, coordinator: &Coordinator) {
+        self.hurried = true;
+        let me = coordinator.view.load().me;
+        for replica_slot in self
+            .pending
+            .clone()
+            .into_iter()
+            .filter(|replica_slot| replica_slot.node != me)
+        {
+            self.replace(coordinator, replica_slot);
+        }
+    }
+
+    /// Has the next stand-in that nobody has told yet keep it for the owner of this replica slot.
+    fn replace(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot) {
+        if self.replaced.contains(&replica_slot.node) {
+            return;
+        }
+        self.replaced.push(replica_slot.node);
+        let view = coordinator.view.load();
+        let stand_ins = view.ring.stand_ins_of(self.delta.region);
+        if let Some(node) = stand_ins
+            .iter()
+            .copied()
+            .find(|node| view.counts(*node) && !self.used.contains(node))
+        {
+            self.keep(
+                coordinator,
+                replica_slot.taken_by(node),
+                replica_slot.stands_in_for.unwrap_or(replica_slot.node),
+            );
+        }
+    }
+}
+
+/// The delta that a request tells.
+fn delta_in(request: Request) -> Delta {
+    match request {
+        Request::Apply { delta, .. } | Request::Keep { delta, .. } => delta,
+        // Nothing else tells any.
+        _ => Delta::new(Region {
+            db: Db(0),
+            partition: Partition(0),
+        }),
+    }
+}
