@@ -279,3 +279,41 @@ fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_inclu
         cluster.world.end();
     });
 }
+
+/// A deposed increment that is counted again must not get the number of one that followed it.
+#[test]
+fn strict_increments_that_are_in_flight_while_coordinators_change_get_numbers_of_their_own() {
+    for (seed, words) in (0..20).zip(["INCR n", "HINCRBY h f 1"].into_iter().cycle()) {
+        simulate(async {
+            let mut config = config(3, 3, 1);
+            config.faults.weather.delay_ms = 20;
+            let cluster = &Cluster::of(config, seed).await;
+            let clients = futures_util::future::join_all((0..9).map(|client| async move {
+                let mut numbers = Vec::new();
+                for _ in 0..150 {
+                    if let Reply::Int(number) = cluster.ask(client % 3, ranked::STRICT, words).await
+                    {
+                        numbers.push(number);
+                    }
+                    sleep(Duration::from_millis(10)).await;
+                }
+                numbers
+            }));
+            let cuts = async {
+                for cut in [Some(Cut::Refuse), None].into_iter().cycle().take(20) {
+                    cluster.part(0, 1, cut);
+                    sleep(Duration::from_millis(150)).await;
+                }
+            };
+            let mut numbers = tokio::join!(clients, cuts).0.concat();
+            numbers.sort_unstable();
+            assert!(numbers.len() > 300, "{words}, seed {seed}: {numbers:?}");
+            assert_eq!(
+                numbers.windows(2).find(|pair| pair[0] == pair[1]),
+                None,
+                "{words}, seed {seed}"
+            );
+            cluster.world.end();
+        });
+    }
+}

@@ -98,7 +98,11 @@ impl Coordinator {
         let again = task.idempotency_id.is_some_and(|idempotency_id| {
             idempotency_id.again || self.idempotent_writes.know(idempotency_id.number)
         });
-        if view.is_sole(region) && !again {
+        // Other owners of the partition coordinate while the region's only owner is not ready, so
+        // strict writes need a term even there.
+        let needs_term =
+            || view.ring.owners(region.partition).len() > 1 && self.quorums.write(&task, 1).strict;
+        if view.is_sole(region) && !again && !needs_term() {
             return self.write_alone(region, &task, command);
         }
         let (replica_slots, owners) = (view.replica_slots(region), view.ring.owner_count(region));

@@ -89,7 +89,7 @@ impl Coordinator {
             Some(dots) => self.is_built_on(region, &dots, attempt.term).await,
             None => false,
         };
-        *attempt = match self.judge(writing, attempt, outcome, is_built_on) {
+        *attempt = match self.judge(writing, attempt, outcome, is_built_on, tried) {
             Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
             Judgement::Replies(reply) => {
                 self.replicated_again(&replica_slots, attempt, under, Some(reply))
@@ -127,6 +127,7 @@ impl Coordinator {
         attempt: &Attempt,
         outcome: WriteOutcome,
         is_built_on: bool,
+        tried: u32,
     ) -> Judgement {
         let delta = attempt.fan_out.delta();
         let (conditional, strict) = (
@@ -156,8 +157,9 @@ impl Coordinator {
             outcome if transaction::is(writing.task.spec) || script::is(writing.task.spec) => {
                 self.judge_transaction(writing, attempt, outcome)
             }
-            // Who has counted on from it may have been given the number that it would be given now.
-            _ if delta.only_shares() && is_built_on => Judgement::Unknown,
+            _ if delta.only_shares() && writing.need.strict && !writing.abandoned => {
+                self.judge_strict_increment(attempt, is_built_on, tried)
+            }
             _ if delta.only_shares() => self
                 .count_again(delta)
                 .map_or(Judgement::Stands, Judgement::Replies),
@@ -203,6 +205,45 @@ impl Coordinator {
                 }
             }
             WriteOutcome::Contested => Judgement::Again,
+        }
+    }
+
+    /// A strict increment must answer a number that no other one answers. Counted again it would
+    /// get the number of a later increment that includes it, made here or by another coordinator.
+    fn judge_strict_increment(
+        &self,
+        attempt: &Attempt,
+        is_built_on: bool,
+        tried: u32,
+    ) -> Judgement {
+        let (delta, last) = (attempt.fan_out.delta(), attempt.last);
+        // Before the rows are read, so that they show every increment that it includes.
+        let counted = self.count_again(delta);
+        let mut has_rival = false;
+        let mut is_overtaken = false;
+        for (row, change) in &delta.rows {
+            let Ok(cell) = self.replica.cell(delta.region, row) else {
+                return Judgement::Unknown;
+            };
+            is_overtaken |= change
+                .new
+                .iter()
+                .any(|own| cell.dots().all(|dot| dot != own.dot));
+            for version in cell.versions() {
+                if version.dot.actor == last.actor && matches!(version.payload, Payload::Share(_)) {
+                    is_overtaken |= version.dot.counter > last.counter;
+                } else {
+                    // After a first resolution `kept` may name more than the reply has counted.
+                    has_rival |= tried > 0 || !delta.kept.contains(&version.dot);
+                }
+            }
+        }
+        if is_built_on || has_rival && is_overtaken {
+            Judgement::Unknown
+        } else if has_rival {
+            counted.map_or(Judgement::Unknown, Judgement::Replies)
+        } else {
+            Judgement::Stands
         }
     }
 
