@@ -299,9 +299,12 @@ impl Net {
         if let (Request::Apply { delta, .. } | Request::Keep { delta, .. }, Some((node, _))) =
             (request, sender)
         {
-            self.oracle
-                .lock()
-                .sees_delta(self.now_ms(), node.replica().actor(), delta);
+            self.oracle.lock().sees_delta(
+                self.now_ms(),
+                node.replica().actor(),
+                delta,
+                matches!(request, Request::Apply { term: None, .. }),
+            );
         }
         let (answer, answered) = oneshot::channel();
         let (to, asked) = ((to, to_life), self.plant.map(|_| request.clone()));

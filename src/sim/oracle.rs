@@ -2,7 +2,7 @@
 //!
 //! It watches deltas leave and batches reach disks. It also keeps the trace, by which two runs of a seed are compared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -28,6 +28,8 @@ pub struct Oracle {
     values: BTreeMap<Bytes, Vec<(Region, Dot)>>,
     /// Values of SETs that were answered with UNKNOWN, and when.
     given_up: Vec<(Bytes, u64)>,
+    /// Values that were first seen in a hint or repair, which does not show when they were written.
+    undated: BTreeSet<(Region, Dot)>,
     /// What must never happen, and did.
     violations: Vec<String>,
     trace: u64,
@@ -52,6 +54,7 @@ impl Oracle {
             replaced: BTreeMap::new(),
             values: BTreeMap::new(),
             given_up: Vec::new(),
+            undated: BTreeSet::new(),
             violations: Vec::new(),
             trace: 0,
             events: 0,
@@ -83,10 +86,13 @@ impl Oracle {
     }
 
     /// A delta leaves a node that gives dots as `actor`.
-    pub fn sees_delta(&mut self, at_ms: u64, actor: ActorId, delta: &Delta) {
+    pub fn sees_delta(&mut self, at_ms: u64, actor: ActorId, delta: &Delta, is_repair: bool) {
         for (row, change) in &delta.rows {
             for version in &change.new {
                 let fresh = !self.versions.contains_key(&(delta.region, version.dot));
+                if fresh && is_repair {
+                    self.undated.insert((delta.region, version.dot));
+                }
                 self.sees_version(delta.region, row, version);
                 if version.dot.actor == actor && matches!(version.payload, Payload::Value(_)) {
                     self.sees_fan_out(
@@ -130,6 +136,7 @@ impl Oracle {
             let first = self
                 .places_of(value)
                 .first()
+                .filter(|place| !self.undated.contains(place))
                 .and_then(|place| self.replaced.get(place));
             if let Some(FanOut { at_ms, .. }) =
                 first.filter(|first| first.at_ms > answered_ms + grace_ms)
