@@ -19,6 +19,7 @@ mod clears;
 pub mod export;
 pub mod load;
 pub mod long;
+mod lost_copies;
 pub mod migrate;
 pub mod multi_key;
 pub mod peer_latency;
@@ -154,6 +155,7 @@ pub struct Coordinator {
     pub peer_latencies: PeerLatencies,
     /// What their clocks show.
     pub uptimes: Uptimes,
+    lost_copies: lost_copies::LostCopies,
     /// What is being coordinated or forwarded.
     pub load: Arc<Load>,
     /// What is told on behind its reply.
@@ -210,6 +212,7 @@ impl Coordinator {
             throttle: Throttle::new(repair::throttle::Rules::default()),
             peer_latencies: PeerLatencies::new(timeout),
             uptimes: Uptimes::default(),
+            lost_copies: lost_copies::LostCopies::default(),
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
             behind: Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND),
             audience: OnceLock::new(),

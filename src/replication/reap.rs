@@ -38,6 +38,7 @@ impl Coordinator {
     /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
     pub async fn reap(self: &Arc<Self>, skew: Duration) {
         let view = self.view.load_full();
+        self.lost_copies.observe(&view);
         // To a node whose clock is behind the key is still there, and what it was given more time with may be on its way.
         let late = if view.is_alone() {
             Duration::ZERO
@@ -61,6 +62,9 @@ impl Coordinator {
             return;
         }
         let strays = self.strays(&view, &due).await;
+        if strays.values().any(|held| !held.is_empty()) {
+            self.lost_copies.postpone_healing();
+        }
         let reaped = due.into_iter().map(|region| {
             let (view, strays) = (&view, &strays);
             async move {
@@ -179,13 +183,21 @@ impl Coordinator {
             .preference(region.partition)
             .iter()
             .filter(|node| !view.nodes.contains_key(node));
-        let unheard = view
+        let mut unheard: BTreeSet<NodeId> = view
             .nodes
             .keys()
             .chain(removed)
             .filter(|node| !is_heard(node) && !has_nothing(node))
-            .count();
-        unheard < write.min(view.ring.owner_count(region).max(1))
+            .copied()
+            .collect();
+        // A node that has lost its disk recovers from the owners, but not from a stand-in that is away.
+        if unheard.iter().any(|node| !holders.contains(node)) {
+            unheard.extend(self.lost_copies.restarted(view));
+        }
+        if !unheard.is_empty() {
+            unheard.extend(self.lost_copies.removed(view));
+        }
+        unheard.len() < write.min(view.ring.owner_count(region).max(1))
     }
 
     /// What others hold of those of these regions that they do not own.

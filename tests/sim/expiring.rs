@@ -168,3 +168,31 @@ fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_rem
         cluster.world.end();
     });
 }
+
+#[test]
+fn a_key_stays_that_was_persisted_by_an_absent_stand_in_and_an_owner_that_lost_its_disk() {
+    simulate(async {
+        let cluster = Cluster::start(4, 1).await;
+        sleep(LONG).await;
+        assert_eq!(
+            cluster.ask(0, SLOPPY, "SET k v PX 25000").await,
+            Reply::ok()
+        );
+        sleep(Duration::from_secs(1)).await;
+        for (one, other) in [(0, 1), (0, 3), (2, 1), (2, 3)] {
+            cluster.part(one, other, Some(Cut::Swallow));
+        }
+        sleep(Duration::from_secs(8)).await;
+        assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));
+        cluster.part(1, 3, Some(Cut::Swallow));
+        cluster.world.crash(cluster.order[1], Crash::Wipe);
+        cluster.part(1, 0, None);
+        cluster.part(1, 2, None);
+        cluster.revive(1);
+        sleep(LONG).await;
+        assert!(cluster.node(1).health().votes);
+        cluster.heal().await;
+        assert_eq!(cluster.insist(0, SLOPPY, "GET k").await, Reply::bulk("v"));
+        cluster.world.end();
+    });
+}

@@ -1,0 +1,71 @@
+//! Members that may have lost their copy of an acknowledged write, which then is on fewer than W
+//! nodes until hints and anti-entropy have replaced it.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant};
+
+use crate::base::id::NodeId;
+use crate::cluster::ClusterView;
+
+/// How long all members must be up, with no stand-in known to hold data, before lost copies count
+/// as replaced.
+const HEALED_AFTER: Duration = Duration::from_secs(30);
+
+/// What has become of the members since the cluster was last healed.
+#[derive(Default)]
+pub(super) struct LostCopies(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Each member's incarnation then. None for this node, if it has started since.
+    incarnations: BTreeMap<NodeId, Option<u64>>,
+    whole_since: Option<Instant>,
+}
+
+impl LostCopies {
+    /// Follows the members. Must be called regularly.
+    pub(super) fn observe(&self, view: &ClusterView) {
+        let mut state = self.0.lock();
+        let is_whole = view.nodes.keys().all(|node| view.counts(*node));
+        state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
+        state.incarnations.entry(view.me).or_insert(None);
+        if state
+            .whole_since
+            .take_if(|since| since.elapsed() >= HEALED_AFTER)
+            .is_some()
+        {
+            state.incarnations.clear();
+        }
+        for (node, standing) in &view.nodes {
+            state
+                .incarnations
+                .entry(*node)
+                .or_insert(Some(standing.member.incarnation));
+        }
+    }
+
+    /// A stand-in still holds data that owners may lack.
+    pub(super) fn postpone_healing(&self) {
+        self.0.lock().whole_since = None;
+    }
+
+    /// The members that have left or were removed.
+    pub(super) fn removed(&self, view: &ClusterView) -> Vec<NodeId> {
+        let state = self.0.lock();
+        let known = state.incarnations.keys().copied();
+        known
+            .filter(|node| !view.nodes.contains_key(node))
+            .collect()
+    }
+
+    /// The members that have restarted, perhaps with an empty or older disk.
+    pub(super) fn restarted(&self, view: &ClusterView) -> Vec<NodeId> {
+        let state = self.0.lock();
+        let restarted = view.nodes.iter().filter(|(node, standing)| {
+            state.incarnations.get(*node) != Some(&Some(standing.member.incarnation))
+        });
+        restarted.map(|(node, _)| *node).collect()
+    }
+}
