@@ -147,15 +147,6 @@ impl Node {
         self.become_ready();
     }
 
-    /// Whoever has just started and has not seen the others yet would take itself for the coordinator of everything, and depose
-    /// them all.
-    fn is_looking_around(&self) -> bool {
-        let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others()
-            .into_iter()
-            .any(|id| detector.is_unknown(id, now))
-    }
-
     /// Until this node coordinates a partition that it is not authoritative in, beside these; or it is time to try these again.
     async fn until_there_is_more(&self, tried: &[Partition]) {
         let began = Instant::now();
@@ -463,5 +454,19 @@ impl Node {
             }
         }
         peers
+    }
+
+    /// Takes this node for one that has just started: it was out of the quorums, and hears the others before it
+    /// coordinates again.
+    pub fn catch_up_again(&self) {
+        if self.coordinator.view.load().is_alone() {
+            return;
+        }
+        self.ready.store(false, Ordering::Relaxed);
+        self.replica()
+            .partitions()
+            .iter()
+            .for_each(|partition| self.coordinator.set_caught_up(partition, false));
+        self.catch_up_due.notify_one();
     }
 }

@@ -187,13 +187,6 @@ impl Node {
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
-    /// Whether nothing is under way any more that began when owners stood otherwise than now.
-    fn past_is_over(&self) -> bool {
-        let mut past = self.past.lock();
-        past.retain(|epoch| epoch.strong_count() > 0);
-        past.is_empty()
-    }
-
     /// What nobody has to tell this node: to take its place when it has joined, to end when it has left, and to see to it
     /// that nobody counts on whoever was removed.
     fn see_to_itself(&self, membership: &mut Membership) -> bool {

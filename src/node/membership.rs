@@ -15,8 +15,9 @@ use tokio::time::{sleep, timeout};
 use super::Node;
 use crate::base::id::{NodeId, Partition};
 use crate::cluster::view::{OwnershipEpoch, Standing};
-use crate::cluster::{ClusterView, Health, Member, Membership};
+use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
 use crate::metrics;
+use crate::peer::{Request, Response};
 use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] under which the membership is stored.
@@ -274,16 +275,6 @@ impl Node {
         timeout(ARRIVAL, asking).await.is_ok()
     }
 
-    pub(super) fn holds_data(&self) -> bool {
-        self.replica().regions().next().is_some()
-    }
-
-    /// Whether there are others, and none of them is live.
-    pub fn sees_nobody(&self) -> bool {
-        let view = self.coordinator.view.load();
-        !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
-    }
-
     /// Forms the opinion anew and swaps the view if it differs.
     pub(super) fn refresh(&self, members_changed: bool) {
         let membership = self.membership.lock();
@@ -442,6 +433,44 @@ impl Node {
         if let Err(error) = self.replica().committer().submit([change], &[]) {
             tracing::warn!("the membership could not be stored: {error}");
         }
+    }
+
+    /// Tells a peer what this node knows of the members, and learns what it knows. Whether it has heard.
+    pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
+        let call = self.env.call(peer, &Request::Members(self.membership()));
+        let Ok(Ok(Response::Members(theirs))) = timeout(self.options.peer_timeout, call).await
+        else {
+            return false;
+        };
+        self.learn(&theirs);
+        true
+    }
+
+    /// Whether there are other members, some were live, and now none is.
+    pub fn is_lonely(&self) -> bool {
+        self.lonely.load(Ordering::Relaxed)
+    }
+
+    /// Digest of what this node knows of the members.
+    pub fn digest(&self) -> Digest {
+        *self.digest.lock()
+    }
+
+    /// This node's own description.
+    pub fn member(&self) -> Option<Member> {
+        self.membership.lock().members.get(&self.me).cloned()
+    }
+
+    /// The members as this node knows them.
+    pub fn membership(&self) -> Membership {
+        self.membership.lock().clone()
+    }
+
+    /// Whether nothing is under way any more that began when owners stood otherwise than now.
+    pub(super) fn past_is_over(&self) -> bool {
+        let mut past = self.past.lock();
+        past.retain(|epoch| epoch.strong_count() > 0);
+        past.is_empty()
     }
 }
 

@@ -7,18 +7,20 @@ mod backup;
 mod catch_up;
 mod current;
 mod describe;
+mod gossip;
 mod handoff;
 mod layout;
 mod loops;
 mod membership;
 mod missed_updates;
 mod resign;
+mod shared;
 mod verify;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -39,10 +41,10 @@ pub use self::verify::{SyncStatus, Unverified};
 use self::watch::{Watch, Watched};
 use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
+use crate::cluster::{ClusterView, Digest, Health, Membership};
 use crate::config::StrictDatabases;
 use crate::env::Env;
-use crate::replica::{Intake, Replica};
+use crate::replica::Replica;
 use crate::replication::{Coordinator, Quorums};
 
 /// What a node is started with, besides its world and its rows.
@@ -240,66 +242,6 @@ impl Node {
         self.env.spawn(Box::pin(self.clone().housekeeping_loop()));
         self.env.spawn(Box::pin(self.clone().queues_loop()));
         self.env.spawn(Box::pin(self.clone().siblings_loop()));
-    }
-
-    /// Ends the loops at their next turn.
-    pub fn stop(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
-        self.catch_up_due.notify_one();
-    }
-
-    /// Takes this node for one that has just started: it was out of the quorums, and hears the others before it
-    /// coordinates again.
-    pub fn catch_up_again(&self) {
-        if self.coordinator.view.load().is_alone() {
-            return;
-        }
-        self.ready.store(false, Ordering::Relaxed);
-        self.replica()
-            .partitions()
-            .iter()
-            .for_each(|partition| self.coordinator.set_caught_up(partition, false));
-        self.catch_up_due.notify_one();
-    }
-
-    /// What it holds.
-    pub fn replica(&self) -> &Arc<Replica> {
-        &self.coordinator.replica
-    }
-
-    /// What it was started with.
-    pub fn options(&self) -> &NodeOptions {
-        &self.options
-    }
-
-    /// This node's own description.
-    pub fn member(&self) -> Option<Member> {
-        self.membership.lock().members.get(&self.me).cloned()
-    }
-
-    /// The members as this node knows them.
-    pub fn membership(&self) -> Membership {
-        self.membership.lock().clone()
-    }
-
-    /// Whether it holds what its partitions' owners should, and its store takes writes: whether it may coordinate.
-    pub fn is_ready(&self) -> bool {
-        let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
-        may && self.replica().takes(Intake::All)
-    }
-
-    /// How this node is, for its peers.
-    pub fn health(&self) -> Health {
-        // One with little room still answers for all that it has, and stores what peers tell while it can.
-        let votes = self.replica().check_sound().is_ok() && !self.replica().is_amnesiac();
-        Health {
-            ready: self.is_ready(),
-            votes,
-        }
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Relaxed)
     }
 }
 

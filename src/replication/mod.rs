@@ -59,9 +59,10 @@ use crate::base::limits::{
 };
 use crate::causality::Dot;
 use crate::cluster::{ClusterView, Uptimes};
-use crate::commands::Spec;
 use crate::commands::core::session::Quorum;
+use crate::commands::{Answer, Call, Spec};
 use crate::env::Env;
+use crate::model::Draft;
 use crate::peer::IdempotencyId;
 use crate::replica::Replica;
 use crate::resp::Arguments;
@@ -108,6 +109,9 @@ impl Task {
         }
     }
 }
+
+/// A command that may change rows.
+type WriteCommand = fn(&Call, &mut Draft) -> Answer;
 
 /// What a command came to.
 #[derive(Debug, Clone)]

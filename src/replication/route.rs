@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::trace::{self, Step};
-use super::write::idempotency::Silent;
+use super::write::idempotency::TIMEOUTS;
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
@@ -18,12 +18,18 @@ use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
 use crate::env::CallError;
 use crate::metrics;
-use crate::peer::{Request, Response};
+use crate::peer::{IdempotencyId, Request, Response};
 use crate::resp::Reply;
 
 /// How often a command may be forwarded: by the node that the client talks to, and by one that knows better who
 /// coordinates. Two that take each other for the coordinator so end in two steps.
 pub const MAX_HOPS: u8 = 2;
+
+/// How long to wait before it is: the next coordinator must have seen that it is one.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// A coordinator that was sent a write, and did not answer.
+struct Silent;
 
 impl Coordinator {
     /// Starts a command of which the arity has been checked and which reads or writes keys.
@@ -175,12 +181,33 @@ impl Coordinator {
         sent.unwrap_or_else(|Silent| Finished::unknown("the coordinator did not answer"))
     }
 
+    /// Sends a write to its coordinator, and to the next one if that falls silent.
+    async fn send_idempotent_write(self: Arc<Self>, region: Region, task: Task) -> Finished {
+        let mut idempotency_id = task.idempotency_id.unwrap_or_else(|| IdempotencyId {
+            number: self.env.random(),
+            again: false,
+        });
+        let latest = Instant::now() + self.timeout * TIMEOUTS;
+        loop {
+            let sent = Task {
+                idempotency_id: Some(idempotency_id),
+                ..task.clone()
+            };
+            match self.clone().send(region, sent).await {
+                Ok(finished) if !idempotency_id.again || !finished.was_not_done() => {
+                    return finished;
+                }
+                _ if Instant::now() >= latest => {
+                    return Finished::unknown("no coordinator answered");
+                }
+                _ => idempotency_id.again = true,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
     /// The same; says so if the coordinator of a write did not answer.
-    pub(super) async fn send(
-        self: Arc<Self>,
-        region: Region,
-        task: Task,
-    ) -> Result<Finished, Silent> {
+    async fn send(self: Arc<Self>, region: Region, task: Task) -> Result<Finished, Silent> {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
         if hops > 1 {

@@ -10,10 +10,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::base::id::{Db, Region};
 use crate::commands::events::{self, Classes, Event};
 use crate::commands::node::pubsub::News;
-use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::{Draft, Fault};
-use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, Task};
 
 /// Which events are published.
@@ -35,65 +33,13 @@ impl Notified {
 /// What is to be told of once a change is in memory.
 #[derive(Default)]
 pub(in crate::replication) struct Noted {
-    events: Vec<Event>,
-    news: Vec<News>,
+    pub events: Vec<Event>,
+    pub news: Vec<News>,
     /// How many keys were written that had ended and had not been taken out yet: nobody else will count them.
-    expired: usize,
+    pub expired: usize,
 }
 
 impl Coordinator {
-    /// Runs a command over a draft; notes what a script publishes and, if events are, those that its changes are.
-    pub(in crate::replication) fn change(
-        &self,
-        call: &Call,
-        command: crate::replication::write::WriteCommand,
-        draft: &mut Draft,
-        noted: &mut Noted,
-    ) -> Answer {
-        let answer = match transaction::is(call.spec) {
-            true => {
-                let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
-                transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
-                    self.change_one(call, command, draft, noted)
-                })
-            }
-            false => self.change_one(call, command, draft, noted),
-        };
-        noted.expired = draft.outlived();
-        answer
-    }
-
-    /// The same of a command that is no transaction.
-    fn change_one(
-        &self,
-        call: &Call,
-        command: crate::replication::write::WriteCommand,
-        draft: &mut Draft,
-        Noted { events, news, .. }: &mut Noted,
-    ) -> Answer {
-        let told = self.notified.classes().any();
-        let mut note = |call: &Call, draft: &Draft| {
-            if told {
-                events.extend(events::of(call, draft));
-            }
-            if self.may_note_nothing(call, draft) {
-                self.note_nothing(call, draft);
-            }
-        };
-        if script::is(call.spec) {
-            return self.run_held(call, draft, &mut note, news);
-        }
-        if !told && !self.may_note_nothing(call, draft) {
-            return command(call, draft);
-        }
-        draft.save();
-        let answer = command(call, draft);
-        if answer.is_ok() {
-            note(call, draft);
-        }
-        answer
-    }
-
     /// Has `reap` delete what has ended of a key, or of its fields, tells the other owners of that, and subscribers.
     pub fn reap_key(
         &self,

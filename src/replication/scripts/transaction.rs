@@ -26,8 +26,7 @@ use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::model::look::kind_of_head;
 use crate::model::{Draft, RowKey, View};
-use crate::replication::write::WriteCommand;
-use crate::replication::{Coordinator, Finished, Task, arguments};
+use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// Commands that only nodes send: no client can name them.

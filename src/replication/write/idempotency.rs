@@ -20,27 +20,22 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::Writing;
 use crate::base::codec::Reader;
-use crate::base::id::{NodeId, Region};
+use crate::base::id::NodeId;
 use crate::cluster::IDEMPOTENT_WRITES;
 use crate::model::delta::Answered;
 use crate::peer::{IdempotencyId, Request, Response};
+use crate::replication::Coordinator;
 use crate::replication::read::Asking;
-use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
 /// How many replies a node remembers, and how many bytes of them.
 const MOST: (usize, usize) = (65_536, 16 << 20);
 /// For how many timeouts an idempotent write is sent again, and what must be done here is told again.
 pub const TIMEOUTS: u32 = 5;
-/// How long to wait before it is: the next coordinator must have seen that it is one.
-const PAUSE: Duration = Duration::from_millis(10);
-
-/// A coordinator that was sent a write, and did not answer.
-pub(in crate::replication) struct Silent;
 
 /// The replies to the latest idempotent writes that this node has heard of since it began.
 pub(in crate::replication) struct IdempotentWrites {
@@ -118,35 +113,6 @@ impl IdempotentWrites {
 }
 
 impl Coordinator {
-    /// Sends a write to its coordinator, and to the next one if that falls silent.
-    pub(in crate::replication) async fn send_idempotent_write(
-        self: Arc<Self>,
-        region: Region,
-        task: Task,
-    ) -> Finished {
-        let mut idempotency_id = task.idempotency_id.unwrap_or_else(|| IdempotencyId {
-            number: self.env.random(),
-            again: false,
-        });
-        let latest = Instant::now() + self.timeout * TIMEOUTS;
-        loop {
-            let sent = Task {
-                idempotency_id: Some(idempotency_id),
-                ..task.clone()
-            };
-            match self.clone().send(region, sent).await {
-                Ok(finished) if !idempotency_id.again || !finished.was_not_done() => {
-                    return finished;
-                }
-                _ if Instant::now() >= latest => {
-                    return Finished::unknown("no coordinator answered");
-                }
-                _ => idempotency_id.again = true,
-            }
-            sleep(PAUSE).await;
-        }
-    }
-
     /// Remembers what a change that was told says of its idempotent write.
     pub fn note_idempotent_write(&self, answered: Option<&Answered>) {
         if let Some(answered) = answered {

@@ -1,0 +1,201 @@
+//! Gossip: pings, and what their answers say about members, layouts and clocks.
+//!
+//! Every node pings every other one. Membership is a small set that people decide on, and liveness must be whether *this*
+//! node reaches a peer, so nothing is gained by asking a few at random and passing rumours on.
+//!
+//! Libraries such as foca and chitchat do that for clusters of thousands. The full mesh costs four small messages a
+//! second per pair, tests the links that carry the data, and runs unchanged in the simulator.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::Node;
+use crate::base::id::NodeId;
+use crate::cluster::{Digest, Doubt, Outlook};
+use crate::env::CallError;
+use crate::peer::{Request, Response};
+
+impl Node {
+    pub(super) async fn ping_loop(self: Arc<Self>) {
+        while !self.is_stopping() {
+            let others = self.others();
+            let (due, wait) = self.watch.detector.lock().due(&others, self.watch.now());
+            for peer in due {
+                self.env.spawn(Box::pin(self.clone().ping(peer)));
+            }
+            self.refresh(false);
+            let questionable = self
+                .watch
+                .detector
+                .lock()
+                .questionable(&others, self.watch.now());
+            for peer in questionable {
+                self.env.spawn(Box::pin(self.clone().probe_some(peer)));
+            }
+            // Evidence does not wait for the next ping.
+            let _ = timeout(wait, self.watch.rung.notified()).await;
+        }
+    }
+
+    /// Asks every member how it is, once, and waits for those that answer: with the question goes how this node is.
+    pub async fn ping_all(self: &Arc<Self>) {
+        self.refresh(false);
+        join_all(self.others().into_iter().map(|id| self.clone().ping(id))).await;
+    }
+
+    /// Asks a member how it is.
+    pub async fn ping(self: Arc<Self>, peer: NodeId) {
+        let digest = self.digest();
+        let outlook = Some(self.outlook());
+        let request = Request::Ping {
+            digest,
+            health: self.health(),
+            sees_you: self.watch.is_live(peer),
+            outlook,
+        };
+        let asked_ms = self.env.now_ms();
+        match timeout(self.options.failure_timeout, self.env.call(peer, &request)).await {
+            Ok(Ok(Response::Pong {
+                digest: theirs,
+                health,
+                now_ms,
+                outlook,
+            })) => {
+                self.watch
+                    .detector
+                    .lock()
+                    .answered(peer, self.watch.now(), health);
+                self.note_outlook(peer, outlook, &theirs);
+                self.compare_clocks(peer, now_ms, asked_ms);
+                self.refresh(false);
+                self.note_dispute(peer, digest.disputes(&theirs));
+                if theirs.members != digest.members {
+                    self.exchange_members(peer).await;
+                }
+            }
+            Ok(Err(CallError::NotSent)) => self.watch.doubt(peer, Doubt::Unsent),
+            Ok(Err(CallError::NoAnswer)) => self.watch.doubt(peer, Doubt::Unanswered),
+            _ => {}
+        }
+    }
+
+    /// What this node sees.
+    pub(super) fn outlook(&self) -> Outlook {
+        let view = self.coordinator.view.load();
+        let misses = view
+            .nodes
+            .iter()
+            .filter(|(_, standing)| !standing.live || !standing.health.ready);
+        Outlook {
+            uptime_ms: self.env.uptime_ms(),
+            misses: misses.map(|(id, _)| *id).collect(),
+        }
+    }
+
+    /// A peer says what it sees, and of which members it knows.
+    pub(super) fn note_outlook(&self, peer: NodeId, outlook: Option<Outlook>, theirs: &Digest) {
+        let Some(Outlook { uptime_ms, misses }) = outlook else {
+            return;
+        };
+        self.coordinator
+            .uptimes
+            .note(peer, uptime_ms, self.env.uptime_ms());
+        // Whom it has not heard of it does not miss.
+        let misses = (theirs.members == self.digest().members).then_some(misses);
+        self.watch
+            .detector
+            .lock()
+            .looked(peer, self.watch.now(), misses);
+    }
+
+    /// A peer's clock showed `theirs_ms` at some moment since `asked_ms`: by how much it is ahead is known as far as that was
+    /// long. One that is too far off is worth a line, once: its stamps are rejected, or it rejects ours.
+    fn compare_clocks(&self, peer: NodeId, theirs_ms: u64, asked_ms: u64) {
+        let ahead_of = |here_ms: u64| {
+            theirs_ms
+                .cast_signed()
+                .saturating_sub(here_ms.cast_signed())
+        };
+        let possible = [ahead_of(self.env.now_ms()), ahead_of(asked_ms)];
+        let mut detector = self.watch.detector.lock();
+        let known = detector.ahead_ms(peer);
+        // The nearest to what was known that is possible.
+        let ahead_ms = known
+            .unwrap_or(0)
+            .max(possible[0].min(possible[1]))
+            .min(possible[0].max(possible[1]));
+        let before = detector.compared(peer, ahead_ms);
+        drop(detector);
+        let limit = self.options.max_skew.as_millis() as u64;
+        if ahead_ms.unsigned_abs() > limit
+            && before.is_none_or(|before| before.unsigned_abs() <= limit)
+        {
+            let name = self.name_of(peer);
+            tracing::warn!(
+                "The clock of node {name} ({peer}) is off by {:+.1} s from this one's",
+                ahead_ms as f64 / 1e3
+            );
+        }
+    }
+
+    /// Two nodes that know the same members and have other layouts would write to other owners: worth a line, once.
+    fn note_dispute(&self, peer: NodeId, disputes: bool) {
+        let mut disputed = self.disputed.lock();
+        if disputes && disputed.insert(peer) {
+            let name = self.name_of(peer);
+            tracing::warn!(
+                "Node {name} ({peer}) knows the same members and has made another layout of them"
+            );
+        }
+        if !disputes {
+            disputed.remove(&peer);
+        }
+    }
+
+    /// How many milliseconds ago a member answered this node; none if it did not, is known to be away, or lives on in a
+    /// later life than the one that is meant.
+    pub(super) fn heard_ago(&self, about: NodeId, life: u64) -> Option<u64> {
+        if self
+            .membership
+            .lock()
+            .members
+            .get(&about)
+            .is_some_and(|member| member.incarnation > life)
+        {
+            return None;
+        }
+        if about == self.me {
+            return Some(0);
+        }
+        self.watch
+            .detector
+            .lock()
+            .silence(about, self.watch.now())
+            .map(|silence| silence.as_millis() as u64)
+    }
+
+    /// Members that know the same members as this node and have another layout.
+    pub fn disputed(&self) -> Vec<NodeId> {
+        self.disputed.lock().iter().copied().collect()
+    }
+
+    /// A link to `peer` was made: it is there. How it is, it says when it answers.
+    pub fn met(&self, peer: NodeId) {
+        self.coordinator.uptimes.doubt(peer);
+        self.watch.detector.lock().heard(peer, self.watch.now());
+        self.refresh(false);
+    }
+
+    /// A link to `peer` broke. It may be there all the same: it is asked at once.
+    pub fn broke(&self, peer: NodeId) {
+        self.watch.doubt(peer, Doubt::Unanswered);
+    }
+
+    /// No link to `peer` could be made.
+    pub fn lost(&self, peer: NodeId) {
+        self.watch.detector.lock().refused(peer, self.watch.now());
+        self.refresh(false);
+    }
+}

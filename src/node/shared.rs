@@ -1,0 +1,96 @@
+//! What all parts of a node share: its id, environment, options, coordinator and readiness.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::{Node, NodeOptions};
+use crate::base::id::NodeId;
+use crate::cluster::Health;
+use crate::replica::{Intake, Replica};
+
+impl Node {
+    /// Ends the loops at their next turn.
+    pub fn stop(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+        self.catch_up_due.notify_one();
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// What it holds.
+    pub fn replica(&self) -> &Arc<Replica> {
+        &self.coordinator.replica
+    }
+
+    /// What it was started with.
+    pub fn options(&self) -> &NodeOptions {
+        &self.options
+    }
+
+    /// Whether it holds what its partitions' owners should, and its store takes writes: whether it may coordinate.
+    pub fn is_ready(&self) -> bool {
+        let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
+        may && self.replica().takes(Intake::All)
+    }
+
+    /// How this node is, for its peers.
+    pub fn health(&self) -> Health {
+        // One with little room still answers for all that it has, and stores what peers tell while it can.
+        let votes = self.replica().check_sound().is_ok() && !self.replica().is_amnesiac();
+        Health {
+            ready: self.is_ready(),
+            votes,
+        }
+    }
+
+    pub(super) fn holds_data(&self) -> bool {
+        self.replica().regions().next().is_some()
+    }
+
+    /// Whether there are others, and none of them is live.
+    pub fn sees_nobody(&self) -> bool {
+        let view = self.coordinator.view.load();
+        !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
+    }
+
+    /// All other members.
+    pub(super) fn others(&self) -> Vec<NodeId> {
+        self.coordinator
+            .view
+            .load()
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| *id != self.me)
+            .collect()
+    }
+
+    pub(super) fn others_live(&self, but: NodeId) -> Vec<NodeId> {
+        let view = self.coordinator.view.load();
+        self.others()
+            .into_iter()
+            .filter(|id| *id != but && view.is_live(*id))
+            .collect()
+    }
+
+    /// The same, but no more than so many, whichever chance has it.
+    pub(super) fn some_live(&self, but: NodeId, most: usize) -> Vec<NodeId> {
+        let mut others = self.others_live(but);
+        while others.len() > most {
+            others.swap_remove(self.env.random() as usize % others.len());
+        }
+        others
+    }
+
+    pub(super) fn name_of(&self, id: NodeId) -> String {
+        self.coordinator
+            .view
+            .load()
+            .nodes
+            .get(&id)
+            .map(|standing| standing.member.name.clone())
+            .unwrap_or_default()
+    }
+}

@@ -1,0 +1,124 @@
+//! Writes that changed nothing. A strict one is answered only after the owners have confirmed the
+//! term and W of them have what it found.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use super::Writing;
+use super::fan_out::Nodes;
+use crate::base::id::{Region, Term};
+use crate::causality::Dot;
+use crate::replication::quorum::Need;
+use crate::replication::read::Asking;
+use crate::replication::{Coordinator, Finished, Task};
+use crate::resp::Reply;
+
+impl Coordinator {
+    /// A write that changed nothing was decided by what is here: under strict quorums only if no later coordinator was
+    /// granted a term meanwhile, which those who would have granted it say.
+    pub(super) async fn confirm(
+        self: Arc<Self>,
+        writing: Writing,
+        reply: Reply,
+        term: Term,
+    ) -> Finished {
+        let others = self.others_to_hear(
+            writing.region,
+            self.quorums.write_of(writing.region.db).into(),
+        );
+        if self.still_holds(writing.region, term, others).await {
+            return self.found(writing, reply).await;
+        }
+        self.write_after_asking(writing).await
+    }
+
+    /// Answers a write that changed nothing. What it found may be here only, since the outcome of what made it so was unknown:
+    /// under strict quorums it is answered when as many have it as if it had been written now. Where those knew more than it
+    /// was decided by, it is decided again: a disk that was set back looks well until somebody is asked.
+    pub(super) async fn found(self: Arc<Self>, mut writing: Writing, reply: Reply) -> Finished {
+        let Writing { region, need, .. } = writing;
+        if !need.strict {
+            return self.finished(&writing, reply, None, []);
+        }
+        let before = self.known_of(region, &writing.task);
+        if let Err(error) = self
+            .replica
+            .committer()
+            .wait(self.replica.submitted(region))
+            .await
+        {
+            return Finished::not_done(error);
+        }
+        // While owners change, enough of those that are to read it must have it as well.
+        for side in [0, 1] {
+            if let Err(finished) = self.find_on(side, region, need, &writing.task).await {
+                return finished;
+            }
+        }
+        // Once: what others write meanwhile changes it, too.
+        if !std::mem::replace(&mut writing.heard, true)
+            && self.known_of(region, &writing.task) != before
+        {
+            return self.decide_again(writing).await;
+        }
+        self.finished(&writing, reply, None, [])
+    }
+
+    fn decide_again(self: Arc<Self>, writing: Writing) -> BoxFuture<'static, Finished> {
+        Box::pin(self.write_after_asking(writing))
+    }
+
+    /// What this node knows of a command's keys: their dots, and digests of their other rows.
+    fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
+        let cells = self
+            .rows_of(region, task)
+            .into_iter()
+            .map(|row| self.replica.cell(region, &row).unwrap_or_default());
+        cells
+            .map(|cell| {
+                (
+                    cell.dots().collect(),
+                    cell.summary().map_or(0, |local| local.digest()),
+                )
+            })
+            .collect()
+    }
+
+    async fn find_on(
+        self: &Arc<Self>,
+        side: usize,
+        region: Region,
+        need: Need,
+        task: &Task,
+    ) -> Result<(), Finished> {
+        let view = self.view.load_full();
+        let replica_slots = view.replica_slots(region);
+        let replicas = need.asked.min(replica_slots.owners[side]);
+        let counting = replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.counts(side, true))
+            .map(|replica_slot| replica_slot.node);
+        let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
+        let (have, rows) = (here.len(), self.rows_of(region, task));
+        let others = if rows.is_empty() {
+            0
+        } else {
+            replicas.saturating_sub(have)
+        };
+        let asking = Asking {
+            others,
+            candidates,
+            timeout: self.timeout / 2,
+            repairs: true,
+        };
+        match self.hear_rows(region, &rows, &asking).await {
+            Ok(heard) if heard.len() >= others => Ok(()),
+            Ok(heard) => Err(self.too_few(format!(
+                "{} of {replicas} replicas answered",
+                have + heard.len()
+            ))),
+            Err(fault) => Err(Finished::not_done(fault)),
+        }
+    }
+}
