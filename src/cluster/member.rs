@@ -24,35 +24,17 @@ const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 = 0b1
-    | OWN_REPLICAS
-    | ZONES
-    | DESCRIBES
-    | RANGE_DIGESTS
-    | NAMED_PARTS
-    | IDEMPOTENT_WRITES
-    | NAMED_ENDS
-    | USERS
-    | EXPORTS;
+pub const FEATURES: u64 = FIRST_RELEASE | NAMED_ENDS | USERS | EXPORTS;
 
-/// It knows that databases may have an N of their own.
-pub const OWN_REPLICAS: u64 = 0b10;
+/// The bits of the first release (commit d12b6ca), which every peer has. That release tests for
+/// them, so they stay announced and their numbers reserved.
+///
+/// Only [`TOLD_OF_PASSED`] and [`IDEMPOTENT_WRITES`] are still tested here, by the encoder: a link
+/// to a peer that is not yet a known member writes its frames without any feature.
+pub const FIRST_RELEASE: u64 = 0b111_1111;
 
-/// It is told which dots came and went within a command ([`crate::model::Delta::first`]). Programs learnt both on one day,
-/// so one bit says both.
-pub const TOLD_OF_PASSED: u64 = OWN_REPLICAS;
-
-/// It counts in how many zones a write is.
-pub const ZONES: u64 = 0b100;
-
-/// It tells other nodes how it is.
-pub const DESCRIBES: u64 = 0b1000;
-
-/// It compares key ranges; earlier programs compare whole leaves.
-pub const RANGE_DIGESTS: u64 = 0b1_0000;
-
-/// It asks for parts of several long replies, each under a name; earlier programs are told all of it at once.
-pub const NAMED_PARTS: u64 = 0b10_0000;
+/// The peer reads which dots came and went within a command ([`crate::model::Delta::first`]).
+pub const TOLD_OF_PASSED: u64 = 0b10;
 
 /// It remembers writes that are to be done once ([`crate::replication::write::idempotency`]).
 pub const IDEMPOTENT_WRITES: u64 = 0b100_0000;

@@ -15,8 +15,8 @@ pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, Subject};
 pub use member::{
-    DESCRIBES, Digest, EXPORTS, FEATURES, IDEMPOTENT_WRITES, Member, MemberState, Membership,
-    NAMED_ENDS, NAMED_PARTS, OUTLOOKS, OWN_REPLICAS, RANGE_DIGESTS, TOLD_OF_PASSED, USERS, ZONES,
+    Digest, EXPORTS, FEATURES, FIRST_RELEASE, IDEMPOTENT_WRITES, Member, MemberState, Membership,
+    NAMED_ENDS, OUTLOOKS, TOLD_OF_PASSED, USERS,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

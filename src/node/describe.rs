@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::Node;
 use crate::base::id::NodeId;
-use crate::cluster::{ClusterView, DESCRIBES};
+use crate::cluster::ClusterView;
 use crate::peer::{Request, Response};
 use crate::resp::Reply;
 
@@ -46,9 +46,6 @@ impl Node {
         }
         if !view.is_live(id) {
             return Err("it is not reached".into());
-        }
-        if !view.can(id, DESCRIBES) {
-            return Err("its program is older, and must be asked by 'redynamo status'".into());
         }
         match timeout(
             self.options.peer_timeout,

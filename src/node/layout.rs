@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Node;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{Member, MemberState, Membership, OWN_REPLICAS, Placement, Subject};
+use crate::cluster::{Member, MemberState, Membership, Placement, Subject};
 use crate::metrics;
 use crate::replication::repair::sync::Brought;
 use crate::replication::repair::throttle::Work;
@@ -510,15 +510,6 @@ impl Node {
                 Ok(vec![Subject::Replicas])
             }
             Wish::ReplicasOf(db, replicas) => {
-                if let Some(old) = next
-                    .present()
-                    .find(|member| member.features & OWN_REPLICAS == 0)
-                {
-                    return Err(format!(
-                        "the program of node {} is older, and has one N for all databases",
-                        old.name
-                    ));
-                }
                 next.wish_replicas_of(*db, *replicas);
                 Ok(vec![Subject::ReplicasOf(*db)])
             }

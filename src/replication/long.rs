@@ -17,7 +17,6 @@ use super::{Coordinator, Finished};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
 use crate::base::limits::PART_TAKEN_WITHIN;
-use crate::cluster::NAMED_PARTS;
 use crate::env::{Env, blocking};
 use crate::peer::{Request, Response};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
@@ -34,7 +33,8 @@ pub struct Kept(Mutex<BTreeMap<u64, (Long, Instant)>>);
 impl Coordinator {
     /// What another node is answered: the reply, or the numbers of those that it is to ask for in parts.
     pub fn answer(&self, asker: NodeId, Finished { reply, wrote }: Finished) -> Response {
-        let has_long = reply.has_long() && self.view.load().can(asker, NAMED_PARTS);
+        // A node that was removed may forward commands, but is refused when it asks for parts.
+        let has_long = reply.has_long() && self.view.load().nodes.contains_key(&asker);
         match reply {
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),

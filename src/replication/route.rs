@@ -12,7 +12,7 @@ use super::write::idempotency::TIMEOUTS;
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
-use crate::cluster::{ClusterView, IDEMPOTENT_WRITES, ZONES};
+use crate::cluster::ClusterView;
 use crate::commands::Call;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
@@ -239,19 +239,6 @@ impl Coordinator {
                     ..task
                 }))
                 .await);
-            }
-            if task.quorum.zones.is_some() && !self.view.load().can(node, ZONES) {
-                let why = "the program of the node that coordinates is older, and counts no zones";
-                return Ok(Finished::not_done(why));
-            }
-            if task
-                .idempotency_id
-                .is_some_and(|idempotency_id| idempotency_id.again)
-                && !self.view.load().can(node, IDEMPOTENT_WRITES)
-            {
-                return Ok(Finished::unknown(
-                    "the program of the node that coordinates now is older, and cannot tell",
-                ));
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));

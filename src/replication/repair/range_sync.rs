@@ -9,22 +9,12 @@ use std::sync::Arc;
 use super::sync::{Brought, SyncError};
 use super::throttle::{Work, to_read};
 use crate::base::id::{NodeId, Region};
-use crate::cluster::RANGE_DIGESTS;
 use crate::env::blocking;
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, Next, Snapshot, rows_said};
 use crate::replication::Coordinator;
 
 impl Coordinator {
-    /// Whether a peer's program knows of key ranges.
-    pub(super) fn compares_key_ranges(&self, peer: NodeId) -> bool {
-        self.view
-            .load()
-            .nodes
-            .get(&peer)
-            .is_some_and(|standing| standing.member.features & RANGE_DIGESTS != 0)
-    }
-
     /// Merges what differs in all that is to be compared.
     pub(super) async fn merge_key_ranges(
         self: &Arc<Self>,

@@ -453,21 +453,13 @@ impl Coordinator {
                 )
             }));
         }
-        let leaves: Vec<u16> = differing.iter().map(|(leaf, _)| *leaf).collect();
-        let key_ranges = leaves
+        let key_ranges = differing
             .iter()
-            .map(|leaf| self.replica.key_range_of_leaf(region, *leaf));
-        let brought = match self.compares_key_ranges(peer) {
-            true => {
-                self.merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
-                    .await
-            }
-            false => {
-                self.merge_leaves((peer, work), region, &leaves, theirs)
-                    .await
-            }
-        };
-        Ok((brought?, differing))
+            .map(|(leaf, _)| self.replica.key_range_of_leaf(region, *leaf));
+        let brought = self
+            .merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
+            .await?;
+        Ok((brought, differing))
     }
 
     /// Takes over what a peer has of the keys of these head rows, and whatever lies beside them: a command waits for it.
@@ -490,28 +482,19 @@ impl Coordinator {
             .wait(committer.last())
             .await
             .map_err(|error| Fault::Store(error.to_string()))?;
-        let changed = if self.compares_key_ranges(peer) {
-            let keys: BTreeSet<&Bytes> = heads.iter().collect();
-            let key_ranges = keys.into_iter().map(|head| KeyRange {
-                from: head.clone(),
-                to: RowKey::after_key(head),
-            });
-            self.merge_key_ranges(
+        let keys: BTreeSet<&Bytes> = heads.iter().collect();
+        let key_ranges = keys.into_iter().map(|head| KeyRange {
+            from: head.clone(),
+            to: RowKey::after_key(head),
+        });
+        let changed = self
+            .merge_key_ranges(
                 (peer, Work::CatchUp),
                 region,
                 Comparison::of(key_ranges),
                 &theirs,
             )
-            .await?
-        } else {
-            let leaves: BTreeSet<u16> = heads
-                .iter()
-                .filter_map(|head| self.replica.leaf(head))
-                .collect();
-            let leaves: Vec<u16> = leaves.into_iter().collect();
-            self.merge_leaves((peer, Work::CatchUp), region, &leaves, &theirs)
-                .await?
-        };
+            .await?;
         metrics::repaired(metrics::Cause::Read, changed.rows);
         Ok(())
     }

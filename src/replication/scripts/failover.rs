@@ -25,7 +25,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::base::codec::Reader;
 use crate::base::id::NodeId;
-use crate::cluster::IDEMPOTENT_WRITES;
 use crate::peer::{FailoverLog, FailoverUpdate, Request, Response};
 use crate::replication::Coordinator;
 use crate::replication::write::idempotency::TIMEOUTS;
@@ -97,9 +96,7 @@ impl Coordinator {
         let number = failover_log.number;
         let standby = {
             let view = self.view.load();
-            let able = |node: &NodeId| {
-                *node != view.me && view.is_live(*node) && view.can(*node, IDEMPOTENT_WRITES)
-            };
+            let able = |node: &NodeId| *node != view.me && view.is_live(*node);
             let able: Vec<NodeId> = view.nodes.keys().copied().filter(able).collect();
             *able.get(usize::try_from(number).unwrap_or(0) % able.len().max(1))?
         };

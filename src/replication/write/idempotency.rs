@@ -25,7 +25,6 @@ use tokio::time::{Instant, timeout};
 use super::Writing;
 use crate::base::codec::Reader;
 use crate::base::id::NodeId;
-use crate::cluster::IDEMPOTENT_WRITES;
 use crate::model::delta::Answered;
 use crate::peer::{IdempotencyId, Request, Response};
 use crate::replication::Coordinator;
@@ -152,9 +151,7 @@ impl Coordinator {
             return Ok(None);
         }
         let (view, region) = (self.view.load_full(), writing.region);
-        let knows = |node: &NodeId| {
-            *node != view.me && view.is_live(*node) && view.can(*node, IDEMPOTENT_WRITES)
-        };
+        let knows = |node: &NodeId| *node != view.me && view.is_live(*node);
         let live = view.nodes.keys().copied().filter(knows);
         let asked = live.map(|node| async move {
             let call = self.env.call(node, &Request::IdempotencyId(number));
