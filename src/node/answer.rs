@@ -96,12 +96,17 @@ impl Node {
                 now(Response::Members(members))
             }
             Request::FailoverLog(about) => now(Response::Reply {
-                reply: self.coordinator.apply_failover_update(from, about),
+                reply: self
+                    .coordinator
+                    .failover_logs
+                    .apply_failover_update(from, about),
                 wrote: None,
             }),
             Request::Users { records, digest } => self.exchange_users(&records, digest),
             Request::Feed { number, step } => self.feed(number, step),
-            Request::IdempotencyId(number) => now(self.coordinator.idempotency_id(number)),
+            Request::IdempotencyId(number) => {
+                now(self.coordinator.idempotent_writes.idempotency_id(number))
+            }
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }
                 if self.is_too_late(until_ms) =>
             {
@@ -257,21 +262,22 @@ impl Node {
             Request::Await(awaited) => {
                 let turn = self
                     .coordinator
-                    .queues
+                    .waiters
+                    .queues()
                     .enter((from, awaited.waiter), awaited);
                 let lost = || Response::Refused("the place is lost".into());
                 async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
             }
             Request::Leave(waiter) => {
-                self.coordinator.queues.leave((from, waiter));
+                self.coordinator.waiters.queues().leave((from, waiter));
                 now(Response::Done)
             }
             Request::Part(number) => {
                 let coordinator = self.coordinator.clone();
-                async move { coordinator.next_part(number).await }.boxed()
+                async move { coordinator.long_replies.next_part(number).await }.boxed()
             }
             Request::Enough(number) => {
-                self.coordinator.forget_long(number);
+                self.coordinator.long_replies.forget_long(number);
                 now(Response::Done)
             }
             Request::Probe { node, life } => now(Response::Heard(self.heard_ago(node, life))),
@@ -390,9 +396,11 @@ impl Node {
             .boxed();
         }
         match coordinator.start(task) {
-            Started::Done(finished) => now(coordinator.answer(from, finished)),
+            Started::Done(finished) => now(coordinator.long_replies.answer(from, finished)),
             Started::Committed(finished, ticket) => async move {
-                coordinator.answer(from, coordinator.committed(finished, ticket).await)
+                coordinator
+                    .long_replies
+                    .answer(from, coordinator.committed(finished, ticket).await)
             }
             .boxed(),
             Started::Later(later) => {
@@ -400,7 +408,7 @@ impl Node {
                 async move {
                     let finished = later.await;
                     coordinator.note(began.elapsed(), &finished.reply);
-                    coordinator.answer(from, finished)
+                    coordinator.long_replies.answer(from, finished)
                 }
                 .boxed()
             }
@@ -428,6 +436,7 @@ impl Node {
             Err(fault) => return now(refused(fault)),
         };
         self.coordinator
+            .idempotent_writes
             .note_idempotent_write(delta.answered.as_deref());
         if let Some(term) = term.filter(|_| exact) {
             self.coordinator.note_written(&delta, term);
@@ -462,6 +471,7 @@ impl Node {
         {
             Ok(applied) => {
                 self.coordinator
+                    .idempotent_writes
                     .note_idempotent_write(delta.answered.as_deref());
                 self.applied((from, &delta), applied, None, began)
             }

@@ -94,7 +94,7 @@ impl Node {
         self.replica()
             .partitions()
             .iter()
-            .for_each(|partition| self.coordinator.set_caught_up(partition, false));
+            .for_each(|partition| self.coordinator.terms.set_caught_up(partition, false));
         let taken = self.take_actor(true).await;
         self.refresh(false);
         taken
@@ -119,7 +119,10 @@ impl Node {
         if !self.replica().takes(Intake::Removals) || self.is_looking_around() {
             return;
         }
-        self.coordinator.resolve_doubts(&self.coordinated()).await;
+        self.coordinator
+            .terms
+            .resolve_doubts(&self.coordinated())
+            .await;
         let (behind, coordinated) = self.partitions_to_catch_up();
         let trusts_itself = self.trusts_itself();
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
@@ -129,7 +132,7 @@ impl Node {
             // Whoever does not take this node for live tells it nothing of what it writes after a sync.
             return self.be_someone(recollection).await;
         }
-        let holds = self.coordinator.claim(&coordinated).await;
+        let holds = self.coordinator.terms.claim(&coordinated).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = match trusts_itself {
@@ -188,7 +191,11 @@ impl Node {
                 if partitions.is_empty() || away.contains(&peer) {
                     continue;
                 }
-                let pulled = self.coordinator.sync_with(peer, &partitions, work).await;
+                let pulled = self
+                    .coordinator
+                    .syncs
+                    .sync_with(peer, &partitions, work)
+                    .await;
                 if let Some(error) = &pulled.ended {
                     tracing::debug!(%peer, %error, "a sync ended early");
                 }
@@ -214,7 +221,7 @@ impl Node {
 
     /// Whether others have to be heard of a partition, whoever was before.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
-        holds.contains_key(&partition) || !self.coordinator.is_caught_up(partition)
+        holds.contains_key(&partition) || !self.coordinator.terms.is_caught_up(partition)
     }
 
     fn finish_catch_up(
@@ -223,8 +230,8 @@ impl Node {
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in heard {
-            if self.coordinator.is_enough(*partition, others) {
-                self.coordinator.set_caught_up(*partition, true);
+            if self.coordinator.terms.is_enough(*partition, others) {
+                self.coordinator.terms.set_caught_up(*partition, true);
             }
             let Some(granted_term) = holds.get(partition) else {
                 continue;
@@ -234,8 +241,9 @@ impl Node {
                 .copied()
                 .filter(|peer| granted_term.granted.contains(peer))
                 .collect();
-            if self.coordinator.is_enough(*partition, &granted) {
+            if self.coordinator.terms.is_enough(*partition, &granted) {
                 self.coordinator
+                    .terms
                     .set_authoritative(*partition, granted_term.term);
             }
         }
@@ -315,7 +323,7 @@ impl Node {
             owners.iter().filter(|id| heard(id) == Some(&true)).count() >= need
                 || owners.iter().filter(is_there).all(|id| heard(id).is_some())
         };
-        let kinds = |partition| self.coordinator.kinds(&view, partition);
+        let kinds = |partition| self.coordinator.terms.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {
             let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
             owner_sets
@@ -335,7 +343,7 @@ impl Node {
                 .count();
             votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
-        let kinds = |partition| self.coordinator.kinds(&view, partition);
+        let kinds = |partition| self.coordinator.terms.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).any(|kind| {
             let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
             owner_sets
@@ -352,7 +360,11 @@ impl Node {
             if recollection.stand_ins.contains(&peer) {
                 continue;
             }
-            let pulled = self.coordinator.sync_with(peer, &mine, Work::Repair).await;
+            let pulled = self
+                .coordinator
+                .syncs
+                .sync_with(peer, &mine, Work::Repair)
+                .await;
             if let Some(error) = pulled.ended {
                 tracing::debug!(%peer, %error, "a sync ended early");
                 return false;
@@ -403,11 +415,11 @@ impl Node {
         let behind = self
             .owned()
             .into_iter()
-            .filter(|at| !self.coordinator.is_caught_up(*at));
+            .filter(|at| !self.coordinator.terms.is_caught_up(*at));
         let catch_up_due = self
             .coordinated()
             .into_iter()
-            .filter(|at| !self.coordinator.is_authoritative(*at));
+            .filter(|at| !self.coordinator.terms.is_authoritative(*at));
         (behind.collect(), catch_up_due.collect())
     }
 
@@ -466,7 +478,7 @@ impl Node {
         self.replica()
             .partitions()
             .iter()
-            .for_each(|partition| self.coordinator.set_caught_up(partition, false));
+            .for_each(|partition| self.coordinator.terms.set_caught_up(partition, false));
         self.catch_up_due.notify_one();
     }
 }

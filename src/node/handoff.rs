@@ -380,6 +380,7 @@ impl Node {
         }
         match self
             .coordinator
+            .syncs
             .sync_region(from, region, Work::Repair)
             .await
         {

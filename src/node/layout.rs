@@ -299,9 +299,9 @@ impl Node {
                     let at = (usize::from(partition.0) + round) % owners.len();
                     peers.entry(owners[at]).or_default().push(*partition);
                 }
-                let pulls = peers
-                    .iter()
-                    .map(|(peer, some)| self.coordinator.sync_with(*peer, some, Work::Repair));
+                let pulls = peers.iter().map(|(peer, some)| {
+                    self.coordinator.syncs.sync_with(*peer, some, Work::Repair)
+                });
                 for pulled in join_all(pulls).await {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
                     self.transfer.lock().brought += pulled.brought;

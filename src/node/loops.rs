@@ -141,7 +141,7 @@ impl Node {
     pub(super) async fn queues_loop(self: Arc<Self>) {
         while !self.is_stopping() {
             sleep(QUEUES_PAUSE).await;
-            self.coordinator.mend_queues().await;
+            self.coordinator.waiters.mend_queues().await;
         }
     }
 
@@ -157,7 +157,7 @@ impl Node {
         // A store that has failed is not tended any more: it will be opened again, or it ends.
         while !self.is_stopping() && self.replica().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
-            self.coordinator.forget_idle_replies();
+            self.coordinator.long_replies.forget_idle_replies();
             let replica = self.replica().clone();
             let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
             let done = blocking(&*self.env, move || {

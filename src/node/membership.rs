@@ -348,7 +348,7 @@ impl Node {
         if moved {
             self.coordinator.slots_moved.notify_one();
         }
-        self.coordinator.queues.note_move();
+        self.coordinator.waiters.queues().note_move();
     }
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
@@ -364,7 +364,7 @@ impl Node {
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && life(new, id) != life(old, id));
-        came_up.for_each(|id| self.coordinator.doubt_grants_of(*id, &new.ring));
+        came_up.for_each(|id| self.coordinator.terms.doubt_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.me);
         // Whoever comes up sees the others one by one, and each may coordinate until the next is seen.
         let changes_hands =
@@ -376,6 +376,7 @@ impl Node {
             .filter(changes_hands)
             .filter_map(|at| Some((at, new.coordinator(at)?)));
         self.coordinator
+            .terms
             .hand_over(left.filter(|(_, next)| *next != self.me));
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.me);
@@ -388,14 +389,15 @@ impl Node {
                 changing
                     && self
                         .coordinator
+                        .terms
                         .kinds(new, partition)
                         .into_iter()
                         .any(gained)
             };
             if moved && !new.is_alone() {
-                self.coordinator.set_caught_up(partition, false);
+                self.coordinator.terms.set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.coordinator.revoke_authority(partition);
+                self.coordinator.terms.revoke_authority(partition);
             }
         }
         self.catch_up_due.notify_one();

@@ -77,7 +77,7 @@ impl Node {
     async fn fetch(&self, from: NodeId, region: Region, row: Bytes) -> bool {
         let fetching = async {
             let _place = self.missed_updates.places.acquire().await;
-            self.coordinator.compare_row(from, region, &row).await
+            self.coordinator.syncs.compare_row(from, region, &row).await
         };
         match timeout(self.options.peer_timeout, fetching).await {
             Ok(Ok(())) => {

@@ -191,9 +191,11 @@ impl Node {
         if alone {
             coordinator.replica.prove();
             let partitions = coordinator.replica.partitions();
-            partitions
-                .iter()
-                .for_each(|at| coordinator.set_authoritative(at, coordinator.replica.term(at)));
+            partitions.iter().for_each(|at| {
+                coordinator
+                    .terms
+                    .set_authoritative(at, coordinator.replica.term(at))
+            });
         }
         Arc::new(Node {
             me,

@@ -147,6 +147,7 @@ impl Node {
         self.verified.state.lock().running = Some((peer, partitions.len()));
         let pulled = self
             .coordinator
+            .syncs
             .sync_with(peer, partitions, Work::Repair)
             .await;
         self.verified.state.lock().running = None;

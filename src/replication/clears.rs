@@ -33,7 +33,7 @@ impl Coordinator {
     ) -> Result<(), Fault> {
         let me = self.view.load().me;
         if self.view.load().coordinator(region.partition) != Some(me)
-            || !self.is_authoritative_in(region)
+            || !self.terms.is_authoritative_in(region)
         {
             return Ok(());
         }

@@ -13,7 +13,7 @@ use futures_util::future::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::{Coordinator, Finished};
+use super::{CoordinatorCore, Finished};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
 use crate::base::limits::PART_TAKEN_WITHIN;
@@ -26,15 +26,25 @@ const PART_BYTES: usize = 256 * 1024;
 /// How long a reply is kept of which nobody asks for more: longer than a client may take for the part before.
 const ASKED_WITHIN: Duration = PART_TAKEN_WITHIN.saturating_mul(2);
 
-/// Replies that are kept for clients of other nodes, with when they were asked for last.
-#[derive(Default)]
-pub struct Kept(Mutex<BTreeMap<u64, (Long, Instant)>>);
+/// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
+pub struct LongReplies {
+    core: Arc<CoordinatorCore>,
+    /// By number, with the time of the last request for a part.
+    kept: Mutex<BTreeMap<u64, (Long, Instant)>>,
+}
 
-impl Coordinator {
+impl LongReplies {
+    pub(super) fn new(core: &Arc<CoordinatorCore>) -> LongReplies {
+        LongReplies {
+            core: core.clone(),
+            kept: Mutex::default(),
+        }
+    }
+
     /// What another node is answered: the reply, or the numbers of those that it is to ask for in parts.
     pub fn answer(&self, asker: NodeId, Finished { reply, wrote }: Finished) -> Response {
         // A node that was removed may forward commands, but is refused when it asks for parts.
-        let has_long = reply.has_long() && self.view.load().nodes.contains_key(&asker);
+        let has_long = reply.has_long() && self.core.view.load().nodes.contains_key(&asker);
         match reply {
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
@@ -59,25 +69,25 @@ impl Coordinator {
 
     /// The number of a reply from now on. At random: whoever asks for one of an earlier life must not get another one.
     fn keep(&self, long: Long) -> u64 {
-        let number = self.env.random();
-        self.kept.0.lock().insert(number, (long, Instant::now()));
+        let number = self.core.env.random();
+        self.kept.lock().insert(number, (long, Instant::now()));
         number
     }
 
     /// The next elements of a reply that was kept.
     pub async fn next_part(&self, number: u64) -> Response {
-        let asked = self.kept.0.lock().get_mut(&number).map(|(long, asked)| {
+        let asked = self.kept.lock().get_mut(&number).map(|(long, asked)| {
             *asked = Instant::now();
             long.clone()
         });
         let Some(long) = asked else {
             return Response::Refused("this reply is not kept".into());
         };
-        let Some(left) = count(&*self.env, &long).await else {
+        let Some(left) = count(&*self.core.env, &long).await else {
             return Response::Refused("stopping".into());
         };
         match read_on(
-            &*self.env,
+            &*self.core.env,
             &long,
             BytesMut::new(),
             PART_BYTES,
@@ -95,13 +105,12 @@ impl Coordinator {
 
     /// Nobody wants more of a reply.
     pub fn forget_long(&self, number: u64) {
-        self.kept.0.lock().remove(&number);
+        self.kept.lock().remove(&number);
     }
 
     /// Forgets replies of which nobody asks for more. To be called now and then.
     pub fn forget_idle_replies(&self) {
         self.kept
-            .0
             .lock()
             .retain(|_, (_, asked)| asked.elapsed() < ASKED_WITHIN);
     }
@@ -128,7 +137,7 @@ impl Coordinator {
     /// The reply that `node` keeps under this number, with its first part.
     pub(super) async fn long_at(&self, node: NodeId, shape: ReplyShape, number: u64) -> Finished {
         let source = Arc::new(Source {
-            env: self.env.clone(),
+            env: self.core.env.clone(),
             node,
             number,
         });

@@ -16,6 +16,7 @@
 pub mod access;
 pub mod blocking;
 mod clears;
+mod delegates;
 pub mod export;
 pub mod load;
 pub mod long;
@@ -31,25 +32,25 @@ pub mod repair;
 mod report;
 mod route;
 pub mod scripts;
+mod shared;
 pub mod trace;
 pub mod wait;
 pub mod write;
 
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
-use self::blocking::queues::Queues;
+use self::blocking::waiting::Waiters;
+use self::long::LongReplies;
 use self::peer_latency::PeerLatencies;
 use self::pubsub::events::Notified;
 use self::pubsub::publish::Audience;
-use self::repair::throttle::Throttle;
+use self::repair::sync::Syncs;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
 use self::write::idempotency::IdempotentWrites;
@@ -73,8 +74,9 @@ use self::load::Load;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
 use self::scripts::failover::FailoverLogs;
+pub use self::shared::CoordinatorCore;
 pub use self::write::term::GrantedTerm;
-use self::write::term::Terms;
+use self::write::term::HeldTerms;
 
 /// A command on its way.
 #[derive(Clone)]
@@ -132,29 +134,11 @@ pub enum Started {
     Later(BoxFuture<'static, Finished>),
 }
 
-/// What the slowest network and disk that one should run on carry: 10 MB a second.
-const LEAST_BYTES_PER_MICRO: u64 = 10;
-
-/// What a node coordinates with.
+/// Routes, reads and writes commands. It dereferences to the core that it shares with its parts.
 pub struct Coordinator {
-    /// The way to the world.
-    pub env: Arc<dyn Env>,
-    /// What this node holds.
-    pub replica: Arc<Replica>,
-    /// Who is there and who owns what.
-    pub view: ArcSwap<ClusterView>,
-    /// When another view last came in the place of one.
-    swapped: Mutex<Instant>,
+    core: Arc<CoordinatorCore>,
     /// Rung when other nodes answer for some slots.
     pub slots_moved: Arc<Notify>,
-    /// R and W.
-    pub quorums: Quorums,
-    /// How many databases there are.
-    pub databases: u16,
-    /// How long a peer may take to answer.
-    pub timeout: Duration,
-    /// The gate of background work.
-    pub throttle: Throttle,
     /// How fast peers answer.
     pub peer_latencies: PeerLatencies,
     /// What their clocks show.
@@ -173,20 +157,34 @@ pub struct Coordinator {
     /// Keys that somebody watches, and to which nothing was done by being written.
     watched: scripts::watched::Watched,
     /// Who waits for keys that this node coordinates.
-    pub queues: Arc<Queues>,
+    pub waiters: Arc<Waiters>,
+    /// The queues of `waiters`.
+    pub queues: Arc<blocking::queues::Queues>,
     /// Long replies that clients of other nodes are reading.
-    kept: long::Kept,
-    idempotent_writes: IdempotentWrites,
+    pub long_replies: LongReplies,
+    /// The replies of recent idempotent writes.
+    pub idempotent_writes: IdempotentWrites,
     /// What exports read from this node.
     feeds: export::Feeds,
     /// Scripts that another node finishes if theirs ends.
-    failover_logs: FailoverLogs,
-    terms: Terms,
+    pub failover_logs: Arc<FailoverLogs>,
+    /// The terms under which this node coordinates.
+    pub terms: Arc<HeldTerms>,
+    /// Pulls from other replicas.
+    pub syncs: Syncs,
     /// Under which terms strict writes were made.
     written: write::strict::Written,
     /// Who listens at this node.
     audience: OnceLock<Arc<dyn Audience>>,
     access: OnceLock<Weak<dyn access::Access>>,
+}
+
+impl Deref for Coordinator {
+    type Target = CoordinatorCore;
+
+    fn deref(&self) -> &CoordinatorCore {
+        &self.core
+    }
 }
 
 impl Coordinator {
@@ -201,19 +199,12 @@ impl Coordinator {
     ) -> Self {
         let scripts = Scripts::default();
         replica.set_busy(scripts.running.busy());
-        let partitions = usize::from(replica.partitions().count());
+        let core = CoordinatorCore::new(env, replica, view, quorums, databases, timeout);
+        let waiters = Waiters::new(&core);
+        let terms = HeldTerms::new(&core);
         Coordinator {
-            written: write::strict::Written::new(&replica),
-            env,
-            terms: Terms::new(partitions),
-            replica,
-            view: ArcSwap::from_pointee(view),
-            swapped: Mutex::new(Instant::now()),
+            written: write::strict::Written::new(&core.replica),
             slots_moved: Arc::default(),
-            quorums,
-            databases,
-            timeout,
-            throttle: Throttle::new(repair::throttle::Rules::default()),
             peer_latencies: PeerLatencies::new(timeout),
             uptimes: Uptimes::default(),
             lost_copies: lost_copies::LostCopies::default(),
@@ -225,30 +216,16 @@ impl Coordinator {
             libraries: Libraries::default(),
             notified: Notified::default(),
             watched: scripts::watched::Watched::default(),
-            queues: Arc::default(),
-            kept: long::Kept::default(),
-            idempotent_writes: IdempotentWrites::new(),
+            queues: waiters.queues().clone(),
+            waiters,
+            long_replies: LongReplies::new(&core),
+            idempotent_writes: IdempotentWrites::new(&core),
             feeds: export::Feeds::default(),
-            failover_logs: FailoverLogs::default(),
+            failover_logs: FailoverLogs::new(&core),
+            syncs: Syncs::new(&core, &terms),
+            terms,
+            core,
         }
-    }
-
-    /// Puts another view in the place of the one there is.
-    pub fn swap(&self, view: ClusterView) {
-        self.view.store(Arc::new(view));
-        *self.swapped.lock() = Instant::now();
-    }
-
-    /// Whether the view was swapped a moment ago. The next one often comes at once: who was just admitted, or made an owner,
-    /// has yet to be heard, and a node that has just started hears of the others one by one.
-    fn is_view_fresh(&self) -> bool {
-        self.swapped.lock().elapsed() < self.timeout / 4
-    }
-
-    /// How long to wait for an answer about a command: long ones take time to travel and to be stored.
-    pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
-        let bytes: usize = args.iter().map(Bytes::len).sum();
-        self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
     }
 
     /// Until when `node` may begin what is waited for here as long as `timeout` says, or no longer than `until_ms`; as its clock
@@ -280,14 +257,6 @@ impl Coordinator {
                 .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
         })
     }
-
-    /// The region of a key.
-    pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
-        Region {
-            db,
-            partition: self.replica.partitions().of_key(key),
-        }
-    }
 }
 
 impl Finished {
@@ -311,12 +280,6 @@ impl Finished {
         Finished::reply(Reply::error(format!(
             "{UNKNOWN} it may or may not have been done: {why}"
         )))
-    }
-}
-
-impl Drop for Coordinator {
-    fn drop(&mut self) {
-        self.queues.close();
     }
 }
 

@@ -149,7 +149,7 @@ impl Coordinator {
         };
         let this = self.clone();
         Started::Later(Box::pin(async move {
-            let (_entered, _pinned) = (entered, this.pin(&[region]));
+            let (_entered, _pinned) = (entered, this.syncs.pin(&[region]));
             let (rows, began) = (this.rows_of(region, &task), Instant::now());
             let was_sound = this.replica.check_sound().is_ok();
             match this.hear_rows(region, &rows, &asking).await {
@@ -297,7 +297,7 @@ impl Coordinator {
             .into_iter()
             .for_each(|peer| self.ask_it(question, peer));
         match (
-            timeout_at(deadline, self.level(peer, region, &differing)).await,
+            timeout_at(deadline, self.syncs.level(peer, region, &differing)).await,
             repair,
         ) {
             (Ok(Ok(())), Some(repair)) if repairs => question.asked.push(Box::pin(async move {
@@ -308,7 +308,7 @@ impl Coordinator {
             // Nobody else waits for a repair: what it does not reach, a sync will.
             (Ok(Ok(())), _) => question.heard.push(peer),
             // Many write to these rows, or it lacks some: this node has all that was acknowledged.
-            _ if !repairs && self.is_authoritative_in(region) => question.heard.push(peer),
+            _ if !repairs && self.terms.is_authoritative_in(region) => question.heard.push(peer),
             _ => drop(self.ask_next(question)),
         }
         Ok(())
@@ -466,7 +466,7 @@ impl Coordinator {
             let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);
             // What was written here since the question is no difference.
             let differs = answer.digest != digest && answer.digest != *asked;
-            if differs && (size <= LEVELLED || !self.is_authoritative_in(region)) {
+            if differs && (size <= LEVELLED || !self.terms.is_authoritative_in(region)) {
                 differing.push(row.clone());
             }
         }

@@ -54,7 +54,7 @@ impl Coordinator {
             .replica
             .regions()
             .filter(is_due)
-            .filter(|region| self.is_authoritative_in(*region));
+            .filter(|region| self.terms.is_authoritative_in(*region));
         let due: Vec<Region> = due
             .filter(|region| self.may_know_all(&view, *region))
             .collect();

@@ -79,14 +79,6 @@ impl Coordinator {
         }
     }
 
-    /// Waits until the store has what a command wrote.
-    pub async fn committed(&self, finished: Finished, ticket: crate::storage::Ticket) -> Finished {
-        match self.replica.committer().wait(ticket).await {
-            Ok(()) => finished,
-            Err(error) => Finished::unknown(error),
-        }
-    }
-
     /// Starts a command whose keys all lie in `region` and are not too long.
     pub(super) fn start_in(self: &Arc<Self>, region: Region, task: Task) -> Started {
         let view = self.view.load();
@@ -134,9 +126,9 @@ impl Coordinator {
                     this.run(task).await
                 }))
             }
-            Handler::Write(write) => {
-                self.serving(task, |task| self.start_write(&view, region, task, write))
-            }
+            Handler::Write(write) => self
+                .waiters
+                .serving(task, |task| self.start_write(&view, region, task, write)),
             _ => Started::Done(Finished::not_done("this command concerns no key")),
         }
     }
@@ -254,9 +246,11 @@ impl Coordinator {
                     return Ok(Finished { reply, wrote });
                 }
                 Ok(Ok(Response::Long { shape, number })) => {
-                    return Ok(self.long_at(node, shape, number).await);
+                    return Ok(self.long_replies.long_at(node, shape, number).await);
                 }
-                Ok(Ok(Response::Named(replies))) => return Ok(self.named_at(node, replies).await),
+                Ok(Ok(Response::Named(replies))) => {
+                    return Ok(self.long_replies.named_at(node, replies).await);
+                }
                 // It has done nothing, and another may.
                 Ok(Ok(Response::Refused(why))) => refused = Some(why),
                 Ok(Err(CallError::NotSent)) => {}

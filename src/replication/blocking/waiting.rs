@@ -44,7 +44,7 @@ use crate::model::look::kind_of_head;
 use crate::peer::{Awaited, Request, Response};
 use crate::replication::scripts::transaction::fingerprint;
 use crate::replication::scripts::{script, transaction};
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
 
 /// How long somebody may take for its turn before the next has it, and how long a write waits for those it serves.
@@ -52,7 +52,21 @@ const TURN: Duration = Duration::from_millis(250);
 /// Pauses before a place is asked for again that could not be had or was lost: at first, at most.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
 
-impl Coordinator {
+/// Gives waiting clients their places in the queues, and their turns.
+pub struct Waiters {
+    core: Arc<CoordinatorCore>,
+    /// Shared with waiting clients, which must not keep the replica open.
+    queues: Arc<Queues>,
+}
+
+impl Waiters {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Waiters> {
+        Arc::new(Waiters {
+            core: core.clone(),
+            queues: Arc::default(),
+        })
+    }
+
     /// Starts a write, then has those served who wait for what it touches, before it is answered.
     pub(in crate::replication) fn serving(
         self: &Arc<Self>,
@@ -90,7 +104,7 @@ impl Coordinator {
                 let served = self.serve(wanted, !waits);
                 Box::pin(async move {
                     served.await;
-                    this.committed(finished, ticket).await
+                    this.core.committed(finished, ticket).await
                 })
             }
             Started::Later(later) => Box::pin(async move {
@@ -130,7 +144,7 @@ impl Coordinator {
     ) -> impl Future<Output = ()> + Send + use<> {
         let (done, served) = oneshot::channel::<()>();
         let this = self.clone();
-        self.env.spawn(Box::pin(async move {
+        self.core.env.spawn(Box::pin(async move {
             for wanted in wanted {
                 this.serve_queue(&wanted, patient).await;
             }
@@ -166,7 +180,9 @@ impl Coordinator {
     async fn give_turns(&self, wanted: &Wanted) {
         let (db, key, kind) = wanted;
         let mut behind = 0;
-        while kind.is_none() || kind_of_head(&self.head_of(*db, key), self.env.now_ms()) == *kind {
+        while kind.is_none()
+            || kind_of_head(&self.head_of(*db, key), self.core.env.now_ms()) == *kind
+        {
             let Some(waiter) = self.queues.next(wanted, behind) else {
                 return;
             };
@@ -179,13 +195,14 @@ impl Coordinator {
     }
 
     fn head_of(&self, db: Db, key: &Bytes) -> Arc<Cell> {
-        self.replica
-            .cell(self.region_of(db, key), &RowKey::head(db, key))
+        self.core
+            .replica
+            .cell(self.core.region_of(db, key), &RowKey::head(db, key))
             .unwrap_or_default()
     }
 
     fn seen_of(&self, (db, key, _): &Wanted) -> Bytes {
-        fingerprint(&self.head_of(*db, key), self.env.now_ms(), 0)
+        fingerprint(&self.head_of(*db, key), self.core.env.now_ms(), 0)
     }
 
     /// Serves keys that have changed without anybody having been served, and forgets those who wait at nodes that are
@@ -194,7 +211,7 @@ impl Coordinator {
         if !self.queues.any() {
             return;
         }
-        let view = self.view.load_full();
+        let view = self.core.view.load_full();
         let lost = self
             .queues
             .waiters()
@@ -218,11 +235,11 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let view = self.view.load();
-        let (mut places, waiter) = (Vec::<Place>::new(), self.env.random());
+        let view = self.core.view.load();
+        let (mut places, waiter) = (Vec::<Place>::new(), self.core.env.random());
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
-            let node = self.queue_of(&view, self.region_of(task.db, key));
+            let node = self.queue_of(&view, self.core.region_of(task.db, key));
             let known = places
                 .iter()
                 .position(|place| place.node == node)
@@ -235,8 +252,11 @@ impl Coordinator {
                         kind: waits.kind,
                         again: false,
                     };
-                    let (env, positions, turn) =
-                        (self.env.clone(), Vec::new(), std::future::pending().boxed());
+                    let (env, positions, turn) = (
+                        self.core.env.clone(),
+                        Vec::new(),
+                        std::future::pending().boxed(),
+                    );
                     places.push(Place {
                         node,
                         me: view.me,
@@ -257,13 +277,13 @@ impl Coordinator {
 
     /// Whether these places are still where the keys are coordinated.
     fn are_right(&self, places: &Places) -> bool {
-        let view = self.view.load();
+        let view = self.core.view.load();
         places.0.iter().all(|place| {
             let regions = place
                 .awaited
                 .keys
                 .iter()
-                .map(|key| self.region_of(place.awaited.db, key));
+                .map(|key| self.core.region_of(place.awaited.db, key));
             regions
                 .into_iter()
                 .all(|region| self.queue_of(&view, region) == place.node)
@@ -275,6 +295,17 @@ impl Coordinator {
     fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
         view.coordinator(region.partition)
             .map_or(view.me, |node| view.way_to(node))
+    }
+
+    /// The queues of the keys that this node coordinates.
+    pub fn queues(&self) -> &Arc<Queues> {
+        &self.queues
+    }
+}
+
+impl Drop for Waiters {
+    fn drop(&mut self) {
+        self.queues.close();
     }
 }
 
@@ -408,10 +439,8 @@ pub async fn wait<E>(
     let (mut ended, mut pause) = (pin!(ended), AGAIN.0);
     loop {
         let coordinator = current();
-        let (queues, mut places) = (
-            coordinator.queues.clone(),
-            coordinator.take_places(&task, waits),
-        );
+        let queues = coordinator.waiters.queues.clone();
+        let mut places = coordinator.waiters.take_places(&task, waits);
         // Something may have come before.
         let mut looked = look(coordinator, task.clone()).await;
         loop {
@@ -462,7 +491,7 @@ async fn next_turn(
     loop {
         let mut moved = pin!(queues.moved.notified());
         moved.as_mut().enable();
-        if !current().are_right(places) {
+        if !current().waiters.are_right(places) {
             return None;
         }
         tokio::select! {

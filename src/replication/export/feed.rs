@@ -97,7 +97,8 @@ impl Coordinator {
         };
         let regions: Vec<Region> = (0..self.databases).flat_map(of_db).collect();
         self.check_speaks_for(&regions)?;
-        self.catch_up(&regions, false)
+        self.syncs
+            .catch_up(&regions, false)
             .await
             .map_err(ExportError::Refused)?;
         let mut open = self.feeds.open.lock();

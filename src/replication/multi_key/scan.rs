@@ -278,8 +278,8 @@ impl Coordinator {
         count: u32,
         of: Option<Kind>,
     ) -> Result<KeyPage, String> {
-        let _pinned = self.pin(&[region]);
-        self.catch_up(&[region], false).await?;
+        let _pinned = self.syncs.pin(&[region]);
+        self.syncs.catch_up(&[region], false).await?;
         let now = self.env.now_ms();
         if self.replica.tally(region).keys == 0 {
             return Ok((Vec::new(), None));
@@ -382,8 +382,8 @@ impl Coordinator {
         self.replica
             .check_sound()
             .map_err(|fault| fault.to_string())?;
-        let _pinned = self.pin(regions);
-        self.catch_up(regions, false).await?;
+        let _pinned = self.syncs.pin(regions);
+        self.syncs.catch_up(regions, false).await?;
         let known = regions.iter().filter(|region| self.replica.knows(**region));
         Ok(known.fold(Tally::default(), |mut sum, region| {
             sum.add(&self.replica.tally(*region));
@@ -432,12 +432,12 @@ impl Coordinator {
             Instant::now() + self.timeout * CLEARING,
             self.view.load().epoch.clone(),
         );
-        let (_pinned, mut left) = (self.pin(&known), known);
+        let (_pinned, mut left) = (self.syncs.pin(&known), known);
         for tried in 0.. {
-            match self.catch_up(&left, true).await {
+            match self.syncs.catch_up(&left, true).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
                 Err(_) if Instant::now() < deadline => {
-                    self.step_back(tried).await;
+                    self.terms.step_back(tried).await;
                     continue;
                 }
                 caught_up => caught_up?,
@@ -448,12 +448,12 @@ impl Coordinator {
             }
             // Somebody took over meanwhile, and may have written what this node had not seen.
             match Instant::now() < deadline {
-                true => self.step_back(tried).await,
+                true => self.terms.step_back(tried).await,
                 false => return Err("another node coordinates these keys as well".into()),
             }
         }
         // Who waits in a group that is gone is told so.
-        self.mend_queues().await;
+        self.waiters.mend_queues().await;
         Ok(())
     }
 
@@ -468,7 +468,8 @@ impl Coordinator {
             let (view, strict) = (self.view.load(), self.quorums.is_strict(region.db));
             let (replica_slots, term) = (
                 view.replica_slots(*region),
-                self.held(region.partition)
+                self.terms
+                    .held(region.partition)
                     .map(|granted_term| granted_term.term),
             );
             if strict && term.is_none() {
@@ -510,7 +511,7 @@ impl Coordinator {
                     fan_out
                         .deposed()
                         .into_iter()
-                        .for_each(|term| self.adopt(region.partition, term));
+                        .for_each(|term| self.terms.adopt(region.partition, term));
                     deposed.push(region);
                 }
                 FanOutResult::Short => {
@@ -529,11 +530,13 @@ impl Coordinator {
     /// them in a later one: what was written there is not known here.
     async fn not_surely_empty(&self, empty: &[(Region, Term)]) -> Vec<Region> {
         let held = |(region, term): &(Region, Term)| {
-            let others = self.others_to_hear(*region, self.quorums.write_of(region.db).into());
+            let others = self
+                .terms
+                .others_to_hear(*region, self.quorums.write_of(region.db).into());
             (*region, *term, others)
         };
         let held: Vec<_> = empty.iter().map(held).collect();
-        self.outlived(&held).await
+        self.terms.outlived(&held).await
     }
 
     /// The regions of some databases, by who coordinates them.

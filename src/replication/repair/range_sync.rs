@@ -6,18 +6,17 @@
 
 use std::sync::Arc;
 
-use super::sync::{Brought, SyncError};
+use super::sync::{Brought, SyncError, Syncs};
 use super::throttle::{Work, to_read};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, Next, Snapshot, rows_said};
-use crate::replication::Coordinator;
 
-impl Coordinator {
+impl Syncs {
     /// Merges what differs in all that is to be compared.
     pub(super) async fn merge_key_ranges(
-        self: &Arc<Self>,
+        &self,
         (peer, work): (NodeId, Work),
         region: Region,
         mut comparison: Comparison,
@@ -25,9 +24,9 @@ impl Coordinator {
     ) -> Result<Brought, SyncError> {
         let mut changed = Brought::default();
         loop {
-            let (replica, known) = (self.replica.clone(), theirs.clone());
-            let permit = self.throttle.permit(work).await;
-            let read = blocking(&*self.env, move || {
+            let (replica, known) = (self.core.replica.clone(), theirs.clone());
+            let permit = self.core.throttle.permit(work).await;
+            let read = blocking(&*self.core.env, move || {
                 let next = comparison.next(&replica, region, &known);
                 (comparison, next)
             });
@@ -37,7 +36,7 @@ impl Coordinator {
             let key_ranges = match next? {
                 Next::Ask(key_ranges) => key_ranges,
                 Next::Merge(rows) => {
-                    self.throttle.take_rows(work, rows.len(), 0).await;
+                    self.core.throttle.take_rows(work, rows.len(), 0).await;
                     changed.rows += self.merge((region, work), rows, theirs).await?;
                     continue;
                 }
@@ -57,7 +56,7 @@ impl Coordinator {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.weight();
-            self.throttle.take_rows(work, rows, bytes + read).await;
+            self.core.throttle.take_rows(work, rows, bytes + read).await;
             let rows = comparison.hear(found).ok_or(SyncError::Away)?;
             changed += Brought {
                 rows: self.merge((region, work), rows, theirs).await?,

@@ -22,7 +22,8 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
-use crate::replication::{Coordinator, GrantedTerm};
+use crate::replication::write::term::HeldTerms;
+use crate::replication::{CoordinatorCore, GrantedTerm};
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Partitions whose roots are asked for in one message.
@@ -82,32 +83,46 @@ pub enum SyncError {
     Fault(#[from] Fault),
 }
 
-impl Coordinator {
+/// The pulling side of anti-entropy.
+pub struct Syncs {
+    pub(super) core: Arc<CoordinatorCore>,
+    terms: Arc<HeldTerms>,
+}
+
+impl Syncs {
+    pub(in crate::replication) fn new(
+        core: &Arc<CoordinatorCore>,
+        terms: &Arc<HeldTerms>,
+    ) -> Syncs {
+        Syncs {
+            core: core.clone(),
+            terms: terms.clone(),
+        }
+    }
+
     /// Keeps what is heard here of regions that this node does not own, until it has decided by it. It gives back what it does
     /// not own whenever it does not take itself for the coordinator, and may be asked as one all the same.
     pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
-        let view = self.view.load();
+        let view = self.core.view.load();
         let foreign = regions
             .iter()
-            .filter(|region| !view.owns_region(**region) && self.replica.knows(**region));
-        foreign.map(|region| self.replica.pin(*region)).collect()
+            .filter(|region| !view.owns_region(**region) && self.core.replica.knows(**region));
+        foreign
+            .map(|region| self.core.replica.pin(*region))
+            .collect()
     }
 
     /// For what is asked of whole regions: where this node coordinates but is not authoritative, it pulls what enough other
     /// owners have. One that took over may lack acknowledged writes: a scan would not show them, a clear would leave them;
     /// for that one it claims a term first. Where stand-ins count, whoever can be reached will do.
-    pub async fn catch_up(
-        self: &Arc<Self>,
-        regions: &[Region],
-        claims: bool,
-    ) -> Result<(), String> {
+    pub async fn catch_up(&self, regions: &[Region], claims: bool) -> Result<(), String> {
         let strict = regions
             .iter()
-            .any(|region| self.quorums.is_strict(region.db));
+            .any(|region| self.core.quorums.is_strict(region.db));
         let lacking: Vec<Region> = regions
             .iter()
             .copied()
-            .filter(|region| !self.is_authoritative_in(*region))
+            .filter(|region| !self.terms.is_authoritative_in(*region))
             .collect();
         if lacking.is_empty() {
             return Ok(());
@@ -118,17 +133,17 @@ impl Coordinator {
         let behind = |why: &str| format!("this node has not caught up with the others: {why}");
         let pulling = async {
             let holds = if claims {
-                self.claim(&catching_up).await
+                self.terms.claim(&catching_up).await
             } else {
                 BTreeMap::new()
             };
             let enough = self.pull_from_enough(&catching_up, &lacking, &holds).await;
             (enough, holds)
         };
-        match timeout(self.timeout * 5, pulling).await {
+        match timeout(self.core.timeout * 5, pulling).await {
             Ok((true, holds)) => {
                 holds.into_iter().for_each(|(partition, granted_term)| {
-                    self.set_authoritative(partition, granted_term.term)
+                    self.terms.set_authoritative(partition, granted_term.term)
                 });
                 Ok(())
             }
@@ -141,15 +156,16 @@ impl Coordinator {
     /// Pulls from those who granted what is held, or else from all that sit; says whether they were enough everywhere, also of
     /// `asked`, which this node may not own.
     async fn pull_from_enough(
-        self: &Arc<Self>,
+        &self,
         partitions: &[Partition],
         asked: &[Region],
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) -> bool {
         let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
         for partition in partitions {
-            let view = self.view.load();
+            let view = self.core.view.load();
             let kinds = self
+                .terms
                 .kinds(&view, *partition)
                 .into_iter()
                 .map(|(region, _)| region);
@@ -180,29 +196,25 @@ impl Coordinator {
         }
         let of = |partition: &Partition| heard.get(partition).map_or(&[][..], Vec::as_slice);
         let enough = |region: &Region| {
-            self.is_enough_of(
+            self.terms.is_enough_of(
                 *region,
-                self.quorums.write_of(region.db).into(),
+                self.core.quorums.write_of(region.db).into(),
                 of(&region.partition),
             )
         };
-        let owned = |at: &Partition| !self.view.load().owns(*at) || self.is_enough(*at, of(at));
+        let owned =
+            |at: &Partition| !self.core.view.load().owns(*at) || self.terms.is_enough(*at, of(at));
         partitions.iter().all(owned) && asked.iter().all(enough)
     }
 
     /// Pulls from `peer` whatever differs in what this node holds of these partitions.
-    pub async fn sync_with(
-        self: &Arc<Self>,
-        peer: NodeId,
-        partitions: &[Partition],
-        work: Work,
-    ) -> Pulled {
+    pub async fn sync_with(&self, peer: NodeId, partitions: &[Partition], work: Work) -> Pulled {
         self.sync_also(peer, partitions, &[], work).await
     }
 
     /// The same, and what differs in some regions that it holds for others.
     async fn sync_also(
-        self: &Arc<Self>,
+        &self,
         peer: NodeId,
         partitions: &[Partition],
         also: &[Region],
@@ -226,7 +238,7 @@ impl Coordinator {
     }
 
     async fn sync_some(
-        self: &Arc<Self>,
+        &self,
         peer: NodeId,
         partitions: &[Partition],
         also: &[Region],
@@ -240,10 +252,10 @@ impl Coordinator {
             return Err(SyncError::Away);
         };
         pulled.votes &= votes;
-        let (mine, view) = (self.digests(partitions), self.view.load_full());
+        let (mine, view) = (self.digests(partitions), self.core.view.load_full());
         // What the peer has of a database that has fewer owners is none of this node's.
         let wanted = |region: Region| {
-            self.replica.knows(region) && (view.holds(region) || also.contains(&region))
+            self.core.replica.knows(region) && (view.holds(region) || also.contains(&region))
         };
         let differs = |(region, root, clock): &(Region, u128, u64)| {
             wanted(*region) && mine.get(region) != Some(&(*root, *clock))
@@ -283,17 +295,17 @@ impl Coordinator {
 
     /// Pulls one region.
     pub async fn sync_region(
-        self: &Arc<Self>,
+        &self,
         peer: NodeId,
         region: Region,
         work: Work,
     ) -> Result<Brought, SyncError> {
-        let incarnation = self.replica.incarnation(region);
+        let incarnation = self.core.replica.incarnation(region);
         let theirs = match self.ask_peer(peer, &Request::Snapshot(region)).await? {
             Response::Snapshot(snapshot) => Arc::new(snapshot),
             _ => return Err(SyncError::Away),
         };
-        let pulling = self.replica.begin_pull(region, &theirs);
+        let pulling = self.core.replica.begin_pull(region, &theirs);
         let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
         self.prove((peer, region), &theirs, &pulling, &differed)
             .await?;
@@ -309,13 +321,14 @@ impl Coordinator {
             else {
                 return Err(SyncError::Away);
             };
-            match self.replica.join(region, &theirs, incarnation, now)? {
+            match self.core.replica.join(region, &theirs, incarnation, now)? {
                 Some(ticket) => break ticket,
                 None if pulling.is_doubtful() => {}
                 None => return Err(SyncError::Changed),
             }
         };
-        self.replica
+        self.core
+            .replica
             .committer()
             .wait(ticket)
             .await
@@ -334,8 +347,8 @@ impl Coordinator {
         pulling: &Pulling,
         differed: &[(u16, u128)],
     ) -> Result<(), SyncError> {
-        let (due, leaves) = (pulling.due(), self.replica.unlike(region, differed));
-        if due.is_empty() || leaves.is_empty() || !self.view.load().can(peer, OUTLOOKS) {
+        let (due, leaves) = (pulling.due(), self.core.replica.unlike(region, differed));
+        if due.is_empty() || leaves.is_empty() || !self.core.view.load().can(peer, OUTLOOKS) {
             return Ok(());
         }
         let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
@@ -362,7 +375,7 @@ impl Coordinator {
             return Ok(());
         }
         let count = missing.len();
-        self.replica.note_missed(count);
+        self.core.replica.note_missed(count);
         tracing::error!(
             "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
         );
@@ -387,7 +400,7 @@ impl Coordinator {
         region: Region,
         row: &Bytes,
     ) -> Result<(), SyncError> {
-        let dots = self.replica.cell(region, row)?.dots().collect();
+        let dots = self.core.replica.cell(region, row)?.dots().collect();
         let request = Request::Row {
             region,
             row: row.clone(),
@@ -396,9 +409,9 @@ impl Coordinator {
         let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
             return Err(SyncError::Away);
         };
-        self.replica.apply(
+        self.core.replica.apply(
             &Delta::of_row(region, row.clone(), answer.change),
-            self.env.now_ms(),
+            self.core.env.now_ms(),
             false,
         )?;
         Ok(())
@@ -406,13 +419,13 @@ impl Coordinator {
 
     /// Answers as well which leaves were not the same, with their hashes at the peer.
     async fn merge_differing(
-        self: &Arc<Self>,
+        &self,
         peer: NodeId,
         region: Region,
         theirs: &Arc<Snapshot>,
         work: Work,
     ) -> Result<(Brought, Vec<(u16, u128)>), SyncError> {
-        let mine = self.replica.branches(region);
+        let mine = self.core.replica.branches(region);
         let branches: Vec<u8> = (0..theirs.branches.len())
             .filter(|at| mine.get(*at) != theirs.branches.get(*at))
             .map(|at| at as u8)
@@ -434,14 +447,14 @@ impl Coordinator {
             _ => return Err(SyncError::Away),
         };
         // Rows of this side are listed from the store: what is in memory now must be there.
-        let committer = self.replica.committer();
+        let committer = self.core.replica.committer();
         committer
             .wait(committer.last())
             .await
             .map_err(|error| Fault::Store(error.to_string()))?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
-            let mine = self.replica.leaves(region, usize::from(*branch));
+            let mine = self.core.replica.leaves(region, usize::from(*branch));
             let leaves = theirs
                 .iter()
                 .enumerate()
@@ -455,7 +468,7 @@ impl Coordinator {
         }
         let key_ranges = differing
             .iter()
-            .map(|(leaf, _)| self.replica.key_range_of_leaf(region, *leaf));
+            .map(|(leaf, _)| self.core.replica.key_range_of_leaf(region, *leaf));
         let brought = self
             .merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
             .await?;
@@ -465,7 +478,7 @@ impl Coordinator {
     /// Takes over what a peer has of the keys of these head rows, and whatever lies beside them: a command waits for it.
     /// Nothing is joined.
     pub(in crate::replication) async fn level(
-        self: &Arc<Self>,
+        &self,
         peer: NodeId,
         region: Region,
         heads: &[Bytes],
@@ -477,7 +490,7 @@ impl Coordinator {
             Response::Snapshot(snapshot) => Arc::new(snapshot),
             _ => return Err(SyncError::Away),
         };
-        let committer = self.replica.committer();
+        let committer = self.core.replica.committer();
         committer
             .wait(committer.last())
             .await
@@ -510,10 +523,10 @@ impl Coordinator {
             return Ok(0);
         }
         metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
-        let (replica, theirs) = (self.replica.clone(), theirs.clone());
+        let (replica, theirs) = (self.core.replica.clone(), theirs.clone());
         let (count, bytes) = weigh(&rows);
-        let permit = self.throttle.permit(work).await;
-        let merged = blocking(&*self.env, move || {
+        let permit = self.core.throttle.permit(work).await;
+        let merged = blocking(&*self.core.env, move || {
             replica.merge_rows(region, &rows, theirs.known())
         })
         .await;
@@ -525,7 +538,7 @@ impl Coordinator {
     pub fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
         let all = partitions
             .iter()
-            .flat_map(|partition| self.replica.digests(self.databases, *partition));
+            .flat_map(|partition| self.core.replica.digests(self.core.databases, *partition));
         all.map(|(region, root, clock)| (region, (root, clock)))
             .collect()
     }
@@ -537,12 +550,12 @@ impl Coordinator {
         request: &Request,
     ) -> Result<Response, SyncError> {
         let asking = async {
-            match self.env.call(peer, request).await {
-                Err(CallError::NoAnswer) => self.env.call(peer, request).await,
+            match self.core.env.call(peer, request).await {
+                Err(CallError::NoAnswer) => self.core.env.call(peer, request).await,
                 answer => answer,
             }
         };
-        match timeout(self.timeout * 5, asking).await {
+        match timeout(self.core.timeout * 5, asking).await {
             Ok(Ok(response)) => Ok(response),
             _ => Err(SyncError::Away),
         }

@@ -26,21 +26,12 @@ use tokio::time::{Instant, timeout};
 use crate::base::codec::Reader;
 use crate::base::id::NodeId;
 use crate::peer::{FailoverLog, FailoverUpdate, Request, Response};
-use crate::replication::Coordinator;
+use crate::replication::CoordinatorCore;
 use crate::replication::write::idempotency::TIMEOUTS;
 use crate::resp::Reply;
 
 /// After this a runner that is there is asked whether it still runs the script: it may have begun anew.
 const LONG: Duration = Duration::from_secs(1);
-
-/// The failover logs of scripts that run.
-#[derive(Default)]
-pub struct FailoverLogs {
-    /// Those of other nodes that this one is standby of.
-    kept: Mutex<BTreeMap<u64, Kept>>,
-    /// Numbers of this node's own.
-    own: Mutex<BTreeSet<u64>>,
-}
 
 struct Kept {
     runner: NodeId,
@@ -55,7 +46,7 @@ struct Kept {
 
 /// This node's own will. Whoever drops it has come to the end of the script.
 pub struct FailoverHandle {
-    coordinator: Arc<Coordinator>,
+    logs: Arc<FailoverLogs>,
     standby: NodeId,
     number: u64,
 }
@@ -68,7 +59,8 @@ impl FailoverHandle {
 
     fn tell(&self, about: FailoverUpdate) {
         drop(
-            self.coordinator
+            self.logs
+                .core
                 .env
                 .call(self.standby, &Request::FailoverLog(about)),
         );
@@ -77,16 +69,29 @@ impl FailoverHandle {
 
 impl Drop for FailoverHandle {
     fn drop(&mut self) {
-        self.coordinator
-            .failover_logs
-            .own
-            .lock()
-            .remove(&self.number);
+        self.logs.own.lock().remove(&self.number);
         self.tell(FailoverUpdate::Done(self.number));
     }
 }
 
-impl Coordinator {
+/// The failover logs of running scripts.
+pub struct FailoverLogs {
+    core: Arc<CoordinatorCore>,
+    /// Those of other nodes that this one is standby of.
+    kept: Mutex<BTreeMap<u64, Kept>>,
+    /// Numbers of this node's own.
+    own: Mutex<BTreeSet<u64>>,
+}
+
+impl FailoverLogs {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<FailoverLogs> {
+        Arc::new(FailoverLogs {
+            core: core.clone(),
+            kept: Mutex::default(),
+            own: Mutex::default(),
+        })
+    }
+
     /// Has another node finish a script if this one ends in the middle; none if nobody can.
     pub async fn open_failover_log(
         self: &Arc<Self>,
@@ -95,23 +100,23 @@ impl Coordinator {
     ) -> Option<FailoverHandle> {
         let number = failover_log.number;
         let standby = {
-            let view = self.view.load();
+            let view = self.core.view.load();
             let able = |node: &NodeId| *node != view.me && view.is_live(*node);
             let able: Vec<NodeId> = view.nodes.keys().copied().filter(able).collect();
             *able.get(usize::try_from(number).unwrap_or(0) % able.len().max(1))?
         };
-        self.failover_logs.own.lock().insert(number);
+        self.own.lock().insert(number);
         let testament = FailoverHandle {
-            coordinator: self.clone(),
+            logs: self.clone(),
             standby,
             number,
         };
-        let made = self.env.call(
+        let made = self.core.env.call(
             standby,
             &Request::FailoverLog(FailoverUpdate::Made(failover_log, replies)),
         );
         matches!(
-            timeout(self.timeout / 4, made).await,
+            timeout(self.core.timeout / 4, made).await,
             Ok(Ok(Response::Reply { .. }))
         )
         .then_some(testament)
@@ -119,7 +124,7 @@ impl Coordinator {
 
     /// Does what `runner` says of a failover log.
     pub fn apply_failover_update(&self, runner: NodeId, about: FailoverUpdate) -> Reply {
-        let mut kept = self.failover_logs.kept.lock();
+        let mut kept = self.kept.lock();
         match about {
             FailoverUpdate::Made(failover_log, replies) => {
                 let (seen, replies) = (Instant::now(), replies[..].into());
@@ -141,7 +146,7 @@ impl Coordinator {
             }
             FailoverUpdate::Done(number) => drop(kept.remove(&number)),
             FailoverUpdate::Runs(number) => {
-                return Reply::Int(self.failover_logs.own.lock().contains(&number).into());
+                return Reply::Int(self.own.lock().contains(&number).into());
             }
         }
         Reply::ok()
@@ -152,17 +157,18 @@ impl Coordinator {
     pub async fn take_orphans(&self) -> Vec<(FailoverLog, VecDeque<Reply>)> {
         let mut gone = Vec::new();
         for (number, runner) in self.doubtful_failover_logs() {
-            if self.view.load().is_live(runner) {
+            if self.core.view.load().is_live(runner) {
                 let call = self
+                    .core
                     .env
                     .call(runner, &Request::FailoverLog(FailoverUpdate::Runs(number)));
-                match timeout(self.timeout / 4, call).await {
+                match timeout(self.core.timeout / 4, call).await {
                     Ok(Ok(Response::Reply {
                         reply: Reply::Int(0),
                         ..
                     })) => {}
                     Ok(Ok(_)) => {
-                        if let Some(kept) = self.failover_logs.kept.lock().get_mut(&number) {
+                        if let Some(kept) = self.kept.lock().get_mut(&number) {
                             kept.seen = Instant::now();
                         }
                         continue;
@@ -174,12 +180,12 @@ impl Coordinator {
             gone.push(number);
         }
         let mut orphans = Vec::new();
-        self.failover_logs.kept.lock().retain(|number, kept| {
+        self.kept.lock().retain(|number, kept| {
             let is_gone = gone.contains(number);
             let was_gone = std::mem::replace(&mut kept.is_orphan, is_gone);
             if was_gone && is_gone {
                 // Later than that nobody would know what was done of it.
-                match kept.seen.elapsed() < self.timeout * TIMEOUTS {
+                match kept.seen.elapsed() < self.core.timeout * TIMEOUTS {
                     true => orphans.push((
                         kept.failover_log.clone(),
                         read(std::mem::take(&mut kept.replies).freeze()),
@@ -196,7 +202,7 @@ impl Coordinator {
 
     /// Those whose testators are gone, or have not been heard of for long.
     fn doubtful_failover_logs(&self) -> Vec<(u64, NodeId)> {
-        let (view, kept) = (self.view.load(), self.failover_logs.kept.lock());
+        let (view, kept) = (self.core.view.load(), self.kept.lock());
         let doubtful = kept
             .iter()
             .filter(|(_, kept)| !view.is_live(kept.runner) || kept.seen.elapsed() >= LONG);

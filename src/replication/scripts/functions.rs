@@ -164,17 +164,24 @@ fn exists(library: &Library) -> Reply {
     ))
 }
 
-impl Coordinator {
+impl Libraries {
     /// The function of this name, if there is one.
-    pub async fn find_function(self: &Arc<Self>, name: &Bytes) -> Result<ResolvedScript, Reply> {
-        find(&*self.read_libraries().await?, name)
+    pub async fn find_function(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        name: &Bytes,
+    ) -> Result<ResolvedScript, Reply> {
+        find(&*self.read_libraries(coordinator).await?, name)
             .ok_or_else(|| Reply::error("ERR Function not found"))
     }
 
     /// The code of all libraries, by name; or why they cannot be read.
-    pub async fn library_codes(self: &Arc<Self>) -> Result<Vec<Bytes>, String> {
+    pub async fn library_codes(
+        &self,
+        coordinator: &Arc<Coordinator>,
+    ) -> Result<Vec<Bytes>, String> {
         let known = self
-            .read_libraries()
+            .read_libraries(coordinator)
             .await
             .map_err(|_| "too few nodes answer for the functions")?;
         Ok(known
@@ -184,17 +191,18 @@ impl Coordinator {
     }
 
     /// Reads them anew in the background if they are old.
-    pub fn refresh_libraries(self: &Arc<Self>) {
-        if self.libraries.is_due() {
-            let this = self.clone();
-            self.env
-                .spawn(Box::pin(async move { drop(this.read_libraries().await) }));
+    pub fn refresh_libraries(&self, coordinator: &Arc<Coordinator>) {
+        if self.is_due() {
+            let shared = coordinator.clone();
+            coordinator.env.spawn(Box::pin(async move {
+                drop(shared.libraries.read_libraries(&shared).await)
+            }));
         }
     }
 
-    async fn read_libraries(self: &Arc<Self>) -> Result<Arc<Known>, Reply> {
-        let (before, changes) = self.libraries.known();
-        let fields = match self.own(&[b"HGETALL", KEY]).await {
+    async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Reply> {
+        let (before, changes) = self.known();
+        let fields = match coordinator.own(&[b"HGETALL", KEY]).await {
             Reply::Map(fields) => fields,
             Reply::Long(long) => match long.whole() {
                 Reply::Map(fields) => fields,
@@ -215,45 +223,51 @@ impl Coordinator {
             }
         }
         let known = Arc::new(known);
-        self.libraries.keep(known.clone(), changes);
+        self.keep(known.clone(), changes);
         Ok(known)
     }
 
     /// Answers what is asked about functions.
-    pub(super) async fn about_functions(self: &Arc<Self>, asked: AboutFunctions) -> Reply {
-        let known = match self.read_libraries().await {
+    pub(super) async fn about_functions(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        asked: AboutFunctions,
+    ) -> Reply {
+        let known = match self.read_libraries(coordinator).await {
             Ok(known) => known,
             Err(failed) => return failed,
         };
         let done = match asked {
             AboutFunctions::Load { code, replace } => {
-                self.load_library(&known, &code, replace).await
+                self.load_library(coordinator, &known, &code, replace).await
             }
             AboutFunctions::Delete(name) if !known.contains_key(&name) => {
                 Err(Reply::error("ERR Library not found"))
             }
             AboutFunctions::Delete(name) => self
-                .change_libraries(&[command(&[b"HDEL", KEY, &name])])
+                .change_libraries(coordinator, &[command(&[b"HDEL", KEY, &name])])
                 .await
                 .map(|()| Reply::ok()),
             AboutFunctions::Flush => self
-                .change_libraries(&[command(&[b"DEL", KEY])])
+                .change_libraries(coordinator, &[command(&[b"DEL", KEY])])
                 .await
                 .map(|()| Reply::ok()),
             AboutFunctions::List { pattern, with_code } => {
                 Ok(list(&known, pattern.as_ref(), with_code))
             }
-            AboutFunctions::Stats => Ok(self.function_stats(&known)),
+            AboutFunctions::Stats => Ok(self.function_stats(coordinator, &known)),
             AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
             AboutFunctions::Restore { payload, policy } => {
-                self.restore(Known::clone(&known), &payload, policy).await
+                self.restore(coordinator, Known::clone(&known), &payload, policy)
+                    .await
             }
         };
         done.unwrap_or_else(|refused| refused)
     }
 
     async fn load_library(
-        self: &Arc<Self>,
+        &self,
+        coordinator: &Arc<Coordinator>,
         known: &Known,
         code: &Bytes,
         replace: bool,
@@ -264,16 +278,20 @@ impl Coordinator {
         }
         let library = load(code).map_err(Reply::error)?;
         fits(known, &library)?;
-        self.change_libraries(&[command(&[b"HSET", KEY, &name, code])])
+        self.change_libraries(coordinator, &[command(&[b"HSET", KEY, &name, code])])
             .await?;
         Ok(Reply::Bulk(name))
     }
 
     /// Changes the libraries, by all of some commands or none, and has all nodes read them anew.
-    async fn change_libraries(self: &Arc<Self>, commands: &[Arguments]) -> Result<(), Reply> {
+    async fn change_libraries(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        commands: &[Arguments],
+    ) -> Result<(), Reply> {
         let change = transaction::task(Db::OWN, OWN_QUORUM, &[], commands.iter());
-        let done = Box::pin(self.run(change)).await.reply;
-        self.forget_scripts(false).await;
+        let done = Box::pin(coordinator.run(change)).await.reply;
+        coordinator.forget_scripts(false).await;
         match done {
             Reply::Array(replies) => replies
                 .into_iter()
@@ -283,8 +301,8 @@ impl Coordinator {
         }
     }
 
-    fn function_stats(&self, known: &Known) -> Reply {
-        let running = self
+    fn function_stats(&self, coordinator: &Coordinator, known: &Known) -> Reply {
+        let running = coordinator
             .scripts
             .running
             .function()
@@ -313,7 +331,8 @@ impl Coordinator {
     }
 
     async fn restore(
-        self: &Arc<Self>,
+        &self,
+        coordinator: &Arc<Coordinator>,
         mut known: Known,
         payload: &Bytes,
         policy: Policy,
@@ -346,7 +365,9 @@ impl Coordinator {
             ]));
             known.insert(library.name.clone(), Arc::new(library));
         }
-        self.change_libraries(&changes).await.map(|()| Reply::ok())
+        self.change_libraries(coordinator, &changes)
+            .await
+            .map(|()| Reply::ok())
     }
 }
 

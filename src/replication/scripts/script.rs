@@ -363,7 +363,7 @@ impl Coordinator {
             }
             Script::Function(name) => {
                 let found = self.libraries.find(name).ok_or(None)?;
-                self.refresh_libraries();
+                self.libraries.refresh_libraries(self);
                 Ok(found)
             }
         }
@@ -376,7 +376,7 @@ impl Coordinator {
             known => return known.map_err(|refused| refused.unwrap_or(Reply::Nil)),
         }
         let sha = match script {
-            Script::Function(name) => return self.find_function(name).await,
+            Script::Function(name) => return self.libraries.find_function(self, name).await,
             Script::Sha(sha) | Script::Text(sha) => sha,
         };
         match self.text_of(sha).await {
@@ -433,7 +433,7 @@ impl Coordinator {
             }
             AboutScripts::Flush => self.flush_scripts().await,
             AboutScripts::Kill { function } => self.end_script(function).await,
-            AboutScripts::Functions(asked) => self.about_functions(asked).await,
+            AboutScripts::Functions(asked) => self.libraries.about_functions(self, asked).await,
         }
     }
 

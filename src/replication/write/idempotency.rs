@@ -22,13 +22,12 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::Writing;
 use crate::base::codec::Reader;
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, Region};
+use crate::cluster::ClusterView;
 use crate::model::delta::Answered;
 use crate::peer::{IdempotencyId, Request, Response};
-use crate::replication::Coordinator;
-use crate::replication::read::Asking;
+use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
 
 /// How many replies a node remembers, and how many bytes of them.
@@ -37,7 +36,7 @@ const MOST: (usize, usize) = (65_536, 16 << 20);
 pub const TIMEOUTS: u32 = 5;
 
 /// The replies to the latest idempotent writes that this node has heard of since it began.
-pub(in crate::replication) struct IdempotentWrites {
+struct Replies {
     began: Instant,
     remembered: Mutex<Remembered>,
 }
@@ -51,10 +50,10 @@ struct Remembered {
     forgotten: Option<Instant>,
 }
 
-impl IdempotentWrites {
+impl Replies {
     /// None yet.
-    pub(in crate::replication) fn new() -> IdempotentWrites {
-        IdempotentWrites {
+    fn new() -> Replies {
+        Replies {
             began: Instant::now(),
             remembered: Mutex::default(),
         }
@@ -96,7 +95,7 @@ impl IdempotentWrites {
     }
 
     /// Whether it has heard of one.
-    pub(super) fn know(&self, idempotency_id: u64) -> bool {
+    fn know(&self, idempotency_id: u64) -> bool {
         self.remembered.lock().replies.contains_key(&idempotency_id)
     }
 
@@ -111,51 +110,65 @@ impl IdempotentWrites {
     }
 }
 
-impl Coordinator {
+/// Remembers idempotent writes, and asks peers about those that are sent again.
+pub struct IdempotentWrites {
+    core: Arc<CoordinatorCore>,
+    replies: Replies,
+}
+
+impl IdempotentWrites {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> IdempotentWrites {
+        IdempotentWrites {
+            core: core.clone(),
+            replies: Replies::new(),
+        }
+    }
+
     /// Remembers what a change that was told says of its idempotent write.
     pub fn note_idempotent_write(&self, answered: Option<&Answered>) {
         if let Some(answered) = answered {
-            self.idempotent_writes.note(answered);
+            self.replies.note(answered);
         }
     }
 
     /// What this node knows of an idempotent write: its reply, or nothing (`Done`). One that has just begun may have had it in an earlier
     /// life, and one that hears of very many may have forgotten it.
     pub fn idempotency_id(&self, number: u64) -> Response {
-        match self.idempotent_writes.reply(number) {
+        match self.replies.reply(number) {
             Some(reply) => Response::Reply { reply, wrote: None },
-            None if !self
-                .idempotent_writes
-                .remember_since(self.timeout * TIMEOUTS) =>
-            {
+            None if !self.replies.remember_since(self.core.timeout * TIMEOUTS) => {
                 Response::NonVoting
             }
             None => Response::Done,
         }
     }
 
-    /// The reply to a write that may have been done before; none if it was not. Then, and only then, it is to be done.
-    pub(super) async fn done_before(
-        self: &Arc<Self>,
-        writing: &Writing,
-    ) -> Result<Option<Reply>, String> {
-        let Some(IdempotencyId { number, again }) = writing.task.idempotency_id else {
-            return Ok(None);
-        };
+    /// Whether this node remembers the write of this number.
+    pub(super) fn know(&self, number: u64) -> bool {
+        self.replies.know(number)
+    }
+
+    /// Finds a node that remembers a write, and the reply. None if the write was not done.
+    pub(super) async fn find_reply(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        IdempotencyId { number, again }: IdempotencyId,
+    ) -> Result<Option<(NodeId, Reply)>, String> {
         let mut silent = match self.idempotency_id(number) {
-            Response::Reply { reply, .. } => return Ok(Some(reply)),
+            Response::Reply { reply, .. } => return Ok(Some((view.me, reply))),
             Response::NonVoting => 1,
             _ => 0,
         };
         if !again {
             return Ok(None);
         }
-        let (view, region) = (self.view.load_full(), writing.region);
+
         let knows = |node: &NodeId| *node != view.me && view.is_live(*node);
         let live = view.nodes.keys().copied().filter(knows);
         let asked = live.map(|node| async move {
-            let call = self.env.call(node, &Request::IdempotencyId(number));
-            (node, timeout(self.timeout / 4, call).await)
+            let call = self.core.env.call(node, &Request::IdempotencyId(number));
+            (node, timeout(self.core.timeout / 4, call).await)
         });
         silent += view
             .holders(region)
@@ -164,24 +177,7 @@ impl Coordinator {
             .count();
         for (node, says) in join_all(asked).await {
             match says {
-                Ok(Ok(Response::Reply { reply, .. })) => {
-                    let rows = self.rows_of(region, &writing.task);
-                    let candidates = [node].into_iter().collect();
-                    let asking = Asking {
-                        others: 1,
-                        candidates,
-                        timeout: self.timeout / 4,
-                        repairs: false,
-                    };
-                    let heard = self
-                        .hear_rows(region, &rows, &asking)
-                        .await
-                        .map_err(|fault| fault.to_string())?;
-                    return match heard.is_empty() {
-                        true => Err("who has heard of it does not answer".into()),
-                        false => Ok(Some(reply)),
-                    };
-                }
+                Ok(Ok(Response::Reply { reply, .. })) => return Ok(Some((node, reply))),
                 Ok(Ok(Response::Done)) => {}
                 _ if view.holders(region).contains(&node) => silent += 1,
                 _ => {}
@@ -217,26 +213,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_has_forgotten_an_idempotent_write_does_not_say_that_it_never_heard_of_it() {
-        let (idempotent_writes, past) = (IdempotentWrites::new(), Duration::from_secs(5));
+        let (replies, past) = (Replies::new(), Duration::from_secs(5));
         let note = |idempotency_id| {
-            idempotent_writes.note(&Answered {
+            replies.note(&Answered {
                 idempotency_id,
                 reply: Bytes::from_static(b"x"),
             })
         };
         assert!(
-            !idempotent_writes.remember_since(past),
+            !replies.remember_since(past),
             "it may have heard of some in an earlier life"
         );
         tokio::time::advance(past).await;
-        assert!(idempotent_writes.remember_since(past));
+        assert!(replies.remember_since(past));
         (0..=MOST.0 as u64).for_each(note);
         assert_eq!(
-            [0, 1, MOST.0 as u64].map(|idempotency_id| idempotent_writes.know(idempotency_id)),
+            [0, 1, MOST.0 as u64].map(|idempotency_id| replies.know(idempotency_id)),
             [false, true, true]
         );
-        assert!(!idempotent_writes.remember_since(past));
+        assert!(!replies.remember_since(past));
         tokio::time::advance(past).await;
-        assert!(idempotent_writes.remember_since(past));
+        assert!(replies.remember_since(past));
     }
 }

@@ -122,7 +122,7 @@ impl Coordinator {
         };
         let (deadline, _pinned) = (
             Instant::now() + insists.max(self.timeout_for(&task.args)),
-            self.pin(&[region]),
+            self.syncs.pin(&[region]),
         );
         let (abandoned, heard, _entered) = (false, false, entered);
         let writing = Writing {
@@ -138,8 +138,10 @@ impl Coordinator {
         };
         let hears = again
             || need.strict
-                && (self.has_unheard(region.partition) || self.has_siblings(region, &writing.task));
+                && (self.terms.has_unheard(region.partition)
+                    || self.has_siblings(region, &writing.task));
         let authoritative = self
+            .terms
             .authoritative_in(view, region)
             .filter(|_| slots_filled.is_ok() && !hears && self.may_give_dots());
         let Some(term) = authoritative else {
@@ -225,7 +227,7 @@ impl Coordinator {
                 Started::Done(reported(reply.into()))
             }
             Ok((reply, Some(commit))) => {
-                self.note_idempotent_write(
+                self.idempotent_writes.note_idempotent_write(
                     idempotency::answered(task.idempotency_id, &reply).as_deref(),
                 );
                 trace::note(Step::Tells(0));
@@ -275,6 +277,38 @@ impl Coordinator {
         }
     }
 
+    /// The reply to an idempotent write that was done before, after fetching its rows from the node
+    /// that remembers it. The write is evaluated only if there is none.
+    async fn done_before(self: &Arc<Self>, writing: &Writing) -> Result<Option<Reply>, String> {
+        let Some(id) = writing.task.idempotency_id else {
+            return Ok(None);
+        };
+        let view = self.view.load_full();
+        let region = writing.region;
+        let Some((node, reply)) = self.idempotent_writes.find_reply(&view, region, id).await?
+        else {
+            return Ok(None);
+        };
+        if node == view.me {
+            return Ok(Some(reply));
+        }
+        let rows = self.rows_of(region, &writing.task);
+        let asking = Asking {
+            others: 1,
+            candidates: [node].into_iter().collect(),
+            timeout: self.timeout / 4,
+            repairs: false,
+        };
+        let heard = self
+            .hear_rows(region, &rows, &asking)
+            .await
+            .map_err(|fault| fault.to_string())?;
+        if heard.is_empty() {
+            return Err("who has heard of it does not answer".into());
+        }
+        Ok(Some(reply))
+    }
+
     /// Whether this node's actor is its own beyond doubt.
     pub(super) fn may_give_dots(&self) -> bool {
         self.replica.is_proven() && !self.replica.is_doubted()
@@ -317,10 +351,10 @@ impl Coordinator {
             .unwrap_or(writing.deadline);
         if self.view.load().is_proxy(writing.region) {
             // It never is authoritative here: owners that are not ready have to be asked each time.
-            let _ = timeout_at(latest, self.catch_up(&[writing.region], false)).await;
+            let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region], false)).await;
             return;
         }
-        while !self.is_authoritative_in(writing.region) && Instant::now() < latest {
+        while !self.terms.is_authoritative_in(writing.region) && Instant::now() < latest {
             sleep(PAUSE).await;
         }
     }
@@ -339,7 +373,7 @@ impl Coordinator {
         also: &[NodeId],
     ) -> Result<Term, String> {
         if let Some(term) = deposed {
-            self.adopt(writing.region.partition, term);
+            self.terms.adopt(writing.region.partition, term);
         }
         for tried in 0.. {
             match self.try_to_take_over(writing, also).await {
@@ -347,7 +381,7 @@ impl Coordinator {
                     return Err(why);
                 }
                 // Whoever is live may answer the next time.
-                Err(_) => self.step_back(tried + 2).await,
+                Err(_) => self.terms.step_back(tried + 2).await,
                 term => return term,
             }
         }
@@ -361,8 +395,11 @@ impl Coordinator {
     ) -> Result<Term, String> {
         let (region, strict) = (writing.region, writing.need.strict);
         trace::note(Step::Claims(region.partition));
-        let others = self.others_to_hear(region, self.quorums.write_of(region.db).into());
+        let others = self
+            .terms
+            .others_to_hear(region, self.quorums.write_of(region.db).into());
         let granted_term = self
+            .terms
             .granted_term(region, others, strict)
             .await
             .ok_or("another node coordinates this key as well")?;
@@ -391,7 +428,7 @@ impl Coordinator {
             return Ok(granted_term.term);
         }
         // Others must be asked to grant it, next time.
-        self.let_go(region.partition, granted_term.term);
+        self.terms.let_go(region.partition, granted_term.term);
         match strict {
             true => Err(format!(
                 "{} of {} other replicas answered",
@@ -413,7 +450,7 @@ impl Coordinator {
     ) -> Asking {
         let mut candidates: Nodes = also.iter().copied().collect();
         let (view, region) = (self.view.load(), writing.region);
-        let mut granted = self.live_of(region.partition, granted_term);
+        let mut granted = self.terms.live_of(region.partition, granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
         let mut others = also.len() + others.saturating_sub(also.len());
         candidates.extend(granted);
@@ -459,7 +496,8 @@ impl Coordinator {
                 answered: said.take(),
                 ..delta
             };
-            self.note_idempotent_write(delta.answered.as_deref());
+            self.idempotent_writes
+                .note_idempotent_write(delta.answered.as_deref());
             self.replicate_to_slots(replica_slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {

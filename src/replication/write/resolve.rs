@@ -61,7 +61,7 @@ impl Coordinator {
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
             // Two that take terms from each other must not keep step.
-            self.step_back(tried).await;
+            self.terms.step_back(tried).await;
         } else {
             metrics::CONFLICTS.increment();
         }

@@ -273,7 +273,12 @@ impl Coordinator {
     /// Says whether enough others were heard.
     async fn mend_row(self: &Arc<Self>, region: Region, row: &Bytes) -> bool {
         let others = self.others_to_hear_of(region);
-        if self.granted_term(region, others, true).await.is_none() {
+        if self
+            .terms
+            .granted_term(region, others, true)
+            .await
+            .is_none()
+        {
             return false;
         }
         let Some(candidates) = self.granted(region) else {
@@ -296,13 +301,14 @@ impl Coordinator {
 
     /// How many others must have been heard of what any client was told that it is done.
     fn others_to_hear_of(&self, region: Region) -> usize {
-        self.others_to_hear(region, self.quorums.write_of(region.db).into())
+        self.terms
+            .others_to_hear(region, self.quorums.write_of(region.db).into())
     }
 
     /// The owners of a region that granted what this node holds; nothing if a later term is known.
     fn granted(&self, region: Region) -> Option<Nodes> {
-        let (view, granted_term) = (self.view.load_full(), self.held(region.partition)?);
-        let mut granted = self.live_of(region.partition, &granted_term);
+        let (view, granted_term) = (self.view.load_full(), self.terms.held(region.partition)?);
+        let mut granted = self.terms.live_of(region.partition, &granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node));
         Some(granted)
     }

@@ -34,7 +34,7 @@ use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response};
-use crate::replication::Coordinator;
+use crate::replication::CoordinatorCore;
 use crate::replication::quorum::to_meet_all;
 use crate::ring::Ring;
 
@@ -82,36 +82,6 @@ struct PartitionTerm {
     came_up: Option<Instant>,
 }
 
-/// By what this node coordinates partitions.
-pub(in crate::replication) struct Terms {
-    places: Vec<Mutex<PartitionTerm>>,
-    /// Held by whoever claims for all who wait.
-    turns: Vec<tokio::sync::Mutex<()>>,
-}
-
-impl Terms {
-    /// None yet.
-    pub(in crate::replication) fn new(partitions: usize) -> Terms {
-        let places = (0..partitions).map(|_| Mutex::default()).collect();
-        Terms {
-            places,
-            turns: (0..partitions)
-                .map(|_| tokio::sync::Mutex::default())
-                .collect(),
-        }
-    }
-
-    fn with<T>(
-        &self,
-        partition: Partition,
-        look: impl FnOnce(&mut PartitionTerm) -> T,
-    ) -> Option<T> {
-        self.places
-            .get(usize::from(partition.0))
-            .map(|place| look(&mut place.lock()))
-    }
-}
-
 /// Terms that are claimed, by whom is asked.
 type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
 
@@ -123,7 +93,26 @@ struct Claimed {
     refused: bool,
 }
 
-impl Coordinator {
+/// The terms that this node holds or claims, by partition.
+pub struct HeldTerms {
+    core: Arc<CoordinatorCore>,
+    places: Vec<Mutex<PartitionTerm>>,
+    /// Held by the command that claims on behalf of all that wait.
+    turns: Vec<tokio::sync::Mutex<()>>,
+}
+
+impl HeldTerms {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<HeldTerms> {
+        let partitions = core.replica.partitions().count();
+        Arc::new(HeldTerms {
+            core: core.clone(),
+            places: (0..partitions).map(|_| Mutex::default()).collect(),
+            turns: (0..partitions)
+                .map(|_| tokio::sync::Mutex::default())
+                .collect(),
+        })
+    }
+
     /// Whether this node may coordinate what it owns of `partition` without asking others first.
     pub fn is_authoritative(&self, partition: Partition) -> bool {
         self.authoritative(partition).is_some()
@@ -131,7 +120,8 @@ impl Coordinator {
 
     /// Whether it may coordinate a region so.
     pub fn is_authoritative_in(&self, region: Region) -> bool {
-        self.authoritative_in(&self.view.load(), region).is_some()
+        self.authoritative_in(&self.core.view.load(), region)
+            .is_some()
     }
 
     /// The term under which it may. Whoever owns other regions of a partition coordinates one that it does not own only until
@@ -142,20 +132,20 @@ impl Coordinator {
     }
 
     fn authoritative(&self, partition: Partition) -> Option<Term> {
-        let term = self.terms.with(partition, |place| {
+        let term = self.with(partition, |place| {
             place
                 .granted_term
                 .as_ref()
                 .filter(|_| place.authoritative)
                 .map(|granted_term| granted_term.term)
         })??;
-        (self.replica.term(partition) == term).then_some(term)
+        (self.core.replica.term(partition) == term).then_some(term)
     }
 
     /// Everything that those who granted `term` had of `partition` since has been pulled. Of no effect if a later term has
     /// become known meanwhile.
     pub fn set_authoritative(&self, partition: Partition, term: Term) {
-        self.terms.with(partition, |place| {
+        self.with(partition, |place| {
             let granted_term = place
                 .granted_term
                 .get_or_insert_with(|| GrantedTerm::new(term, Nodes::new()));
@@ -166,20 +156,18 @@ impl Coordinator {
 
     /// From now on this node asks before it evaluates: it may have missed something.
     pub fn revoke_authority(&self, partition: Partition) {
-        self.terms
-            .with(partition, |place| place.authoritative = false);
+        self.with(partition, |place| place.authoritative = false);
     }
 
     /// Whether this node has pulled what enough other owners had of `partition`, since it may have missed something.
     pub fn is_caught_up(&self, partition: Partition) -> bool {
-        self.terms
-            .with(partition, |place| place.caught_up)
+        self.with(partition, |place| place.caught_up)
             .unwrap_or(false)
     }
 
     /// Says so; to say that it has not also revokes its authority.
     pub fn set_caught_up(&self, partition: Partition, yes: bool) {
-        self.terms.with(partition, |place| {
+        self.with(partition, |place| {
             place.caught_up = yes;
             place.authoritative &= yes;
         });
@@ -188,7 +176,7 @@ impl Coordinator {
     /// How many other owners of a region must grant a term, and be read from, so that every quorum of `write` replicas is
     /// met: N − W, and one more if this node itself does not count.
     pub fn others_to_hear(&self, region: Region, write: usize) -> usize {
-        let view = self.view.load();
+        let view = self.core.view.load();
         let (owners, owns) = (view.ring.owner_count(region), view.owns_region(region));
         let here = owns && view.counts(view.me);
         to_meet_all(owners, write)
@@ -209,12 +197,12 @@ impl Coordinator {
                 db: Db::OWN,
                 partition,
             },
-            self.quorums.least_write(dbs_with_own_n),
+            self.core.quorums.least_write(dbs_with_own_n),
         );
         let own = dbs_with_own_n.iter().map(|db| {
             (
                 Region { db: *db, partition },
-                usize::from(self.quorums.write_of(*db)).max(1),
+                usize::from(self.core.quorums.write_of(*db)).max(1),
             )
         });
         [rest].into_iter().chain(own).collect()
@@ -223,7 +211,7 @@ impl Coordinator {
     /// Whether it is enough to have heard `others` of `partition`: of every region that this node owns, N − W of its other
     /// owners are among them.
     pub fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
-        let view = self.view.load();
+        let view = self.core.view.load();
         let mut kinds = self.kinds(&view, partition).into_iter();
         let is_heard =
             |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
@@ -241,12 +229,9 @@ impl Coordinator {
     }
 
     /// Claims terms of partitions that this node is about to catch up on as their coordinator, and answers by what it holds
-    /// them then. Those to pull from are [`GrantedTerm::granted`]; those to pull from before [`Coordinator::set_authoritative`] are
-    /// as many of them as [`Coordinator::is_enough`] wants.
-    pub async fn claim(
-        self: &Arc<Self>,
-        partitions: &[Partition],
-    ) -> BTreeMap<Partition, GrantedTerm> {
+    /// them then. Those to pull from are [`GrantedTerm::granted`]; those to pull from before [`HeldTerms::set_authoritative`] are
+    /// as many of them as [`HeldTerms::is_enough`] wants.
+    pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |partition: &Partition| match self.held(*partition) {
             Some(granted_term) => {
                 !self.is_enough(*partition, &self.live_of(*partition, &granted_term))
@@ -269,7 +254,7 @@ impl Coordinator {
             .iter()
             .filter(|at| ring.owners(*at).contains(&node))
         {
-            self.terms.with(partition, |place| {
+            self.with(partition, |place| {
                 place.came_up = Some(Instant::now());
                 if !place.unheard.contains(&node) {
                     place.unheard.push(node);
@@ -288,7 +273,7 @@ impl Coordinator {
                 .map(|granted_term| granted_term.asked);
             !place.unheard.is_empty() && place.came_up >= asked
         };
-        self.terms.with(partition, came_up_since).unwrap_or(false)
+        self.with(partition, came_up_since).unwrap_or(false)
     }
 
     /// Another node coordinates these partitions from now on: it is told under which terms this one did, if it was the last. It may have come up
@@ -296,13 +281,13 @@ impl Coordinator {
     pub fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = Claims::new();
         for (partition, next) in partitions {
-            let term = self.replica.term(partition);
-            if term.node == self.view.load().me {
+            let term = self.core.replica.term(partition);
+            if term.node == self.core.view.load().me {
                 own.entry(next).or_default().push((partition, term));
             }
         }
         own.into_iter()
-            .for_each(|(next, terms)| drop(self.env.call(next, &Request::Claim(terms))));
+            .for_each(|(next, terms)| drop(self.core.env.call(next, &Request::Claim(terms))));
     }
 
     /// Asks owners that came up since this node claimed its terms to grant them (again). One that took itself for the
@@ -311,13 +296,12 @@ impl Coordinator {
         let mut doubted = Claims::new();
         for partition in partitions {
             let unheard = self
-                .terms
                 .with(*partition, |place| place.unheard.clone())
                 .unwrap_or_default();
             let Some(granted_term) = self.held(*partition).filter(|_| !unheard.is_empty()) else {
                 continue;
             };
-            let view = self.view.load();
+            let view = self.core.view.load();
             for peer in view
                 .live_peers(*partition)
                 .into_iter()
@@ -340,14 +324,13 @@ impl Coordinator {
             .await;
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
-            self.terms
-                .with(partition, |place| place.grant(term, granted));
+            self.with(partition, |place| place.grant(term, granted));
         }
     }
 
     /// By what this node coordinates a region, claimed if need be. With fewer than `others` owners that granted it,
     /// which only those may go on with whose quorums are not strict.
-    /// With `strict` everybody who answers soon is heard before it is claimed, see [`Coordinator::has_unheard`].
+    /// With `strict` everybody who answers soon is heard before it is claimed, see [`HeldTerms::has_unheard`].
     pub(super) async fn granted_term(
         &self,
         region: Region,
@@ -356,11 +339,11 @@ impl Coordinator {
     ) -> Option<GrantedTerm> {
         let partition = region.partition;
         let grace = if strict {
-            self.timeout / GRACE
+            self.core.timeout / GRACE
         } else {
             Duration::ZERO
         };
-        let _turn = self.terms.turns.get(usize::from(partition.0))?.lock().await;
+        let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..TRIES {
             if let Some(granted_term) = self.held(partition)
                 && !(strict && self.has_unheard(partition))
@@ -381,7 +364,7 @@ impl Coordinator {
 
     /// How many of these own a region.
     fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
-        let view = self.view.load();
+        let view = self.core.view.load();
         nodes
             .iter()
             .filter(|node| view.ring.owners_of(region).contains(node))
@@ -390,27 +373,25 @@ impl Coordinator {
 
     /// Whether those who own the partition now were asked a moment ago: to ask them again is of no use.
     fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
-        granted_term.asked.elapsed() < self.timeout
-            && granted_term.owners[..] == *self.view.load().ring.owners(partition)
+        granted_term.asked.elapsed() < self.core.timeout
+            && granted_term.owners[..] == *self.core.view.load().ring.owners(partition)
     }
 
     /// Leaves the way to others for a moment.
     pub(in crate::replication) async fn step_back(&self, tried: u32) {
         let most = STEP_BACK.as_micros() as u64 * (1 << tried.min(6));
-        sleep(Duration::from_micros(self.env.random() % most)).await;
+        sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
     /// Its hold, if no later term is known.
     pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
-        let granted_term = self
-            .terms
-            .with(partition, |place| place.granted_term.clone())??;
-        (self.replica.term(partition) == granted_term.term).then_some(granted_term)
+        let granted_term = self.with(partition, |place| place.granted_term.clone())??;
+        (self.core.replica.term(partition) == granted_term.term).then_some(granted_term)
     }
 
     /// Has the next command ask others to grant a term: of those who did too few answer.
     pub(super) fn let_go(&self, partition: Partition, term: Term) {
-        self.terms.with(partition, |place| {
+        self.with(partition, |place| {
             if place
                 .granted_term
                 .as_ref()
@@ -448,7 +429,7 @@ impl Coordinator {
         let nobody = Nodes::new();
         let holds = |held: &&(Region, Term, usize)| {
             let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
-            confirmed(held, by) && self.replica.term(held.0.partition) == held.1
+            confirmed(held, by) && self.core.replica.term(held.0.partition) == held.1
         };
         held.iter()
             .filter(|held| !holds(held))
@@ -459,7 +440,7 @@ impl Coordinator {
     /// Those who granted what is held of a partition, are live, and own some of it still: by another layout others do, who
     /// know nothing of the term.
     pub(super) fn live_of(&self, partition: Partition, granted_term: &GrantedTerm) -> Nodes {
-        let view = self.view.load();
+        let view = self.core.view.load();
         let owns =
             |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
         granted_term.granted.iter().copied().filter(owns).collect()
@@ -480,17 +461,17 @@ impl Coordinator {
         if claims.is_empty() {
             return false;
         }
-        let Ok((latest, ticket)) = self.replica.grant(&claims) else {
+        let Ok((latest, ticket)) = self.core.replica.grant(&claims) else {
             return false;
         };
-        let (began, ring) = (Instant::now(), self.view.load().ring.clone());
+        let (began, ring) = (Instant::now(), self.core.view.load().ring.clone());
         let claimed = self.ask_owners(&claims, enough, grace).await;
-        if self.replica.committer().wait(ticket).await.is_err() {
+        if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
         }
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
-            self.terms.with(partition, |place| {
+            self.with(partition, |place| {
                 place.grant(term, granted);
                 if let Some(granted_term) = &mut place.granted_term {
                     (granted_term.asked, granted_term.owners) =
@@ -501,19 +482,18 @@ impl Coordinator {
         claimed.refused
             || latest
                 .iter()
-                .any(|(at, term)| self.replica.term(*at) != *term)
+                .any(|(at, term)| self.core.replica.term(*at) != *term)
     }
 
     /// The term that is held, or else the next one.
     fn to_claim(&self, partition: Partition) -> Term {
-        let known = self.replica.term(partition);
-        if self.terms.with(partition, |place| place.claimed).flatten() == Some(known) {
+        let known = self.core.replica.term(partition);
+        if self.with(partition, |place| place.claimed).flatten() == Some(known) {
             return known;
         }
         metrics::TERMS_CLAIMED.increment();
-        let next = known.next(self.view.load().me);
-        self.terms
-            .with(partition, |place| place.claimed = Some(next));
+        let next = known.next(self.core.view.load().me);
+        self.with(partition, |place| place.claimed = Some(next));
         next
     }
 
@@ -525,7 +505,7 @@ impl Coordinator {
     ) -> Claimed {
         let mut by_peer = Claims::new();
         for claim in claims {
-            for peer in self.view.load().live_peers(claim.0) {
+            for peer in self.core.view.load().live_peers(claim.0) {
                 by_peer.entry(peer).or_default().push(*claim);
             }
         }
@@ -547,10 +527,11 @@ impl Coordinator {
     ) -> Claimed {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (peer, claims) in by_peer {
-            let call = self.env.call(peer, &Request::Claim(claims.clone()));
+            let call = self.core.env.call(peer, &Request::Claim(claims.clone()));
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
-        let (mut claimed, mut deadline) = (Claimed::default(), Instant::now() + self.timeout / 2);
+        let (mut claimed, mut deadline) =
+            (Claimed::default(), Instant::now() + self.core.timeout / 2);
         let mut waits = true;
         loop {
             if waits && has_enough(&claimed) {
@@ -593,7 +574,17 @@ impl Coordinator {
     /// Takes note of a term that somebody named.
     pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
         // What is not stored is heard of again.
-        let _ = self.replica.adopt(partition, term);
+        let _ = self.core.replica.adopt(partition, term);
+    }
+
+    fn with<T>(
+        &self,
+        partition: Partition,
+        look: impl FnOnce(&mut PartitionTerm) -> T,
+    ) -> Option<T> {
+        self.places
+            .get(usize::from(partition.0))
+            .map(|place| look(&mut place.lock()))
     }
 }
 

@@ -23,11 +23,11 @@ impl Coordinator {
         reply: Reply,
         term: Term,
     ) -> Finished {
-        let others = self.others_to_hear(
+        let others = self.terms.others_to_hear(
             writing.region,
             self.quorums.write_of(writing.region.db).into(),
         );
-        if self.still_holds(writing.region, term, others).await {
+        if self.terms.still_holds(writing.region, term, others).await {
             return self.found(writing, reply).await;
         }
         self.write_after_asking(writing).await

@@ -1,0 +1,97 @@
+//! What all parts of the coordinator share: environment, replica, view, quorums and timeouts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Finished;
+use super::quorum::Quorums;
+use super::repair::throttle::{Rules, Throttle};
+use crate::base::id::{Db, Region};
+use crate::cluster::ClusterView;
+use crate::env::Env;
+use crate::replica::Replica;
+use crate::storage::Ticket;
+
+/// What the slowest network and disk that one should run on carry: 10 MB a second.
+const LEAST_BYTES_PER_MICRO: u64 = 10;
+
+/// The state that every part of the coordinator may use. It refers to none of them.
+pub struct CoordinatorCore {
+    /// The way to the world.
+    pub env: Arc<dyn Env>,
+    /// What this node holds.
+    pub replica: Arc<Replica>,
+    /// Who is there and who owns what.
+    pub view: ArcSwap<ClusterView>,
+    /// When another view last came in the place of one.
+    swapped: Mutex<Instant>,
+    /// R and W.
+    pub quorums: Quorums,
+    /// How many databases there are.
+    pub databases: u16,
+    /// How long a peer may take to answer.
+    pub timeout: Duration,
+    /// The gate of background work.
+    pub throttle: Throttle,
+}
+
+impl CoordinatorCore {
+    pub(super) fn new(
+        env: Arc<dyn Env>,
+        replica: Arc<Replica>,
+        view: ClusterView,
+        quorums: Quorums,
+        databases: u16,
+        timeout: Duration,
+    ) -> Arc<CoordinatorCore> {
+        Arc::new(CoordinatorCore {
+            env,
+            replica,
+            view: ArcSwap::from_pointee(view),
+            swapped: Mutex::new(Instant::now()),
+            quorums,
+            databases,
+            timeout,
+            throttle: Throttle::new(Rules::default()),
+        })
+    }
+
+    /// Puts another view in the place of the one there is.
+    pub fn swap(&self, view: ClusterView) {
+        self.view.store(Arc::new(view));
+        *self.swapped.lock() = Instant::now();
+    }
+
+    /// Whether the view was swapped a moment ago. The next one often comes at once: who was just admitted, or made an owner,
+    /// has yet to be heard, and a node that has just started hears of the others one by one.
+    pub(super) fn is_view_fresh(&self) -> bool {
+        self.swapped.lock().elapsed() < self.timeout / 4
+    }
+
+    /// How long to wait for an answer about a command: long ones take time to travel and to be stored.
+    pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
+        let bytes: usize = args.iter().map(Bytes::len).sum();
+        self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+    }
+
+    /// The region of a key.
+    pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
+        Region {
+            db,
+            partition: self.replica.partitions().of_key(key),
+        }
+    }
+
+    /// Waits until the store has what a command wrote.
+    pub async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
+        match self.replica.committer().wait(ticket).await {
+            Ok(()) => finished,
+            Err(error) => Finished::unknown(error),
+        }
+    }
+}
