@@ -56,7 +56,7 @@ impl Node {
             return now(Response::Refused("a script holds these rows".into()));
         }
         if !self.coordinator.view.load().nodes.contains_key(&from)
-            && self.was_removed(from)
+            && self.members.was_removed(from)
             && let Some(answer) = self.answer_removed(&request)
         {
             return now(answer);
@@ -68,12 +68,11 @@ impl Node {
                 sees_you,
                 outlook,
             } => {
-                self.watch
-                    .detector
-                    .lock()
-                    .asked(from, self.watch.now(), health, sees_you);
+                self.liveness
+                    .detector()
+                    .asked(from, self.liveness.now(), health, sees_you);
                 let tells = outlook.is_some();
-                self.note_outlook(from, outlook, &digest);
+                self.gossip.note_outlook(from, outlook, &digest);
                 if self
                     .coordinator
                     .view
@@ -83,16 +82,16 @@ impl Node {
                     .is_some_and(|standing| !standing.live)
                 {
                     // As long as only one of two takes the other for live, both may coordinate.
-                    self.env.spawn(Box::pin(self.clone().ping(from)));
+                    self.env.spawn(Box::pin(self.gossip.clone().ping(from)));
                 }
-                self.refresh(false);
+                self.members.refresh(false);
                 now(self.pong(tells))
             }
             Request::Members(theirs) => {
-                self.learn(&theirs);
-                let mut members = self.membership();
+                self.members.learn(&theirs);
+                let mut members = self.members.membership();
                 // Whoever asks may be about to admit somebody.
-                self.found(&mut members);
+                self.layout.found(&mut members);
                 now(Response::Members(members))
             }
             Request::FailoverLog(about) => now(Response::Reply {
@@ -280,8 +279,10 @@ impl Node {
                 self.coordinator.long_replies.forget_long(number);
                 now(Response::Done)
             }
-            Request::Probe { node, life } => now(Response::Heard(self.heard_ago(node, life))),
-            Request::Pull(region) => self.clone().pull(from, region).boxed(),
+            Request::Probe { node, life } => {
+                now(Response::Heard(self.gossip.heard_ago(node, life)))
+            }
+            Request::Pull(region) => self.handoff.clone().pull(from, region).boxed(),
         }
     }
 
@@ -306,7 +307,7 @@ impl Node {
     fn answer_removed(&self, request: &Request) -> Option<Response> {
         match request {
             Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some())),
-            Request::Members(_) => Some(Response::Members(self.membership())),
+            Request::Members(_) => Some(Response::Members(self.members.membership())),
             Request::Execute { .. }
             | Request::Scan { .. }
             | Request::Tally(_)
@@ -343,9 +344,9 @@ impl Node {
 
     /// How this node is, for whoever asks; what it sees only for those who `can` be told.
     fn pong(&self, can: bool) -> Response {
-        let outlook = can.then(|| self.outlook());
+        let outlook = can.then(|| self.gossip.outlook());
         Response::Pong {
-            digest: self.digest(),
+            digest: self.members.digest(),
             health: self.health(),
             now_ms: self.env.now_ms(),
             outlook,

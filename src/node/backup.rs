@@ -19,14 +19,16 @@ mod write;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub use self::listing::Listing;
 use self::site::Site;
-use super::Node;
+use super::handoff::Handoff;
+use super::membership::Members;
+use super::shared::NodeCore;
 use crate::config::BackupConfig;
 use crate::env::blocking;
 use crate::storage::backup::catalog::DATA;
@@ -135,7 +137,34 @@ impl BackupStage {
     }
 }
 
-impl Node {
+/// Writes, lists and restores this node's backups.
+pub struct Backups {
+    core: Arc<NodeCore>,
+    members: Arc<Members>,
+    handoff: Arc<Handoff>,
+    /// What is being done with backups.
+    backup: Mutex<BackupStatus>,
+    /// Read from the store when it is first needed.
+    last_backup: OnceLock<Mutex<LastBackup>>,
+    listing: Mutex<Listing>,
+}
+
+impl Backups {
+    pub(super) fn new(
+        core: &Arc<NodeCore>,
+        members: &Arc<Members>,
+        handoff: &Arc<Handoff>,
+    ) -> Arc<Backups> {
+        Arc::new(Backups {
+            core: core.clone(),
+            members: members.clone(),
+            handoff: handoff.clone(),
+            last_backup: OnceLock::new(),
+            backup: Mutex::default(),
+            listing: Mutex::default(),
+        })
+    }
+
     /// What is being done with backups, or was done last.
     pub fn backup_status(&self) -> BackupStatus {
         self.backup.lock().clone()
@@ -155,7 +184,7 @@ impl Node {
         };
         let Some(good_ms) = good_ms else { return };
         let change = Change::put(Space::Node, LAST_GOOD_KEY, good_ms.to_be_bytes().to_vec());
-        if let Err(error) = self.replica().committer().submit([change], &[]) {
+        if let Err(error) = self.core.replica().committer().submit([change], &[]) {
             tracing::warn!("the time of the last backup could not be stored: {error}");
         }
     }
@@ -163,6 +192,7 @@ impl Node {
     fn backup_record(&self) -> &Mutex<LastBackup> {
         self.last_backup.get_or_init(|| {
             let stored = self
+                .core
                 .replica()
                 .store()
                 .get(Space::Node, LAST_GOOD_KEY)
@@ -189,18 +219,18 @@ impl Node {
         config: BackupConfig,
         reserve: u64,
     ) -> Result<(), String> {
-        if self.replica().is_amnesiac() {
+        if self.core.replica().is_amnesiac() {
             return Err(
                 "ERR this node may have forgotten what it held and has not caught up: back up another one".into()
             );
         }
         let owned = name.to_owned();
-        self.begin(name, BackupStage::Writing, move |node| async move {
+        self.begin(name, BackupStage::Writing, move |this| async move {
             let site = Site {
-                location: node.location(&config, reserve).await?,
+                location: this.location(&config, reserve).await?,
                 name: owned,
             };
-            node.write_backup(&site, &config).await?;
+            this.write_backup(&site, &config).await?;
             tracing::info!(
                 "Backup {} was written to {} and verified",
                 site.name,
@@ -215,7 +245,7 @@ impl Node {
         self: &Arc<Self>,
         name: &str,
         stage: BackupStage,
-        work: impl FnOnce(Arc<Node>) -> F + Send + 'static,
+        work: impl FnOnce(Arc<Backups>) -> F + Send + 'static,
     ) -> Result<(), String>
     where
         F: Future<Output = Result<(), String>> + Send,
@@ -231,16 +261,16 @@ impl Node {
         *status = BackupStatus {
             stage,
             name: name.to_owned(),
-            began_ms: self.env.now_ms(),
+            began_ms: self.core.env.now_ms(),
             ..BackupStatus::default()
         };
-        let node = self.clone();
-        self.env.spawn(Box::pin(async move {
-            let done = work(node.clone()).await;
-            let mut status = node.backup.lock();
-            status.ended_ms = node.env.now_ms().max(1);
+        let this = self.clone();
+        self.core.env.spawn(Box::pin(async move {
+            let done = work(this.clone()).await;
+            let mut status = this.backup.lock();
+            status.ended_ms = this.core.env.now_ms().max(1);
             if stage == BackupStage::Writing {
-                node.note_backup(done.is_ok().then_some(status.began_ms));
+                this.note_backup(done.is_ok().then_some(status.began_ms));
             }
             match done {
                 Ok(()) if stage == BackupStage::Writing => status.stage = BackupStage::Written,
@@ -259,9 +289,13 @@ impl Node {
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
     ) -> Result<T, String> {
-        let done = blocking(&*self.env, work).await;
+        let done = blocking(&*self.core.env, work).await;
         done.ok_or("the node is stopping")?
             .map_err(|error| error.to_string())
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        self.backup.lock().is_restoring()
     }
 }
 

@@ -13,13 +13,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
+use super::gossip::Gossip;
+use super::membership::Members;
+use super::shared::NodeCore;
+use super::verify::SyncSchedule;
+use super::watch::Liveness;
 use crate::base::id::{ActorId, NodeId, Partition, Region};
 use crate::env::blocking;
 use crate::replica::Intake;
@@ -66,11 +69,36 @@ impl Recollection {
     }
 }
 
-impl Node {
+/// Brings this node up to date, and decides when it is ready.
+pub struct CatchUp {
+    core: Arc<NodeCore>,
+    liveness: Arc<Liveness>,
+    members: Arc<Members>,
+    gossip: Arc<Gossip>,
+    sync_schedule: Arc<SyncSchedule>,
+}
+
+impl CatchUp {
+    pub(super) fn new(
+        core: &Arc<NodeCore>,
+        liveness: &Arc<Liveness>,
+        members: &Arc<Members>,
+        gossip: &Arc<Gossip>,
+        sync_schedule: &Arc<SyncSchedule>,
+    ) -> Arc<CatchUp> {
+        Arc::new(CatchUp {
+            core: core.clone(),
+            liveness: liveness.clone(),
+            members: members.clone(),
+            gossip: gossip.clone(),
+            sync_schedule: sync_schedule.clone(),
+        })
+    }
+
     pub(super) async fn catch_up_loop(self: Arc<Self>) {
         let mut recollection = Recollection::new();
-        while !self.is_stopping() {
-            if self.replica().is_doubted() || self.outlived.swap(false, Ordering::Relaxed) {
+        while !self.core.is_stopping() {
+            if self.core.replica().is_doubted() || self.members.take_outlived() {
                 if !self.begin_anew().await {
                     sleep(PAUSE).await;
                     continue;
@@ -78,7 +106,10 @@ impl Node {
                 recollection = Recollection::new();
             }
             self.catch_up(&mut recollection).await;
-            if timeout(PAUSE, self.catch_up_due.notified()).await.is_ok() {
+            if timeout(PAUSE, self.core.catch_up_due.notified())
+                .await
+                .is_ok()
+            {
                 // Changes come in bunches.
                 sleep(Duration::from_millis(10)).await;
             }
@@ -90,19 +121,20 @@ impl Node {
         tracing::warn!(
             "This node takes a new actor id and counts in no quorum until it has what others have"
         );
-        self.ready.store(false, Ordering::Relaxed);
-        self.replica()
+        self.core.set_ready(false);
+        self.core
+            .replica()
             .partitions()
             .iter()
-            .for_each(|partition| self.coordinator.terms.set_caught_up(partition, false));
+            .for_each(|partition| self.core.coordinator.terms.set_caught_up(partition, false));
         let taken = self.take_actor(true).await;
-        self.refresh(false);
+        self.members.refresh(false);
         taken
     }
 
     async fn take_actor(&self, amnesiac: bool) -> bool {
-        let (replica, fresh) = (self.replica().clone(), ActorId(self.env.random()));
-        match blocking(&*self.env, move || replica.take_actor(fresh, amnesiac)).await {
+        let (replica, fresh) = (self.core.replica().clone(), ActorId(self.core.env.random()));
+        match blocking(&*self.core.env, move || replica.take_actor(fresh, amnesiac)).await {
             Some(Ok(())) => true,
             Some(Err(error)) => {
                 tracing::warn!("no new actor id could be taken: {error}");
@@ -116,10 +148,11 @@ impl Node {
     /// trust itself again. First those that it coordinates: it claims them, so that what was pulled is all there is, and
     /// nothing else is waited for. The others may take long; when there is another to coordinate, they wait.
     async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
-        if !self.replica().takes(Intake::Removals) || self.is_looking_around() {
+        if !self.core.replica().takes(Intake::Removals) || self.liveness.is_looking_around() {
             return;
         }
-        self.coordinator
+        self.core
+            .coordinator
             .terms
             .resolve_doubts(&self.coordinated())
             .await;
@@ -128,11 +161,11 @@ impl Node {
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
             return self.become_ready();
         }
-        if !behind.is_empty() && !self.is_known_to_all() {
+        if !behind.is_empty() && !self.liveness.is_known_to_all() {
             // Whoever does not take this node for live tells it nothing of what it writes after a sync.
             return self.be_someone(recollection).await;
         }
-        let holds = self.coordinator.terms.claim(&coordinated).await;
+        let holds = self.core.coordinator.terms.claim(&coordinated).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = match trusts_itself {
@@ -142,7 +175,7 @@ impl Node {
         let (left, unclaimed): (Vec<Partition>, _) = (left.into_iter().collect(), BTreeMap::new());
         tokio::select! {
             biased;
-            () = self.until_there_is_more(&coordinated) => return self.catch_up_due.notify_one(),
+            () = self.until_there_is_more(&coordinated) => return self.core.catch_up_due.notify_one(),
             () = self.pull_all(&left, &unclaimed, Work::Repair, recollection) => {}
         }
         self.recollect(recollection).await;
@@ -192,6 +225,7 @@ impl Node {
                     continue;
                 }
                 let pulled = self
+                    .core
                     .coordinator
                     .syncs
                     .sync_with(peer, &partitions, work)
@@ -202,7 +236,7 @@ impl Node {
                 if pulled.ended == Some(SyncError::Away) {
                     away.insert(peer);
                 }
-                self.note_verified(peer, &pulled.partitions);
+                self.sync_schedule.note_verified(peer, &pulled.partitions);
                 for partition in pulled.partitions {
                     recollection
                         .heard
@@ -221,7 +255,7 @@ impl Node {
 
     /// Whether others have to be heard of a partition, whoever was before.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
-        holds.contains_key(&partition) || !self.coordinator.terms.is_caught_up(partition)
+        holds.contains_key(&partition) || !self.core.coordinator.terms.is_caught_up(partition)
     }
 
     fn finish_catch_up(
@@ -230,8 +264,8 @@ impl Node {
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in heard {
-            if self.coordinator.terms.is_enough(*partition, others) {
-                self.coordinator.terms.set_caught_up(*partition, true);
+            if self.core.coordinator.terms.is_enough(*partition, others) {
+                self.core.coordinator.terms.set_caught_up(*partition, true);
             }
             let Some(granted_term) = holds.get(partition) else {
                 continue;
@@ -241,8 +275,9 @@ impl Node {
                 .copied()
                 .filter(|peer| granted_term.granted.contains(peer))
                 .collect();
-            if self.coordinator.terms.is_enough(*partition, &granted) {
-                self.coordinator
+            if self.core.coordinator.terms.is_enough(*partition, &granted) {
+                self.core
+                    .coordinator
                     .terms
                     .set_authoritative(*partition, granted_term.term);
             }
@@ -251,23 +286,23 @@ impl Node {
 
     /// It has forgotten nothing that it acknowledged, as far as it knows, and nobody knows more of its actor than it does.
     fn trusts_itself(&self) -> bool {
-        self.replica().is_proven() && !self.replica().is_amnesiac()
+        self.core.replica().is_proven() && !self.core.replica().is_amnesiac()
     }
 
     /// Trusts itself again once it has pulled from enough others; an amnesiac also from everyone else who stood in.
     async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
-        if self.trusts_itself() || self.replica().is_doubted() {
+        if self.trusts_itself() || self.core.replica().is_doubted() {
             return;
         }
         if !self.is_informed(recollection).await || !self.has_heard_enough(recollection) {
             return;
         }
-        self.replica().prove();
-        if !self.replica().is_amnesiac() || !self.pull_from_stand_ins(recollection).await {
+        self.core.replica().prove();
+        if !self.core.replica().is_amnesiac() || !self.pull_from_stand_ins(recollection).await {
             return;
         }
-        let replica = self.replica().clone();
-        match blocking(&*self.env, move || replica.recovered()).await {
+        let replica = self.core.replica().clone();
+        match blocking(&*self.core.env, move || replica.recovered()).await {
             Some(Ok(())) => tracing::info!(
                 "This node has again what it ever acknowledged, and counts in quorums"
             ),
@@ -276,19 +311,21 @@ impl Node {
             }
             None => {}
         }
-        self.refresh(false);
+        self.members.refresh(false);
     }
 
     /// Whether this node knows what it owns. What its disk says of that may be as old as the rest, and whoever owned nothing
     /// then has nobody to hear. A member that counts knows every layout that came into force, or else all others together do.
     async fn is_informed(&self, recollection: &mut Recollection) -> bool {
         let missing = self
+            .core
             .others()
             .into_iter()
             .filter(|peer| !recollection.informants.contains(peer));
-        let asked =
-            join_all(missing.map(|peer| async move { (peer, self.exchange_members(peer).await) }))
-                .await;
+        let asked = join_all(
+            missing.map(|peer| async move { (peer, self.members.exchange_members(peer).await) }),
+        )
+        .await;
         recollection.informants.extend(
             asked
                 .into_iter()
@@ -296,7 +333,7 @@ impl Node {
                 .map(|(peer, _)| peer),
         );
         // They may have told of others.
-        let (others, view) = (self.others(), self.coordinator.view.load());
+        let (others, view) = (self.core.others(), self.core.coordinator.view.load());
         let has_told = |peer: &NodeId| recollection.informants.contains(peer);
         let counts = |peer: &NodeId| {
             view.nodes
@@ -310,7 +347,7 @@ impl Node {
     /// owners change, that goes for the former ones and the new, as far as this node is among them. Whoever was removed is
     /// waited for no more.
     fn has_heard_enough(&self, recollection: &Recollection) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
             let heard = |id: &NodeId| {
@@ -319,22 +356,22 @@ impl Node {
                     .get(&region.partition)
                     .and_then(|heard| heard.get(id))
             };
-            let is_there = |id: &&NodeId| **id != self.me && view.nodes.contains_key(id);
+            let is_there = |id: &&NodeId| **id != self.core.me && view.nodes.contains_key(id);
             owners.iter().filter(|id| heard(id) == Some(&true)).count() >= need
                 || owners.iter().filter(is_there).all(|id| heard(id).is_some())
         };
-        let kinds = |partition| self.coordinator.terms.kinds(&view, partition);
+        let kinds = |partition| self.core.coordinator.terms.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {
             let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
             owner_sets
                 .into_iter()
-                .all(|owners| !owners.contains(&self.me) || enough(kind, owners))
+                .all(|owners| !owners.contains(&self.core.me) || enough(kind, owners))
         })
     }
 
     /// Whether so many owners were removed that those who are left, all of them heard, need not know what a quorum knew.
     fn lacks_owners(&self, recollection: &Recollection) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
             let votes = owners
@@ -343,12 +380,12 @@ impl Node {
                 .count();
             votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
-        let kinds = |partition| self.coordinator.terms.kinds(&view, partition);
+        let kinds = |partition| self.core.coordinator.terms.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).any(|kind| {
             let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
             owner_sets
                 .into_iter()
-                .any(|owners| owners.contains(&self.me) && lacks(kind, owners))
+                .any(|owners| owners.contains(&self.core.me) && lacks(kind, owners))
         })
     }
 
@@ -356,11 +393,12 @@ impl Node {
     /// whether all of them were heard; all members if too few owners are left.
     async fn pull_from_stand_ins(self: &Arc<Self>, recollection: &mut Recollection) -> bool {
         let mine = self.held();
-        for peer in self.others_live(self.me) {
+        for peer in self.core.others_live(self.core.me) {
             if recollection.stand_ins.contains(&peer) {
                 continue;
             }
             let pulled = self
+                .core
                 .coordinator
                 .syncs
                 .sync_with(peer, &mine, Work::Repair)
@@ -373,6 +411,7 @@ impl Node {
         }
         !self.lacks_owners(recollection)
             || self
+                .core
                 .others()
                 .iter()
                 .all(|peer| recollection.stand_ins.contains(peer))
@@ -380,8 +419,8 @@ impl Node {
 
     /// An actor that nobody can vouch for gives no dots, and somebody may wait for one: a new one needs nobody's word.
     async fn be_someone(&self, recollection: &Recollection) {
-        let waited = recollection.began.elapsed() >= self.options.peer_timeout;
-        if self.replica().is_proven() || !waited || !self.coordinates_anything() {
+        let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
+        if self.core.replica().is_proven() || !waited || !self.coordinates_anything() {
             return;
         }
         tracing::info!(
@@ -391,22 +430,23 @@ impl Node {
     }
 
     fn coordinates_anything(&self) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         view.ring
             .partitions()
             .iter()
-            .any(|partition| view.coordinator(partition) == Some(self.me))
+            .any(|partition| view.coordinator(partition) == Some(self.core.me))
     }
 
     fn become_ready(self: &Arc<Self>) {
         let is_whole = self.trusts_itself() && self.partitions_to_catch_up().0.is_empty();
-        if is_whole && !self.ready.swap(true, Ordering::Relaxed) {
+        if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node holds what it should and coordinates its partitions");
             // Who coordinated them until now is to hear of it before it hears of claims: as long as two take themselves for
             // the coordinator they depose each other.
             let this = self.clone();
-            self.env
-                .spawn(Box::pin(async move { this.ping_all().await }));
+            self.core
+                .env
+                .spawn(Box::pin(async move { this.gossip.ping_all().await }));
         }
     }
 
@@ -415,26 +455,26 @@ impl Node {
         let behind = self
             .owned()
             .into_iter()
-            .filter(|at| !self.coordinator.terms.is_caught_up(*at));
+            .filter(|at| !self.core.coordinator.terms.is_caught_up(*at));
         let catch_up_due = self
             .coordinated()
             .into_iter()
-            .filter(|at| !self.coordinator.terms.is_authoritative(*at));
+            .filter(|at| !self.core.coordinator.terms.is_authoritative(*at));
         (behind.collect(), catch_up_due.collect())
     }
 
     /// Partitions that this node owns and coordinates.
     fn coordinated(&self) -> Vec<Partition> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         self.owned()
             .into_iter()
-            .filter(|partition| view.coordinator(*partition) == Some(self.me))
+            .filter(|partition| view.coordinator(*partition) == Some(self.core.me))
             .collect()
     }
 
     /// Partitions that this node owns.
     pub(super) fn owned(&self) -> Vec<Partition> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         view.ring
             .partitions()
             .iter()
@@ -444,23 +484,23 @@ impl Node {
 
     /// Partitions that this node owns, did until now, or is about to.
     fn held(&self) -> Vec<Partition> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         view.ring
             .partitions()
             .iter()
-            .filter(|partition| view.sharers(*partition).contains(&self.me))
+            .filter(|partition| view.sharers(*partition).contains(&self.core.me))
             .collect()
     }
 
     /// Live co-owners, each with those of `partitions` that it owns as well, or is about to.
     pub(super) fn co_owned(&self, partitions: &[Partition]) -> BTreeMap<NodeId, Vec<Partition>> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in partitions {
             for peer in view
                 .sharers(*partition)
                 .into_iter()
-                .filter(|id| *id != self.me && view.is_live(*id))
+                .filter(|id| *id != self.core.me && view.is_live(*id))
             {
                 peers.entry(peer).or_default().push(*partition);
             }
@@ -471,14 +511,15 @@ impl Node {
     /// Takes this node for one that has just started: it was out of the quorums, and hears the others before it
     /// coordinates again.
     pub fn catch_up_again(&self) {
-        if self.coordinator.view.load().is_alone() {
+        if self.core.coordinator.view.load().is_alone() {
             return;
         }
-        self.ready.store(false, Ordering::Relaxed);
-        self.replica()
+        self.core.set_ready(false);
+        self.core
+            .replica()
             .partitions()
             .iter()
-            .for_each(|partition| self.coordinator.terms.set_caught_up(partition, false));
-        self.catch_up_due.notify_one();
+            .for_each(|partition| self.core.coordinator.terms.set_caught_up(partition, false));
+        self.core.catch_up_due.notify_one();
     }
 }

@@ -6,90 +6,127 @@
 //! Libraries such as foca and chitchat do that for clusters of thousands. The full mesh costs four small messages a
 //! second per pair, tests the links that carry the data, and runs unchanged in the simulator.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::Node;
+use super::membership::Members;
+use super::shared::NodeCore;
+use super::watch::Liveness;
 use crate::base::id::NodeId;
 use crate::cluster::{Digest, Doubt, Outlook};
 use crate::env::CallError;
 use crate::peer::{Request, Response};
 
-impl Node {
+/// Pings the other members, and acts on their answers.
+pub struct Gossip {
+    core: Arc<NodeCore>,
+    liveness: Arc<Liveness>,
+    members: Arc<Members>,
+    /// Members with the same members and another layout.
+    disputed: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Gossip {
+    pub(super) fn new(
+        core: &Arc<NodeCore>,
+        liveness: &Arc<Liveness>,
+        members: &Arc<Members>,
+    ) -> Arc<Gossip> {
+        Arc::new(Gossip {
+            core: core.clone(),
+            liveness: liveness.clone(),
+            members: members.clone(),
+            disputed: Mutex::default(),
+        })
+    }
+
     pub(super) async fn ping_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
-            let others = self.others();
-            let (due, wait) = self.watch.detector.lock().due(&others, self.watch.now());
+        while !self.core.is_stopping() {
+            let others = self.core.others();
+            let (due, wait) = self.liveness.detector().due(&others, self.liveness.now());
             for peer in due {
-                self.env.spawn(Box::pin(self.clone().ping(peer)));
+                self.core.env.spawn(Box::pin(self.clone().ping(peer)));
             }
-            self.refresh(false);
+            self.members.refresh(false);
             let questionable = self
-                .watch
-                .detector
-                .lock()
-                .questionable(&others, self.watch.now());
+                .liveness
+                .detector()
+                .questionable(&others, self.liveness.now());
             for peer in questionable {
-                self.env.spawn(Box::pin(self.clone().probe_some(peer)));
+                self.core
+                    .env
+                    .spawn(Box::pin(self.liveness.clone().probe_some(peer)));
             }
             // Evidence does not wait for the next ping.
-            let _ = timeout(wait, self.watch.rung.notified()).await;
+            self.liveness.await_evidence(wait).await;
         }
     }
 
     /// Asks every member how it is, once, and waits for those that answer: with the question goes how this node is.
     pub async fn ping_all(self: &Arc<Self>) {
-        self.refresh(false);
-        join_all(self.others().into_iter().map(|id| self.clone().ping(id))).await;
+        self.members.refresh(false);
+        join_all(
+            self.core
+                .others()
+                .into_iter()
+                .map(|id| self.clone().ping(id)),
+        )
+        .await;
     }
 
     /// Asks a member how it is.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
-        let digest = self.digest();
+        let digest = self.members.digest();
         let outlook = Some(self.outlook());
         let request = Request::Ping {
             digest,
-            health: self.health(),
-            sees_you: self.watch.is_live(peer),
+            health: self.core.health(),
+            sees_you: self.liveness.is_live(peer),
             outlook,
         };
-        let asked_ms = self.env.now_ms();
-        match timeout(self.options.failure_timeout, self.env.call(peer, &request)).await {
+        let asked_ms = self.core.env.now_ms();
+        match timeout(
+            self.core.options.failure_timeout,
+            self.core.env.call(peer, &request),
+        )
+        .await
+        {
             Ok(Ok(Response::Pong {
                 digest: theirs,
                 health,
                 now_ms,
                 outlook,
             })) => {
-                self.watch
-                    .detector
-                    .lock()
-                    .answered(peer, self.watch.now(), health);
+                self.liveness
+                    .detector()
+                    .answered(peer, self.liveness.now(), health);
                 self.note_outlook(peer, outlook, &theirs);
                 self.compare_clocks(peer, now_ms, asked_ms);
-                self.refresh(false);
+                self.members.refresh(false);
                 self.note_dispute(peer, digest.disputes(&theirs));
                 if theirs.members != digest.members {
-                    self.exchange_members(peer).await;
+                    self.members.exchange_members(peer).await;
                 }
             }
-            Ok(Err(CallError::NotSent)) => self.watch.doubt(peer, Doubt::Unsent),
-            Ok(Err(CallError::NoAnswer)) => self.watch.doubt(peer, Doubt::Unanswered),
+            Ok(Err(CallError::NotSent)) => self.liveness.doubt(peer, Doubt::Unsent),
+            Ok(Err(CallError::NoAnswer)) => self.liveness.doubt(peer, Doubt::Unanswered),
             _ => {}
         }
     }
 
     /// What this node sees.
     pub(super) fn outlook(&self) -> Outlook {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let misses = view
             .nodes
             .iter()
             .filter(|(_, standing)| !standing.live || !standing.health.ready);
         Outlook {
-            uptime_ms: self.env.uptime_ms(),
+            uptime_ms: self.core.env.uptime_ms(),
             misses: misses.map(|(id, _)| *id).collect(),
         }
     }
@@ -99,15 +136,15 @@ impl Node {
         let Some(Outlook { uptime_ms, misses }) = outlook else {
             return;
         };
-        self.coordinator
+        self.core
+            .coordinator
             .uptimes
-            .note(peer, uptime_ms, self.env.uptime_ms());
+            .note(peer, uptime_ms, self.core.env.uptime_ms());
         // Whom it has not heard of it does not miss.
-        let misses = (theirs.members == self.digest().members).then_some(misses);
-        self.watch
-            .detector
-            .lock()
-            .looked(peer, self.watch.now(), misses);
+        let misses = (theirs.members == self.members.digest().members).then_some(misses);
+        self.liveness
+            .detector()
+            .looked(peer, self.liveness.now(), misses);
     }
 
     /// A peer's clock showed `theirs_ms` at some moment since `asked_ms`: by how much it is ahead is known as far as that was
@@ -118,8 +155,8 @@ impl Node {
                 .cast_signed()
                 .saturating_sub(here_ms.cast_signed())
         };
-        let possible = [ahead_of(self.env.now_ms()), ahead_of(asked_ms)];
-        let mut detector = self.watch.detector.lock();
+        let possible = [ahead_of(self.core.env.now_ms()), ahead_of(asked_ms)];
+        let mut detector = self.liveness.detector();
         let known = detector.ahead_ms(peer);
         // The nearest to what was known that is possible.
         let ahead_ms = known
@@ -128,11 +165,11 @@ impl Node {
             .min(possible[0].max(possible[1]));
         let before = detector.compared(peer, ahead_ms);
         drop(detector);
-        let limit = self.options.max_skew.as_millis() as u64;
+        let limit = self.core.options.max_skew.as_millis() as u64;
         if ahead_ms.unsigned_abs() > limit
             && before.is_none_or(|before| before.unsigned_abs() <= limit)
         {
-            let name = self.name_of(peer);
+            let name = self.core.name_of(peer);
             tracing::warn!(
                 "The clock of node {name} ({peer}) is off by {:+.1} s from this one's",
                 ahead_ms as f64 / 1e3
@@ -144,7 +181,7 @@ impl Node {
     fn note_dispute(&self, peer: NodeId, disputes: bool) {
         let mut disputed = self.disputed.lock();
         if disputes && disputed.insert(peer) {
-            let name = self.name_of(peer);
+            let name = self.core.name_of(peer);
             tracing::warn!(
                 "Node {name} ({peer}) knows the same members and has made another layout of them"
             );
@@ -158,7 +195,7 @@ impl Node {
     /// later life than the one that is meant.
     pub(super) fn heard_ago(&self, about: NodeId, life: u64) -> Option<u64> {
         if self
-            .membership
+            .members
             .lock()
             .members
             .get(&about)
@@ -166,13 +203,12 @@ impl Node {
         {
             return None;
         }
-        if about == self.me {
+        if about == self.core.me {
             return Some(0);
         }
-        self.watch
-            .detector
-            .lock()
-            .silence(about, self.watch.now())
+        self.liveness
+            .detector()
+            .silence(about, self.liveness.now())
             .map(|silence| silence.as_millis() as u64)
     }
 
@@ -183,19 +219,19 @@ impl Node {
 
     /// A link to `peer` was made: it is there. How it is, it says when it answers.
     pub fn met(&self, peer: NodeId) {
-        self.coordinator.uptimes.doubt(peer);
-        self.watch.detector.lock().heard(peer, self.watch.now());
-        self.refresh(false);
+        self.core.coordinator.uptimes.doubt(peer);
+        self.liveness.detector().heard(peer, self.liveness.now());
+        self.members.refresh(false);
     }
 
     /// A link to `peer` broke. It may be there all the same: it is asked at once.
     pub fn broke(&self, peer: NodeId) {
-        self.watch.doubt(peer, Doubt::Unanswered);
+        self.liveness.doubt(peer, Doubt::Unanswered);
     }
 
     /// No link to `peer` could be made.
     pub fn lost(&self, peer: NodeId) {
-        self.watch.detector.lock().refused(peer, self.watch.now());
-        self.refresh(false);
+        self.liveness.detector().refused(peer, self.liveness.now());
+        self.members.refresh(false);
     }
 }

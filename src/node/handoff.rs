@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
+use super::shared::NodeCore;
 use crate::base::id::{NodeId, Region};
 use crate::env::{CallError, blocking};
 use crate::metrics;
@@ -73,17 +73,27 @@ struct Given {
     timeouts: u32,
 }
 
-impl Node {
+/// Delivers hints, and gives back regions that this node does not own.
+pub struct Handoff {
+    core: Arc<NodeCore>,
+}
+
+impl Handoff {
+    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<Handoff> {
+        Arc::new(Handoff { core: core.clone() })
+    }
+
     /// Delivers hints to each owner that is live, all owners at the same time and each owner's in their order.
     pub(super) async fn hint_loop(self: Arc<Self>) {
         let mut back_off = BackOff::new();
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             let kept = self
+                .core
                 .replica()
                 .hint_stats()
                 .into_iter()
                 .filter(|(_, kept)| kept.count > 0);
-            let ends = self.resignation.is_given();
+            let ends = self.core.resignation.is_given();
             let is_due = |id: &NodeId| (ends || back_off.is_due(*id)) && self.takes_hints(*id);
             let due: Vec<NodeId> = kept.map(|(id, _)| id).filter(is_due).collect();
             let this = &self;
@@ -100,7 +110,7 @@ impl Node {
     /// Waits until those owners that are live have all that is kept for them; answers how many hints are left for others.
     pub async fn hand_off_hints(&self) -> u64 {
         loop {
-            let kept = self.replica().hint_stats();
+            let kept = self.core.replica().hint_stats();
             if !kept
                 .iter()
                 .any(|(owner, kept)| kept.count > 0 && self.takes_hints(*owner))
@@ -113,7 +123,7 @@ impl Node {
 
     /// Whether there is somebody to deliver an owner's hints to: itself or, if it is no member any more, the owners of today.
     fn takes_hints(&self, owner: NodeId) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         view.nodes.get(&owner).is_none_or(|standing| standing.live)
     }
 
@@ -121,8 +131,8 @@ impl Node {
     async fn deliver_hints(self: &Arc<Self>, owner: NodeId) -> bool {
         let mut after = None;
         for _ in 0..WINDOWS {
-            let replica = self.replica().clone();
-            let read = blocking(&*self.env, move || {
+            let replica = self.core.replica().clone();
+            let read = blocking(&*self.core.env, move || {
                 replica.hints_after(owner, after, WINDOW_BYTES)
             })
             .await;
@@ -155,7 +165,8 @@ impl Node {
         let (rows, bytes) = hints.iter().fold((0, 0), |sum, (.., delta)| {
             (sum.0 + delta.rows.len(), sum.1 + delta.weight())
         });
-        self.coordinator
+        self.core
+            .coordinator
             .throttle
             .take_rows(Work::Repair, rows, bytes)
             .await;
@@ -164,7 +175,7 @@ impl Node {
             .into_iter()
             .map(|(number, _, delta)| (number, self.send_hint(owner, delta)))
             .collect();
-        let time_limit = self.coordinator.timeout * 5;
+        let time_limit = self.core.coordinator.timeout * 5;
         let arrived = sent.into_iter().map(|(number, calls)| async move {
             // Nobody is asked where this node alone owns it by now: it has it.
             let answers = timeout(time_limit, join_all(calls)).await;
@@ -180,12 +191,15 @@ impl Node {
         owner: NodeId,
         delta: Delta,
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let holders = view.holders(delta.region);
         // It may have left, or own something else by now.
         let to: Vec<NodeId> = match holders.contains(&owner) && view.nodes.contains_key(&owner) {
             true => vec![owner],
-            false => holders.into_iter().filter(|id| *id != self.me).collect(),
+            false => holders
+                .into_iter()
+                .filter(|id| *id != self.core.me)
+                .collect(),
         };
         let request = Request::Apply {
             delta,
@@ -194,7 +208,7 @@ impl Node {
             exact: false,
         };
         to.into_iter()
-            .map(|peer| self.env.call(peer, &request))
+            .map(|peer| self.core.env.call(peer, &request))
             .collect()
     }
 
@@ -202,8 +216,8 @@ impl Node {
         if delivered.is_empty() {
             return true;
         }
-        match self.replica().forget_hints(owner, &delivered) {
-            Ok(ticket) => self.replica().committer().wait(ticket).await.is_ok(),
+        match self.core.replica().forget_hints(owner, &delivered) {
+            Ok(ticket) => self.core.replica().committer().wait(ticket).await.is_ok(),
             Err(fault) => {
                 tracing::debug!(%owner, %fault, "delivered hints are still kept");
                 false
@@ -212,14 +226,14 @@ impl Node {
     }
 
     /// Gives back what this node holds and does not own, once the owners are there or have all hints.
-    pub(super) async fn give_back_loop(self: Arc<Self>) {
+    pub(super) async fn give_back_loop(self: Arc<Self>, is_restoring: impl Fn() -> bool + Send) {
         let (mut back_off, mut given, mut rests_until) =
             (BackOff::new(), BTreeMap::new(), Instant::now());
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             let held = self.to_give_back();
             given.retain(|region, _| held.contains(region));
             for region in held {
-                if !back_off.is_due(region) || self.is_stopping() {
+                if !back_off.is_due(region) || self.core.is_stopping() {
                     continue;
                 }
                 let given = given.entry(region).or_default();
@@ -228,7 +242,7 @@ impl Node {
                 } else if Instant::now() >= rests_until {
                     let began = Instant::now();
                     let forgotten = self.forget(region, given.digest).await;
-                    rests_until = Instant::now() + self.rest_after(began.elapsed());
+                    rests_until = Instant::now() + self.rest_after(began.elapsed(), is_restoring());
                     back_off.note(region, forgotten);
                 }
             }
@@ -237,49 +251,52 @@ impl Node {
     }
 
     /// For how long this node is to forget nothing when that took so long. Where nobody waits there is no need.
-    fn rest_after(&self, took: Duration) -> Duration {
-        if self.backup.lock().is_restoring() {
+    fn rest_after(&self, took: Duration, restoring: bool) -> Duration {
+        if restoring {
             // A restore waits for this, and the usual rest would add seconds to it for every region.
             return Duration::ZERO;
         }
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let owns_any = || {
             view.ring
                 .partitions()
                 .iter()
                 .any(|partition| view.owns(partition))
         };
-        match self.coordinator.throttle.slice().foreground.is_some() && owns_any() {
+        match self.core.coordinator.throttle.slice().foreground.is_some() && owns_any() {
             true => (took * REST.0).min(REST.1),
             false => Duration::ZERO,
         }
     }
 
     fn to_give_back(&self) -> Vec<Region> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let all_live = |region: Region| {
             view.holders(region)
                 .iter()
                 .all(|owner| view.is_live(*owner))
         };
-        let mut held = self.replica().regions_outside(|region| self.keeps(region));
-        held.retain(|region| all_live(*region) || !self.replica().has_hints(region.partition));
+        let mut held = self
+            .core
+            .replica()
+            .regions_outside(|region| self.keeps(region));
+        held.retain(|region| all_live(*region) || !self.core.replica().has_hints(region.partition));
         held
     }
 
     /// Whether this node is to keep what it has of a region: as one who holds it, or as long as it coordinates it for owners
     /// that are not ready, since what it has heard of a key must be there when it evaluates.
     fn keeps(&self, region: Region) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         view.holds(region)
-            || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.me))
+            || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.core.me))
     }
 
     /// Has every live owner pull a region, W of them at least that count in quorums; says whether all have it as it was when
     /// the first was asked. Owners that have pulled it as it is now are not asked again.
     async fn give_back(self: &Arc<Self>, region: Region, given: &mut Given) -> bool {
-        let committer = self.replica().committer();
-        let digest = self.replica().digest(region);
+        let committer = self.core.replica().committer();
+        let digest = self.core.replica().digest(region);
         if given.digest != digest {
             *given = Given {
                 digest,
@@ -301,15 +318,15 @@ impl Node {
 
     /// Forgets a region unless it has changed since its digest was this one; says whether it did.
     async fn forget(self: &Arc<Self>, region: Region, digest: (u128, u64)) -> bool {
-        let committer = self.replica().committer();
+        let committer = self.core.replica().committer();
         // By a new layout it may have to own what it was about to forget.
-        let node = self.clone();
-        let wanted = move |node: &Node| node.keeps(region);
+        let this = self.clone();
         let forget = move || {
-            node.replica()
-                .forget_region(region, digest, || wanted(&node))
+            this.core
+                .replica()
+                .forget_region(region, digest, || this.keeps(region))
         };
-        let forgotten = blocking(&*self.env, forget).await;
+        let forgotten = blocking(&*self.core.env, forget).await;
         let Some(Ok(Some(ticket))) = forgotten else {
             return false;
         };
@@ -320,7 +337,7 @@ impl Node {
 
     /// Live owners of a region, each in its present life; none if too few of them count.
     fn takers(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let owners = view.holders(region);
         let live = owners
             .iter()
@@ -330,19 +347,24 @@ impl Node {
             .map(|owner| (owner.member.id, owner.member.incarnation))
             .collect();
         let votes = live.keys().filter(|owner| view.counts(**owner)).count();
-        let need =
-            usize::from(self.coordinator.quorums.write_of(region.db)).clamp(1, owners.len().max(1));
+        let need = usize::from(self.core.coordinator.quorums.write_of(region.db))
+            .clamp(1, owners.len().max(1));
         (votes >= need).then_some(live)
     }
 
     async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
-        let time_limit = self.coordinator.timeout * (PULL_TIMEOUT << given.timeouts.min(DOUBLINGS));
+        let time_limit =
+            self.core.coordinator.timeout * (PULL_TIMEOUT << given.timeouts.min(DOUBLINGS));
         let began = Instant::now();
         let left = owners
             .iter()
             .filter(|(owner, life)| given.to.get(owner) != Some(life));
         let pulls = left.map(|(owner, life)| async move {
-            let answer = timeout(time_limit, self.env.call(*owner, &Request::Pull(region))).await;
+            let answer = timeout(
+                time_limit,
+                self.core.env.call(*owner, &Request::Pull(region)),
+            )
+            .await;
             matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *life))
         });
         let pulled = join_all(pulls.collect::<Vec<_>>()).await;
@@ -352,12 +374,12 @@ impl Node {
 
     /// Has every other owner that is live pull a region as it is here; says whether all did.
     pub(super) async fn offer(&self, region: Region) -> bool {
-        let view = self.coordinator.view.load_full();
+        let view = self.core.coordinator.view.load_full();
         let owners = view
             .ring
             .owners_of(region)
             .iter()
-            .filter(|owner| **owner != self.me);
+            .filter(|owner| **owner != self.core.me);
         let live = owners
             .filter_map(|owner| view.nodes.get(owner))
             .filter(|standing| standing.live);
@@ -375,10 +397,11 @@ impl Node {
 
     /// Pulls a region that `from` is about to forget.
     pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
-        if !self.replica().knows(region) || !self.coordinator.view.load().holds(region) {
+        if !self.core.replica().knows(region) || !self.core.coordinator.view.load().holds(region) {
             return Response::Refused(format!("this node does not own {region}"));
         }
         match self
+            .core
             .coordinator
             .syncs
             .sync_region(from, region, Work::Repair)

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
+use super::membership::Members;
+use super::shared::NodeCore;
+use super::watch::Liveness;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{Member, MemberState, Membership, Placement, Subject};
@@ -88,23 +91,47 @@ impl Transfer {
     }
 }
 
-impl Node {
+/// This node's part in changes of layout, and the transfers that they need.
+pub struct LayoutChanges {
+    core: Arc<NodeCore>,
+    liveness: Arc<Liveness>,
+    members: Arc<Members>,
+    transfer: Mutex<Transfer>,
+    /// Of which layout new owners pull their partitions, and since when.
+    pulling: Mutex<Option<(u64, Instant)>>,
+}
+
+impl LayoutChanges {
+    pub(super) fn new(
+        core: &Arc<NodeCore>,
+        liveness: &Arc<Liveness>,
+        members: &Arc<Members>,
+    ) -> Arc<LayoutChanges> {
+        Arc::new(LayoutChanges {
+            core: core.clone(),
+            liveness: liveness.clone(),
+            members: members.clone(),
+            transfer: Mutex::default(),
+            pulling: Mutex::default(),
+        })
+    }
+
     /// Takes part in changes of layout.
     pub(super) async fn layout_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             let pause = if self.go_on() { PAUSE } else { IDLE };
-            let _ = timeout(pause, self.layout_rung.notified()).await;
+            let _ = timeout(pause, self.core.layout_rung.notified()).await;
         }
     }
 
     /// Says how far this node has come, and does what follows. Whether a change is on its way.
     fn go_on(self: &Arc<Self>) -> bool {
-        let mut membership = self.membership.lock();
+        let mut membership = self.members.lock();
         self.note_pulling(&membership);
         let changing = membership.layouts.change().is_some();
         if !membership
             .members
-            .get(&self.me)
+            .get(&self.core.me)
             .is_some_and(Member::is_present)
         {
             return false;
@@ -113,10 +140,11 @@ impl Node {
         if membership.is_founding() {
             return false;
         }
-        let drained = changing && self.acts_by(&membership) && self.past_is_over();
+        let drained = changing && self.acts_by(&membership) && self.members.past_is_over();
         let before = membership.settled().version();
-        let news =
-            founded | membership.advance(self.me, drained) | self.see_to_itself(&mut membership);
+        let news = founded
+            | membership.advance(self.core.me, drained)
+            | self.see_to_itself(&mut membership);
         if !news {
             return changing;
         }
@@ -125,17 +153,17 @@ impl Node {
         }
         if !membership
             .members
-            .get(&self.me)
+            .get(&self.core.me)
             .is_some_and(Member::is_present)
         {
             self.part();
             return false;
         }
-        self.keep(&membership);
+        self.members.keep(&membership);
         drop(membership);
-        self.refresh(true);
+        self.members.refresh(true);
         self.spread();
-        self.layout_rung.notify_one();
+        self.core.layout_rung.notify_one();
         true
     }
 
@@ -143,7 +171,7 @@ impl Node {
     /// nothing until it has what it is to own. Whether it has become so now.
     pub(super) fn found(&self, membership: &mut Membership) -> bool {
         let founds =
-            membership.is_founding() && self.holds_data() && membership.present().count() > 1;
+            membership.is_founding() && self.core.holds_data() && membership.present().count() > 1;
         if founds {
             membership.settle_on(membership.settled());
         }
@@ -154,14 +182,18 @@ impl Node {
     /// anybody has heard of it leaves once more.
     fn part(self: &Arc<Self>) {
         let this = self.clone();
-        self.env.spawn(Box::pin(async move {
-            while !this.is_stopping() {
-                let others = this.others_live(this.me);
-                let told =
-                    join_all(others.into_iter().map(|peer| this.exchange_members(peer))).await;
+        self.core.env.spawn(Box::pin(async move {
+            while !this.core.is_stopping() {
+                let others = this.core.others_live(this.core.me);
+                let told = join_all(
+                    others
+                        .into_iter()
+                        .map(|peer| this.members.exchange_members(peer)),
+                )
+                .await;
                 if told.contains(&true) {
                     this.finish_commands().await;
-                    return this.dismiss(LEFT);
+                    return this.members.dismiss(LEFT);
                 }
                 sleep(PAUSE).await;
             }
@@ -170,41 +202,41 @@ impl Node {
 
     /// Waits for a moment in which no client's command is under way, but not for ever: they may come all the time.
     async fn finish_commands(&self) {
-        let end = Instant::now() + self.options.peer_timeout;
-        while self.coordinator.load.now().0 > 0 && Instant::now() < end {
+        let end = Instant::now() + self.core.options.peer_timeout;
+        while self.core.coordinator.load.now().0 > 0 && Instant::now() < end {
             sleep(LOOK).await;
         }
     }
 
     /// Whether this node is no member any more since it was told to leave, and did.
     pub fn has_left(&self) -> bool {
-        self.why_dismissed().is_some_and(|why| why == LEFT)
+        self.members.why_dismissed().is_some_and(|why| why == LEFT)
     }
 
     /// Whether the view is that of these members.
     fn acts_by(&self, membership: &Membership) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
     /// What nobody has to tell this node: to take its place when it has joined, to end when it has left, and to see to it
     /// that nobody counts on whoever was removed.
     fn see_to_itself(&self, membership: &mut Membership) -> bool {
-        if membership.layouts.change().is_some() || !self.is_ready() {
+        if membership.layouts.change().is_some() || !self.core.is_ready() {
             return false;
         }
-        let Some(own) = membership.members.get(&self.me).cloned() else {
+        let Some(own) = membership.members.get(&self.core.me).cloned() else {
             return false;
         };
         let latest = membership.latest();
-        let has_place = latest.member(self.me).is_some();
+        let has_place = latest.member(self.core.me).is_some();
         if membership.state_of(&own) == MemberState::Leaving && !has_place && self.holds_nothing() {
-            return membership.remove(self.me);
+            return membership.remove(self.core.me);
         }
         let mut news = false;
-        if own.state == MemberState::Up && !has_place && !membership.has_wish(self.me) {
+        if own.state == MemberState::Up && !has_place && !membership.has_wish(self.core.me) {
             membership.wish(
-                self.me,
+                self.core.me,
                 Some(Placement {
                     weight: own.weight,
                     zone: own.zone,
@@ -220,10 +252,13 @@ impl Node {
                 .is_some_and(|member| member.is_present())
         };
         // Whoever has not heard yet how this node is would find too few of the new owners.
-        let has_met = self.watch.now() >= self.options.failure_timeout / 4 && !self.sees_nobody();
-        let takes_place =
-            !has_place && !self.options.joins_staged && has_met && self.is_known_to_all();
-        let joins = |id: &NodeId| *id == self.me && takes_place;
+        let has_met = self.liveness.now() >= self.core.options.failure_timeout / 4
+            && !self.core.sees_nobody();
+        let takes_place = !has_place
+            && !self.core.options.joins_staged
+            && has_met
+            && self.liveness.is_known_to_all();
+        let joins = |id: &NodeId| *id == self.core.me && takes_place;
         let due =
             |subject: &Subject| matches!(subject, Subject::Member(id) if removed(id) || joins(id));
         let due: Vec<Subject> = staged.into_iter().filter(due).collect();
@@ -239,39 +274,40 @@ impl Node {
     /// Whether this node has given back all that it ever held.
     fn holds_nothing(&self) -> bool {
         let kept = self
+            .core
             .replica()
             .hint_stats()
             .values()
             .any(|kept| kept.count > 0);
-        !kept && self.replica().regions_outside(|_| false).is_empty()
+        !kept && self.core.replica().regions_outside(|_| false).is_empty()
     }
 
     /// Tells others what this node knows of the members: all, or as many as that in a large cluster, where pings do the rest.
     pub(super) fn spread(self: &Arc<Self>) {
-        for peer in self.some_live(self.me, TOLD_AT_ONCE) {
+        for peer in self.core.some_live(self.core.me, TOLD_AT_ONCE) {
             let this = self.clone();
-            self.env.spawn(Box::pin(async move {
-                this.exchange_members(peer).await;
+            self.core.env.spawn(Box::pin(async move {
+                this.members.exchange_members(peer).await;
             }));
         }
     }
 
     /// Pulls what this node is to own.
     pub(super) async fn transfer_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             let work = {
-                let membership = self.membership.lock();
-                let wanted = membership.to_pull(self.me);
+                let membership = self.members.lock();
+                let wanted = membership.to_pull(self.core.me);
                 // Nearly always there is nothing: no layout is made for that.
                 (!wanted.is_empty()).then(|| (membership.latest(), wanted))
             };
-            let trusted = self.replica().is_proven() && !self.replica().is_amnesiac();
+            let trusted = self.core.replica().is_proven() && !self.core.replica().is_amnesiac();
             let went_on = match work {
                 Some((next, wanted)) if trusted => self.pull_to_own(&next, wanted).await,
                 _ => false,
             };
             if !went_on {
-                let _ = timeout(PAUSE, self.transfer_rung.notified()).await;
+                let _ = timeout(PAUSE, self.core.transfer_rung.notified()).await;
             }
         }
     }
@@ -300,7 +336,10 @@ impl Node {
                     peers.entry(owners[at]).or_default().push(*partition);
                 }
                 let pulls = peers.iter().map(|(peer, some)| {
-                    self.coordinator.syncs.sync_with(*peer, some, Work::Repair)
+                    self.core
+                        .coordinator
+                        .syncs
+                        .sync_with(*peer, some, Work::Repair)
                 });
                 for pulled in join_all(pulls).await {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
@@ -325,21 +364,22 @@ impl Node {
 
     fn has_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) {
         let news = {
-            let mut membership = self.membership.lock();
+            let mut membership = self.members.lock();
             // Another one may have won meanwhile.
             let is_same = *membership.latest() == *next;
-            let news = is_same && !partitions.is_empty() && membership.hold(self.me, partitions);
+            let news =
+                is_same && !partitions.is_empty() && membership.hold(self.core.me, partitions);
             if news {
-                self.keep(&membership);
+                self.members.keep(&membership);
             }
             news
         };
         if news {
             metrics::TRANSFERRED_PARTITIONS.add(partitions.len() as u64);
             self.transfer.lock().partitions += partitions.len();
-            self.refresh(true);
+            self.members.refresh(true);
             self.spread();
-            self.layout_rung.notify_one();
+            self.core.layout_rung.notify_one();
         }
     }
 
@@ -379,7 +419,7 @@ impl Node {
     /// # Errors
     /// Why it cannot, in one line.
     pub fn suppose(&self, wish: &Wish) -> Result<(Membership, Vec<Subject>), String> {
-        let mut next = self.membership();
+        let mut next = self.members.membership();
         next.settle_on(next.settled());
         let subjects = self.note_wish(&mut next, wish)?;
         Ok((next, subjects))
@@ -415,7 +455,7 @@ impl Node {
 
     /// One that has just started may not have heard of a change that all others have begun.
     fn check_informed(&self) -> Result<(), String> {
-        if self.is_ready() {
+        if self.core.is_ready() {
             Ok(())
         } else {
             Err("this node has not caught up with the others yet".into())
@@ -424,7 +464,8 @@ impl Node {
 
     /// To one that has just started everybody looks dead.
     fn check_looked_around(&self) -> Result<(), String> {
-        let has_looked = self.is_ready() || self.watch.now() >= self.options.failure_timeout;
+        let has_looked =
+            self.core.is_ready() || self.liveness.now() >= self.core.options.failure_timeout;
         if has_looked {
             Ok(())
         } else {
@@ -438,17 +479,17 @@ impl Node {
         decide: impl FnOnce(&mut Membership) -> Result<T, String>,
     ) -> Result<T, String> {
         let decided = {
-            let mut membership = self.membership.lock();
+            let mut membership = self.members.lock();
             let mut next = membership.clone();
             let decided = decide(&mut next)?;
-            self.note_lives(&next, &membership);
-            self.keep(&next);
+            self.members.note_lives(&next, &membership);
+            self.members.keep(&next);
             *membership = next;
             decided
         };
-        self.refresh(true);
+        self.members.refresh(true);
         self.spread();
-        self.layout_rung.notify_one();
+        self.core.layout_rung.notify_one();
         Ok(decided)
     }
 
@@ -522,7 +563,7 @@ impl Node {
             .get(&id)
             .map(|member| member.name.clone())
             .unwrap_or_default();
-        if id == self.me || self.coordinator.view.load().is_live(id) {
+        if id == self.core.me || self.core.coordinator.view.load().is_live(id) {
             return Err(format!(
                 "node {name} ({id}) is live: have it leave, or stop it first"
             ));
@@ -561,8 +602,8 @@ impl Node {
 
     /// Whether this node is on its way out.
     pub fn is_leaving(&self) -> bool {
-        let membership = self.membership.lock();
-        let own = membership.members.get(&self.me);
+        let membership = self.members.lock();
+        let own = membership.members.get(&self.core.me);
         own.is_some_and(|own| membership.state_of(own) == MemberState::Leaving)
     }
 }

@@ -1,13 +1,13 @@
 //! What a node does by itself: a pause and a step each.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::Node;
+use super::shared::NodeCore;
 use crate::base::id::Region;
 use crate::env::blocking;
 use crate::model::Fault;
@@ -27,7 +27,21 @@ const TURNS_TO_FORGET: u32 = 10;
 /// Rows that one turn of a purge looks at: commands of that partition wait for it.
 const PURGE_BATCH: usize = 250;
 
-impl Node {
+/// The small periodic jobs: expiry, purging, checkpoints and the like.
+pub struct Chores {
+    core: Arc<NodeCore>,
+    /// Cleared by `DEBUG SET-ACTIVE-EXPIRE 0`.
+    reaping: AtomicBool,
+}
+
+impl Chores {
+    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<Chores> {
+        Arc::new(Chores {
+            core: core.clone(),
+            reaping: AtomicBool::new(true),
+        })
+    }
+
     /// Starts or stops deleting expired keys. Readers do not see them either way.
     pub fn set_reaping(&self, enabled: bool) {
         self.reaping.store(enabled, Ordering::Relaxed);
@@ -35,14 +49,15 @@ impl Node {
 
     pub(super) async fn reap_loop(self: Arc<Self>) {
         let mut turn = 0u32;
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
-            let takes = self.replica().takes(Intake::Removals);
+            let takes = self.core.replica().takes(Intake::Removals);
             if takes && self.reaping.load(Ordering::Relaxed) {
-                self.coordinator.reap(self.options.max_skew).await;
+                self.core.coordinator.reap(self.core.options.max_skew).await;
             }
             for region in self
+                .core
                 .replica()
                 .regions()
                 .filter(|_| takes)
@@ -61,20 +76,21 @@ impl Node {
 
     /// Takes rows that a clear has hidden out of the store, then lets the clear go.
     async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
-        let Some(ticket) = self.replica().hidden_until(region) else {
+        let Some(ticket) = self.core.replica().hidden_until(region) else {
             return Ok(());
         };
-        let committer = self.replica().committer().clone();
+        let committer = self.core.replica().committer().clone();
         let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
         committer.wait(ticket).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            self.coordinator
+            self.core
+                .coordinator
                 .throttle
                 .take_rows(Work::Repair, PURGE_BATCH, 0)
                 .await;
-            let replica = self.replica().clone();
-            let step = blocking(&*self.env, move || {
+            let replica = self.core.replica().clone();
+            let step = blocking(&*self.core.env, move || {
                 replica.purge(region, ticket, &row, PURGE_BATCH)
             })
             .await;
@@ -82,41 +98,45 @@ impl Node {
             from = step?;
         }
         committer.wait(committer.last()).await.map_err(stored)?;
-        self.replica().drop_clear(region)
+        self.core.replica().drop_clear(region)
     }
 
     /// Takes rows of collections that were ended by a clock out of the store; then, if it `forgets`, lets such clocks go of
     /// which every owner has all.
     async fn purge_keys(self: &Arc<Self>, region: Region, forgets: bool) -> Result<(), Fault> {
-        let ended = self.replica().ended(region);
+        let ended = self.core.replica().ended(region);
         for head in &ended {
             self.purge_key(region, head).await?;
         }
         if !ended.is_empty() && forgets {
-            self.coordinator.reconcile_counters(region, &ended).await?;
-            self.coordinator.forget_clears(region, &ended).await?;
+            self.core
+                .coordinator
+                .reconcile_counters(region, &ended)
+                .await?;
+            self.core.coordinator.forget_clears(region, &ended).await?;
         }
         Ok(())
     }
 
     async fn purge_key(self: &Arc<Self>, region: Region, head: &Bytes) -> Result<(), Fault> {
-        let Some(hidden) = self.replica().hidden_in(region, head)? else {
+        let Some(hidden) = self.core.replica().hidden_in(region, head)? else {
             return Ok(());
         };
-        let committer = self.replica().committer().clone();
+        let committer = self.core.replica().committer().clone();
         let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
         committer.wait(committer.last()).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            let (replica, head) = (self.replica().clone(), head.clone());
-            let step = blocking(&*self.env, move || {
+            let (replica, head) = (self.core.replica().clone(), head.clone());
+            let step = blocking(&*self.core.env, move || {
                 replica.purge_key(region, &head, &row, PURGE_BATCH)
             })
             .await;
             // What was not looked at may be there still.
             let Some(step) = step else { return Ok(()) };
             from = step?;
-            self.coordinator
+            self.core
+                .coordinator
                 .throttle
                 .take_rows(
                     Work::Repair,
@@ -127,40 +147,40 @@ impl Node {
         }
         // What was taken out must be out before nothing says any more that it was hidden.
         committer.wait(committer.last()).await.map_err(stored)?;
-        self.replica().purged_key(region, head, &hidden)
+        self.core.replica().purged_key(region, head, &hidden)
     }
 
     /// Decides on the pace of background work anew, several times a second.
     pub(super) async fn throttle_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             sleep(INTERVAL).await;
-            self.coordinator.throttle.step();
+            self.core.coordinator.throttle.step();
         }
     }
 
     pub(super) async fn queues_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             sleep(QUEUES_PAUSE).await;
-            self.coordinator.waiters.mend_queues().await;
+            self.core.coordinator.waiters.mend_queues().await;
         }
     }
 
     pub(super) async fn siblings_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             sleep(SIBLINGS_PAUSE).await;
-            self.coordinator.mend_siblings().await;
+            self.core.coordinator.mend_siblings().await;
         }
     }
 
     pub(super) async fn housekeeping_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         // A store that has failed is not tended any more: it will be opened again, or it ends.
-        while !self.is_stopping() && self.replica().check_sound().is_ok() {
+        while !self.core.is_stopping() && self.core.replica().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
-            self.coordinator.long_replies.forget_idle_replies();
-            let replica = self.replica().clone();
+            self.core.coordinator.long_replies.forget_idle_replies();
+            let replica = self.core.replica().clone();
             let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
-            let done = blocking(&*self.env, move || {
+            let done = blocking(&*self.core.env, move || {
                 replica.tend()?;
                 if tidy {
                     let _ = replica.checkpoint();

@@ -5,14 +5,17 @@
 //! A node without its directory gets the id of its name back if no node reaches that member.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::Node;
+use super::shared::NodeCore;
+use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
 use crate::cluster::view::{OwnershipEpoch, Standing};
 use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
@@ -26,7 +29,48 @@ pub const MEMBERSHIP_KEY: &[u8] = b"membership";
 /// How long one that was just admitted may take until it answers others.
 const ARRIVAL: Duration = Duration::from_secs(1);
 
-impl Node {
+/// The members as this node knows them. It alone stores them and swaps the view.
+pub struct Members {
+    core: Arc<NodeCore>,
+    liveness: Arc<Liveness>,
+    membership: Mutex<Membership>,
+    /// Digest of the membership, for pings.
+    digest: Mutex<Digest>,
+    /// There are others, some were live, and now none is.
+    lonely: AtomicBool,
+    /// The incarnation of the last life that its disk knows of.
+    last_life: AtomicU64,
+    /// Others know of a later life than its disk does.
+    outlived: AtomicBool,
+    /// Why this node is no member any more.
+    dismissed: OnceLock<String>,
+    /// Rung when it is none.
+    dismissal: Notify,
+    /// Former ownership epochs of which something may still be under way.
+    past: Mutex<Vec<Weak<OwnershipEpoch>>>,
+}
+
+impl Members {
+    pub(super) fn new(
+        core: &Arc<NodeCore>,
+        liveness: &Arc<Liveness>,
+        membership: Membership,
+        digest: Digest,
+    ) -> Arc<Members> {
+        Arc::new(Members {
+            core: core.clone(),
+            liveness: liveness.clone(),
+            membership: Mutex::new(membership),
+            digest: Mutex::new(digest),
+            lonely: AtomicBool::new(false),
+            last_life: AtomicU64::new(u64::MAX),
+            outlived: AtomicBool::new(false),
+            dismissed: OnceLock::new(),
+            dismissal: Notify::new(),
+            past: Mutex::default(),
+        })
+    }
+
     /// Stores the members as they were when the node was made.
     pub fn keep_membership(&self) {
         self.keep(&self.membership.lock());
@@ -35,7 +79,7 @@ impl Node {
     /// Takes over what another node knows of the members.
     pub fn learn(&self, theirs: &Membership) {
         // One that another has replaced would take that one for somebody else under its id.
-        if self.is_stopping() {
+        if self.core.is_stopping() {
             return;
         }
         let changed = {
@@ -43,7 +87,7 @@ impl Node {
             let before = mine.clone();
             let changed = mine.merge(theirs);
             if changed {
-                self.stand_for_itself(&mut mine, before.members.get(&self.me).cloned());
+                self.stand_for_itself(&mut mine, before.members.get(&self.core.me).cloned());
                 self.note_lives(&mine, &before);
                 self.keep_owners(&mut mine, &before);
                 self.note_refusal(&mine, &before);
@@ -53,14 +97,14 @@ impl Node {
         };
         if changed {
             self.refresh(true);
-            self.layout_rung.notify_one();
-            self.transfer_rung.notify_one();
+            self.core.layout_rung.notify_one();
+            self.core.transfer_rung.notify_one();
         }
     }
 
     /// What this node holds does not change hands because somebody came or went: only a change of layout does that.
     fn keep_owners(&self, members: &mut Membership, before: &Membership) {
-        if members.is_founding() && self.holds_data() {
+        if members.is_founding() && self.core.holds_data() {
             let settled = before.settled();
             if settled != members.settled() {
                 members.settle_on(settled);
@@ -88,7 +132,7 @@ impl Node {
 
     /// Of whoever has started anew since it was last heard, it is not known how it is.
     pub(super) fn note_lives(&self, members: &Membership, before: &Membership) {
-        let mut detector = self.watch.detector.lock();
+        let mut detector = self.liveness.detector();
         for (id, former) in &before.members {
             match members.members.get(id) {
                 Some(member) if !member.is_present() => detector.forget(*id),
@@ -103,11 +147,11 @@ impl Node {
     fn stand_for_itself(&self, members: &mut Membership, own: Option<Member>) {
         // One that has left by itself is about to end.
         let own = own.filter(Member::is_present);
-        let (Some(own), Some(said)) = (own, members.members.get_mut(&self.me)) else {
+        let (Some(own), Some(said)) = (own, members.members.get_mut(&self.core.me)) else {
             return;
         };
         if !said.is_present() {
-            self.dismiss(&removed(self.me));
+            self.dismiss(&removed(self.core.me));
         } else if said.incarnation > own.incarnation {
             let is_here =
                 said.peer_port == own.peer_port && (said.host == own.host || own.host.is_empty());
@@ -149,7 +193,7 @@ impl Node {
     fn is_outlived(&self) {
         if !self.outlived.swap(true, Ordering::Relaxed) {
             tracing::warn!("Others know of a later life of this node than its disk does");
-            self.catch_up_due.notify_one();
+            self.core.catch_up_due.notify_one();
         }
     }
 
@@ -208,9 +252,11 @@ impl Node {
             }
             let taken = format!("the name {} is taken by node {id}", newcomer.name);
             // One that has just started does not know who is there.
-            let knows = self.watch.now() >= self.options.failure_timeout;
-            let free =
-                id != self.me && joining && knows && !self.is_reached_by_anyone(id, u64::MAX).await;
+            let knows = self.liveness.now() >= self.core.options.failure_timeout;
+            let free = id != self.core.me
+                && joining
+                && knows
+                && !self.liveness.is_reached_by_anyone(id, u64::MAX).await;
             return if free {
                 Ok(Reception::Known(life))
             } else {
@@ -235,6 +281,7 @@ impl Node {
             newcomer.incarnation > member.incarnation && newcomer.peer_addr() != member.peer_addr();
         let there = moved
             && self
+                .liveness
                 .is_reached_by_anyone(member.id, member.incarnation)
                 .await;
         // Others may have told of its new place meanwhile.
@@ -258,11 +305,17 @@ impl Node {
     /// Whether some member has data, for all that is known: one that does not answer may, and may have been the only one that
     /// knew of it.
     async fn may_hold_data(&self) -> bool {
-        if self.holds_data() || !self.membership().is_founding() {
+        if self.core.holds_data() || !self.membership().is_founding() {
             return true;
         }
-        let told = join_all(self.others().into_iter().map(|peer| self.hear_from(peer))).await;
-        told.contains(&false) || self.holds_data() || !self.membership().is_founding()
+        let told = join_all(
+            self.core
+                .others()
+                .into_iter()
+                .map(|peer| self.hear_from(peer)),
+        )
+        .await;
+        told.contains(&false) || self.core.holds_data() || !self.membership().is_founding()
     }
 
     /// Whether a member tells what it knows: one that was admitted a moment ago is not there yet.
@@ -278,10 +331,10 @@ impl Node {
     /// Forms the opinion anew and swaps the view if it differs.
     pub(super) fn refresh(&self, members_changed: bool) {
         let membership = self.membership.lock();
-        let old = self.coordinator.view.load_full();
-        let own = self.health();
+        let old = self.core.coordinator.view.load_full();
+        let own = self.core.health();
         let opinion = {
-            let (detector, now) = (self.watch.detector.lock(), self.watch.now());
+            let (detector, now) = (self.liveness.detector(), self.liveness.now());
             let ids = || membership.present().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {
@@ -303,7 +356,7 @@ impl Node {
                 via: None,
             };
             ids()
-                .map(|id| (id, if id == self.me { own } else { of(id) }))
+                .map(|id| (id, if id == self.core.me { own } else { of(id) }))
                 .collect::<BTreeMap<_, _>>()
         };
         let same = |standing: &Standing| {
@@ -315,7 +368,7 @@ impl Node {
         if !members_changed && old.nodes.values().all(same) {
             return;
         }
-        let nodes = standings(&membership, self.me, own, |id| {
+        let nodes = standings(&membership, self.core.me, own, |id| {
             opinion.get(&id).copied().unwrap_or_default()
         });
         let epoch = if members_changed {
@@ -326,7 +379,7 @@ impl Node {
         if !Arc::ptr_eq(&epoch, &old.epoch) {
             self.past.lock().push(Arc::downgrade(&old.epoch));
         }
-        let view = ClusterView::new(self.me, epoch, nodes);
+        let view = ClusterView::new(self.core.me, epoch, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
         let serves = |view: &ClusterView, id| {
@@ -340,15 +393,15 @@ impl Node {
             .any(|id| serves(&old, id) && !serves(&view, id));
         self.revoke_authority(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
-        self.coordinator.swap(view);
+        self.core.coordinator.swap(view);
         if is_missed {
             // Others may go on sending this node what is for the one that it does not reach.
-            self.watch.hurry();
+            self.liveness.hurry();
         }
         if moved {
-            self.coordinator.slots_moved.notify_one();
+            self.core.coordinator.slots_moved.notify_one();
         }
-        self.coordinator.waiters.queues().note_move();
+        self.core.coordinator.waiters.queues().note_move();
     }
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
@@ -364,8 +417,8 @@ impl Node {
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && life(new, id) != life(old, id));
-        came_up.for_each(|id| self.coordinator.terms.doubt_grants_of(*id, &new.ring));
-        let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.me);
+        came_up.for_each(|id| self.core.coordinator.terms.doubt_grants_of(*id, &new.ring));
+        let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
         // Whoever comes up sees the others one by one, and each may coordinate until the next is seen.
         let changes_hands =
             |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
@@ -375,11 +428,12 @@ impl Node {
             .iter()
             .filter(changes_hands)
             .filter_map(|at| Some((at, new.coordinator(at)?)));
-        self.coordinator
+        self.core
+            .coordinator
             .terms
-            .hand_over(left.filter(|(_, next)| *next != self.me));
+            .hand_over(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.ring.partitions().iter() {
-            let mine = new.coordinator(partition) == Some(self.me);
+            let mine = new.coordinator(partition) == Some(self.core.me);
             // Who becomes an owner by a change of layout holds all that the others do.
             let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
@@ -388,6 +442,7 @@ impl Node {
             let gains = || {
                 changing
                     && self
+                        .core
                         .coordinator
                         .terms
                         .kinds(new, partition)
@@ -395,12 +450,12 @@ impl Node {
                         .any(gained)
             };
             if moved && !new.is_alone() {
-                self.coordinator.terms.set_caught_up(partition, false);
+                self.core.coordinator.terms.set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.coordinator.terms.revoke_authority(partition);
+                self.core.coordinator.terms.revoke_authority(partition);
             }
         }
-        self.catch_up_due.notify_one();
+        self.core.catch_up_due.notify_one();
     }
 
     fn log_changes(&self, old: &ClusterView, new: &ClusterView) {
@@ -432,15 +487,18 @@ impl Node {
 
     pub(super) fn keep(&self, membership: &Membership) {
         let change = Change::put(Space::Node, MEMBERSHIP_KEY, membership.encode());
-        if let Err(error) = self.replica().committer().submit([change], &[]) {
+        if let Err(error) = self.core.replica().committer().submit([change], &[]) {
             tracing::warn!("the membership could not be stored: {error}");
         }
     }
 
     /// Tells a peer what this node knows of the members, and learns what it knows. Whether it has heard.
     pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
-        let call = self.env.call(peer, &Request::Members(self.membership()));
-        let Ok(Ok(Response::Members(theirs))) = timeout(self.options.peer_timeout, call).await
+        let call = self
+            .core
+            .env
+            .call(peer, &Request::Members(self.membership()));
+        let Ok(Ok(Response::Members(theirs))) = timeout(self.core.options.peer_timeout, call).await
         else {
             return false;
         };
@@ -460,7 +518,7 @@ impl Node {
 
     /// This node's own description.
     pub fn member(&self) -> Option<Member> {
-        self.membership.lock().members.get(&self.me).cloned()
+        self.membership.lock().members.get(&self.core.me).cloned()
     }
 
     /// The members as this node knows them.
@@ -473,6 +531,16 @@ impl Node {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
         past.is_empty()
+    }
+
+    /// Locks the membership. After a change the caller must `keep` it, unlock, and `refresh`.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Membership> {
+        self.membership.lock()
+    }
+
+    /// Whether peers have named a later life of this node than its disk knows, since the last call.
+    pub(super) fn take_outlived(&self) -> bool {
+        self.outlived.swap(false, Ordering::Relaxed)
     }
 }
 

@@ -6,6 +6,7 @@ mod answer;
 mod backup;
 mod catch_up;
 mod current;
+mod delegates;
 mod describe;
 mod gossip;
 mod handoff;
@@ -18,30 +19,29 @@ mod shared;
 mod verify;
 mod watch;
 
-use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::{BackupStage, BackupStatus, LastBackup, Listing};
+pub use self::backup::{BackupStage, BackupStatus, Backups, LastBackup, Listing};
+pub use self::catch_up::CatchUp;
 pub use self::current::CurrentNode;
 pub use self::describe::Describes;
-pub use self::layout::{Transfer, Wish};
-pub use self::membership::{MEMBERSHIP_KEY, Reception};
-
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+pub use self::gossip::Gossip;
+pub use self::handoff::Handoff;
+pub use self::layout::{LayoutChanges, Transfer, Wish};
+pub use self::loops::Chores;
+pub use self::membership::{MEMBERSHIP_KEY, Members, Reception};
+pub use self::shared::NodeCore;
+pub use self::watch::Liveness;
 
 use self::missed_updates::MissedUpdates;
-use self::resign::Resignation;
-use self::verify::Verified;
-pub use self::verify::{SyncStatus, Unverified};
+pub use self::verify::{SyncSchedule, SyncStatus, Unverified};
 use self::watch::{Watch, Watched};
 use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{ClusterView, Digest, Health, Membership};
+use crate::cluster::{ClusterView, Health, Member, Membership};
 use crate::config::StrictDatabases;
 use crate::env::Env;
 use crate::replica::Replica;
@@ -92,55 +92,37 @@ impl Default for NodeOptions {
     }
 }
 
-/// A node.
+/// A node: its parts, and the answers to its peers. It dereferences to the core that they share.
 pub struct Node {
-    /// This node's id.
-    pub me: NodeId,
-    /// What it coordinates with.
-    pub coordinator: Arc<Coordinator>,
-    env: Arc<dyn Env>,
-    options: NodeOptions,
-    membership: Mutex<Membership>,
-    /// Digest of the membership, for pings.
-    digest: Mutex<Digest>,
-    watch: Arc<Watch>,
-    /// Members with the same members and another layout.
-    disputed: Mutex<BTreeSet<NodeId>>,
-    /// There are others, some were live, and now none is.
-    lonely: AtomicBool,
-    /// The incarnation of the last life that its disk knows of.
-    last_life: AtomicU64,
-    /// Others know of a later life than its disk does.
-    outlived: AtomicBool,
-    verified: Verified,
-    /// What is being done with backups.
-    backup: Mutex<BackupStatus>,
-    /// Read from the store when it is first needed.
-    last_backup: OnceLock<Mutex<LastBackup>>,
-    listing: Mutex<Listing>,
+    core: Arc<NodeCore>,
+    /// Failure detection.
+    pub liveness: Arc<Liveness>,
+    /// Membership and views.
+    pub members: Arc<Members>,
+    /// Pings.
+    pub gossip: Arc<Gossip>,
+    /// Changes of layout.
+    pub layout: Arc<LayoutChanges>,
+    /// The anti-entropy schedule.
+    pub sync_schedule: Arc<SyncSchedule>,
+    /// Catch-up after a start, a takeover or amnesia.
+    pub catch_up: Arc<CatchUp>,
+    /// Hinted handoff.
+    pub handoff: Arc<Handoff>,
+    /// Backups and restores.
+    pub backups: Arc<Backups>,
+    /// Small periodic jobs.
+    pub chores: Arc<Chores>,
     missed_updates: MissedUpdates,
-    /// Why this node is no member any more.
-    dismissed: OnceLock<String>,
-    /// Rung when it is none.
-    dismissal: Notify,
-    /// It holds what its partitions' owners should, and may coordinate.
-    ready: AtomicBool,
-    /// Rung when there may be something to catch up on.
-    catch_up_due: Notify,
-    /// Former ownership epochs of which something may still be under way.
-    past: Mutex<Vec<Weak<OwnershipEpoch>>>,
-    /// Rung when a change of layout may go on.
-    layout_rung: Notify,
-    /// Rung when there may be something to pull for it.
-    transfer_rung: Notify,
-    transfer: Mutex<Transfer>,
-    /// Of which layout new owners pull their partitions, and since when.
-    pulling: Mutex<Option<(u64, Instant)>>,
-    resignation: Resignation,
     described_by: OnceLock<Weak<dyn Describes>>,
-    /// Cleared by `DEBUG SET-ACTIVE-EXPIRE 0`.
-    reaping: AtomicBool,
-    stopping: AtomicBool,
+}
+
+impl Deref for Node {
+    type Target = NodeCore;
+
+    fn deref(&self) -> &NodeCore {
+        &self.core
+    }
 }
 
 impl Node {
@@ -197,53 +179,63 @@ impl Node {
                     .set_authoritative(at, coordinator.replica.term(at))
             });
         }
+        let core = NodeCore::new(me, coordinator, env, options, alone);
+        let liveness = Liveness::new(&core, &watch);
+        let members = Members::new(&core, &liveness, membership, digest);
+        Node::assemble(core, liveness, members)
+    }
+
+    /// Makes the remaining parts. Each knows only the parts that it is given here.
+    fn assemble(core: Arc<NodeCore>, liveness: Arc<Liveness>, members: Arc<Members>) -> Arc<Node> {
+        let gossip = Gossip::new(&core, &liveness, &members);
+        let sync_schedule = SyncSchedule::new(&core);
+        let handoff = Handoff::new(&core);
         Arc::new(Node {
-            me,
-            coordinator: Arc::new(coordinator),
-            env,
-            options,
-            digest: Mutex::new(digest),
-            membership: Mutex::new(membership),
-            watch,
-            disputed: Mutex::default(),
-            lonely: AtomicBool::new(false),
-            last_life: AtomicU64::new(u64::MAX),
-            outlived: AtomicBool::new(false),
-            verified: Verified::new(),
-            backup: Mutex::default(),
-            last_backup: OnceLock::new(),
-            listing: Mutex::default(),
+            layout: LayoutChanges::new(&core, &liveness, &members),
+            catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
+            backups: Backups::new(&core, &members, &handoff),
+            chores: Chores::new(&core),
             missed_updates: MissedUpdates::new(),
-            dismissed: OnceLock::new(),
-            dismissal: Notify::new(),
-            ready: AtomicBool::new(alone),
-            catch_up_due: Notify::new(),
-            past: Mutex::default(),
-            layout_rung: Notify::new(),
-            transfer_rung: Notify::new(),
-            transfer: Mutex::default(),
-            pulling: Mutex::default(),
-            resignation: Resignation::default(),
             described_by: OnceLock::new(),
-            reaping: AtomicBool::new(true),
-            stopping: AtomicBool::new(false),
+            core,
+            liveness,
+            members,
+            gossip,
+            sync_schedule,
+            handoff,
         })
     }
 
     /// Begins what the node does by itself: pings, syncs, reaping, housekeeping.
     pub fn start(self: &Arc<Self>) {
-        self.env.spawn(Box::pin(self.clone().throttle_loop()));
-        self.env.spawn(Box::pin(self.clone().ping_loop()));
-        self.env.spawn(Box::pin(self.clone().catch_up_loop()));
-        self.env.spawn(Box::pin(self.clone().sync_loop()));
-        self.env.spawn(Box::pin(self.clone().layout_loop()));
-        self.env.spawn(Box::pin(self.clone().transfer_loop()));
-        self.env.spawn(Box::pin(self.clone().hint_loop()));
-        self.env.spawn(Box::pin(self.clone().give_back_loop()));
-        self.env.spawn(Box::pin(self.clone().reap_loop()));
-        self.env.spawn(Box::pin(self.clone().housekeeping_loop()));
-        self.env.spawn(Box::pin(self.clone().queues_loop()));
-        self.env.spawn(Box::pin(self.clone().siblings_loop()));
+        self.spawn(self.chores.clone().throttle_loop());
+        self.spawn(self.gossip.clone().ping_loop());
+        self.spawn(self.catch_up.clone().catch_up_loop());
+        self.spawn(self.sync_schedule.clone().sync_loop());
+        self.spawn(self.layout.clone().layout_loop());
+        self.spawn(self.layout.clone().transfer_loop());
+        self.spawn(self.handoff.clone().hint_loop());
+        let backups = self.backups.clone();
+        let is_restoring = move || backups.is_restoring();
+        self.spawn(self.handoff.clone().give_back_loop(is_restoring));
+        self.spawn(self.chores.clone().reap_loop());
+        self.spawn(self.chores.clone().housekeeping_loop());
+        self.spawn(self.chores.clone().queues_loop());
+        self.spawn(self.chores.clone().siblings_loop());
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.env.spawn(Box::pin(task));
+    }
+
+    /// This node's own description.
+    pub fn member(&self) -> Option<Member> {
+        self.members.member()
+    }
+
+    /// The members as this node knows them.
+    pub fn membership(&self) -> Membership {
+        self.members.membership()
     }
 }
 

@@ -35,7 +35,7 @@ impl Node {
     /// Has others coordinate in its place, as far as they can; what is asked here from now on is sent on to them.
     pub async fn resign(self: &Arc<Self>) {
         self.resignation.given.store(true, Ordering::Relaxed);
-        self.ping_all().await;
+        self.gossip.ping_all().await;
     }
 
     /// Waits until the others send it no commands any more, and have the answers to those that they had sent.

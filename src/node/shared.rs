@@ -1,14 +1,65 @@
 //! What all parts of a node share: its id, environment, options, coordinator and readiness.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{Node, NodeOptions};
+use tokio::sync::Notify;
+
+use super::NodeOptions;
+use super::resign::Resignation;
 use crate::base::id::NodeId;
 use crate::cluster::Health;
+use crate::env::Env;
 use crate::replica::{Intake, Replica};
+use crate::replication::Coordinator;
 
-impl Node {
+/// The state that every part of a node may use, and the signals by which they wake each other.
+pub struct NodeCore {
+    /// This node's id.
+    pub me: NodeId,
+    /// What it coordinates with.
+    pub coordinator: Arc<Coordinator>,
+    pub(super) env: Arc<dyn Env>,
+    pub(super) options: NodeOptions,
+    /// Rung when there may be something to catch up on.
+    pub(super) catch_up_due: Notify,
+    /// Rung when a change of layout may go on.
+    pub(super) layout_rung: Notify,
+    /// Rung when there may be something to pull for it.
+    pub(super) transfer_rung: Notify,
+    pub(super) resignation: Resignation,
+    /// It holds what its partitions' owners should, and may coordinate.
+    ready: AtomicBool,
+    stopping: AtomicBool,
+}
+
+impl NodeCore {
+    pub(super) fn new(
+        me: NodeId,
+        coordinator: Coordinator,
+        env: Arc<dyn Env>,
+        options: NodeOptions,
+        ready: bool,
+    ) -> Arc<NodeCore> {
+        Arc::new(NodeCore {
+            me,
+            coordinator: Arc::new(coordinator),
+            env,
+            options,
+            catch_up_due: Notify::new(),
+            layout_rung: Notify::new(),
+            transfer_rung: Notify::new(),
+            resignation: Resignation::default(),
+            ready: AtomicBool::new(ready),
+            stopping: AtomicBool::new(false),
+        })
+    }
+
+    /// Records whether this node has caught up, and returns the previous value.
+    pub(super) fn set_ready(&self, ready: bool) -> bool {
+        self.ready.swap(ready, Ordering::Relaxed)
+    }
+
     /// Ends the loops at their next turn.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::Node;
+use super::shared::NodeCore;
 use crate::base::id::{NodeId, Partition};
 use crate::replication::repair::throttle::Work;
 
@@ -23,7 +23,7 @@ const AT_ONCE: usize = 32;
 type Pair = (Partition, NodeId);
 
 /// When pairs were verified.
-pub(super) struct Verified {
+struct Verified {
     began: Instant,
     state: Mutex<State>,
     rung: Notify,
@@ -99,13 +99,27 @@ impl Verified {
     }
 }
 
-impl Node {
+/// Schedules the comparisons of partitions with their other owners.
+pub struct SyncSchedule {
+    core: Arc<NodeCore>,
+    verified: Verified,
+}
+
+impl SyncSchedule {
+    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<SyncSchedule> {
+        Arc::new(SyncSchedule {
+            core: core.clone(),
+            verified: Verified::new(),
+        })
+    }
+
     /// Compares every partition with every live co-owner, whatever was verified longest ago first.
     pub(super) async fn sync_loop(self: Arc<Self>) {
-        while !self.is_stopping() {
-            let pause = self.options.sync_interval / STEPS;
-            let jitter =
-                Duration::from_millis(self.env.random() % (pause.as_millis() as u64 / 2).max(1));
+        while !self.core.is_stopping() {
+            let pause = self.core.options.sync_interval / STEPS;
+            let jitter = Duration::from_millis(
+                self.core.env.random() % (pause.as_millis() as u64 / 2).max(1),
+            );
             let _ = timeout(pause + jitter, self.verified.rung.notified()).await;
             let mut away = BTreeSet::new();
             for (peer, partitions) in self.due() {
@@ -118,9 +132,9 @@ impl Node {
 
     /// What is to be compared now, in order: with whom, and what.
     fn due(&self) -> Vec<(NodeId, Vec<Partition>)> {
-        let after = self.options.sync_interval - self.options.sync_interval / STEPS;
+        let after = self.core.options.sync_interval - self.core.options.sync_interval / STEPS;
         let wanted = self.verified.state.lock().wanted.clone();
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let mut due = self.sync_pairs();
         due.retain(|pair| {
             view.is_live(pair.peer)
@@ -146,6 +160,7 @@ impl Node {
     async fn compare(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
         self.verified.state.lock().running = Some((peer, partitions.len()));
         let pulled = self
+            .core
             .coordinator
             .syncs
             .sync_with(peer, partitions, Work::Repair)
@@ -165,7 +180,7 @@ impl Node {
 
     /// Every pair of a partition of this node and another owner of it.
     pub fn sync_pairs(&self) -> Vec<Unverified> {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let mine = view
             .ring
             .partitions()
@@ -175,7 +190,7 @@ impl Node {
             view.ring
                 .owners(partition)
                 .iter()
-                .filter(|owner| **owner != self.me)
+                .filter(|owner| **owner != self.core.me)
         };
         mine.flat_map(|partition| {
             others(partition).map(move |peer| self.verified.of((partition, *peer)))
@@ -185,8 +200,8 @@ impl Node {
 
     /// How comparing gets on.
     pub fn sync_status(&self) -> SyncStatus {
-        let period = self.options.sync_interval;
-        let (pairs, view) = (self.sync_pairs(), self.coordinator.view.load());
+        let period = self.core.options.sync_interval;
+        let (pairs, view) = (self.sync_pairs(), self.core.coordinator.view.load());
         let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| {
             pairs.max_by_key(|pair| pair.age).copied()
         };

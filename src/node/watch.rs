@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
+use super::shared::NodeCore;
 use crate::base::id::NodeId;
 use crate::cluster::{Detector, Doubt, Opinion};
 use crate::env::{CallError, Env};
@@ -20,10 +20,10 @@ const WITNESSES: usize = 3;
 
 /// Opinions, and the clock that they count in.
 pub(super) struct Watch {
-    pub detector: Mutex<Detector>,
+    detector: Mutex<Detector>,
     started: Instant,
     /// Rung when there is new evidence.
-    pub rung: Notify,
+    rung: Notify,
 }
 
 impl Watch {
@@ -36,25 +36,15 @@ impl Watch {
     }
 
     /// Time since the node was made.
-    pub fn now(&self) -> Duration {
+    fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
     /// There is evidence against a peer: it is looked at now.
-    pub fn doubt(&self, peer: NodeId, doubt: Doubt) {
+    fn doubt(&self, peer: NodeId, doubt: Doubt) {
         if self.detector.lock().doubted(peer, self.now(), doubt) {
             self.rung.notify_one();
         }
-    }
-
-    /// There is something that all others have to hear now.
-    pub fn hurry(&self) {
-        self.detector.lock().hurry();
-        self.rung.notify_one();
-    }
-
-    pub fn is_live(&self, peer: NodeId) -> bool {
-        self.detector.lock().is_live(peer, self.now())
     }
 }
 
@@ -147,17 +137,30 @@ impl Env for Watched {
     }
 }
 
-impl Node {
+/// This node's opinion of which peers are live, and its probes of silent ones.
+pub struct Liveness {
+    core: Arc<NodeCore>,
+    watch: Arc<Watch>,
+}
+
+impl Liveness {
+    pub(super) fn new(core: &Arc<NodeCore>, watch: &Arc<Watch>) -> Arc<Liveness> {
+        Arc::new(Liveness {
+            core: core.clone(),
+            watch: watch.clone(),
+        })
+    }
+
     /// Asks a few others when they last heard of a member that is silent. What they say is for people.
     pub(super) async fn probe_some(self: Arc<Self>, about: NodeId) {
-        self.probe(about, u64::MAX, self.some_live(about, WITNESSES))
+        self.probe(about, u64::MAX, self.core.some_live(about, WITNESSES))
             .await;
     }
 
     /// Whether any of those who are live here reaches a member, or it reaches this node: in a life no later than `life`.
     pub(super) async fn is_reached_by_anyone(&self, about: NodeId, life: u64) -> bool {
         let began = self.watch.now();
-        if self.watch.is_live(about) || self.probe(about, life, self.others_live(about)).await {
+        if self.is_live(about) || self.probe(about, life, self.core.others_live(about)).await {
             return true;
         }
         // It reached this node a moment ago, and may have ended since: one that lives asks again before that is forgotten.
@@ -170,7 +173,7 @@ impl Node {
             if self.watch.detector.lock().has_asked_since(about, began) {
                 return true;
             }
-            sleep(self.options.failure_timeout / 16).await;
+            sleep(self.core.options.failure_timeout / 16).await;
         }
         false
     }
@@ -179,9 +182,10 @@ impl Node {
     async fn probe(&self, about: NodeId, life: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
             let call = self
+                .core
                 .env
                 .call(witness, &Request::Probe { node: about, life });
-            let Ok(Ok(Response::Heard(ago))) = timeout(self.options.peer_timeout, call).await
+            let Ok(Ok(Response::Heard(ago))) = timeout(self.core.options.peer_timeout, call).await
             else {
                 return false;
             };
@@ -190,7 +194,7 @@ impl Node {
                 .detector
                 .lock()
                 .testified(about, witness, self.watch.now(), ago);
-            ago.is_some_and(|ago| ago <= self.options.failure_timeout)
+            ago.is_some_and(|ago| ago <= self.core.options.failure_timeout)
         });
         join_all(asked).await.into_iter().any(|reached| reached)
     }
@@ -198,7 +202,8 @@ impl Node {
     /// What is believed of each other member, and why.
     pub fn opinions(&self) -> Vec<(NodeId, Opinion)> {
         let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others()
+        self.core
+            .others()
             .into_iter()
             .map(|id| (id, detector.opinion(id, now)))
             .collect()
@@ -206,9 +211,10 @@ impl Node {
 
     /// Whether all members that are live, as far as this node knows, take this node for live as well.
     pub fn is_known_to_all(&self) -> bool {
-        let view = self.coordinator.view.load();
+        let view = self.core.coordinator.view.load();
         let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others()
+        self.core
+            .others()
             .into_iter()
             .all(|id| !view.is_live(id) || detector.has_asked(id, now))
     }
@@ -217,8 +223,39 @@ impl Node {
     /// them all.
     pub(super) fn is_looking_around(&self) -> bool {
         let (detector, now) = (self.watch.detector.lock(), self.watch.now());
-        self.others()
+        self.core
+            .others()
             .into_iter()
             .any(|id| detector.is_unknown(id, now))
+    }
+
+    /// There is something that all others have to hear now.
+    pub(super) fn hurry(&self) {
+        self.watch.detector.lock().hurry();
+        self.watch.rung.notify_one();
+    }
+
+    /// Locks the failure detector, whose times are those of [`Liveness::now`].
+    pub(super) fn detector(&self) -> MutexGuard<'_, Detector> {
+        self.watch.detector.lock()
+    }
+
+    /// Time since the node was made.
+    pub(super) fn now(&self) -> Duration {
+        self.watch.now()
+    }
+
+    /// Records evidence against a peer.
+    pub(super) fn doubt(&self, peer: NodeId, doubt: Doubt) {
+        self.watch.doubt(peer, doubt);
+    }
+
+    pub(super) fn is_live(&self, peer: NodeId) -> bool {
+        self.detector().is_live(peer, self.now())
+    }
+
+    /// Waits for new evidence, at most for `wait`.
+    pub(super) async fn await_evidence(&self, wait: Duration) {
+        let _ = timeout(wait, self.watch.rung.notified()).await;
     }
 }

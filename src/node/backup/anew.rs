@@ -12,9 +12,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
-use super::super::Node;
 use super::frame::Frame;
-use super::{Site, read_frame};
+use super::{Backups, Site, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
 use crate::cluster::OUTLOOKS;
@@ -69,7 +68,7 @@ enum Source {
     Ended,
 }
 
-impl Node {
+impl Backups {
     /// Writes anew the missing keys of a backup that lies in the nodes' own directories.
     pub(super) async fn write_keys_of(self: &Arc<Self>, name: &str) -> Result<(), String> {
         self.write_keys(name, self.files_everywhere(name).await?)
@@ -133,18 +132,19 @@ impl Node {
             // Functions are not deleted by what deletes keys.
             return Ok(());
         }
-        if u16::from(db.0) >= self.options.databases {
+        if u16::from(db.0) >= self.core.options.databases {
             return Err(format!(
                 "it has a database {} and this node has none: raise databases",
                 db.0
             ));
         }
         let count = rows.len();
-        self.coordinator
+        self.core
+            .coordinator
             .throttle
             .take_rows(Work::Repair, count, 0)
             .await;
-        if self.coordinator.write_anew(db, rows).await? {
+        if self.core.coordinator.write_anew(db, rows).await? {
             self.backup.lock().rows += count as u64;
         }
         Ok(())
@@ -152,10 +152,10 @@ impl Node {
 
     /// Looks for the files of a backup at all nodes. Those that are away must be too few to have what no other has.
     async fn files_everywhere(&self, name: &str) -> Result<Vec<FileOf>, String> {
-        let view = self.coordinator.view.load_full();
+        let view = self.core.coordinator.view.load_full();
         let (mut files, mut away) = (Vec::new(), Vec::new());
         for (node, standing) in &view.nodes {
-            if *node != self.me && !(standing.live && view.can(*node, OUTLOOKS)) {
+            if *node != self.core.me && !(standing.live && view.can(*node, OUTLOOKS)) {
                 away.push(standing.member.name.clone());
                 continue;
             }
@@ -174,7 +174,7 @@ impl Node {
         if files.is_empty() {
             return Err(format!("there is no backup {name}"));
         }
-        if away.len() >= usize::from(self.options.write_quorum) {
+        if away.len() >= usize::from(self.core.options.write_quorum) {
             let away = away.join(" and ");
             return Err(format!(
                 "a part of it may lie at {away}, which cannot be asked for it: start what is down, bring what is older to this \
@@ -222,8 +222,8 @@ impl Node {
         number: u32,
         place: FramePosition,
     ) -> Result<Option<(Bytes, FramePosition)>, String> {
-        if node == self.me {
-            let directory = self.options.backups.join(name);
+        if node == self.core.me {
+            let directory = self.core.options.backups.join(name);
             return self
                 .off(move || read_frame(&directory, number, place))
                 .await;
@@ -235,7 +235,7 @@ impl Node {
         };
         let mut why = String::new();
         for _ in 0..TRIES {
-            why = match timeout(TIMEOUT, self.env.call(node, &request)).await {
+            why = match timeout(TIMEOUT, self.core.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
                 Ok(Ok(Response::Refused(why))) => {
                     return Err(format!("{node} cannot read its file: {why}"));
@@ -254,9 +254,9 @@ impl Node {
 
 impl Files {
     /// All rows of the next key; empty at the end.
-    async fn next_key(&mut self, node: &Node, name: &str) -> Result<LeafRows, String> {
+    async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, String> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
-        while let Some((row, cell)) = self.next(node, name).await? {
+        while let Some((row, cell)) = self.next(backups, name).await? {
             if rows
                 .first()
                 .is_some_and(|(first, _)| RowKey::head_of(first) != RowKey::head_of(&row))
@@ -270,10 +270,14 @@ impl Files {
     }
 
     /// The next row, as all files together have it.
-    async fn next(&mut self, node: &Node, name: &str) -> Result<Option<(Bytes, Cell)>, String> {
+    async fn next(
+        &mut self,
+        backups: &Backups,
+        name: &str,
+    ) -> Result<Option<(Bytes, Cell)>, String> {
         loop {
             for file in &mut self.files {
-                file.fill(node, name, (&mut self.partitions, self.region))
+                file.fill(backups, name, (&mut self.partitions, self.region))
                     .await?;
             }
             let Some(row) = self
@@ -327,12 +331,12 @@ impl FileOf {
     /// Reads on until there is a row of the region, or it has ended.
     async fn fill(
         &mut self,
-        node: &Node,
+        backups: &Backups,
         name: &str,
         (partitions, region): (&mut Option<Partitions>, Option<Region>),
     ) -> Result<(), String> {
         while self.rows.is_empty() && self.ahead.is_none() {
-            match node.read_on(name, self).await? {
+            match backups.read_on(name, self).await? {
                 None => return Ok(()),
                 Some(Frame::Origin {
                     partitions: theirs, ..

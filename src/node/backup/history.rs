@@ -11,9 +11,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::super::Node;
 use super::frame::Frame;
-use super::{BackupStage, Site};
+use super::{BackupStage, Backups, Site};
 use crate::base::id::{Partition, Region};
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
@@ -27,7 +26,7 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions that are pulled side by side.
 const SIDE_BY_SIDE: usize = 8;
 
-impl Node {
+impl Backups {
     /// Takes in a file; answers which regions it was about.
     pub(super) async fn read_backup(
         self: &Arc<Self>,
@@ -49,7 +48,7 @@ impl Node {
                 Frame::Region(region, known) => {
                     self.close_restored(open.take()).await?;
                     // Rows that other files brought are looked for in the store.
-                    let committer = self.replica().committer();
+                    let committer = self.core.replica().committer();
                     committer
                         .wait(committer.last())
                         .await
@@ -70,7 +69,7 @@ impl Node {
     }
 
     fn check_origin(&self, partitions: Partitions) -> Result<(), String> {
-        let mine = self.replica().partitions();
+        let mine = self.core.replica().partitions();
         if partitions.count() > mine.count() {
             return Err(format!(
                 "it was made with {} partitions and this cluster has {}: found one with as many or more",
@@ -88,7 +87,7 @@ impl Node {
         region: Region,
         known: Snapshot,
     ) -> Result<Restored, String> {
-        let replica = self.replica();
+        let replica = self.core.replica();
         let finer = replica.partitions().count() / theirs.count();
         let first = region.partition.0.saturating_mul(finer);
         let regions = (first..first + finer).map(|at| Region {
@@ -116,11 +115,12 @@ impl Node {
 
     async fn restore_rows(&self, restored: &mut Restored, rows: LeafRows) -> Result<(), String> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
-        self.coordinator
+        self.core
+            .coordinator
             .throttle
             .take_rows(Work::Repair, rows.len(), bytes)
             .await;
-        let partitions = self.replica().partitions();
+        let partitions = self.core.replica().partitions();
         let mut by_region: BTreeMap<Region, LeafRows> = BTreeMap::new();
         let count = rows.len() as u64;
         for (row, cell) in rows {
@@ -143,7 +143,7 @@ impl Node {
         for (region, rows) in by_region {
             self.restore_page(restored, region, rows).await?;
         }
-        self.replica().keep_up().await;
+        self.core.replica().keep_up().await;
         self.backup.lock().rows += count;
         Ok(())
     }
@@ -155,7 +155,7 @@ impl Node {
         region: Region,
         rows: LeafRows,
     ) -> Result<(), String> {
-        let (replica, known) = (self.replica().clone(), restored.known.clone());
+        let (replica, known) = (self.core.replica().clone(), restored.known.clone());
         let from = restored.reached.remove(&region).unwrap_or_default();
         let reached = self
             .off(move || replica.restore_rows(region, &from, rows, known.known()))
@@ -176,11 +176,13 @@ impl Node {
         let Restored { known, regions, .. } = restored;
         for (region, incarnation) in regions {
             let joined = self
+                .core
                 .replica()
                 .join(region, &known, incarnation, known.incarnation);
             let ticket = joined.map_err(|fault| fault.to_string())?;
             let ticket = ticket.ok_or("a region was dropped meanwhile: begin again")?;
-            self.replica()
+            self.core
+                .replica()
                 .committer()
                 .wait(ticket)
                 .await
@@ -194,8 +196,9 @@ impl Node {
     pub(super) async fn wait_for_handoff(&self) {
         let (mut fewest, mut progressed) = (usize::MAX, Instant::now());
         while progressed.elapsed() < HANDOFF_TIMEOUT {
-            let view = self.coordinator.view.load_full();
+            let view = self.core.coordinator.view.load_full();
             let held = self
+                .core
                 .replica()
                 .regions_outside(|region| view.holds(region))
                 .len();
@@ -212,11 +215,11 @@ impl Node {
     /// Has owners pull what is theirs, and waits until all that are live have and nothing is held here that belongs to others.
     pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
         self.backup.lock().stage = BackupStage::Spreading;
-        while !self.is_stopping() {
+        while !self.core.is_stopping() {
             let pulls = regions
                 .clone()
                 .into_iter()
-                .map(|region| async move { (region, self.offer(region).await) });
+                .map(|region| async move { (region, self.handoff.offer(region).await) });
             let pulled: Vec<_> = stream::iter(pulls)
                 .buffer_unordered(SIDE_BY_SIDE)
                 .collect()
@@ -227,9 +230,10 @@ impl Node {
                 .map(|(region, _)| region)
                 .collect();
             regions = &regions - &done;
-            let view = self.coordinator.view.load_full();
+            let view = self.core.coordinator.view.load_full();
             if regions.is_empty()
                 && self
+                    .core
                     .replica()
                     .regions_outside(|region| view.owns_region(region))
                     .is_empty()

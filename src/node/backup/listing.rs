@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::super::Node;
+use super::Backups;
 use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
 use crate::storage::backup::Location;
@@ -20,8 +20,8 @@ pub struct Listing {
     pub error: Option<String>,
 }
 
-impl Node {
-    /// The outcome of the latest [`Node::list_backups`].
+impl Backups {
+    /// The outcome of the latest [`Backups::list_backups`].
     pub fn backup_listing(&self) -> Listing {
         self.listing.lock().clone()
     }
@@ -31,11 +31,11 @@ impl Node {
         if std::mem::replace(&mut self.listing.lock().running, true) {
             return;
         }
-        let node = self.clone();
-        self.env.spawn(Box::pin(async move {
+        let this = self.clone();
+        self.core.env.spawn(Box::pin(async move {
             let found = async {
-                let location = node.location(&config, 0).await?;
-                node.off(move || {
+                let location = this.location(&config, 0).await?;
+                this.off(move || {
                     entries(&*location).map_err(|error| format!("{location}: {error}"))
                 })
                 .await
@@ -50,7 +50,7 @@ impl Node {
                     ..Listing::default()
                 },
             };
-            *node.listing.lock() = listing;
+            *this.listing.lock() = listing;
         }));
     }
 }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::Node;
 use super::frame::Frame;
-use super::{BackupError, BackupStage, Site, files_of};
+use super::{BackupError, BackupStage, Backups, Site, files_of};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
 use crate::commands::dynamo::operate::{Restore, Return};
@@ -16,12 +15,12 @@ use crate::model::RowKey;
 use crate::storage::backup::BackupReader;
 use crate::storage::backup::catalog::CatalogEntry;
 
-impl Node {
+impl Backups {
     /// Begins a restore. From a shared location it reads the files of all nodes. Otherwise it reads this node's own
     /// directory or, to write keys anew, the directories of all nodes.
     ///
     /// # Errors
-    /// The whole text for the client. A shared location may be slow, so its errors come in [`Node::backup_status`].
+    /// The whole text for the client. A shared location may be slow, so its errors come in [`Backups::backup_status`].
     pub fn begin_restore(
         self: &Arc<Self>,
         restore: Restore,
@@ -35,12 +34,12 @@ impl Node {
             );
         }
         if !shared && restore.how == Return::Anew {
-            return self.begin(&name, BackupStage::Reading, |node| async move {
-                node.write_keys_of(&restore.name).await
+            return self.begin(&name, BackupStage::Reading, |this| async move {
+                this.write_keys_of(&restore.name).await
             });
         }
         if !shared {
-            let files = files_of(&self.options.backups.join(&name))
+            let files = files_of(&self.core.options.backups.join(&name))
                 .map_err(|error| format!("ERR there is no backup {name}: {error}"))?;
             let mut readers = files
                 .iter()
@@ -55,8 +54,8 @@ impl Node {
                 return Err(format!("ERR {why}"));
             }
         }
-        self.begin(&name, BackupStage::Reading, |node| async move {
-            node.restore(restore, &config).await
+        self.begin(&name, BackupStage::Reading, |this| async move {
+            this.restore(restore, &config).await
         })
     }
 
@@ -80,10 +79,10 @@ impl Node {
             if restore.how == Return::AsItWas
                 && let Ok(reader) = self.open_file(&site, first).await
             {
-                let node = self.clone();
+                let this = self.clone();
                 let refusal = self
                     .at(&site, move |_, name| {
-                        Ok(node.would_stay_deleted(name, reader))
+                        Ok(this.would_stay_deleted(name, reader))
                     })
                     .await?;
                 refusal.map_or(Ok(()), Err)?;
@@ -154,7 +153,7 @@ impl Node {
     fn would_stay_deleted(&self, name: &str, mut reader: BackupReader) -> Option<String> {
         let why = loop {
             match Frame::read(&mut reader).ok()?? {
-                Frame::Origin { cluster, .. } if cluster == self.membership().cluster => {
+                Frame::Origin { cluster, .. } if cluster == self.members.membership().cluster => {
                     break "it was made in this very cluster, where what was deleted since stays deleted";
                 }
                 Frame::Rows(rows) => {
@@ -181,10 +180,11 @@ impl Node {
         };
         let region = Region {
             db: Db(*db),
-            partition: self.replica().partitions().of_token(token),
+            partition: self.core.replica().partitions().of_token(token),
         };
-        self.replica().knows(region)
+        self.core.replica().knows(region)
             && self
+                .core
                 .replica()
                 .has_removed(region, row, cell)
                 .unwrap_or(false)

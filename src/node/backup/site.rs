@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use super::super::Node;
 use super::BackupError;
+use super::Backups;
 use super::frame::Frame;
 use crate::config::{BackupConfig, SharedLocation};
 use crate::env::blocking;
@@ -20,14 +20,14 @@ pub(super) struct Site {
     pub(super) name: String,
 }
 
-impl Node {
+impl Backups {
     /// Opens the configured location. Writes to it leave `reserve` bytes free on the disk of the data.
     pub(super) async fn location(
         &self,
         config: &BackupConfig,
         reserve: u64,
     ) -> Result<Arc<dyn Location>, String> {
-        let (shared, own) = (config.location.clone(), self.options.backups.clone());
+        let (shared, own) = (config.location.clone(), self.core.options.backups.clone());
         self.off(move || -> io::Result<Arc<dyn Location>> {
             let root = match shared {
                 Some(SharedLocation::Bucket(bucket)) => return Ok(Arc::new(Bucket::new(*bucket)?)),
@@ -54,7 +54,7 @@ impl Node {
                 source,
             })
         };
-        blocking(&*self.env, work)
+        blocking(&*self.core.env, work)
             .await
             .ok_or(BackupError::Stopping)?
     }
@@ -111,7 +111,8 @@ impl Node {
             if frame.is_none() {
                 return Ok(reader.summary());
             }
-            self.coordinator
+            self.core
+                .coordinator
                 .throttle
                 .take_rows(Work::Repair, 0, (reader.place().at - before) as usize)
                 .await;

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use super::super::Node;
 use super::frame::{Frame, page_of};
-use super::{BackupError, Site};
+use super::{BackupError, Backups, Site};
 use crate::base::id::Db;
 use crate::config::BackupConfig;
 use crate::replica::Copied;
@@ -14,15 +13,19 @@ use crate::replication::repair::throttle::Work;
 use crate::storage::backup::catalog::{self, CatalogEntry, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
 
-impl Node {
+impl Backups {
     /// An earlier file of this node under the same name stays until the new one is verified.
     pub(super) async fn write_backup(
         &self,
         site: &Site,
         config: &BackupConfig,
     ) -> Result<(), BackupError> {
-        let (me, began_ms, shared) = (self.me, self.env.now_ms(), config.location.is_some());
-        let cluster = self.membership().cluster;
+        let (me, began_ms, shared) = (
+            self.core.me,
+            self.core.env.now_ms(),
+            config.location.is_some(),
+        );
+        let cluster = self.members.membership().cluster;
         if shared
             && self
                 .at(site, CatalogEntry::read)
@@ -48,7 +51,7 @@ impl Node {
                 .await;
             return Err(error);
         }
-        let own = BackupDirectory::new(self.options.backups.clone());
+        let own = BackupDirectory::new(self.core.options.backups.clone());
         let keep = if catalog::is_scheduled(cluster, &site.name) {
             config.keep
         } else {
@@ -78,7 +81,10 @@ impl Node {
 
     /// The manifest of a file that is about to be written.
     fn manifest(&self, file: String, began_ms: u64) -> Manifest {
-        let (members, view) = (self.membership(), self.coordinator.view.load_full());
+        let (members, view) = (
+            self.members.membership(),
+            self.core.coordinator.view.load_full(),
+        );
         let owners: BTreeSet<_> = view
             .ring
             .partitions()
@@ -86,13 +92,19 @@ impl Node {
             .flat_map(|at| view.sharers(at))
             .collect();
         let replicas = view.ring.layout().replicas();
-        let databases = (0..self.options.databases).map(|db| Db(db as u8));
+        let databases = (0..self.core.options.databases).map(|db| Db(db as u8));
         let least = databases
-            .map(|db| self.coordinator.quorums.write_of(db).min(replicas.of(db)))
+            .map(|db| {
+                self.core
+                    .coordinator
+                    .quorums
+                    .write_of(db)
+                    .min(replicas.of(db))
+            })
             .min();
         Manifest {
             cluster: members.cluster,
-            node: self.me,
+            node: self.core.me,
             write_quorum: least.map_or(1, u64::from).min(owners.len() as u64).max(1),
             owners: owners.into_iter().collect(),
             began_ms,
@@ -103,9 +115,9 @@ impl Node {
 
     /// Every step that can fail owns the writer, because dropping it blocks while the upload is discarded.
     async fn write_file(&self, site: &Site, file: String) -> Result<FileSummary, BackupError> {
-        let replica = self.replica();
+        let replica = self.core.replica();
         let origin = Frame::Origin {
-            cluster: self.membership().cluster,
+            cluster: self.members.membership().cluster,
             partitions: replica.partitions(),
         };
         let begin = self.at(site, move |location, name| {
@@ -152,7 +164,8 @@ impl Node {
                     break;
                 }
                 self.backup.lock().rows += count as u64;
-                self.coordinator
+                self.core
+                    .coordinator
                     .throttle
                     .take_rows(Work::Repair, count, bytes)
                     .await;
