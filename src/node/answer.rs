@@ -95,16 +95,13 @@ impl Node {
                 now(Response::Members(members))
             }
             Request::FailoverLog(about) => now(Response::Reply {
-                reply: self
-                    .coordinator
-                    .failover_logs
-                    .apply_failover_update(from, about),
+                reply: self.coordinator.failover_logs.apply(from, about),
                 wrote: None,
             }),
             Request::Users { records, digest } => self.exchange_users(&records, digest),
             Request::Feed { number, step } => self.feed(number, step),
             Request::IdempotencyId(number) => {
-                now(self.coordinator.idempotent_writes.idempotency_id(number))
+                now(self.coordinator.idempotent_writes.recall(number))
             }
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }
                 if self.is_too_late(until_ms) =>
@@ -276,7 +273,7 @@ impl Node {
                 async move { coordinator.long_replies.next_part(number).await }.boxed()
             }
             Request::Enough(number) => {
-                self.coordinator.long_replies.forget_long(number);
+                self.coordinator.long_replies.forget(number);
                 now(Response::Done)
             }
             Request::Probe { node, life } => {
@@ -438,7 +435,7 @@ impl Node {
         };
         self.coordinator
             .idempotent_writes
-            .note_idempotent_write(delta.answered.as_deref());
+            .note(delta.answered.as_deref());
         if let Some(term) = term.filter(|_| exact) {
             self.coordinator.note_written(&delta, term);
         }
@@ -473,7 +470,7 @@ impl Node {
             Ok(applied) => {
                 self.coordinator
                     .idempotent_writes
-                    .note_idempotent_write(delta.answered.as_deref());
+                    .note(delta.answered.as_deref());
                 self.applied((from, &delta), applied, None, began)
             }
             Err(fault) => now(refused(fault)),

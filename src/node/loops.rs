@@ -177,7 +177,7 @@ impl Chores {
         // A store that has failed is not tended any more: it will be opened again, or it ends.
         while !self.core.is_stopping() && self.core.replica().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
-            self.core.coordinator.long_replies.forget_idle_replies();
+            self.core.coordinator.long_replies.forget_idle();
             let replica = self.core.replica().clone();
             let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
             let done = blocking(&*self.core.env, move || {

@@ -104,12 +104,12 @@ impl LongReplies {
     }
 
     /// Nobody wants more of a reply.
-    pub fn forget_long(&self, number: u64) {
+    pub fn forget(&self, number: u64) {
         self.kept.lock().remove(&number);
     }
 
     /// Forgets replies of which nobody asks for more. To be called now and then.
-    pub fn forget_idle_replies(&self) {
+    pub fn forget_idle(&self) {
         self.kept
             .lock()
             .retain(|_, (_, asked)| asked.elapsed() < ASKED_WITHIN);

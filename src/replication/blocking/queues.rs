@@ -17,7 +17,7 @@ use crate::base::kind::Kind;
 use crate::peer::Awaited;
 
 /// Who waits: a node, and the number that it gave the client's waiting.
-pub type Who = (NodeId, u64);
+pub type WaiterId = (NodeId, u64);
 
 /// What is waited for: a key, and the kind that it must hold; none for whatever becomes of it.
 pub type Wanted = (Db, Bytes, Option<Kind>);
@@ -38,7 +38,7 @@ pub struct Queues {
 #[derive(Default)]
 struct State {
     queues: BTreeMap<Wanted, Queue>,
-    waiters: BTreeMap<Who, Arc<Waiter>>,
+    waiters: BTreeMap<WaiterId, Arc<Waiter>>,
     /// Numbers of places, in the order in which they were taken.
     last: u64,
 }
@@ -57,7 +57,7 @@ struct Queue {
 
 /// One who waits at a place of its own in the queues of its keys.
 pub struct Waiter {
-    who: Who,
+    who: WaiterId,
     place: u64,
     db: Db,
     keys: Vec<Bytes>,
@@ -79,7 +79,7 @@ enum Turn {
 impl Queues {
     /// Gives somebody a place in the queues of its keys, or has it wait on at the one it has. What is answered says whose
     /// turn has come, as the number of a key among those that were named; nothing when the place is lost.
-    pub fn enter(&self, who: Who, awaited: Awaited) -> oneshot::Receiver<u64> {
+    pub fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if let Some(waiter) = state.waiters.get(&who) {
@@ -120,7 +120,7 @@ impl Queues {
     }
 
     /// Takes somebody out of all queues.
-    pub fn leave(&self, who: Who) {
+    pub fn leave(&self, who: WaiterId) {
         let mut state = self.state.lock();
         let Some(waiter) = state.waiters.remove(&who) else {
             return;
@@ -191,7 +191,7 @@ impl Queues {
     }
 
     /// Nodes of which somebody waits.
-    pub fn waiters(&self) -> Vec<Who> {
+    pub fn waiters(&self) -> Vec<WaiterId> {
         self.state.lock().waiters.keys().copied().collect()
     }
 
@@ -240,7 +240,7 @@ impl Waiter {
     }
 
     /// Who it is.
-    pub(super) fn who(&self) -> Who {
+    pub(super) fn who(&self) -> WaiterId {
         self.who
     }
 

@@ -32,7 +32,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::queues::{ALL, Queues, Wanted, Who};
+use super::queues::{ALL, Queues, WaiterId, Wanted};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
 use crate::cluster::ClusterView;
@@ -326,7 +326,7 @@ struct Place {
 }
 
 impl Place {
-    fn who(&self) -> Who {
+    fn who(&self) -> WaiterId {
         (self.me, self.awaited.waiter)
     }
 

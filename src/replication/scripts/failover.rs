@@ -106,7 +106,7 @@ impl FailoverLogs {
             *able.get(usize::try_from(number).unwrap_or(0) % able.len().max(1))?
         };
         self.own.lock().insert(number);
-        let testament = FailoverHandle {
+        let handle = FailoverHandle {
             logs: self.clone(),
             standby,
             number,
@@ -119,11 +119,11 @@ impl FailoverLogs {
             timeout(self.core.timeout / 4, made).await,
             Ok(Ok(Response::Reply { .. }))
         )
-        .then_some(testament)
+        .then_some(handle)
     }
 
     /// Does what `runner` says of a failover log.
-    pub fn apply_failover_update(&self, runner: NodeId, about: FailoverUpdate) -> Reply {
+    pub fn apply(&self, runner: NodeId, about: FailoverUpdate) -> Reply {
         let mut kept = self.kept.lock();
         match about {
             FailoverUpdate::Made(failover_log, replies) => {
@@ -156,7 +156,7 @@ impl FailoverLogs {
     /// was so the last time as well.
     pub async fn take_orphans(&self) -> Vec<(FailoverLog, VecDeque<Reply>)> {
         let mut gone = Vec::new();
-        for (number, runner) in self.doubtful_failover_logs() {
+        for (number, runner) in self.doubtful() {
             if self.core.view.load().is_live(runner) {
                 let call = self
                     .core
@@ -201,7 +201,7 @@ impl FailoverLogs {
     }
 
     /// Those whose testators are gone, or have not been heard of for long.
-    fn doubtful_failover_logs(&self) -> Vec<(u64, NodeId)> {
+    fn doubtful(&self) -> Vec<(u64, NodeId)> {
         let (view, kept) = (self.core.view.load(), self.kept.lock());
         let doubtful = kept
             .iter()

@@ -191,7 +191,7 @@ impl Libraries {
     }
 
     /// Reads them anew in the background if they are old.
-    pub fn refresh_libraries(&self, coordinator: &Arc<Coordinator>) {
+    pub fn refresh(&self, coordinator: &Arc<Coordinator>) {
         if self.is_due() {
             let shared = coordinator.clone();
             coordinator.env.spawn(Box::pin(async move {

@@ -363,7 +363,7 @@ impl Coordinator {
             }
             Script::Function(name) => {
                 let found = self.libraries.find(name).ok_or(None)?;
-                self.libraries.refresh_libraries(self);
+                self.libraries.refresh(self);
                 Ok(found)
             }
         }

@@ -125,7 +125,7 @@ impl IdempotentWrites {
     }
 
     /// Remembers what a change that was told says of its idempotent write.
-    pub fn note_idempotent_write(&self, answered: Option<&Answered>) {
+    pub fn note(&self, answered: Option<&Answered>) {
         if let Some(answered) = answered {
             self.replies.note(answered);
         }
@@ -133,7 +133,7 @@ impl IdempotentWrites {
 
     /// What this node knows of an idempotent write: its reply, or nothing (`Done`). One that has just begun may have had it in an earlier
     /// life, and one that hears of very many may have forgotten it.
-    pub fn idempotency_id(&self, number: u64) -> Response {
+    pub fn recall(&self, number: u64) -> Response {
         match self.replies.reply(number) {
             Some(reply) => Response::Reply { reply, wrote: None },
             None if !self.replies.remember_since(self.core.timeout * TIMEOUTS) => {
@@ -155,7 +155,7 @@ impl IdempotentWrites {
         region: Region,
         IdempotencyId { number, again }: IdempotencyId,
     ) -> Result<Option<(NodeId, Reply)>, String> {
-        let mut silent = match self.idempotency_id(number) {
+        let mut silent = match self.recall(number) {
             Response::Reply { reply, .. } => return Ok(Some((view.me, reply))),
             Response::NonVoting => 1,
             _ => 0,

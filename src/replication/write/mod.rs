@@ -227,9 +227,8 @@ impl Coordinator {
                 Started::Done(reported(reply.into()))
             }
             Ok((reply, Some(commit))) => {
-                self.idempotent_writes.note_idempotent_write(
-                    idempotency::answered(task.idempotency_id, &reply).as_deref(),
-                );
+                self.idempotent_writes
+                    .note(idempotency::answered(task.idempotency_id, &reply).as_deref());
                 trace::note(Step::Tells(0));
                 self.tell_of(region.db, noted);
                 let finished = reported(Finished {
@@ -496,8 +495,7 @@ impl Coordinator {
                 answered: said.take(),
                 ..delta
             };
-            self.idempotent_writes
-                .note_idempotent_write(delta.answered.as_deref());
+            self.idempotent_writes.note(delta.answered.as_deref());
             self.replicate_to_slots(replica_slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {
