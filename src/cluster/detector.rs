@@ -308,7 +308,8 @@ impl Detector {
 
     /// Who of `nodes` is to be pinged at `now`, and how long it is until the next is.
     pub fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
-        let (mut due, mut wait) = (Vec::new(), self.period());
+        let mut due = Vec::new();
+        let mut wait = self.period();
         for node in nodes {
             let pace = if self.is_suspect(*node, now) {
                 self.timeout / PINGS.1
@@ -403,13 +404,20 @@ impl Detector {
                 .filter(move |(_, reached)| *reached == wanted)
                 .map(|(witness, _)| *witness)
         };
-        let (reached_by, missed_by): (Vec<_>, Vec<_>) = (who(true).collect(), who(false).collect());
-        let verdict = match self.is_live(node, now) {
-            true if self.is_suspect(node, now) => Verdict::Suspect,
-            true => Verdict::Live,
-            false if !reached_by.is_empty() => Verdict::Cut,
-            false if !missed_by.is_empty() => Verdict::Dead,
-            false => Verdict::Away,
+        let reached_by: Vec<_> = who(true).collect();
+        let missed_by: Vec<_> = who(false).collect();
+        let verdict = if self.is_live(node, now) {
+            if self.is_suspect(node, now) {
+                Verdict::Suspect
+            } else {
+                Verdict::Live
+            }
+        } else if !reached_by.is_empty() {
+            Verdict::Cut
+        } else if !missed_by.is_empty() {
+            Verdict::Dead
+        } else {
+            Verdict::Away
         };
         Opinion {
             verdict,

@@ -56,7 +56,9 @@ impl Watch {
 
     /// How often a peer that was live all the time was taken for away.
     fn false_alarms(&mut self, hours: u64) -> usize {
-        let (end, mut live, mut alarms) = (self.now + hours * 3_600_000, true, 0);
+        let end = self.now + hours * 3_600_000;
+        let mut live = true;
+        let mut alarms = 0;
         while self.now < end {
             let is_live = self.step(true);
             alarms += usize::from(live && !is_live);
@@ -174,7 +176,8 @@ fn a_node_that_asks_can_reach_this_one_but_need_not_be_reachable() {
 
 #[test]
 fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
-    let (x, y) = (NodeId(7), NodeId(8));
+    let x = NodeId(7);
+    let y = NodeId(8);
     let mut detector = Detector::new(TIMEOUT);
     let verdict = |detector: &Detector, now| detector.opinion(NODE, at(now)).verdict;
     assert_eq!(verdict(&detector, 0), Verdict::Away);
@@ -228,7 +231,9 @@ fn phi_is_the_power_of_ten() {
 
 #[test]
 fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused_a_connection() {
-    let (mut detector, other, third) = (Detector::new(TIMEOUT), NodeId(70), NodeId(71));
+    let mut detector = Detector::new(TIMEOUT);
+    let other = NodeId(70);
+    let third = NodeId(71);
     let way =
         |detector: &Detector, now| detector.way_to(NODE, at(now), [NODE, other, third].into_iter());
     [NODE, other]

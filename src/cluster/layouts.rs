@@ -177,7 +177,8 @@ impl Layouts {
             None
         };
         let wish = |reader: &mut Reader| {
-            let (id, decision) = (NodeId(reader.u64()?), reader.varint()?);
+            let id = NodeId(reader.u64()?);
+            let decision = reader.varint()?;
             let bits = reader.u8()?;
             let place = match bits & 1 {
                 0 => None,
@@ -289,7 +290,8 @@ impl Membership {
                 change: None,
             };
         };
-        let (settled, next) = (&course.settled, &course.next);
+        let settled = &course.settled;
+        let next = &course.next;
         let kept: BTreeSet<Partition> = course.left(change).collect();
         let pending_owners = course.changing.iter().map(|at| {
             let others = if kept.contains(at) { next } else { settled };
@@ -323,7 +325,8 @@ impl Membership {
         let Some(change) = &mut self.layouts.change else {
             return false;
         };
-        let (present, mut news) = (&course.present, false);
+        let present = &course.present;
+        let mut news = false;
         let has_flipped = |change: &LayoutChange| course.left(change).next().is_none();
         if drained {
             let step = if has_flipped(change) {
@@ -580,9 +583,10 @@ impl Membership {
     pub fn planned(&self, wishes: &[Subject]) -> Layout {
         let latest = self.latest();
         let member = |member: &Member| {
-            let place = match wishes.contains(&Subject::Member(member.id)) {
-                true => self.wished_place(member.id),
-                false => self.place_of(member.id),
+            let place = if wishes.contains(&Subject::Member(member.id)) {
+                self.wished_place(member.id)
+            } else {
+                self.place_of(member.id)
             };
             place.map(|Placement { weight, zone }| LayoutMember {
                 id: member.id,

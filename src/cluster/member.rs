@@ -338,10 +338,12 @@ impl Membership {
 
     /// Appends the membership.
     pub fn put(&self, out: &mut impl BufMut) {
-        out.put_u8(match () {
-            () if self.layouts.is_untouched() => UNDECIDED,
-            () if self.layouts.has_own_replicas() => FORMAT,
-            () => ALIKE,
+        out.put_u8(if self.layouts.is_untouched() {
+            UNDECIDED
+        } else if self.layouts.has_own_replicas() {
+            FORMAT
+        } else {
+            ALIKE
         });
         out.put_u64(self.cluster.0);
         out.put_slice(&self.key);

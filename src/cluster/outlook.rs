@@ -36,7 +36,8 @@ impl Outlook {
 
     /// Reads what [`Outlook::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Outlook> {
-        let (uptime_ms, count) = (reader.u64()?, reader.varint()? as usize);
+        let uptime_ms = reader.u64()?;
+        let count = reader.varint()? as usize;
         let misses: Decoded<Vec<NodeId>> = (0..count.min(MOST))
             .map(|_| reader.u64().map(NodeId))
             .collect();
@@ -110,7 +111,8 @@ mod tests {
 
     #[test]
     fn what_a_clock_shows_is_known_by_the_answer_that_came_fastest_and_is_never_taken_for_later() {
-        let (uptimes, peer) = (Uptimes::default(), NodeId(1));
+        let uptimes = Uptimes::default();
+        let peer = NodeId(1);
         assert_eq!(uptimes.of(peer, 1_000), None);
         // It is 5,000 ahead, and answers take 40, 1 and 900 ms.
         for (sent, took) in [(1_000, 40), (2_000, 1), (3_000, 900)] {

@@ -207,7 +207,8 @@ impl ClusterView {
             let ready =
                 |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
             let votes = |id: NodeId| live(id).is_some_and(|health| health.votes);
-            let (owners, stand_ins) = (ring.owners(partition), ring.stand_ins(partition));
+            let owners = ring.owners(partition);
+            let stand_ins = ring.stand_ins(partition);
             let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| {
                 list.iter().copied().find(|id| fits(*id))
             };
@@ -327,10 +328,8 @@ impl ClusterView {
 
     /// Everyone who holds a region of `partition`, or is to hold one.
     pub fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
-        let (owners, pending_owners) = (
-            self.ring.owners(partition),
-            self.epoch.pending_owners.get(&partition),
-        );
+        let owners = self.ring.owners(partition);
+        let pending_owners = self.epoch.pending_owners.get(&partition);
         let others = pending_owners
             .into_iter()
             .flatten()
@@ -342,7 +341,8 @@ impl ClusterView {
     /// that is away, or does not count, as far as there are any (paper §4.6). While owners change there are two sets of
     /// them, and one of the others may stand in for an owner.
     pub fn replica_slots(&self, region: Region) -> ReplicaSlots {
-        let (owners, pending_owners) = (self.ring.owners_of(region), self.pending_owners(region));
+        let owners = self.ring.owners_of(region);
+        let pending_owners = self.pending_owners(region);
         let mut replica_slots = ReplicaSlots {
             list: SmallVec::new(),
             owners: [owners.len(), pending_owners.len()],
@@ -563,11 +563,9 @@ mod tests {
 
     #[test]
     fn a_node_is_alone_where_nobody_else_owns_or_sits() {
-        let (me, other, away) = (
-            standing(1, true, true),
-            standing(2, true, true),
-            standing(2, false, true),
-        );
+        let me = standing(1, true, true);
+        let other = standing(2, true, true);
+        let away = standing(2, false, true);
         assert_eq!(sole(3, std::slice::from_ref(&me)), 16);
         assert_eq!(sole(2, &[me.clone(), other.clone()]), 0);
         assert_eq!(

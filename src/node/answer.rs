@@ -138,18 +138,22 @@ impl Node {
                 now(terms.map_or_else(|| Response::Refused("forgotten".into()), Response::Terms))
             }
             Request::Claim(claims) => self.grant(&claims),
-            Request::Row { region, row, dots } => match self.replica().knows(region) {
-                // What it lacks would look as if it had never been.
-                true if self.replica().is_amnesiac() => now(Response::NonVoting),
-                true => match self.replica().answer(region, &row, &dots) {
-                    // Who asks may count this node among those that have it.
-                    Ok(answer) => {
-                        self.stored(self.replica().submitted(region), Response::Row(answer))
+            Request::Row { region, row, dots } => {
+                if !self.replica().knows(region) {
+                    now(stranger(region))
+                } else if self.replica().is_amnesiac() {
+                    // What it lacks would look as if it had never been.
+                    now(Response::NonVoting)
+                } else {
+                    match self.replica().answer(region, &row, &dots) {
+                        // Who asks may count this node among those that have it.
+                        Ok(answer) => {
+                            self.stored(self.replica().submitted(region), Response::Row(answer))
+                        }
+                        Err(fault) => now(refused(fault)),
                     }
-                    Err(fault) => now(refused(fault)),
-                },
-                false => now(stranger(region)),
-            },
+                }
+            }
             Request::Roots(partitions) => {
                 let all = partitions
                     .iter()
@@ -422,7 +426,8 @@ impl Node {
         term: Option<Term>,
         conditional: bool,
     ) -> Answer {
-        let (region, began) = (delta.region, Instant::now());
+        let region = delta.region;
+        let began = Instant::now();
         if !self.replica().knows(region) {
             return now(stranger(region));
         }
@@ -485,10 +490,8 @@ impl Node {
         deposed: Option<Response>,
         began: Instant,
     ) -> Answer {
-        let (region, missing) = (
-            delta.region,
-            self.missed_updates.note(delta, applied.missed_updates),
-        );
+        let region = delta.region;
+        let missing = self.missed_updates.note(delta, applied.missed_updates);
         let done = match deposed {
             Some(deposed) => deposed,
             None if applied.conflict => Response::Conflict,
@@ -496,9 +499,10 @@ impl Node {
             None => Response::Done,
         };
         let this = self.clone();
-        let stored = match missing.is_empty() {
-            true => self.stored(applied.ticket, done),
-            false => async move {
+        let stored = if missing.is_empty() {
+            self.stored(applied.ticket, done)
+        } else {
+            async move {
                 let is_whole = this.clone().fill(from, region, missing).await;
                 let done = if is_whole || !matches!(done, Response::Done) {
                     done
@@ -507,7 +511,7 @@ impl Node {
                 };
                 this.stored(this.replica().submitted(region), done).await
             }
-            .boxed(),
+            .boxed()
         };
         async move {
             let done = stored.await;
@@ -575,7 +579,8 @@ impl Node {
         }
         let this = self.clone();
         async move {
-            let (replica, read) = (this.replica().clone(), to_read(rows_said(&key_ranges)));
+            let replica = this.replica().clone();
+            let read = to_read(rows_said(&key_ranges));
             let permit = this.coordinator.throttle.permit(work).await;
             let page = this.coordinator.throttle.page(work);
             let compare = move || {
@@ -590,7 +595,8 @@ impl Node {
             match found {
                 Some(Ok(found)) => {
                     let (rows, bytes) = found.weight();
-                    let (throttle, bytes) = (&this.coordinator.throttle, bytes + read);
+                    let throttle = &this.coordinator.throttle;
+                    let bytes = bytes + read;
                     permit.moved(rows, bytes);
                     // The other side waits for this, and not for ever.
                     throttle

@@ -51,12 +51,11 @@ pub(super) struct Recollection {
 
 impl Recollection {
     fn new() -> Recollection {
-        let (heard, stand_ins, informants) = Default::default();
         Recollection {
             began: Instant::now(),
-            heard,
-            stand_ins,
-            informants,
+            heard: BTreeMap::new(),
+            stand_ins: BTreeSet::new(),
+            informants: BTreeSet::new(),
         }
     }
 
@@ -133,7 +132,8 @@ impl CatchUp {
     }
 
     async fn take_actor(&self, amnesiac: bool) -> bool {
-        let (replica, fresh) = (self.core.replica().clone(), ActorId(self.core.env.random()));
+        let replica = self.core.replica().clone();
+        let fresh = ActorId(self.core.env.random());
         match blocking(&*self.core.env, move || replica.take_actor(fresh, amnesiac)).await {
             Some(Ok(())) => true,
             Some(Err(error)) => {
@@ -168,11 +168,13 @@ impl CatchUp {
         let holds = self.core.coordinator.terms.claim(&coordinated).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
-        let left: BTreeSet<Partition> = match trusts_itself {
-            true => self.partitions_to_catch_up().0.into_iter().collect(),
-            false => self.held().into_iter().collect(),
+        let left: BTreeSet<Partition> = if trusts_itself {
+            self.partitions_to_catch_up().0.into_iter().collect()
+        } else {
+            self.held().into_iter().collect()
         };
-        let (left, unclaimed): (Vec<Partition>, _) = (left.into_iter().collect(), BTreeMap::new());
+        let left: Vec<Partition> = left.into_iter().collect();
+        let unclaimed = BTreeMap::new();
         tokio::select! {
             biased;
             () = self.until_there_is_more(&coordinated) => return self.core.catch_up_due.notify_one(),
@@ -333,7 +335,8 @@ impl CatchUp {
                 .map(|(peer, _)| peer),
         );
         // They may have told of others.
-        let (others, view) = (self.core.others(), self.core.coordinator.view.load());
+        let others = self.core.others();
+        let view = self.core.coordinator.view.load();
         let has_told = |peer: &NodeId| recollection.informants.contains(peer);
         let counts = |peer: &NodeId| {
             view.nodes

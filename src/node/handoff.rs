@@ -141,12 +141,10 @@ impl Handoff {
                 return true;
             };
             after = Some(*last);
-            let (sent, rows) = (
-                hints.len(),
-                hints
-                    .iter()
-                    .map(|(number, _, delta)| (*number, delta.rows.len())),
-            );
+            let sent = hints.len();
+            let rows = hints
+                .iter()
+                .map(|(number, _, delta)| (*number, delta.rows.len()));
             let rows: BTreeMap<u64, usize> = rows.collect();
             let delivered = self.deliver(owner, hints).await;
             let all = delivered.len() == sent;
@@ -194,12 +192,13 @@ impl Handoff {
         let view = self.core.coordinator.view.load();
         let holders = view.holders(delta.region);
         // It may have left, or own something else by now.
-        let to: Vec<NodeId> = match holders.contains(&owner) && view.nodes.contains_key(&owner) {
-            true => vec![owner],
-            false => holders
+        let to: Vec<NodeId> = if holders.contains(&owner) && view.nodes.contains_key(&owner) {
+            vec![owner]
+        } else {
+            holders
                 .into_iter()
                 .filter(|id| *id != self.core.me)
-                .collect(),
+                .collect()
         };
         let request = Request::Apply {
             delta,
@@ -227,8 +226,9 @@ impl Handoff {
 
     /// Gives back what this node holds and does not own, once the owners are there or have all hints.
     pub(super) async fn give_back_loop(self: Arc<Self>, is_restoring: impl Fn() -> bool + Send) {
-        let (mut back_off, mut given, mut rests_until) =
-            (BackOff::new(), BTreeMap::new(), Instant::now());
+        let mut back_off = BackOff::new();
+        let mut given = BTreeMap::new();
+        let mut rests_until = Instant::now();
         while !self.core.is_stopping() {
             let held = self.to_give_back();
             given.retain(|region, _| held.contains(region));
@@ -263,9 +263,10 @@ impl Handoff {
                 .iter()
                 .any(|partition| view.owns(partition))
         };
-        match self.core.coordinator.throttle.slice().foreground.is_some() && owns_any() {
-            true => (took * REST.0).min(REST.1),
-            false => Duration::ZERO,
+        if self.core.coordinator.throttle.slice().foreground.is_some() && owns_any() {
+            (took * REST.0).min(REST.1)
+        } else {
+            Duration::ZERO
         }
     }
 

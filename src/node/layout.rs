@@ -434,10 +434,12 @@ impl LayoutChanges {
         self.decide(|next| {
             let mut wanted = next.staged();
             wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
-            match wanted.is_empty() {
-                true if subjects.is_empty() => Err("nothing is staged".into()),
-                true => Ok(()),
-                false => next.propose(&wanted).map(|next| log_proposal(&next)),
+            if !wanted.is_empty() {
+                next.propose(&wanted).map(|next| log_proposal(&next))
+            } else if subjects.is_empty() {
+                Err("nothing is staged".into())
+            } else {
+                Ok(())
             }
         })
     }
@@ -505,7 +507,8 @@ impl LayoutChanges {
                 } else {
                     place.weight
                 };
-                let (weight, zone) = (weight.unwrap_or(usual), zone.clone().unwrap_or(place.zone));
+                let weight = weight.unwrap_or(usual);
+                let zone = zone.clone().unwrap_or(place.zone);
                 next.wish(*node, Some(Placement { weight, zone }));
                 Ok(vec![Subject::Member(*node)])
             }
@@ -568,9 +571,10 @@ impl LayoutChanges {
                 "node {name} ({id}) is live: have it leave, or stop it first"
             ));
         }
-        match next.remove(id) {
-            true => Ok(vec![Subject::Member(id)]),
-            false => Err(format!("there is no member {id}")),
+        if next.remove(id) {
+            Ok(vec![Subject::Member(id)])
+        } else {
+            Err(format!("there is no member {id}"))
         }
     }
 

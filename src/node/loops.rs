@@ -127,7 +127,8 @@ impl Chores {
         committer.wait(committer.last()).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            let (replica, head) = (self.core.replica().clone(), head.clone());
+            let replica = self.core.replica().clone();
+            let head = head.clone();
             let step = blocking(&*self.core.env, move || {
                 replica.purge_key(region, &head, &row, PURGE_BATCH)
             })

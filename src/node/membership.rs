@@ -245,7 +245,8 @@ impl Members {
         let may_hold_data = self.may_hold_data().await;
         next = self.membership();
         if let Some(other) = next.named(&newcomer.name) {
-            let (id, life) = (other.id, other.incarnation);
+            let id = other.id;
+            let life = other.incarnation;
             if id == newcomer.id {
                 // Others have told of it meanwhile.
                 return Ok(Reception::Known(life));
@@ -334,7 +335,8 @@ impl Members {
         let old = self.core.coordinator.view.load_full();
         let own = self.core.health();
         let opinion = {
-            let (detector, now) = (self.liveness.detector(), self.liveness.now());
+            let detector = self.liveness.detector();
+            let now = self.liveness.now();
             let ids = || membership.present().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {

@@ -201,7 +201,8 @@ impl SyncSchedule {
     /// How comparing gets on.
     pub fn sync_status(&self) -> SyncStatus {
         let period = self.core.options.sync_interval;
-        let (pairs, view) = (self.sync_pairs(), self.core.coordinator.view.load());
+        let pairs = self.sync_pairs();
+        let view = self.core.coordinator.view.load();
         let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| {
             pairs.max_by_key(|pair| pair.age).copied()
         };

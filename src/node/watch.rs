@@ -121,7 +121,8 @@ impl Env for Watched {
         request: &Request,
     ) -> BoxFuture<'static, Result<Response, CallError>> {
         let call = self.env.call(to, request);
-        let (watch, timeout) = (self.watch.clone(), self.timeout);
+        let watch = self.watch.clone();
+        let timeout = self.timeout;
         Box::pin(async move {
             let waiting = Waiting {
                 watch,
@@ -201,7 +202,8 @@ impl Liveness {
 
     /// What is believed of each other member, and why.
     pub fn opinions(&self) -> Vec<(NodeId, Opinion)> {
-        let (detector, now) = (self.watch.detector.lock(), self.watch.now());
+        let detector = self.watch.detector.lock();
+        let now = self.watch.now();
         self.core
             .others()
             .into_iter()
@@ -212,7 +214,8 @@ impl Liveness {
     /// Whether all members that are live, as far as this node knows, take this node for live as well.
     pub fn is_known_to_all(&self) -> bool {
         let view = self.core.coordinator.view.load();
-        let (detector, now) = (self.watch.detector.lock(), self.watch.now());
+        let detector = self.watch.detector.lock();
+        let now = self.watch.now();
         self.core
             .others()
             .into_iter()
@@ -222,7 +225,8 @@ impl Liveness {
     /// Whoever has just started and has not seen the others yet would take itself for the coordinator of everything, and depose
     /// them all.
     pub(super) fn is_looking_around(&self) -> bool {
-        let (detector, now) = (self.watch.detector.lock(), self.watch.now());
+        let detector = self.watch.detector.lock();
+        let now = self.watch.now();
         self.core
             .others()
             .into_iter()

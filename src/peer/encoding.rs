@@ -284,8 +284,10 @@ impl Request {
                 idempotency_id: read_idempotency_id(reader)?,
             },
             4 => {
-                let (term, how) = (read_option(reader, read_term)?, reader.u8()?);
-                let (conditional, exact) = (how & 1 != 0, how & 2 != 0);
+                let term = read_option(reader, read_term)?;
+                let how = reader.u8()?;
+                let conditional = how & 1 != 0;
+                let exact = how & 2 != 0;
                 Request::Apply {
                     delta: read_delta(reader)?,
                     term,
@@ -380,8 +382,9 @@ impl Request {
             41 => Request::IdempotencyId(reader.u64()?),
             42 => Request::FailoverLog(read_failover_log(reader)?),
             40 => {
-                let (region, key_ranges, how) =
-                    (read_region(reader)?, read_described(reader)?, reader.u8()?);
+                let region = read_region(reader)?;
+                let key_ranges = read_described(reader)?;
+                let how = reader.u8()?;
                 Request::Compare {
                     region,
                     key_ranges,
@@ -579,8 +582,9 @@ impl Response {
             },
             5 => Response::Refused(reader.text()?),
             6 => {
-                let (change, unseen, digest) =
-                    (RowChange::read(reader)?, read_dots(reader)?, reader.u128()?);
+                let change = RowChange::read(reader)?;
+                let unseen = read_dots(reader)?;
+                let digest = reader.u128()?;
                 Response::Row(RowAnswer {
                     change,
                     unseen,

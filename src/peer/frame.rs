@@ -65,33 +65,34 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn frames_come_out_as_they_went_in_however_they_arrive(bodies: Vec<Vec<u8>>, cut in 1usize..40) {
-            let mut wire = BytesMut::new();
-            for (id, body) in bodies.iter().enumerate() {
-                put_frame(&mut wire, id as u64, |out| out.put_slice(body));
-            }
-            let (mut buffer, mut seen) = (BytesMut::new(), Vec::new());
-            for chunk in wire.chunks(cut) {
-                buffer.put_slice(chunk);
-                while let Some(frame) = take_frame(&mut buffer).unwrap() {
-                    prop_assert_eq!(frame.id, seen.len() as u64);
-                    seen.push(frame.body.to_vec());
+            #[test]
+            fn frames_come_out_as_they_went_in_however_they_arrive(bodies: Vec<Vec<u8>>, cut in 1usize..40) {
+                let mut wire = BytesMut::new();
+                for (id, body) in bodies.iter().enumerate() {
+                    put_frame(&mut wire, id as u64, |out| out.put_slice(body));
                 }
+    let mut buffer = BytesMut::new();
+    let mut seen = Vec::new();
+                for chunk in wire.chunks(cut) {
+                    buffer.put_slice(chunk);
+                    while let Some(frame) = take_frame(&mut buffer).unwrap() {
+                        prop_assert_eq!(frame.id, seen.len() as u64);
+                        seen.push(frame.body.to_vec());
+                    }
+                }
+                prop_assert_eq!(seen, bodies);
             }
-            prop_assert_eq!(seen, bodies);
-        }
 
-        #[test]
-        fn a_flipped_bit_is_noticed(body: Vec<u8>, at: usize, bit in 0u8..8) {
-            let mut wire = BytesMut::new();
-            put_frame(&mut wire, 7, |out| out.put_slice(&body));
-            let at = at % wire.len();
-            wire[at] ^= 1 << bit;
-            // A longer length waits for bytes that never come; anything else is an error.
-            prop_assert!(!matches!(take_frame(&mut wire), Ok(Some(_))));
+            #[test]
+            fn a_flipped_bit_is_noticed(body: Vec<u8>, at: usize, bit in 0u8..8) {
+                let mut wire = BytesMut::new();
+                put_frame(&mut wire, 7, |out| out.put_slice(&body));
+                let at = at % wire.len();
+                wire[at] ^= 1 << bit;
+                // A longer length waits for bytes that never come; anything else is an error.
+                prop_assert!(!matches!(take_frame(&mut wire), Ok(Some(_))));
+            }
         }
-    }
 
     #[test]
     fn a_length_over_the_limit_is_refused_before_it_is_allocated() {

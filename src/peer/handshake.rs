@@ -174,7 +174,8 @@ impl HandshakeStep {
                 if reader.u32()? != MAGIC {
                     return Err(DecodeError::Invalid("magic number"));
                 }
-                let (version, cluster_name) = (reader.u16()?, reader.text()?);
+                let version = reader.u16()?;
+                let cluster_name = reader.text()?;
                 let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
                 let (member, seeks) = Member::read_with(reader)?;
                 let seeks = String::from_utf8_lossy(&seeks).into_owned();
@@ -272,7 +273,8 @@ mod tests {
             decision: 0,
         };
         let cluster = Some(ClusterId(9));
-        let (cluster_name, seeks) = ("c".into(), "b".into());
+        let cluster_name = "c".into();
+        let seeks = "b".into();
         Hello {
             version: VERSION,
             cluster_name,
@@ -328,7 +330,8 @@ mod tests {
 
     #[test]
     fn a_proof_holds_for_one_side_one_nonce_one_hello_and_one_secret() {
-        let (ours, theirs) = (LinkSecret::derive(b"s"), LinkSecret::derive(b"t"));
+        let ours = LinkSecret::derive(b"s");
+        let theirs = LinkSecret::derive(b"t");
         let proof = ours.proof(Prover::Dialler, b"hello", &[1; 16]);
         assert!(ours.accepts(&proof, Prover::Dialler, b"hello", &[1; 16]));
         assert!(!ours.accepts(&proof, Prover::Acceptor, b"hello", &[1; 16]));

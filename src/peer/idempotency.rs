@@ -59,13 +59,11 @@ mod tests {
     #[test]
     fn an_idempotent_write_and_its_reply_reach_programs_that_know_of_them_and_do_not_disturb_others()
      {
-        let (idempotency_id, args) = (
-            Some(IdempotencyId {
-                number: 7,
-                again: true,
-            }),
-            vec![Bytes::from("GET")],
-        );
+        let idempotency_id = Some(IdempotencyId {
+            number: 7,
+            again: true,
+        });
+        let args = vec![Bytes::from("GET")];
         let execute = Request::Execute {
             hops: 1,
             db: Db(0),

@@ -64,7 +64,8 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     let same = usize::try_from(reader.varint()?)
         .ok()
         .and_then(|same| last.get(..same));
-    let (same, rest) = (same.ok_or(DecodeError::Invalid("name"))?, reader.bytes()?);
+    let same = same.ok_or(DecodeError::Invalid("name"))?;
+    let rest = reader.bytes()?;
     match same.len() + rest.len() {
         _ if rest.is_empty() && same.len() == last.len() => Ok(last.clone()),
         0..=MAX_ROW_KEY_BYTES => Ok([same, &rest].concat().into()),

@@ -140,7 +140,9 @@ pub(super) fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
 
 pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
     let asked = |n: u8| (n > 0).then_some(n);
-    let (read, write, flags) = (asked(reader.u8()?), asked(reader.u8()?), reader.u8()?);
+    let read = asked(reader.u8()?);
+    let write = asked(reader.u8()?);
+    let flags = reader.u8()?;
     let strict = (flags & STRICT_KNOWN != 0).then_some(flags & STRICT != 0);
     let zones = asked(flags >> ZONES);
     Ok(Quorum {

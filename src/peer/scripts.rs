@@ -97,10 +97,12 @@ pub(super) fn put_failover_log(about: &FailoverUpdate, out: &mut BytesMut) {
 }
 
 pub(super) fn read_failover_log(reader: &mut Reader) -> Decoded<FailoverUpdate> {
-    let (about, number) = (reader.u8()?, reader.u64()?);
+    let about = reader.u8()?;
+    let number = reader.u64()?;
     Ok(match about {
         0 | 4 => {
-            let (db, quorum) = (Db(reader.u8()?), read_quorum(reader)?);
+            let db = Db(reader.u8()?);
+            let quorum = read_quorum(reader)?;
             let failover_log = FailoverLog {
                 number,
                 db,

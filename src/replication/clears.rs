@@ -104,7 +104,9 @@ impl Coordinator {
             };
             let mut more = owners.iter().all(is_known);
             while more {
-                let (this, head, now) = (self.clone(), head.clone(), self.env.now_ms());
+                let this = self.clone();
+                let head = head.clone();
+                let now = self.env.now_ms();
                 let taken = blocking(&*self.env, move || {
                     let replicate = |delta, _| this.replicate(delta);
                     this.replica
@@ -126,7 +128,8 @@ impl Coordinator {
 
     /// The same of those who own none of it and may have stood in. Who refuses may have something all the same.
     async fn clocks_of_others(&self, region: Region) -> Option<Vec<Clock>> {
-        let (view, owners) = (self.view.load_full(), self.view.load().holders(region));
+        let view = self.view.load_full();
+        let owners = self.view.load().holders(region);
         self.clocks_of(
             region,
             view.nodes

@@ -41,10 +41,8 @@ impl Load {
 
     /// Lets a command in, unless there are too many. One that is larger than all that may wait is let in alone.
     pub fn enter(self: &Arc<Self>, bytes: usize) -> Option<Entered> {
-        let (commands, waiting) = (
-            self.commands.load(Ordering::Relaxed),
-            self.bytes.load(Ordering::Relaxed),
-        );
+        let commands = self.commands.load(Ordering::Relaxed);
+        let waiting = self.bytes.load(Ordering::Relaxed);
         if commands >= self.most_commands
             || (waiting > 0 && waiting.saturating_add(bytes) > self.most_bytes)
         {
@@ -99,7 +97,8 @@ mod tests {
     #[test]
     fn what_is_too_much_is_refused_until_something_has_left() {
         let load = Load::new(2, 100);
-        let (one, other) = (load.enter(10).unwrap(), load.enter(10).unwrap());
+        let one = load.enter(10).unwrap();
+        let other = load.enter(10).unwrap();
         assert!(load.enter(1).is_none(), "too many");
         drop(one);
         assert!(load.enter(91).is_none(), "too much");

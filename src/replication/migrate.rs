@@ -74,7 +74,8 @@ impl Coordinator {
 
 /// `.DUMP key`: payload, time to live and fingerprint.
 pub(super) fn dump(call: &Call, view: &mut View) -> Answer {
-    let (key, now) = (call.arg(1), view.now());
+    let key = call.arg(1);
+    let now = view.now();
     let Some(encoded) = encode_key(view, key, PAYLOAD_VERSION)? else {
         return Ok(Reply::Nil);
     };

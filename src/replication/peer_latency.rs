@@ -223,12 +223,13 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn whatever_a_peer_does_its_times_keep_their_bounds(times in proptest::collection::vec(0u64..100_000_000, 0..300)) {
-            let peer_latencies = after(times.into_iter().map(Duration::from_micros));
-            let (hedge, replica_slot) = (peer_latencies.hedge_after(PEER), peer_latencies.give_up_after(PEER));
-            prop_assert!((LEAST_HEDGE..=MOST / 2).contains(&hedge));
-            prop_assert!((LEAST_FORBEARANCE..=MOST / LEFT).contains(&replica_slot));
+            #[test]
+            fn whatever_a_peer_does_its_times_keep_their_bounds(times in proptest::collection::vec(0u64..100_000_000, 0..300)) {
+                let peer_latencies = after(times.into_iter().map(Duration::from_micros));
+    let hedge = peer_latencies.hedge_after(PEER);
+    let replica_slot = peer_latencies.give_up_after(PEER);
+                prop_assert!((LEAST_HEDGE..=MOST / 2).contains(&hedge));
+                prop_assert!((LEAST_FORBEARANCE..=MOST / LEFT).contains(&replica_slot));
+            }
         }
-    }
 }

@@ -89,10 +89,8 @@ impl Need {
                     .iter()
                     .filter(|replica_slot| replica_slot.counts(side, self.strict))
                     .map(|replica_slot| replica_slot.node);
-                let (have, all) = (
-                    view.zones_of(counting).len(),
-                    view.zones_of(owners.iter().copied()).len(),
-                );
+                let have = view.zones_of(counting).len();
+                let all = view.zones_of(owners.iter().copied()).len();
                 let due = all.min(self.zones.into());
                 (have < due).then(|| format!("{have} of {due} zones"))
             })

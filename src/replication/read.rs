@@ -149,8 +149,10 @@ impl Coordinator {
         };
         let this = self.clone();
         Started::Later(Box::pin(async move {
-            let (_entered, _pinned) = (entered, this.syncs.pin(&[region]));
-            let (rows, began) = (this.rows_of(region, &task), Instant::now());
+            let _entered = entered;
+            let _pinned = this.syncs.pin(&[region]);
+            let rows = this.rows_of(region, &task);
+            let began = Instant::now();
             let was_sound = this.replica.check_sound().is_ok();
             match this.hear_rows(region, &rows, &asking).await {
                 // The others left out what was here when they were asked, and the store has not got it.
@@ -255,7 +257,8 @@ impl Coordinator {
             .max()
             .unwrap_or_default();
         let now = Instant::now();
-        let (deadline, mut late_at) = (now + asking.timeout, now + late);
+        let deadline = now + asking.timeout;
+        let mut late_at = now + late;
         while question.heard.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
@@ -290,7 +293,8 @@ impl Coordinator {
         trace::note(Step::Heard(peer));
         self.answered(question, peer);
         question.note_brought(peer, &answers);
-        let (region, rows) = (question.region, question.rows);
+        let region = question.region;
+        let rows = question.rows;
         let Merged { repair, differing } = self.merge_answers(peer, region, rows, answers)?;
         question
             .take_unsure()
@@ -320,18 +324,16 @@ impl Coordinator {
         rows: &'a [Bytes],
         asking: &'a Asking,
     ) -> Question<'a> {
-        let (asked, left) = (FuturesUnordered::new(), asking.candidates.iter());
-        let (heard, pending, hedges, brought, told) = Default::default();
         let mut question = Question {
             region,
             rows,
-            asked,
-            heard,
-            pending,
-            left,
-            hedges,
-            brought,
-            told,
+            asked: FuturesUnordered::new(),
+            heard: Nodes::new(),
+            pending: SmallVec::new(),
+            left: asking.candidates.iter(),
+            hedges: Nodes::new(),
+            brought: SmallVec::new(),
+            told: SmallVec::new(),
         };
         self.peer_latencies.asked();
         for _ in 0..asking.others {
@@ -440,7 +442,8 @@ impl Coordinator {
         rows: &[Bytes],
         answers: Vec<Answered>,
     ) -> Result<Merged, Fault> {
-        let (mut repair, mut differing) = (Delta::new(region), Vec::new());
+        let mut repair = Delta::new(region);
+        let mut differing = Vec::new();
         for (row, (answer, _)) in rows.iter().zip(&answers) {
             if answer.change.is_empty() && answer.unseen.is_empty() {
                 continue;

@@ -66,7 +66,8 @@ impl Coordinator {
             self.lost_copies.postpone_healing();
         }
         let reaped = due.into_iter().map(|region| {
-            let (view, strays) = (&view, &strays);
+            let view = &view;
+            let strays = &strays;
             async move {
                 if let Err(fault) = self.reap_region(view, region, now, strays).await {
                     tracing::debug!(%region, %fault, "not reaped");

@@ -31,7 +31,9 @@ impl Coordinator {
             return finished;
         }
         let view = self.view.load();
-        let (mut owners, mut stand_ins, mut zones) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut owners = Vec::new();
+        let mut stand_ins = Vec::new();
+        let mut zones = BTreeSet::new();
         for node in answered {
             let member = view.nodes.get(&node).map(|standing| &standing.member);
             zones.extend(member.map(|member| member.zone.clone()));

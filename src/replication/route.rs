@@ -153,13 +153,14 @@ impl Coordinator {
         if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
             return Onwards::Elsewhere;
         }
-        match view
+        if view
             .replica_slots(region)
             .iter()
             .any(|replica_slot| replica_slot.node == view.me)
         {
-            true => Onwards::Here,
-            false => Onwards::Nowhere("this node holds no replica of this key"),
+            Onwards::Here
+        } else {
+            Onwards::Nowhere("this node holds no replica of this key")
         }
     }
 
@@ -209,21 +210,11 @@ impl Coordinator {
             trace: trace::is_kept(),
             ..task.quorum
         };
-        let request = |until_ms| {
-            let (args, idempotency_id) = (task.args.to_vec(), task.idempotency_id);
-            Request::Execute {
-                hops,
-                db: task.db,
-                quorum,
-                args,
-                idempotency_id,
-                until_ms,
-            }
-        };
         let writes = task.spec.flags.has(Flags::WRITE);
         // As long as it takes to claim, to hear and to be acknowledged there.
         let time_limit = self.timeout + self.timeout_for(&task.args);
-        let (mut tried, mut refused): (SmallVec<[NodeId; 4]>, _) = (SmallVec::new(), None);
+        let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
+        let mut refused = None;
         while let Some(node) = self.next_to_try(region, &task, &tried) {
             if node == self.view.load().me {
                 return Ok(Box::pin(self.run(Task {
@@ -234,7 +225,14 @@ impl Coordinator {
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));
-            let request = request(self.until(node, time_limit, task.until_ms));
+            let request = Request::Execute {
+                hops,
+                db: task.db,
+                quorum,
+                args: task.args.to_vec(),
+                idempotency_id: task.idempotency_id,
+                until_ms: self.until(node, time_limit, task.until_ms),
+            };
             match timeout(time_limit, self.env.call(node, &request)).await {
                 Ok(Ok(Response::Reply { reply, wrote })) => {
                     let reply = if quorum.trace {
@@ -280,7 +278,8 @@ impl Coordinator {
             .map(|node| view.way_to(node))
             .filter(untried);
         first.or_else(|| {
-            let (owners, strict) = (view.ring.owners_of(region), self.is_strict(task));
+            let owners = view.ring.owners_of(region);
+            let strict = self.is_strict(task);
             let list = if strict {
                 owners
             } else {
@@ -301,9 +300,10 @@ impl Coordinator {
     fn regions_of(&self, task: &Task) -> Regions {
         let single = task.spec.keys.single(&task.args);
         if let Some(key) = single {
-            return match key.len() <= MAX_KEY_BYTES {
-                true => Regions::One(self.region_of(task.db, key)),
-                false => Regions::TooLong,
+            return if key.len() <= MAX_KEY_BYTES {
+                Regions::One(self.region_of(task.db, key))
+            } else {
+                Regions::TooLong
             };
         }
         let mut regions = SmallVec::new();

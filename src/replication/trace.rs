@@ -185,10 +185,8 @@ impl Coordinator {
         let (reply, steps) = unfold(reply);
         let _ = TRACE.try_with(|trace| {
             // It began while the request was under way: half of what is left over is taken for the way there.
-            let (now, last) = (
-                trace.0.began.elapsed().as_micros() as u64,
-                steps.last().map_or(0, |step| step.at_us),
-            );
+            let now = trace.0.began.elapsed().as_micros() as u64;
+            let last = steps.last().map_or(0, |step| step.at_us);
             let sent = trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
                 matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64)
             });

@@ -153,7 +153,8 @@ impl Backups {
     /// Looks for the files of a backup at all nodes. Those that are away must be too few to have what no other has.
     async fn files_everywhere(&self, name: &str) -> Result<Vec<FileOf>, String> {
         let view = self.core.coordinator.view.load_full();
-        let (mut files, mut away) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut away = Vec::new();
         for (node, standing) in &view.nodes {
             if *node != self.core.me && !(standing.live && view.can(*node, OUTLOOKS)) {
                 away.push(standing.member.name.clone());

@@ -37,7 +37,8 @@ const ROWS: u8 = 2;
 pub(super) fn page_of(
     rows: &mut (dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send),
 ) -> Result<LeafRows, Fault> {
-    let (mut page, mut bytes) = (LeafRows::new(), 0);
+    let mut page = LeafRows::new();
+    let mut bytes = 0;
     while bytes < PAGE_BYTES
         && let Some(read) = rows.next()
     {
@@ -107,7 +108,8 @@ impl Frame {
                 }
             }
             REGION => {
-                let (region, incarnation) = (read_region(&mut reader)?, reader.u64()?);
+                let region = read_region(&mut reader)?;
+                let incarnation = reader.u64()?;
                 let clock = Clock::read(&mut reader)?;
                 let clear = if reader.u8()? == 0 {
                     None

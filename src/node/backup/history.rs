@@ -34,7 +34,8 @@ impl Backups {
         file: &str,
     ) -> Result<BTreeSet<Region>, String> {
         let mut reader = self.open_file(site, file).await?;
-        let (mut theirs, mut open): (_, Option<Restored>) = (None, None);
+        let mut theirs = None;
+        let mut open: Option<Restored> = None;
         let mut regions = BTreeSet::new();
         loop {
             let (frame, rest) = self.next_frame(site, reader).await?;
@@ -99,17 +100,18 @@ impl Backups {
             .filter(|region| replica.knows(*region))
             .map(|region| (region, replica.incarnation(region)))
             .collect();
-        match regions.len() == usize::from(finer) {
-            true => Ok(Restored {
+        if regions.len() == usize::from(finer) {
+            Ok(Restored {
                 known,
                 regions,
                 reached: BTreeMap::new(),
                 _pinned,
-            }),
-            false => Err(format!(
+            })
+        } else {
+            Err(format!(
                 "it has a database {} and this node has none: raise databases",
                 region.db.0
-            )),
+            ))
         }
     }
 
@@ -155,7 +157,8 @@ impl Backups {
         region: Region,
         rows: LeafRows,
     ) -> Result<(), String> {
-        let (replica, known) = (self.core.replica().clone(), restored.known.clone());
+        let replica = self.core.replica().clone();
+        let known = restored.known.clone();
         let from = restored.reached.remove(&region).unwrap_or_default();
         let reached = self
             .off(move || replica.restore_rows(region, &from, rows, known.known()))
@@ -194,7 +197,8 @@ impl Backups {
 
     /// Waits while regions of other owners are leaving this node, so that it does not come to hold the whole cluster's data.
     pub(super) async fn wait_for_handoff(&self) {
-        let (mut fewest, mut progressed) = (usize::MAX, Instant::now());
+        let mut fewest = usize::MAX;
+        let mut progressed = Instant::now();
         while progressed.elapsed() < HANDOFF_TIMEOUT {
             let view = self.core.coordinator.view.load_full();
             let held = self

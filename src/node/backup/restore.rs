@@ -26,7 +26,8 @@ impl Backups {
         restore: Restore,
         config: BackupConfig,
     ) -> Result<(), String> {
-        let (name, shared) = (restore.name.clone(), config.location.is_some());
+        let name = restore.name.clone();
+        let shared = config.location.is_some();
         if !shared && restore.partial {
             return Err(
                 "ERR PARTIAL needs a backup-location: without one, move the damaged file away"

@@ -27,7 +27,8 @@ impl Backups {
         config: &BackupConfig,
         reserve: u64,
     ) -> Result<Arc<dyn Location>, String> {
-        let (shared, own) = (config.location.clone(), self.core.options.backups.clone());
+        let shared = config.location.clone();
+        let own = self.core.options.backups.clone();
         self.off(move || -> io::Result<Arc<dyn Location>> {
             let root = match shared {
                 Some(SharedLocation::Bucket(bucket)) => return Ok(Arc::new(Bucket::new(*bucket)?)),

@@ -20,11 +20,9 @@ impl Backups {
         site: &Site,
         config: &BackupConfig,
     ) -> Result<(), BackupError> {
-        let (me, began_ms, shared) = (
-            self.core.me,
-            self.core.env.now_ms(),
-            config.location.is_some(),
-        );
+        let me = self.core.me;
+        let began_ms = self.core.env.now_ms();
+        let shared = config.location.is_some();
         let cluster = self.members.membership().cluster;
         if shared
             && self
@@ -81,10 +79,8 @@ impl Backups {
 
     /// The manifest of a file that is about to be written.
     fn manifest(&self, file: String, began_ms: u64) -> Manifest {
-        let (members, view) = (
-            self.members.membership(),
-            self.core.coordinator.view.load_full(),
-        );
+        let members = self.members.membership();
+        let view = self.core.coordinator.view.load_full();
         let owners: BTreeSet<_> = view
             .ring
             .partitions()

@@ -100,7 +100,8 @@ impl Queues {
         } else {
             Turn::Awaited(sender)
         };
-        let (place, turn) = (state.last, Mutex::new(turn));
+        let place = state.last;
+        let turn = Mutex::new(turn);
         let waiter = Arc::new(Waiter {
             who,
             place,
@@ -159,7 +160,8 @@ impl Queues {
 
     /// What is waited for of a key.
     pub fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
-        let (state, first) = (self.state.lock(), (db, key.clone(), None));
+        let state = self.state.lock();
+        let first = (db, key.clone(), None);
         let queues = state
             .queues
             .range(first..)

@@ -73,7 +73,8 @@ impl Waiters {
         task: Task,
         start: impl FnOnce(Task) -> Started,
     ) -> Started {
-        let (db, waits) = (task.db, task.spec.waits.is_some());
+        let db = task.db;
+        let waits = task.spec.waits.is_some();
         // Nobody knows which keys a script will feed.
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
         let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
@@ -158,12 +159,13 @@ impl Waiters {
             return;
         };
         loop {
-            let held = match patient {
-                true => serving.lock().await,
-                false => match serving.try_lock() {
+            let held = if patient {
+                serving.lock().await
+            } else {
+                match serving.try_lock() {
                     Ok(held) => held,
                     Err(_) => return,
-                },
+                }
             };
             while self.queues.take_stirred(wanted, self.seen_of(wanted)) {
                 self.give_turns(wanted).await;
@@ -236,7 +238,8 @@ impl Waiters {
             args: &task.args,
         };
         let view = self.core.view.load();
-        let (mut places, waiter) = (Vec::<Place>::new(), self.core.env.random());
+        let mut places = Vec::<Place>::new();
+        let waiter = self.core.env.random();
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
             let node = self.queue_of(&view, self.core.region_of(task.db, key));
@@ -252,19 +255,14 @@ impl Waiters {
                         kind: waits.kind,
                         again: false,
                     };
-                    let (env, positions, turn) = (
-                        self.core.env.clone(),
-                        Vec::new(),
-                        std::future::pending().boxed(),
-                    );
                     places.push(Place {
                         node,
                         me: view.me,
                         here,
-                        env,
+                        env: self.core.env.clone(),
                         awaited,
-                        positions,
-                        turn,
+                        positions: Vec::new(),
+                        turn: std::future::pending().boxed(),
                     });
                     places.len() - 1
                 });
@@ -341,14 +339,11 @@ impl Place {
                 let call = self
                     .env
                     .call(self.node, &Request::Await(self.awaited.clone()));
-                let turn = |answer| {
-                    if let Ok(Response::Number(key)) = answer {
-                        Some(key)
-                    } else {
-                        None
-                    }
-                };
-                call.map(turn).boxed()
+                call.map(|answer| match answer {
+                    Ok(Response::Number(key)) => Some(key),
+                    _ => None,
+                })
+                .boxed()
             }
         };
         self.awaited.again = true;
@@ -436,7 +431,8 @@ pub async fn wait<E>(
     let Some(waits) = task.spec.waits else {
         return Ok(current().run(task).await);
     };
-    let (mut ended, mut pause) = (pin!(ended), AGAIN.0);
+    let mut ended = pin!(ended);
+    let mut pause = AGAIN.0;
     loop {
         let coordinator = current();
         let queues = coordinator.waiters.queues.clone();

@@ -140,7 +140,8 @@ impl Coordinator {
     /// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
     fn hold_writes(&self, feed: &Arc<Feed>) {
         *feed.hold.lock() = Some(self.feeds.gate.close());
-        let (feed, longest) = (Arc::downgrade(feed), self.timeout / 2);
+        let feed = Arc::downgrade(feed);
+        let longest = self.timeout / 2;
         self.env.spawn(Box::pin(async move {
             sleep(longest).await;
             if let Some(feed) = feed.upgrade() {
@@ -185,7 +186,8 @@ impl Feed {
             .plan
             .changes
             .then(|| replica.tap(&self.plan.partitions, TAP_BYTES));
-        let (mut first, mut second) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut second = Vec::new();
         for region in self.regions.iter().filter(|_| self.plan.snapshot) {
             if let Some([one, other]) = replica.copy_region_twice(*region, tap.as_deref())? {
                 first.push(one);

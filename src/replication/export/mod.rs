@@ -190,7 +190,8 @@ impl Export {
 impl Drop for Export {
     fn drop(&mut self) {
         for node in self.sources.drain(..) {
-            let (coordinator, number) = (self.coordinator.clone(), self.number);
+            let coordinator = self.coordinator.clone();
+            let number = self.number;
             let close =
                 async move { drop(coordinator.ask_feed(node, number, FeedStep::Close).await) };
             self.coordinator.env.spawn(Box::pin(close));

@@ -114,7 +114,8 @@ fn image(call: &Call, view: &mut View) -> Answer {
     if holds.kind().is_none() {
         return Ok(Reply::Nil);
     }
-    let (image, cell) = (view.image(key)?, view.cell(key)?);
+    let image = view.image(key)?;
+    let cell = view.cell(key)?;
     let context = view.seal(key, &cell);
     let head = [
         Reply::bulk(context),
@@ -258,10 +259,8 @@ pub fn encode(exported: &ExportedElement) -> Bytes {
 pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
     use crate::base::codec::DecodeError::Unknown;
     let mut reader = Reader::new(raw.clone());
-    let (tag, name) = (
-        Tag::of(reader.u8()?).ok_or(Unknown("tag"))?,
-        reader.bytes()?,
-    );
+    let tag = Tag::of(reader.u8()?).ok_or(Unknown("tag"))?;
+    let name = reader.bytes()?;
     let values: Vec<_> = (0..reader.count()?)
         .map(|_| {
             Ok((

@@ -201,7 +201,8 @@ impl Coordinator {
         pattern: &Bytes,
     ) -> Result<Reply, String> {
         let all = glob::is_everything(pattern);
-        let (mut from, mut found) = (Some(0), Vec::new());
+        let mut from = Some(0);
+        let mut found = Vec::new();
         while let Some(token) = from {
             let (keys, next) = self.page(scope, db, token, (PAGE, None)).await?;
             found.extend(
@@ -314,7 +315,8 @@ impl Coordinator {
         count: usize,
     ) -> Result<Vec<Bytes>, String> {
         let last = Token::last_of(slot).raw();
-        let (mut from, mut found) = (Some(Token::first_of(slot).raw()), Vec::new());
+        let mut from = Some(Token::first_of(slot).raw());
+        let mut found = Vec::new();
         while let Some(token) = from.filter(|token| *token <= last && found.len() < count) {
             let (keys, next) = self
                 .page(ScanScope::Everywhere, db, token, (PAGE, None))
@@ -333,7 +335,8 @@ impl Coordinator {
     async fn random_key(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Reply, String> {
         const TRIES: u64 = 64;
         let start = self.env.random() & Token::MAX.raw();
-        let (mut from, mut wrapped) = (start, false);
+        let mut from = start;
+        let mut wrapped = false;
         loop {
             let (keys, next) = self.page(scope, db, from, (TRIES as u32, None)).await?;
             if !keys.is_empty() {
@@ -357,7 +360,8 @@ impl Coordinator {
     }
 
     async fn tally_of(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Tally, String> {
-        let (mut sum, _epoch) = (Tally::default(), self.view.load().epoch.clone());
+        let mut sum = Tally::default();
+        let _epoch = self.view.load().epoch.clone();
         let asked =
             self.by_coordinator(scope, [db])?
                 .into_iter()
@@ -428,11 +432,10 @@ impl Coordinator {
             .copied()
             .filter(|region| self.replica.knows(*region))
             .collect();
-        let (deadline, _epoch) = (
-            Instant::now() + self.timeout * CLEARING,
-            self.view.load().epoch.clone(),
-        );
-        let (_pinned, mut left) = (self.syncs.pin(&known), known);
+        let deadline = Instant::now() + self.timeout * CLEARING;
+        let _epoch = self.view.load().epoch.clone();
+        let _pinned = self.syncs.pin(&known);
+        let mut left = known;
         for tried in 0.. {
             match self.syncs.catch_up(&left, true).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
@@ -447,9 +450,10 @@ impl Coordinator {
                 break;
             }
             // Somebody took over meanwhile, and may have written what this node had not seen.
-            match Instant::now() < deadline {
-                true => self.terms.step_back(tried).await,
-                false => return Err("another node coordinates these keys as well".into()),
+            if Instant::now() < deadline {
+                self.terms.step_back(tried).await
+            } else {
+                return Err("another node coordinates these keys as well".into());
             }
         }
         // Who waits in a group that is gone is told so.
@@ -463,15 +467,17 @@ impl Coordinator {
         regions: &[Region],
         deadline: Instant,
     ) -> Result<Vec<Region>, String> {
-        let (mut clearing, mut empty, mut deposed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut clearing = Vec::new();
+        let mut empty = Vec::new();
+        let mut deposed = Vec::new();
         for region in regions {
-            let (view, strict) = (self.view.load(), self.quorums.is_strict(region.db));
-            let (replica_slots, term) = (
-                view.replica_slots(*region),
-                self.terms
-                    .held(region.partition)
-                    .map(|granted_term| granted_term.term),
-            );
+            let view = self.view.load();
+            let strict = self.quorums.is_strict(region.db);
+            let replica_slots = view.replica_slots(*region);
+            let term = self
+                .terms
+                .held(region.partition)
+                .map(|granted_term| granted_term.term);
             if strict && term.is_none() {
                 deposed.push(*region);
                 continue;

@@ -120,7 +120,8 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<(Region, Arguments)>, Vec<P
             parts.push((*region, arguments([name.clone()])));
             parts.len() - 1
         });
-        let (end, args) = ((at + step).min(task.args.len()), &mut parts[part].1);
+        let end = (at + step).min(task.args.len());
+        let args = &mut parts[part].1;
         places.push(Place {
             part,
             key: (args.len() - 1) / step,
@@ -168,11 +169,10 @@ impl Split {
 /// that was not done.
 fn failure(replies: &[Reply], writes: bool) -> Option<Reply> {
     let error = replies.iter().find(|reply| reply.is_error())?;
-    match writes && replies.iter().any(may_have_been_done) {
-        true => {
-            Some(Finished::unknown("not all of its keys' replicas answered as they should").reply)
-        }
-        false => Some(error.clone()),
+    if writes && replies.iter().any(may_have_been_done) {
+        Some(Finished::unknown("not all of its keys' replicas answered as they should").reply)
+    } else {
+        Some(error.clone())
     }
 }
 

@@ -29,7 +29,8 @@ impl Coordinator {
             args: &task.args,
         };
         let refused = |error: crate::commands::CommandError| Finished::reply(error.into_reply());
-        let (key, sort) = (call.arg(1), Sort::parse(&call).map_err(refused)?);
+        let key = call.arg(1);
+        let sort = Sort::parse(&call).map_err(refused)?;
         let kind = match self.plain(task, "TYPE", [key.clone()]).await?.reply {
             Reply::Simple(name) => Kind::named(&name),
             _ => None,
@@ -113,7 +114,8 @@ impl Coordinator {
         target: &Bytes,
         elements: impl Iterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
-        let (mut last, mut exported_elements) = (None, Vec::new());
+        let mut last = None;
+        let mut exported_elements = Vec::new();
         for (element, counter) in elements.zip(1..) {
             // Nobody gives such dots: what is pushed later has a place of its own.
             let position = Position::between(last.as_ref(), None, Dot::new(ActorId(0), counter));

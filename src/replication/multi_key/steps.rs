@@ -72,7 +72,8 @@ impl Coordinator {
     }
 
     async fn rename(self: &Arc<Self>, task: &Task, only_new: bool) -> Result<Finished, Finished> {
-        let (source, target) = (arg(task, 1), arg(task, 2));
+        let source = arg(task, 1);
+        let target = arg(task, 2);
         let Some(read) = self.read_image(task, task.db, &source).await? else {
             return Ok(Reply::error(NO_SUCH_KEY).into());
         };
@@ -158,7 +159,9 @@ impl Coordinator {
 
     /// SMOVE: there first, then gone here. Not at once.
     async fn move_member(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let (source, target, member) = (arg(task, 1), arg(task, 2), arg(task, 3));
+        let source = arg(task, 1);
+        let target = arg(task, 2);
+        let member = arg(task, 3);
         let there = self
             .plain(task, "SISMEMBER", [source.clone(), member.clone()])
             .await?;
@@ -237,13 +240,11 @@ impl Coordinator {
         task: &Task,
         combine: fn(&Call, &mut View) -> Result<Vec<Scored>, CommandError>,
     ) -> Result<Finished, Finished> {
-        let (call, keys): (_, Vec<&Bytes>) = (
-            Call {
-                spec: task.spec,
-                args: &task.args,
-            },
-            self.keys_of(task).collect(),
-        );
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let keys: Vec<&Bytes> = self.keys_of(task).collect();
         let is_last = task.spec.name.starts_with("GEORADIUS");
         let split = if is_last {
             keys.split_last()
@@ -305,14 +306,13 @@ impl Coordinator {
                 continue;
             };
             let mut cell = read.image.as_ref().map(cell_of).unwrap_or_default();
-            let (mut summary, mut from) = (
-                summarize::recount(&cell, &cell),
-                Some(Bytes::new()).filter(|_| read.more),
-            );
+            let mut summary = summarize::recount(&cell, &cell);
+            let mut from = Some(Bytes::new()).filter(|_| read.more);
             while let Some(first) = from {
                 let (page, next) = self.read_exported_elements(task, key, first).await?;
                 for ExportedElement { tag, name, image } in page {
-                    let (row, cell) = (RowKey::element(&head, tag, &name), cell_of(&image));
+                    let row = RowKey::element(&head, tag, &name);
+                    let cell = cell_of(&image);
                     summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
                     let index = summarize::index_of(&head, tag, &row, &cell);
                     rows.0
@@ -340,7 +340,8 @@ impl Coordinator {
         let Reply::Array(parts) = done.reply else {
             return Err(odd());
         };
-        let (mut parts, mut page) = (parts.into_iter(), Vec::new());
+        let mut parts = parts.into_iter();
+        let mut page = Vec::new();
         let next = match parts.next() {
             Some(Reply::Bulk(next)) => Some(next),
             _ => None,
@@ -411,8 +412,10 @@ impl Coordinator {
                     .unwrap_or_default(),
             );
         }
-        let (target, out) = (arg(task, 2), operation.of(&texts));
-        let (len, name) = (out.len(), if out.is_empty() { "DEL" } else { "SET" });
+        let target = arg(task, 2);
+        let out = operation.of(&texts);
+        let len = out.len();
+        let name = if out.is_empty() { "DEL" } else { "SET" };
         let words = [Bytes::from_static(name.as_bytes()), target].into_iter();
         let args = arguments(words.chain((len > 0).then(|| Bytes::from(out))));
         let done = self
@@ -467,7 +470,9 @@ impl Coordinator {
                 .await
                 .map_err(|done| Finished::from(asked.refused(key, done.reply)))?;
         }
-        let (mut found, mut wrote, mut ids) = (Vec::new(), None, Vec::new());
+        let mut found = Vec::new();
+        let mut wrote = None;
+        let mut ids = Vec::new();
         for (key, id) in asked.each() {
             let options = task.args.iter().take(asked.at).chain([key, id]);
             let done = Box::pin(self.run_streamed(Task {

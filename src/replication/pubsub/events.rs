@@ -47,7 +47,8 @@ impl Coordinator {
         now: u64,
         reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
     ) -> Result<(), Fault> {
-        let (told, mut noted) = (self.notified.classes().any(), Noted::default());
+        let told = self.notified.classes().any();
+        let mut noted = Noted::default();
         let reap = |draft: &mut Draft| {
             if told {
                 draft.save();

@@ -24,7 +24,8 @@ impl Syncs {
     ) -> Result<Brought, SyncError> {
         let mut changed = Brought::default();
         loop {
-            let (replica, known) = (self.core.replica.clone(), theirs.clone());
+            let replica = self.core.replica.clone();
+            let known = theirs.clone();
             let permit = self.core.throttle.permit(work).await;
             let read = blocking(&*self.core.env, move || {
                 let next = comparison.next(&replica, region, &known);

@@ -252,7 +252,8 @@ impl Syncs {
             return Err(SyncError::Away);
         };
         pulled.votes &= votes;
-        let (mine, view) = (self.digests(partitions), self.core.view.load_full());
+        let mine = self.digests(partitions);
+        let view = self.core.view.load_full();
         // What the peer has of a database that has fewer owners is none of this node's.
         let wanted = |region: Region| {
             self.core.replica.knows(region) && (view.holds(region) || also.contains(&region))
@@ -347,11 +348,13 @@ impl Syncs {
         pulling: &Pulling,
         differed: &[(u16, u128)],
     ) -> Result<(), SyncError> {
-        let (due, leaves) = (pulling.due(), self.core.replica.unlike(region, differed));
+        let due = pulling.due();
+        let leaves = self.core.replica.unlike(region, differed);
         if due.is_empty() || leaves.is_empty() || !self.core.view.load().can(peer, OUTLOOKS) {
             return Ok(());
         }
-        let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
+        let mut missing = Vec::new();
+        let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let request = Request::Held {
                 region,
@@ -523,7 +526,8 @@ impl Syncs {
             return Ok(0);
         }
         metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
-        let (replica, theirs) = (self.core.replica.clone(), theirs.clone());
+        let replica = self.core.replica.clone();
+        let theirs = theirs.clone();
         let (count, bytes) = weigh(&rows);
         let permit = self.core.throttle.permit(work).await;
         let merged = blocking(&*self.core.env, move || {

@@ -311,7 +311,8 @@ impl Controller {
 
     /// Takes in the foreground's times; answers which part of what is known is new.
     fn look(&mut self, seen: &BucketCounts) -> f64 {
-        let (new, old) = (seen.total() as f32, self.lately.weight());
+        let new = seen.total() as f32;
+        let old = self.lately.weight();
         let keep = if old > 0.0 {
             ((SAMPLE - new) / old).clamp(0.0, KEEP)
         } else {
@@ -388,7 +389,8 @@ impl Controller {
         } else {
             self.slice
         };
-        let (floor, free) = (self.rules.floor as f64, self.free());
+        let floor = self.rules.floor as f64;
+        let free = self.free();
         let next = if change < 1.0 || used_up {
             self.slice * change
         } else {
@@ -397,10 +399,12 @@ impl Controller {
         self.slice = next
             .max(grown.min(free))
             .clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
-        match change < 1.0 {
-            true if self.slice <= floor.max(free) => ThrottleReason::Floor,
-            true => ThrottleReason::Latency,
-            false => ThrottleReason::Growing,
+        if change < 1.0 && self.slice <= floor.max(free) {
+            ThrottleReason::Floor
+        } else if change < 1.0 {
+            ThrottleReason::Latency
+        } else {
+            ThrottleReason::Growing
         }
     }
 
@@ -409,9 +413,10 @@ impl Controller {
         let most = SUFFERING
             .0
             .max(self.calm.believed.unwrap_or_default() * SUFFERING.1);
-        match self.rules.limit.is_some() || self.foreground().is_some_and(|now| now > most) {
-            true => 0.0,
-            false => self.pace.bytes_per_s() * self.rules.processors as f64 * SHARE,
+        if self.rules.limit.is_some() || self.foreground().is_some_and(|now| now > most) {
+            0.0
+        } else {
+            self.pace.bytes_per_s() * self.rules.processors as f64 * SHARE
         }
     }
 
@@ -437,7 +442,9 @@ impl Controller {
             ThrottleReason::Listening => 0,
             _ => self.slice as u64,
         };
-        let (foreground, calm, limit) = (self.foreground(), self.calm.believed, self.limit());
+        let foreground = self.foreground();
+        let calm = self.calm.believed;
+        let limit = self.limit();
         Slice {
             bytes_per_s,
             reason: self.reason,

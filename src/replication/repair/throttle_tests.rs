@@ -29,7 +29,8 @@ struct Seen {
 
 impl Machine {
     fn new(bears: u64, commands: u64, rules: Rules) -> Machine {
-        let (calm, controller) = (Duration::from_millis(4), Controller::new(rules));
+        let calm = Duration::from_millis(4);
+        let controller = Controller::new(rules);
         Machine {
             calm,
             bears,
@@ -85,7 +86,8 @@ fn the_slice_settles_where_the_foreground_keeps_its_limit_and_stays_near() {
             working.len()
         );
         let rates: Vec<u64> = working.iter().map(|seen| seen.slice.bytes_per_s).collect();
-        let (least, most) = (*rates.iter().min().unwrap(), *rates.iter().max().unwrap());
+        let least = *rates.iter().min().unwrap();
+        let most = *rates.iter().max().unwrap();
         assert!(most <= bears * 3 / 2, "{most} is more than {bears} bear");
         assert!(most <= 6 * least, "it swings between {least} and {most}");
         let mean = rates.iter().sum::<u64>() / rates.len() as u64;
@@ -403,7 +405,8 @@ async fn pieces_go_through_in_the_order_in_which_they_were_asked_for() {
     let order = std::sync::Arc::new(Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for at in 0..8 {
-        let (throttle, order) = (throttle.clone(), order.clone());
+        let throttle = throttle.clone();
+        let order = order.clone();
         tasks.push(tokio::spawn(async move {
             throttle.take(Work::Repair, 3 * MIB).await;
             order.lock().push(at);

@@ -127,14 +127,13 @@ impl FailoverLogs {
         let mut kept = self.kept.lock();
         match about {
             FailoverUpdate::Made(failover_log, replies) => {
-                let (seen, replies) = (Instant::now(), replies[..].into());
                 kept.insert(
                     failover_log.number,
                     Kept {
                         runner,
                         failover_log,
-                        replies,
-                        seen,
+                        replies: replies[..].into(),
+                        seen: Instant::now(),
                         is_orphan: false,
                     },
                 );
@@ -185,14 +184,15 @@ impl FailoverLogs {
             let was_gone = std::mem::replace(&mut kept.is_orphan, is_gone);
             if was_gone && is_gone {
                 // Later than that nobody would know what was done of it.
-                match kept.seen.elapsed() < self.core.timeout * TIMEOUTS {
-                    true => orphans.push((
+                if kept.seen.elapsed() < self.core.timeout * TIMEOUTS {
+                    orphans.push((
                         kept.failover_log.clone(),
                         read(std::mem::take(&mut kept.replies).freeze()),
-                    )),
-                    false => tracing::warn!(
+                    ))
+                } else {
+                    tracing::warn!(
                         "a script ended in the middle, and nobody has finished it in time"
-                    ),
+                    )
                 }
             }
             !(was_gone && is_gone)
@@ -202,7 +202,8 @@ impl FailoverLogs {
 
     /// Those whose testators are gone, or have not been heard of for long.
     fn doubtful(&self) -> Vec<(u64, NodeId)> {
-        let (view, kept) = (self.core.view.load(), self.kept.lock());
+        let view = self.core.view.load();
+        let kept = self.kept.lock();
         let doubtful = kept
             .iter()
             .filter(|(_, kept)| !view.is_live(kept.runner) || kept.seen.elapsed() >= LONG);

@@ -59,7 +59,8 @@ impl Libraries {
     /// They have changed: whoever asks next reads them anew.
     pub fn expire(&self) {
         let mut kept = self.0.lock();
-        (kept.read, kept.changes) = (None, kept.changes + 1);
+        kept.read = None;
+        kept.changes += 1;
     }
 
     /// What was read, and the number of the change that it is of.
@@ -108,11 +109,10 @@ fn find(known: &Known, name: &Bytes) -> Option<ResolvedScript> {
             .functions
             .iter()
             .find(|function| function.name.eq_ignore_ascii_case(name))?;
-        let (program, permissions) = (library.program.clone(), function.permissions);
         Some(ResolvedScript {
-            program,
+            program: library.program.clone(),
             function: Some(function.name.clone()),
-            permissions,
+            permissions: function.permissions,
         })
     })
 }
@@ -409,7 +409,8 @@ fn dump(known: &Known) -> Bytes {
 fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, String> {
     const CUT: &str = "ERR failed loading the given functions payload";
     let (body, _) = DumpPayload::verify(payload).map_err(|_| BAD_FOOTER)?;
-    let (mut at, mut codes) = (0, Vec::new());
+    let mut at = 0;
+    let mut codes = Vec::new();
     while at < body.len() {
         if body.get(at) != Some(&OPCODE) {
             return Err("ERR given type is not a function".into());

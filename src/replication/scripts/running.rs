@@ -129,9 +129,10 @@ impl Overseer for Running {
             self.go_slow(ran.as_millis() as u64);
         }
         let timeout = self.all.timeout_ms.load(Ordering::Relaxed);
-        match self.killed.load(Ordering::Relaxed) {
-            true => Some(KILLED[usize::from(self.is_function)]),
-            false => (timeout > 0 && ran >= Duration::from_millis(timeout)).then_some(TOO_LONG),
+        if self.killed.load(Ordering::Relaxed) {
+            Some(KILLED[usize::from(self.is_function)])
+        } else {
+            (timeout > 0 && ran >= Duration::from_millis(timeout)).then_some(TOO_LONG)
         }
     }
 }

@@ -170,7 +170,8 @@ pub fn task(
     let number = |count: usize| Bytes::from(count.to_string());
     let mut rights = vec![if read_only { b'r' } else { b'w' }];
     rights.extend(function.iter().flatten());
-    let (name, rights) = (Bytes::from_static(b".EVAL"), rights.into());
+    let name = Bytes::from_static(b".EVAL");
+    let rights = rights.into();
     let code = number(program.code);
     let code = caller.map_or(code.clone(), |caller| [code, caller].join(&b' ').into());
     let head = [
@@ -551,7 +552,8 @@ mod tests {
     #[test]
     fn a_script_names_its_keys_and_what_is_none_of_ours_is_refused() {
         let program: ResolvedScript = Arc::new(Program::new("return 1".into()).unwrap()).into();
-        let (keys_of_it, args) = (["a".into(), "b".into()], ["c".into()]);
+        let keys_of_it = ["a".into(), "b".into()];
+        let args = ["c".into()];
         let task = task(
             Db(0),
             Quorum::default(),

@@ -87,9 +87,12 @@ impl<'a> Parts<'a> {
                 .and_then(|arg| usize::try_from(parse_i64(arg)?).ok())
         };
         let end = count(1)?.checked_mul(2)?.checked_add(2)?;
-        let (watched, mut at, mut commands) = (args.get(2..end)?, end, Vec::new());
+        let watched = args.get(2..end)?;
+        let mut at = end;
+        let mut commands = Vec::new();
         while at < args.len() {
-            let (begin, end) = (at + 1, count(at)?.checked_add(at + 1)?);
+            let begin = at + 1;
+            let end = count(at)?.checked_add(at + 1)?;
             commands.push((begin, args.get(begin..end).filter(|args| !args.is_empty())?));
             at = end;
         }
@@ -179,7 +182,8 @@ pub(in crate::replication) fn perform(
 
 /// `.SEEN key`: by what WATCH knows it again.
 fn seen(call: &Call, view: &mut View) -> Answer {
-    let (key, now) = (call.arg(1), view.now());
+    let key = call.arg(1);
+    let now = view.now();
     let cell = view.cell(key)?;
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }

@@ -59,8 +59,10 @@ impl Watched {
 impl Coordinator {
     /// `.SEEN key`: by what WATCH knows a key again that this node coordinates.
     pub(in crate::replication) fn see(&self, call: &Call, view: &mut View) -> Answer {
-        let (key, now) = (call.arg(1), view.now());
-        let (head, cell) = (RowKey::head(view.db(), key), view.cell(key)?);
+        let key = call.arg(1);
+        let now = view.now();
+        let head = RowKey::head(view.db(), key);
+        let cell = view.cell(key)?;
         self.watched.begin(head.clone(), now);
         Ok(Reply::Bulk(super::transaction::fingerprint(
             &cell,

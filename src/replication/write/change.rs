@@ -17,14 +17,13 @@ impl Coordinator {
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Answer {
-        let answer = match transaction::is(call.spec) {
-            true => {
-                let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
-                transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
-                    self.change_one(call, command, draft, noted)
-                })
-            }
-            false => self.change_one(call, command, draft, noted),
+        let answer = if transaction::is(call.spec) {
+            let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
+            transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
+                self.change_one(call, command, draft, noted)
+            })
+        } else {
+            self.change_one(call, command, draft, noted)
         };
         noted.expired = draft.outlived();
         answer

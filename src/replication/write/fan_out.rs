@@ -97,7 +97,8 @@ impl Coordinator {
         under: Under,
         conditional: bool,
     ) -> FanOut {
-        let (me, now) = (self.view.load().me, Instant::now());
+        let me = self.view.load().me;
+        let now = Instant::now();
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
         }
@@ -233,7 +234,8 @@ impl FanOut {
 
     /// Whether it lacks a zone. Where nobody who was told is there, somebody who is keeps it for an owner of that zone.
     fn reach_zones(&mut self, coordinator: &Coordinator, need: Need) -> bool {
-        let (view, region) = (coordinator.view.load(), self.delta.region);
+        let view = coordinator.view.load();
+        let region = self.delta.region;
         if need.lacks_zones(&view, region, &self.stored).is_none() {
             return false;
         }

@@ -30,8 +30,11 @@ use crate::peer::{IdempotencyId, Request, Response};
 use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
 
-/// How many replies a node remembers, and how many bytes of them.
-const MOST: (usize, usize) = (65_536, 16 << 20);
+/// How many replies a node remembers.
+const MOST_REPLIES: usize = 65_536;
+
+/// How many bytes of replies it remembers.
+const MOST_BYTES: usize = 16 << 20;
 /// For how many timeouts an idempotent write is sent again, and what must be done here is told again.
 pub const TIMEOUTS: u32 = 5;
 
@@ -75,7 +78,7 @@ impl Replies {
                 .push_back((*idempotency_id, Instant::now()));
         }
         remembered.bytes += reply.len();
-        while remembered.order.len() > MOST.0 || remembered.bytes > MOST.1 {
+        while remembered.order.len() > MOST_REPLIES || remembered.bytes > MOST_BYTES {
             let Some((oldest, heard)) = remembered.order.pop_front() else {
                 return;
             };
@@ -213,7 +216,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_has_forgotten_an_idempotent_write_does_not_say_that_it_never_heard_of_it() {
-        let (replies, past) = (Replies::new(), Duration::from_secs(5));
+        let replies = Replies::new();
+        let past = Duration::from_secs(5);
         let note = |idempotency_id| {
             replies.note(&Answered {
                 idempotency_id,
@@ -226,9 +230,9 @@ mod tests {
         );
         tokio::time::advance(past).await;
         assert!(replies.remember_since(past));
-        (0..=MOST.0 as u64).for_each(note);
+        (0..=MOST_REPLIES as u64).for_each(note);
         assert_eq!(
-            [0, 1, MOST.0 as u64].map(|idempotency_id| replies.know(idempotency_id)),
+            [0, 1, MOST_REPLIES as u64].map(|idempotency_id| replies.know(idempotency_id)),
             [false, true, true]
         );
         assert!(!replies.remember_since(past));

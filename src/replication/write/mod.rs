@@ -103,7 +103,8 @@ impl Coordinator {
         if view.is_sole(region) && !again && !needs_term() {
             return self.write_alone(region, &task, command);
         }
-        let (replica_slots, owners) = (view.replica_slots(region), view.ring.owner_count(region));
+        let replica_slots = view.replica_slots(region);
+        let owners = view.ring.owner_count(region);
         let need = self.quorums.write(&task, owners);
         let slots_filled = self.has_replica_slots(view, &replica_slots, region, need);
         if let Err(why) = &slots_filled
@@ -120,21 +121,17 @@ impl Coordinator {
         } else {
             Duration::ZERO
         };
-        let (deadline, _pinned) = (
-            Instant::now() + insists.max(self.timeout_for(&task.args)),
-            self.syncs.pin(&[region]),
-        );
-        let (abandoned, heard, _entered) = (false, false, entered);
+        let deadline = Instant::now() + insists.max(self.timeout_for(&task.args));
         let writing = Writing {
             region,
             task,
             command,
             need,
             deadline,
-            abandoned,
-            heard,
-            _entered,
-            _pinned,
+            abandoned: false,
+            heard: false,
+            _entered: entered,
+            _pinned: self.syncs.pin(&[region]),
         };
         let hears = again
             || need.strict
@@ -184,20 +181,23 @@ impl Coordinator {
         if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
             return Err("no owner of this key is reachable, and only owners count".into());
         }
-        match need.is_met(replica_slots.owners, live) {
-            true if need.zones > 1 => {
+        if need.is_met(replica_slots.owners, live) {
+            if need.zones > 1 {
                 match need.lacks_zones(view, region, &view.takers(region, replica_slots)) {
                     Some(zones) => Err(format!("replicas in {zones} reachable")),
                     None => Ok(()),
                 }
+            } else {
+                Ok(())
             }
-            true => Ok(()),
-            false if live(0) < need.replicas => Err(format!(
+        } else if live(0) < need.replicas {
+            Err(format!(
                 "{} of {} replicas reachable",
                 live(0),
                 need.replicas
-            )),
-            false => Err("too few of the nodes are reachable that are to own this key".into()),
+            ))
+        } else {
+            Err("too few of the nodes are reachable that are to own this key".into())
         }
     }
 
@@ -208,9 +208,12 @@ impl Coordinator {
             args: &task.args,
         };
         let nobody = None::<fn(Delta, bool)>;
-        let reported = |finished| match task.quorum.report {
-            true => self.reported(finished, region, 1, [self.view.load().me]),
-            false => finished,
+        let reported = |finished| {
+            if task.quorum.report {
+                self.reported(finished, region, 1, [self.view.load().me])
+            } else {
+                finished
+            }
         };
         let mut noted = Noted::default();
         let change = |draft: &mut Draft| {
@@ -392,7 +395,8 @@ impl Coordinator {
         writing: &Writing,
         also: &[NodeId],
     ) -> Result<Term, String> {
-        let (region, strict) = (writing.region, writing.need.strict);
+        let region = writing.region;
+        let strict = writing.need.strict;
         trace::note(Step::Claims(region.partition));
         let others = self
             .terms
@@ -428,13 +432,14 @@ impl Coordinator {
         }
         // Others must be asked to grant it, next time.
         self.terms.let_go(region.partition, granted_term.term);
-        match strict {
-            true => Err(format!(
+        if strict {
+            Err(format!(
                 "{} of {} other replicas answered",
                 heard.len(),
                 asking.others
-            )),
-            false => Ok(granted_term.term),
+            ))
+        } else {
+            Ok(granted_term.term)
         }
     }
 
@@ -448,7 +453,8 @@ impl Coordinator {
         also: &[NodeId],
     ) -> Asking {
         let mut candidates: Nodes = also.iter().copied().collect();
-        let (view, region) = (self.view.load(), writing.region);
+        let view = self.view.load();
+        let region = writing.region;
         let mut granted = self.terms.live_of(region.partition, granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
         let mut others = also.len() + others.saturating_sub(also.len());
@@ -489,7 +495,8 @@ impl Coordinator {
             stand_ins_look: !writing.need.strict,
             exact: self.is_exact(writing),
         };
-        let (mut noted, said) = (Noted::default(), Cell::new(None));
+        let mut noted = Noted::default();
+        let said = Cell::new(None);
         let replicate = |delta, conditional| {
             let delta = Delta {
                 answered: said.take(),

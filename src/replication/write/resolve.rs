@@ -56,7 +56,8 @@ impl Coordinator {
         attempt: &mut Attempt,
         tried: u32,
     ) -> Result<(), String> {
-        let (region, deposed) = (writing.region, attempt.fan_out.deposed());
+        let region = writing.region;
+        let deposed = attempt.fan_out.deposed();
         let conflicts = attempt.fan_out.conflicts().to_vec();
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
@@ -130,10 +131,8 @@ impl Coordinator {
         tried: u32,
     ) -> Judgement {
         let delta = attempt.fan_out.delta();
-        let (conditional, strict) = (
-            attempt.fan_out.is_conditional(),
-            self.quorums.is_strict(writing.region.db),
-        );
+        let conditional = attempt.fan_out.is_conditional();
+        let strict = self.quorums.is_strict(writing.region.db);
         let went_on = delta
             .rows
             .iter()
@@ -216,7 +215,8 @@ impl Coordinator {
         is_built_on: bool,
         tried: u32,
     ) -> Judgement {
-        let (delta, last) = (attempt.fan_out.delta(), attempt.last);
+        let delta = attempt.fan_out.delta();
+        let last = attempt.last;
         // Before the rows are read, so that they show every increment that it includes.
         let counted = self.count_again(delta);
         let mut has_rival = false;
@@ -293,20 +293,19 @@ impl Coordinator {
         let delta = attempt.fan_out.delta();
         let only_removes = delta.rows.iter().all(|(_, change)| removes(change));
         let left = outcome == WriteOutcome::Contested || self.has_left_something(delta);
-        match () {
-            () if writing.abandoned => Judgement::Stands,
-            () if writing.need.strict => {
-                match left
-                    || outcome == WriteOutcome::Replaced
-                    || attempt.fan_out.deposed().is_some()
-                {
-                    true => Judgement::Unknown,
-                    false => Judgement::Stands,
-                }
+        if writing.abandoned {
+            Judgement::Stands
+        } else if writing.need.strict {
+            if left || outcome == WriteOutcome::Replaced || attempt.fan_out.deposed().is_some() {
+                Judgement::Unknown
+            } else {
+                Judgement::Stands
             }
+        } else if left && only_removes && !attempt.took_sums {
             // Increments elsewhere count as if they had come after it.
-            () if left && only_removes && !attempt.took_sums => Judgement::Again,
-            () => Judgement::Stands,
+            Judgement::Again
+        } else {
+            Judgement::Stands
         }
     }
 
@@ -363,7 +362,8 @@ impl Coordinator {
             ..
         } = attempt;
         let term = under.term.unwrap_or(attempt.term);
-        let (mut delta, conditional) = (fan_out.delta().clone(), fan_out.is_conditional());
+        let mut delta = fan_out.delta().clone();
+        let conditional = fan_out.is_conditional();
         if conditional {
             self.keep_what_is_known(&mut delta);
         }

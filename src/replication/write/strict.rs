@@ -173,13 +173,14 @@ impl Written {
                 .iter()
                 .filter(|removed| removed.region == attempt.region && removed.row == *row);
             for removed in of_row {
-                gone = match change
+                gone = if change
                     .new
                     .iter()
                     .any(|version| removed.dots.contains(&version.dot))
                 {
-                    true => return Gone::Removed,
-                    false => Gone::Either,
+                    return Gone::Removed;
+                } else {
+                    Gone::Either
                 };
             }
         }
@@ -284,7 +285,8 @@ impl Coordinator {
         let Some(candidates) = self.granted(region) else {
             return false;
         };
-        let (rows, timeout) = (std::slice::from_ref(row), self.timeout / 2);
+        let rows = std::slice::from_ref(row);
+        let timeout = self.timeout / 2;
         let asking = Asking {
             others,
             candidates,
@@ -307,7 +309,8 @@ impl Coordinator {
 
     /// The owners of a region that granted what this node holds; nothing if a later term is known.
     fn granted(&self, region: Region) -> Option<Nodes> {
-        let (view, granted_term) = (self.view.load_full(), self.terms.held(region.partition)?);
+        let view = self.view.load_full();
+        let granted_term = self.terms.held(region.partition)?;
         let mut granted = self.terms.live_of(region.partition, &granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node));
         Some(granted)
@@ -398,7 +401,8 @@ impl Coordinator {
         let asked = granted
             .iter()
             .map(|node| timeout(self.timeout / 2, self.env.call(*node, &request)));
-        let (mut heard, mut forgotten) = (0, false);
+        let mut heard = 0;
+        let mut forgotten = false;
         for answer in join_all(asked).await {
             match answer {
                 Ok(Ok(Response::Terms(terms))) if terms.len() == latest.len() => {
@@ -412,10 +416,12 @@ impl Coordinator {
                 _ => {}
             }
         }
-        match heard >= self.others_to_hear_of(region) {
-            true => Told::Terms(latest.into_iter().map(|(_, term)| term).collect()),
-            false if forgotten => Told::Forgotten,
-            false => Told::TooFew,
+        if heard >= self.others_to_hear_of(region) {
+            Told::Terms(latest.into_iter().map(|(_, term)| term).collect())
+        } else if forgotten {
+            Told::Forgotten
+        } else {
+            Told::TooFew
         }
     }
 }

@@ -177,7 +177,8 @@ impl HeldTerms {
     /// met: N − W, and one more if this node itself does not count.
     pub fn others_to_hear(&self, region: Region, write: usize) -> usize {
         let view = self.core.view.load();
-        let (owners, owns) = (view.ring.owner_count(region), view.owns_region(region));
+        let owners = view.ring.owner_count(region);
+        let owns = view.owns_region(region);
         let here = owns && view.counts(view.me);
         to_meet_all(owners, write)
             .saturating_sub(here.into())
@@ -397,7 +398,8 @@ impl HeldTerms {
                 .as_ref()
                 .is_some_and(|granted_term| granted_term.term == term)
             {
-                (place.granted_term, place.authoritative) = (None, false);
+                place.granted_term = None;
+                place.authoritative = false;
             }
         });
     }
@@ -464,7 +466,8 @@ impl HeldTerms {
         let Ok((latest, ticket)) = self.core.replica.grant(&claims) else {
             return false;
         };
-        let (began, ring) = (Instant::now(), self.core.view.load().ring.clone());
+        let began = Instant::now();
+        let ring = self.core.view.load().ring.clone();
         let claimed = self.ask_owners(&claims, enough, grace).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
@@ -474,8 +477,8 @@ impl HeldTerms {
             self.with(partition, |place| {
                 place.grant(term, granted);
                 if let Some(granted_term) = &mut place.granted_term {
-                    (granted_term.asked, granted_term.owners) =
-                        (began, ring.owners(partition).into());
+                    granted_term.asked = began;
+                    granted_term.owners = ring.owners(partition).into();
                 }
             });
         }
@@ -530,15 +533,16 @@ impl HeldTerms {
             let call = self.core.env.call(peer, &Request::Claim(claims.clone()));
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
-        let (mut claimed, mut deadline) =
-            (Claimed::default(), Instant::now() + self.core.timeout / 2);
+        let mut claimed = Claimed::default();
+        let mut deadline = Instant::now() + self.core.timeout / 2;
         let mut waits = true;
         loop {
             if waits && has_enough(&claimed) {
                 if grace.is_zero() {
                     break;
                 }
-                (deadline, waits) = (deadline.min(Instant::now() + grace), false);
+                deadline = deadline.min(Instant::now() + grace);
+                waits = false;
             }
             match timeout_at(deadline, asked.next()).await {
                 Ok(Some((peer, claims, Ok(Response::Terms(terms))))) => {

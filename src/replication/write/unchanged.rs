@@ -100,7 +100,8 @@ impl Coordinator {
             .filter(|replica_slot| replica_slot.counts(side, true))
             .map(|replica_slot| replica_slot.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
-        let (have, rows) = (here.len(), self.rows_of(region, task));
+        let have = here.len();
+        let rows = self.rows_of(region, task);
         let others = if rows.is_empty() {
             0
         } else {
