@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!             writes reach W of      reads ask        until
-//! settled     the old owners         the old          somebody proposes another layout
+//! settled     the old owners         the old          a member proposes another layout
 //! joint       the old and the new    the old          the new owners hold all that the old ones had
 //! flipped     the old and the new    the new          all nodes have flipped all partitions
 //! settled     the new owners         the new
@@ -16,12 +16,14 @@
 //! as soon as its new owners say that they hold it; the change is over when all members have flipped everything, and then
 //! the old owners give back what they have, as stand-ins do.
 //!
-//! **No vote.** Of two layouts that follow the same one, the one with the greater hash wins wherever they meet, and nothing
-//! flips before all members are joint for the same. A member proposes only while it knows of no change, and takes over
-//! another's proposal only if that one wins: so once all are joint for a layout, nobody can come with one that beats it.
-//! A member that is away therefore holds a change up until it is back or has been removed; and a removal counts when all
-//! others have heard of it, since until then one of them might listen to whoever was removed. Where all new owners are
-//! removed others take their places ([`Course`]), and old ones stay in force until those hold what there is.
+//! **No vote.** Of two layouts that follow the same one, the one with the greater hash wins
+//! wherever they meet, and nothing flips before all members are joint for the same. A member
+//! proposes only while it knows of no change, and takes over another's proposal only if that one
+//! wins: so once all are joint for a layout, nobody can come with one that beats it. A member that
+//! is away therefore holds a change up until it is back or has been removed; and a removal counts
+//! when all others have heard of it, since until then one of them might listen to the member that
+//! was removed. Where all new owners are removed others take their places ([`Course`]), and old
+//! ones stay in force until those hold what there is.
 //!
 //! Everything merges: in any order, however often (the laws are tested below). The experiment is `tests/causality`'s.
 //!
@@ -62,7 +64,7 @@ pub struct LayoutChange {
     flipped: BTreeSet<Partition>,
 }
 
-/// Who takes part in a change: its members, with their lives, and how many were removed.
+/// The participants of a change: its members, with their lives, and how many were removed.
 pub struct Present {
     /// By id: in which life it is.
     pub lives: BTreeMap<NodeId, u64>,
@@ -70,7 +72,7 @@ pub struct Present {
     pub removed: u64,
 }
 
-/// A change as those go through it who are left.
+/// A change as the remaining members go through it.
 pub struct Course {
     /// The layout on its way out.
     pub settled: Arc<Layout>,
@@ -78,7 +80,7 @@ pub struct Course {
     pub next: Arc<Layout>,
     /// Partitions that get other owners.
     pub changing: Vec<Partition>,
-    /// Who takes part.
+    /// The participants.
     pub present: Present,
 }
 
@@ -103,8 +105,8 @@ impl LayoutChange {
         }
     }
 
-    /// Whether the new owners of a partition are in force, as far as is known here. Replacements of those who were are not before one
-    /// of them holds it.
+    /// Whether the new owners of a partition are in force, as far as is known here. Replacements of
+    /// removed owners are not in force before one of them holds it.
     pub fn has_flipped(&self, partition: Partition, course: &Course) -> bool {
         let owners = course.next.owners(partition);
         let is_held = || {
@@ -181,7 +183,7 @@ impl LayoutChange {
         !ready.is_empty()
     }
 
-    /// Takes over what somebody else knows of a change of the same layout. The greater hash wins.
+    /// Takes over what another node knows of a change of the same layout. The greater hash wins.
     pub fn merge(&mut self, other: &LayoutChange) {
         if self.next != other.next {
             if other.next.hash() > self.next.hash() {

@@ -1,4 +1,4 @@
-//! Who is away: a local opinion, of what this node itself has heard. Time is an argument.
+//! Which peers are down: a local opinion, of what this node itself has heard. Time is an argument.
 //!
 //! Phi-accrual (Hayashibara et al. 2004): from the intervals between a peer's answers follows how unlikely its present
 //! silence is; phi is the power of ten. A peer that becomes suspect is asked four times as often, so that a lossy network
@@ -120,13 +120,15 @@ pub struct Opinion {
 /// What this node has heard of another.
 #[derive(Debug, Default)]
 struct Peer {
-    /// When it last answered; none if it never did, or has been found away since. On the clock of whoever asks.
+    /// When it last answered; none if it never did, or has been found away since. On the clock of
+    /// the asking node.
     at: Option<Duration>,
     /// It has answered, or failed to.
     tried: bool,
     /// Milliseconds between its last answers.
     intervals: VecDeque<u64>,
-    /// What they come to, once somebody has asked since the last one: opinions are formed far more often than answers come.
+    /// What they come to, once a caller has asked since the last one: opinions are formed far more
+    /// often than answers come.
     rhythm: Cell<Option<(f64, f64)>>,
     health: Health,
     /// By how many milliseconds its clock was ahead when it last answered.
@@ -143,9 +145,9 @@ struct Peer {
     unsent: Option<Duration>,
     /// When it refused a connection, or could not even be asked, if it has not answered since.
     refused: Option<Duration>,
-    /// When it last said whom it does not reach, and whom.
+    /// When the peer last reported the members that it does not reach, and those members.
     misses: Option<(Duration, Vec<NodeId>)>,
-    /// Who was asked about it, when, and whether it reaches it.
+    /// The witnesses asked about the peer: when, and whether each reaches it.
     testimony: BTreeMap<NodeId, (Duration, bool)>,
 }
 
@@ -208,7 +210,8 @@ impl Detector {
         self.peer(node).health = Health::default();
     }
 
-    /// `node` said at `now` whom of the members it does not reach; nothing if it knows of others than this node does.
+    /// `node` said at `now` which members it does not reach; nothing if it knows of others than
+    /// this node does.
     pub fn looked(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
         self.peer(node).misses = misses.map(|misses| (now, misses));
     }
@@ -255,7 +258,7 @@ impl Detector {
         asked.is_some_and(|at| now.saturating_sub(at) <= self.timeout)
     }
 
-    /// The same since a moment.
+    /// Whether `node` said after `since` that it takes this node for live.
     pub fn has_asked_since(&self, node: NodeId, since: Duration) -> bool {
         self.peers
             .get(&node)
@@ -306,7 +309,7 @@ impl Detector {
         self.peer(node).testimony.insert(witness, (now, reached));
     }
 
-    /// Who of `nodes` is to be pinged at `now`, and how long it is until the next is.
+    /// Which of `nodes` is to be pinged at `now`, and how long it is until the next is.
     pub fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
         let mut due = Vec::new();
         let mut wait = self.period();
@@ -329,7 +332,8 @@ impl Detector {
         (due, wait)
     }
 
-    /// Who of `nodes` is away or suspect, so that others are to be asked at `now` when they last heard of it.
+    /// Which of `nodes` is away or suspect, so that others are to be asked at `now` when they last
+    /// heard of it.
     pub fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
         let again = self.timeout * 2;
         let is_due = |detector: &Detector, node: &NodeId| {

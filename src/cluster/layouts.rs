@@ -24,9 +24,9 @@ pub struct Layouts {
     change: Option<LayoutChange>,
     /// What was wished for a member, by the latest decision about it.
     wishes: BTreeMap<NodeId, Wish>,
-    /// The same for N.
+    /// The wished N, with the number of that decision.
     replicas: Option<(u64, u8)>,
-    /// The same for the N that a database has for itself; 0: none.
+    /// The wished N of single databases, with the number of each decision; 0: none.
     own_replicas: BTreeMap<Db, (u64, u8)>,
 }
 
@@ -61,10 +61,10 @@ pub enum Subject {
     ReplicasOf(Db),
 }
 
-/// Who owns what now: what a view is made of.
+/// The current owners: what a view is made of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InForce {
-    /// Whom reads ask, and who coordinates.
+    /// The layout whose owners answer reads and coordinate.
     pub layout: Layout,
     /// Owners of whom writes must reach a quorum as well: the new ones of a partition, or the former ones once the new
     /// ones are in force.
@@ -74,7 +74,7 @@ pub struct InForce {
 }
 
 impl Layouts {
-    /// Takes over what somebody else knows later.
+    /// Merges the later decisions that another node knows.
     pub(super) fn merge(&mut self, other: &Layouts) {
         // Of two first ones, made while members were still coming, the larger counts.
         let order =
@@ -227,7 +227,7 @@ impl Membership {
         self.next().unwrap_or_else(|| self.settled())
     }
 
-    /// The layout that is on its way, as those can have it who are left.
+    /// The layout that is on its way, adapted to the remaining members.
     fn next(&self) -> Option<Arc<Layout>> {
         let next = &self.layouts.change.as_ref()?.next;
         let is_left = |id: NodeId| self.members.get(&id).is_some_and(Member::is_present);
@@ -240,7 +240,7 @@ impl Membership {
         Some(Arc::new(replacements))
     }
 
-    /// The change on its way, and how those go through it who are left.
+    /// The change on its way, and how the remaining members go through it.
     fn course(&self) -> Option<(&LayoutChange, Course)> {
         let next = self.next()?;
         let settled = self.settled();
@@ -261,7 +261,7 @@ impl Membership {
         self.layouts.settled.is_none()
     }
 
-    /// From now on the layout is `layout`, whoever comes and goes, until it is changed.
+    /// From now on the layout is `layout`, whichever member comes and goes, until it is changed.
     pub fn settle_on(&mut self, layout: Arc<Layout>) {
         self.layouts.settled.get_or_insert(layout);
     }
@@ -281,7 +281,7 @@ impl Membership {
         )
     }
 
-    /// Who owns what now.
+    /// The current owners of all partitions.
     pub fn in_force(&self) -> InForce {
         let Some((change, course)) = self.course() else {
             return InForce {
@@ -304,7 +304,7 @@ impl Membership {
         }
     }
 
-    /// Who takes part in changes.
+    /// The members that take part in changes.
     pub fn taking_part(&self) -> Present {
         let lives: BTreeMap<NodeId, u64> = self
             .present()
@@ -456,8 +456,8 @@ impl Membership {
             .insert(db, (decision, replicas.unwrap_or(0)));
     }
 
-    /// Whom the change on its way waits for: members that have not come as far as all others must first, and owners that
-    /// do not hold yet what they are to own.
+    /// The nodes that the change on its way waits for: members that have not come as far as all
+    /// others must first, and owners that do not hold yet what they are to own.
     pub fn waits_for(&self) -> BTreeSet<NodeId> {
         let Some((change, course)) = self.course() else {
             return BTreeSet::new();
@@ -492,7 +492,7 @@ impl Membership {
             .map_or(Vec::new(), |(_, course)| course.changing)
     }
 
-    /// Those of them that have not got them yet.
+    /// The changing partitions whose new owners are not in force yet.
     pub fn left(&self) -> Vec<Partition> {
         self.course()
             .map_or(Vec::new(), |(change, course)| course.left(change).collect())
@@ -579,7 +579,8 @@ impl Membership {
             .collect()
     }
 
-    /// The layout that would follow the latest if these wishes came true. Whoever was removed has no place in it.
+    /// The layout that would follow the latest if these wishes came true. A member that was removed
+    /// has no place in it.
     pub fn planned(&self, wishes: &[Subject]) -> Layout {
         let latest = self.latest();
         let member = |member: &Member| {
@@ -638,7 +639,7 @@ impl Membership {
         Ok(next)
     }
 
-    /// Takes back what was wished and is not decided. Whoever was removed stays so.
+    /// Takes back what was wished and is not decided. A member that was removed stays so.
     pub fn revert(&mut self) {
         for subject in self.staged() {
             match subject {

@@ -42,8 +42,8 @@ pub const IDEMPOTENT_WRITES: u64 = 0b100_0000;
 /// It says in which key range a page of a comparison ended; earlier programs name a row alone.
 pub const NAMED_ENDS: u64 = 0b1000_0000;
 
-/// It says with each ping whom it reaches and what its clock shows, and of a command until when it may be begun. Programs learnt
-/// this and the one above on one day.
+/// It says with each ping which members it reaches and what its clock shows, and of a command until
+/// when it may be begun. It shares the bit of [`NAMED_ENDS`].
 pub const OUTLOOKS: u64 = NAMED_ENDS;
 
 /// It keeps the ACL users of its cluster, and holds scripts to their rights.
@@ -61,7 +61,7 @@ pub enum MemberState {
     Up = 0,
     /// It is to leave once its data has moved.
     Leaving = 1,
-    /// It has left, for ever: whoever comes back under its id is refused.
+    /// It has left, for ever: a node that comes back under its id is refused.
     Removed = 2,
 }
 
@@ -122,7 +122,7 @@ impl Member {
         self.put_with(&[], out);
     }
 
-    /// The same, with something about it that only some programs read.
+    /// Appends the member, followed by `more`, which only some versions read.
     pub fn put_with(&self, more: &[u8], out: &mut impl BufMut) {
         let mut own = Vec::with_capacity(64);
         self.put_described(&mut own);
@@ -194,7 +194,7 @@ impl Member {
         self.state != MemberState::Removed
     }
 
-    /// Takes over what `other`, the same member as somebody else knows it, says later.
+    /// Takes over what `other`, the same member as another node knows it, says later.
     fn merge(&mut self, other: &Member) {
         let decided = |member: &Member| (!member.is_present(), member.decision, member.state);
         let decision = std::cmp::max(decided(self), decided(other));
@@ -395,14 +395,15 @@ impl Membership {
     }
 }
 
-/// By which two nodes see whether they know the same.
+/// Hashes by which two nodes see whether they know the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Digest {
     /// Hash of the members.
     pub members: u64,
     /// Version of the layout.
     pub layout_version: u64,
-    /// The layout's hash: those who know the same members and have another one would write to other owners.
+    /// The layout's hash: nodes that know the same members and have another one would write to
+    /// other owners.
     pub layout: u128,
 }
 

@@ -1,4 +1,5 @@
-//! Who is here and who owns what. Values and decisions only: no I/O, no clock of its own, no keys.
+//! The members of the cluster and the owners of its partitions. Values and decisions only: no I/O,
+//! no clock of its own, no keys.
 //!
 //! Until data is there, the layout is a pure function of the set of members, so nodes agree on it as soon as they agree
 //! on the set, and sets agree by union. From then on it changes step by step ([`change`]): no vote, no special node.

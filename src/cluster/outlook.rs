@@ -1,5 +1,5 @@
-//! What nodes tell each other with every ping, and what follows from it: whom others reach that this node does not, and what
-//! their clocks show.
+//! What nodes tell each other with every ping, and what follows from it: which members others reach
+//! that this node does not, and what their clocks show.
 //!
 //! When one link is broken, all nodes keep the same coordinator, and reach it through a third node if they must. Two
 //! coordinators would keep deposing each other.
@@ -14,7 +14,7 @@ use crate::base::id::NodeId;
 
 /// For how long the best of a peer's answers counts: clocks drift.
 const KEPT_MS: u64 = 60_000;
-/// Most members that one outlook names: more are missed by nobody who could vouch for any.
+/// Most members that one outlook names: a node that misses more cannot vouch for any.
 const MOST: usize = 1 << 16;
 
 /// What a node sees.

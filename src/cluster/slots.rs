@@ -1,5 +1,5 @@
-//! Who answers for which slots in cluster mode: one node for each, the first live one of its preference list that has
-//! cluster mode. Clients that know Redis Cluster go there by themselves.
+//! Which node answers for which slots in cluster mode: one node for each, the first live one of its
+//! preference list that has cluster mode. Clients that know Redis Cluster go there by themselves.
 //!
 //! No replicas are named, although every owner could answer: a node that is master of one slot and replica of another
 //! is more than several client libraries can hold.
@@ -12,28 +12,28 @@ use super::view::Standing;
 use crate::base::id::{NodeId, Partition};
 use crate::ring::Ring;
 
-/// A run of slots and who answers for it.
+/// A run of slots and the node that answers for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotRange {
     /// First slot.
     pub first: u16,
     /// Last slot, included.
     pub last: u16,
-    /// Who answers.
+    /// The node that answers.
     pub node: NodeId,
 }
 
-/// All slots that somebody answers for: in order, neighbours of one node together.
+/// All slots that some node answers for: in order, neighbours of one node together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotMap {
     /// The runs.
     pub ranges: Vec<SlotRange>,
-    /// Differs when the runs or the addresses of those who answer differ.
+    /// Differs when the runs or the addresses of the nodes that answer differ.
     pub hash: u64,
 }
 
 impl SlotMap {
-    /// The map of a ring, given everyone's standing and who coordinates each partition.
+    /// The map of a ring, given everyone's standing and the coordinator of each partition.
     pub(super) fn new(
         ring: &Ring,
         nodes: &BTreeMap<NodeId, Standing>,
@@ -79,7 +79,7 @@ impl SlotMap {
         SlotMap { ranges, hash }
     }
 
-    /// Who answers for a slot.
+    /// The node that answers for a slot.
     pub fn node_of(&self, slot: u16) -> Option<NodeId> {
         let at = self.ranges.partition_point(|range| range.last < slot);
         self.ranges
@@ -88,7 +88,7 @@ impl SlotMap {
             .map(|range| range.node)
     }
 
-    /// How many slots somebody answers for.
+    /// How many slots some node answers for.
     pub fn covered(&self) -> usize {
         self.ranges
             .iter()

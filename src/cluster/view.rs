@@ -28,7 +28,7 @@ pub struct Standing {
 /// One place among the replicas that a command uses now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaSlot {
-    /// Who sits there.
+    /// The node that fills the slot.
     pub node: NodeId,
     /// The owner that a stand-in sits for; none for an owner.
     pub stands_in_for: Option<NodeId>,
@@ -50,7 +50,7 @@ pub enum QuorumRole {
 }
 
 impl ReplicaSlot {
-    /// That of an owner, by who the owners are on both sides.
+    /// The slot of an owner, given the owners of both sides.
     fn of_owner(node: NodeId, votes: bool, owner_sets: [&[NodeId]; 2]) -> ReplicaSlot {
         let is_in = |owners: &[NodeId]| {
             if owners.contains(&node) {
@@ -67,7 +67,7 @@ impl ReplicaSlot {
         }
     }
 
-    /// Who sits for the owner of this replica slot, or for whom this one sits.
+    /// This replica slot, filled by `node` as a stand-in for its owner.
     pub fn taken_by(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
         let roles = self.roles.map(|side| {
@@ -101,7 +101,7 @@ pub struct ReplicaSlots {
 }
 
 impl ReplicaSlots {
-    /// Where nobody else is left, those who own only on one side sit for owners of the other.
+    /// Where no stand-in is left, owners of only one side stand in for owners of the other.
     fn let_others_sit(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
         let one_sided = |replica_slot: &&mut ReplicaSlot| {
             replica_slot.votes
@@ -137,10 +137,11 @@ impl std::ops::Deref for ReplicaSlots {
     }
 }
 
-/// Who owned what for a while. What begins in an ownership epoch holds on to it, so it is known when nothing of it is under way.
+/// A period in which the owners did not change. What begins in an ownership epoch holds on to it,
+/// so it is known when nothing of it is under way.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OwnershipEpoch {
-    /// Owners in force, and who stands in.
+    /// Owners in force, and their stand-ins.
     pub ring: Arc<Ring>,
     /// See [`InForce::pending_owners`].
     pending_owners: BTreeMap<Partition, Vec<NodeId>>,
@@ -173,15 +174,15 @@ impl OwnershipEpoch {
 pub struct ClusterView {
     /// This node.
     pub me: NodeId,
-    /// Who owns what.
+    /// The owners of each partition.
     pub ring: Arc<Ring>,
-    /// The same, and whom writes must reach besides.
+    /// The current owners, and the pending ones that writes must reach as well.
     pub epoch: Arc<OwnershipEpoch>,
     /// Everyone, this node included.
     pub nodes: BTreeMap<NodeId, Standing>,
-    /// Who coordinates each partition, by its number; none when nobody is live.
+    /// The node that coordinates each partition, by its number; none when nobody is live.
     coordinators: Vec<Option<NodeId>>,
-    /// Who answers for which slots in cluster mode.
+    /// Which node answers for which slots in cluster mode.
     pub slots: SlotMap,
     /// By partition: up to which N this node is the only owner, and has the only replica slot.
     sole: Vec<u8>,
@@ -252,7 +253,7 @@ impl ClusterView {
             .preference(partition)
             .iter()
             .filter(|id| **id != self.me);
-        // Whoever does not count has a stand-in beside it.
+        // An owner that does not count has a stand-in beside it.
         let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
         match self.ring.owners(partition) {
             [first, more @ ..]
@@ -270,7 +271,8 @@ impl ClusterView {
         }
     }
 
-    /// Who coordinates `partition`: an owner if one is live, or else a stand-in; none when nobody is.
+    /// The node that coordinates `partition`: an owner if one is live, or else a stand-in; none
+    /// when nobody is.
     pub fn coordinator(&self, partition: Partition) -> Option<NodeId> {
         self.coordinators
             .get(usize::from(partition.0))
@@ -304,7 +306,8 @@ impl ClusterView {
             .map_or(&[], |others| self.ring.others_of(region, others))
     }
 
-    /// Everyone who holds a region, or is to hold it: its owners and, while they change, the others.
+    /// Every node that holds a region, or is to hold it: its owners and, while they change, the
+    /// others.
     pub fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners_of(region);
         let others = self
@@ -314,19 +317,19 @@ impl ClusterView {
         owners.iter().chain(others).copied().collect()
     }
 
-    /// Whether this node is one of them.
+    /// Whether this node holds a region, or is to hold it.
     pub fn holds(&self, region: Region) -> bool {
         self.owns_region(region) || self.pending_owners(region).contains(&self.me)
     }
 
-    /// Those of them that are live, but for this node.
+    /// The other live holders of a region.
     pub fn live_holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let mut holders = self.holders(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
-    /// Everyone who holds a region of `partition`, or is to hold one.
+    /// Every node that holds a region of `partition`, or is to hold one.
     pub fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners(partition);
         let pending_owners = self.epoch.pending_owners.get(&partition);
@@ -375,7 +378,8 @@ impl ClusterView {
         replica_slots
     }
 
-    /// Everyone who could take a write of a region now: those who sit, and all who could in their places.
+    /// Every node that could take a write of a region now: those in the replica slots, and their
+    /// possible stand-ins.
     pub fn takers(&self, region: Region, replica_slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
         let sits = |node: NodeId| {
             replica_slots

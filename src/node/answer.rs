@@ -52,7 +52,8 @@ impl Node {
             .holding_one_of(|region| wants_rows_of(&request, region))
             .is_some()
         {
-            // Whoever waited for it would keep a thread; a peer that takes no answer for a loss asks others.
+            // Waiting for the script would block a thread; a peer that takes no answer for a loss
+            // asks others.
             return now(Response::Refused("a script holds these rows".into()));
         }
         if !self.coordinator.view.load().nodes.contains_key(&from)
@@ -90,7 +91,7 @@ impl Node {
             Request::Members(theirs) => {
                 self.members.learn(&theirs);
                 let mut members = self.members.membership();
-                // Whoever asks may be about to admit somebody.
+                // The peer may be about to admit a new node.
                 self.layout.found(&mut members);
                 now(Response::Members(members))
             }
@@ -146,7 +147,7 @@ impl Node {
                     now(Response::NonVoting)
                 } else {
                     match self.replica().answer(region, &row, &dots) {
-                        // Who asks may count this node among those that have it.
+                        // The peer may count this node among those that have it.
                         Ok(answer) => {
                             self.stored(self.replica().submitted(region), Response::Row(answer))
                         }
@@ -297,14 +298,16 @@ impl Node {
             {
                 true
             }
-            // It takes a place in a queue, which whoever gives up leaves by the next request: that must not come first.
+            // It takes a place in a queue, which a client that gives up leaves by the next request:
+            // that must not come first.
             Request::Await(_) => false,
             request => !concerns_no_rows(request) && self.coordinator.scripts.running.any_holds(),
         }
     }
 
-    /// Whoever was removed may not have heard of it: what it believes of owners and layouts counts no more. What it only
-    /// passes on, as one does that is about to end, this node does by what it knows itself: then there is no answer here.
+    /// A node that was removed may not have heard of it: what it believes of owners and layouts
+    /// counts no more. What it only passes on, as one does that is about to end, this node does by
+    /// what it knows itself: then there is no answer here.
     fn answer_removed(&self, request: &Request) -> Option<Response> {
         match request {
             Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some())),
@@ -343,7 +346,7 @@ impl Node {
         }
     }
 
-    /// How this node is, for whoever asks; what it sees only for those who `can` be told.
+    /// The answer to a ping; with this node's outlook if the peer `can` read that.
     fn pong(&self, can: bool) -> Response {
         let outlook = can.then(|| self.gossip.outlook());
         Response::Pong {
@@ -354,8 +357,8 @@ impl Node {
         }
     }
 
-    /// Whether what was asked may not be begun any more: it waited in a buffer, or this process stood still, and whoever sent it has
-    /// told its client that the outcome is unknown.
+    /// Whether what was asked may not be begun any more: it waited in a buffer, or this process
+    /// stood still, and the sender has told its client that the outcome is unknown.
     fn is_too_late(&self, until_ms: Option<u64>) -> bool {
         until_ms.is_some_and(|until_ms| until_ms < self.env.uptime_ms())
     }
@@ -444,7 +447,8 @@ impl Node {
         if let Some(term) = term.filter(|_| exact) {
             self.coordinator.note_written(&delta, term);
         }
-        // After it was applied: whoever is granted a later term from now on will read it.
+        // After it was applied: a coordinator that is granted a later term from now on will read
+        // it.
         let known = self.replica().term(region.partition);
         if let Some(term) = term.filter(|term| *term > known) {
             // The node that uses it has it stored; what is lost here is heard of again.
@@ -521,8 +525,8 @@ impl Node {
         .boxed()
     }
 
-    /// Grants terms unless later ones are known. Who may have forgotten a grant, or what was acknowledged, grants nothing
-    /// that counts.
+    /// Grants terms unless later ones are known. A node that may have forgotten a grant, or what
+    /// was acknowledged, grants nothing that counts.
     fn grant(&self, claims: &[(Partition, Term)]) -> Answer {
         match self.replica().grant(claims) {
             Ok((_, ticket)) if self.replica().is_amnesiac() => {
@@ -632,7 +636,7 @@ impl Node {
         .boxed()
     }
 
-    /// Whoever pulls asks at the end whether all has come.
+    /// Lists the live versions of some leaves, so that a peer can check that its pull missed none.
     fn held_of(
         self: &Arc<Self>,
         region: Region,
@@ -659,7 +663,8 @@ impl Node {
         .boxed()
     }
 
-    /// The same for a program that compares whole leaves.
+    /// Compares whole leaves. Only the first release asks for that, of a peer that is not in its
+    /// view.
     fn leaf_rows(
         self: &Arc<Self>,
         region: Region,

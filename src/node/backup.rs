@@ -105,7 +105,7 @@ impl BackupStatus {
     }
 }
 
-/// How far it is.
+/// The stage of a backup or restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BackupStage {
     /// Nothing was ever asked for.
@@ -240,7 +240,7 @@ impl Backups {
         })
     }
 
-    /// One at a time.
+    /// Starts a backup or restore in the background, unless one is running.
     fn begin<F>(
         self: &Arc<Self>,
         name: &str,

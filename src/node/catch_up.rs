@@ -2,10 +2,11 @@
 //! it counts in quorums and gives dots after it may have forgotten something, it pulls from enough of them to know
 //! everything that it ever acknowledged (see rule 6 (amnesia)).
 //!
-//! With N − W others heard, at least one of them is in every write's quorum, so nothing that was acknowledged is missing.
-//! Who coordinates claims a term from those others before it pulls (see rule 7 (terms)). Until it is authoritative, a
-//! coordinator claims and asks for each key before it evaluates (see the write path), and a node that has just started
-//! leaves coordinating to others if it can: it catches up, which claims nothing, and takes its place then.
+//! With N − W others heard, at least one of them is in every write's quorum, so nothing that was
+//! acknowledged is missing. A coordinator claims a term from those others before it pulls (see rule
+//! 7 (terms)). Until it is authoritative, a coordinator claims and asks for each key before it
+//! evaluates (see the write path), and a node that has just started leaves coordinating to others
+//! if it can: it catches up, which claims nothing, and takes its place then.
 //!
 //! What this node itself acknowledged and has forgotten, W − 1 others have: among N − W + 1 others there is one of them.
 //! They must count themselves. Where all others have been heard there is nothing more to be known, whether they count or
@@ -38,7 +39,7 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Partitions that are pulled from all their owners before the next ones are.
 const AT_ONCE: usize = 32;
 
-/// Whom this node has pulled from since it began to doubt itself.
+/// The peers that this node has pulled from since it began to doubt itself.
 pub(super) struct Recollection {
     began: Instant,
     /// By partition: other owners, and whether they counted when they answered.
@@ -115,7 +116,8 @@ impl CatchUp {
         }
     }
 
-    /// Somebody knows more of this node than it does: it goes on as another actor that may have forgotten anything.
+    /// A peer knows more of this node than it does: it goes on as another actor that may have
+    /// forgotten anything.
     async fn begin_anew(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and counts in no quorum until it has what others have"
@@ -162,7 +164,8 @@ impl CatchUp {
             return self.become_ready();
         }
         if !behind.is_empty() && !self.liveness.is_known_to_all() {
-            // Whoever does not take this node for live tells it nothing of what it writes after a sync.
+            // A peer that does not take this node for live tells it nothing of what it writes after
+            // a sync.
             return self.be_someone(recollection).await;
         }
         let holds = self.core.coordinator.terms.claim(&coordinated).await;
@@ -255,7 +258,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether others have to be heard of a partition, whoever was before.
+    /// Whether a partition must be pulled even from peers that were heard before.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
         holds.contains_key(&partition) || !self.core.coordinator.terms.is_caught_up(partition)
     }
@@ -291,7 +294,8 @@ impl CatchUp {
         self.core.replica().is_proven() && !self.core.replica().is_amnesiac()
     }
 
-    /// Trusts itself again once it has pulled from enough others; an amnesiac also from everyone else who stood in.
+    /// Trusts itself again once it has pulled from enough others; an amnesiac also from every other
+    /// node that stood in.
     async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
         if self.trusts_itself() || self.core.replica().is_doubted() {
             return;
@@ -316,8 +320,9 @@ impl CatchUp {
         self.members.refresh(false);
     }
 
-    /// Whether this node knows what it owns. What its disk says of that may be as old as the rest, and whoever owned nothing
-    /// then has nobody to hear. A member that counts knows every layout that came into force, or else all others together do.
+    /// Whether this node knows what it owns. What its disk says of that may be as old as the rest,
+    /// and a node that owned nothing then has nobody to hear. A member that counts knows every
+    /// layout that came into force, or else all others together do.
     async fn is_informed(&self, recollection: &mut Recollection) -> bool {
         let missing = self
             .core
@@ -346,9 +351,9 @@ impl CatchUp {
         others.iter().all(has_told) || others.iter().any(|peer| has_told(peer) && counts(peer))
     }
 
-    /// Whether enough others were heard for all partitions of this node: N − W + 1 that count, or all there are. While
-    /// owners change, that goes for the former ones and the new, as far as this node is among them. Whoever was removed is
-    /// waited for no more.
+    /// Whether enough others were heard for all partitions of this node: N − W + 1 that count, or
+    /// all there are. While owners change, that goes for the former ones and the new, as far as
+    /// this node is among them. A member that was removed is waited for no more.
     fn has_heard_enough(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
@@ -372,7 +377,8 @@ impl CatchUp {
         })
     }
 
-    /// Whether so many owners were removed that those who are left, all of them heard, need not know what a quorum knew.
+    /// Whether so many owners were removed that those that are left, all of them heard, need not
+    /// know what a quorum knew.
     fn lacks_owners(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
@@ -420,7 +426,8 @@ impl CatchUp {
                 .all(|peer| recollection.stand_ins.contains(peer))
     }
 
-    /// An actor that nobody can vouch for gives no dots, and somebody may wait for one: a new one needs nobody's word.
+    /// An actor that nobody can vouch for gives no dots, and a command may wait for one: a new one
+    /// needs nobody's word.
     async fn be_someone(&self, recollection: &Recollection) {
         let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
         if self.core.replica().is_proven() || !waited || !self.coordinates_anything() {
@@ -444,8 +451,8 @@ impl CatchUp {
         let is_whole = self.trusts_itself() && self.partitions_to_catch_up().0.is_empty();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node holds what it should and coordinates its partitions");
-            // Who coordinated them until now is to hear of it before it hears of claims: as long as two take themselves for
-            // the coordinator they depose each other.
+            // The node that coordinated them until now is to hear of it before it hears of claims:
+            // as long as two take themselves for the coordinator they depose each other.
             let this = self.clone();
             self.core
                 .env

@@ -17,7 +17,8 @@ impl CurrentNode {
         CurrentNode(Arc::new(ArcSwap::new(node)))
     }
 
-    /// The node. Whoever does several things that belong together (a ticket and the wait for it) asks once.
+    /// The node. A caller that does several things that belong together (a ticket and the wait for
+    /// it) asks once.
     pub fn get(&self) -> Arc<Node> {
         self.0.load_full()
     }

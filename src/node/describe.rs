@@ -1,4 +1,5 @@
-//! What nodes tell each other of themselves, for whoever looks at the whole cluster through one of them.
+//! What nodes tell each other of themselves, for an operator who looks at the whole cluster through
+//! one of them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,14 +13,15 @@ use crate::cluster::ClusterView;
 use crate::peer::{Request, Response};
 use crate::resp::Reply;
 
-/// Whoever serves a node's clients: that one knows all there is to say.
+/// The source of a node's description: the server of its clients.
 pub trait Describes: Send + Sync {
     /// How the node is now.
     fn describe(&self) -> Reply;
 }
 
 impl Node {
-    /// Says who describes this node. Once: it is served by one server for as long as it is there.
+    /// Sets the source of this node's description. Once: it is served by one server for as long as
+    /// it is there.
     pub fn set_description(&self, by: Weak<dyn Describes>) {
         let _ = self.described_by.set(by);
     }

@@ -140,7 +140,7 @@ impl Gossip {
             .coordinator
             .uptimes
             .note(peer, uptime_ms, self.core.env.uptime_ms());
-        // Whom it has not heard of it does not miss.
+        // A peer cannot report members as missing that it has not heard of.
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()

@@ -21,7 +21,7 @@ use crate::replication::repair::throttle::Work;
 
 /// How often to look for something to hand off.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The same while this node is about to end.
+/// How often to look for hints while this node is about to end.
 const LOOK: Duration = Duration::from_millis(20);
 /// Bytes of hints on their way to one owner at a time.
 const WINDOW_BYTES: usize = 256 << 10;
@@ -63,8 +63,8 @@ impl<K: Ord + Copy> BackOff<K> {
     }
 }
 
-/// Who has pulled a region as it was when it had this digest: owners, each with the life in which it did. A later life may
-/// have forgotten it.
+/// Which nodes have pulled a region as it was when it had this digest: owners, each with the life
+/// in which it did. A later life may have forgotten it.
 #[derive(Debug, Default)]
 struct Given {
     digest: (u128, u64),
@@ -121,7 +121,8 @@ impl Handoff {
         }
     }
 
-    /// Whether there is somebody to deliver an owner's hints to: itself or, if it is no member any more, the owners of today.
+    /// Whether there is a node to deliver an owner's hints to: itself or, if it is no member any
+    /// more, the owners of today.
     fn takes_hints(&self, owner: NodeId) -> bool {
         let view = self.core.coordinator.view.load();
         view.nodes.get(&owner).is_none_or(|standing| standing.live)
@@ -285,8 +286,9 @@ impl Handoff {
         held
     }
 
-    /// Whether this node is to keep what it has of a region: as one who holds it, or as long as it coordinates it for owners
-    /// that are not ready, since what it has heard of a key must be there when it evaluates.
+    /// Whether this node is to keep what it has of a region: as a node that holds it, or as long as
+    /// it coordinates it for owners that are not ready, since what it has heard of a key must be
+    /// there when it evaluates.
     fn keeps(&self, region: Region) -> bool {
         let view = self.core.coordinator.view.load();
         view.holds(region)
@@ -414,7 +416,7 @@ impl Handoff {
     }
 }
 
-/// Whether who was asked to apply a delta has it, whatever else it says.
+/// Whether a peer that was asked to apply a delta has it, whatever else it says.
 fn has_it(answer: &Result<Response, CallError>) -> bool {
     matches!(
         answer,

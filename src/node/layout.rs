@@ -22,7 +22,7 @@ use crate::ring::Layout;
 
 /// How often to look when nobody rings.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The same while no change is on its way.
+/// How often to look while no change is on its way.
 const IDLE: Duration = Duration::from_secs(1);
 /// How often to look whether commands are over.
 const LOOK: Duration = Duration::from_millis(1);
@@ -56,9 +56,9 @@ pub enum Wish {
     Leave(NodeId),
     /// A member that is away for good goes, and another gets its place.
     Replace {
-        /// Who is away.
+        /// The member that is away.
         gone: NodeId,
-        /// Who gets its place.
+        /// The member that gets its place.
         by: NodeId,
     },
     /// A member that is away for good goes.
@@ -167,8 +167,9 @@ impl LayoutChanges {
         true
     }
 
-    /// With the first data that a cluster holds its layout becomes one that only a change replaces: who comes after that owns
-    /// nothing until it has what it is to own. Whether it has become so now.
+    /// With the first data that a cluster holds its layout becomes one that only a change replaces:
+    /// a node that comes after that owns nothing until it has what it is to own. Whether it has
+    /// become so now.
     pub(super) fn found(&self, membership: &mut Membership) -> bool {
         let founds =
             membership.is_founding() && self.core.holds_data() && membership.present().count() > 1;
@@ -219,8 +220,8 @@ impl LayoutChanges {
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
-    /// What nobody has to tell this node: to take its place when it has joined, to end when it has left, and to see to it
-    /// that nobody counts on whoever was removed.
+    /// What nobody has to tell this node: to take its place when it has joined, to end when it has
+    /// left, and to see to it that nobody counts on a member that was removed.
     fn see_to_itself(&self, membership: &mut Membership) -> bool {
         if membership.layouts.change().is_some() || !self.core.is_ready() {
             return false;
@@ -251,7 +252,7 @@ impl LayoutChanges {
                 .get(id)
                 .is_some_and(|member| member.is_present())
         };
-        // Whoever has not heard yet how this node is would find too few of the new owners.
+        // A peer that has not heard yet how this node is would find too few of the new owners.
         let has_met = self.liveness.now() >= self.core.options.failure_timeout / 4
             && !self.core.sees_nobody();
         let takes_place = !has_place
@@ -389,7 +390,8 @@ impl LayoutChanges {
     /// Why not, in one line; nothing has changed then, unless the line says that it is staged.
     pub fn wish(self: &Arc<Self>, wish: &Wish, commit: bool) -> Result<(), String> {
         match wish {
-            // Those that are left may wait for whoever is to go, and not be ready before that is done.
+            // Those that are left may wait for the member that is to go, and not be ready before
+            // that is done.
             Wish::Remove(_) => self.check_looked_around()?,
             _ => self.check_informed()?,
         }
@@ -404,7 +406,7 @@ impl LayoutChanges {
                 Err("nobody would be left to own anything".into())
             }
         })?;
-        // Whoever was removed loses its places without being asked for it again.
+        // A member that was removed loses its places without being asked for it again.
         let is_sure = matches!(wish, Wish::Remove(_));
         if commit && !subjects.is_empty() {
             self.commit(&subjects)

@@ -78,7 +78,7 @@ impl Members {
 
     /// Takes over what another node knows of the members.
     pub fn learn(&self, theirs: &Membership) {
-        // One that another has replaced would take that one for somebody else under its id.
+        // A stopped node would take its own successor for a stranger under its id.
         if self.core.is_stopping() {
             return;
         }
@@ -102,7 +102,8 @@ impl Members {
         }
     }
 
-    /// What this node holds does not change hands because somebody came or went: only a change of layout does that.
+    /// What this node holds does not change hands because a member came or went: only a change of
+    /// layout does that.
     fn keep_owners(&self, members: &mut Membership, before: &Membership) {
         if members.is_founding() && self.core.holds_data() {
             let settled = before.settled();
@@ -112,7 +113,7 @@ impl Members {
         }
     }
 
-    /// Somebody else's proposal has won over the one that was known here.
+    /// Another node's proposal has won over the one that was known here.
     fn note_refusal(&self, members: &Membership, before: &Membership) {
         let next =
             |members: &Membership| members.layouts.change().map(|change| change.next.clone());
@@ -130,7 +131,7 @@ impl Members {
         }
     }
 
-    /// Of whoever has started anew since it was last heard, it is not known how it is.
+    /// Resets the failure detector's knowledge of members that restarted or were removed.
     pub(super) fn note_lives(&self, members: &Membership, before: &Membership) {
         let mut detector = self.liveness.detector();
         for (id, former) in &before.members {
@@ -142,8 +143,9 @@ impl Members {
         }
     }
 
-    /// What others say of this node itself. That it was removed, or that somebody else began a later life under its id,
-    /// ends it. A former life of its own, of which a clock that was set back made a later one, is outdone.
+    /// What others say of this node itself. That it was removed, or that another process began a
+    /// later life under its id, ends it. A former life of its own, of which a clock that was set
+    /// back made a later one, is outdone.
     fn stand_for_itself(&self, members: &mut Membership, own: Option<Member>) {
         // One that has left by itself is about to end.
         let own = own.filter(Member::is_present);
@@ -178,9 +180,9 @@ impl Members {
         self.last_life.store(last_life, Ordering::Relaxed);
     }
 
-    /// Others knew this node under the incarnation `former` until now. If that is later than the last life that its disk
-    /// knows of, the disk is an older one, or somebody took this node's place meanwhile: what it acknowledged then is not
-    /// here.
+    /// Others knew this node under the incarnation `former` until now. If that is later than the
+    /// last life that its disk knows of, the disk is an older one, or another process took this
+    /// node's place meanwhile: what it acknowledged then is not here.
     pub fn was_known(&self, former: Option<u64>) {
         let own = self.member().map(|member| member.incarnation);
         if former.is_some_and(|former| former > self.last_life.load(Ordering::Relaxed))
@@ -252,7 +254,7 @@ impl Members {
                 return Ok(Reception::Known(life));
             }
             let taken = format!("the name {} is taken by node {id}", newcomer.name);
-            // One that has just started does not know who is there.
+            // One that has just started does not know which members are live.
             let knows = self.liveness.now() >= self.core.options.failure_timeout;
             let free = id != self.core.me
                 && joining
@@ -273,7 +275,8 @@ impl Members {
         Ok(Reception::New)
     }
 
-    /// Why whoever comes under the id of a member cannot be it, if so: it was removed, or it lives elsewhere.
+    /// Why a node that comes under the id of a member cannot be it, if so: it was removed, or it
+    /// lives elsewhere.
     async fn displaced(&self, member: &Member, newcomer: &Member) -> Option<String> {
         if !member.is_present() {
             return Some(removed(member.id));
@@ -414,14 +417,15 @@ impl Members {
                 .filter(|node| node.live)
                 .map(|node| node.member.incarnation)
         };
-        // Who ended and came back at once was never away.
+        // A node that restarted quickly was never seen as down, so incarnations are compared.
         let came_up = new
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && life(new, id) != life(old, id));
         came_up.for_each(|id| self.core.coordinator.terms.doubt_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
-        // Whoever comes up sees the others one by one, and each may coordinate until the next is seen.
+        // A node that comes up sees the others one by one, and each may coordinate until the next
+        // is seen.
         let changes_hands =
             |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
         let left = new
@@ -436,7 +440,7 @@ impl Members {
             .hand_over(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.core.me);
-            // Who becomes an owner by a change of layout holds all that the others do.
+            // A node that becomes an owner by a change of layout holds all that the others do.
             let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
             // What it coordinated for others it has not heard of as an owner does.
@@ -553,7 +557,7 @@ pub enum Reception {
     New,
     /// It was one before, under this incarnation; or it is to take the place of the member of its name, which had it.
     Known(u64),
-    /// It was one, and is none any more: it was removed, or somebody else is it.
+    /// It was one, and is none any more: it was removed, or another process has its id.
     Dismissed(String),
 }
 

@@ -2,10 +2,11 @@
 //!
 //! Rows of which an earlier change did not arrive (see rule 11 (missed updates)).
 //!
-//! Whoever gets a delta that replaces what it never had does not know what that had replaced: an old value may still lie
-//! there, and hide the new one if its clock ran ahead. So the row is fetched from whoever sent the delta, and the delta is
-//! acknowledged after that only. Where it cannot be fetched the delta is kept and does not count, nor does any later one of
-//! the row, until it was.
+//! A replica that gets a delta that replaces what it never had does not know what that had
+//! replaced: an old value may still lie there, and hide the new one if its clock ran ahead. So the
+//! row is fetched from the node that sent the delta, and the delta is acknowledged after that only.
+//! Where it cannot be fetched the delta is kept and does not count, nor does any later one of the
+//! row, until it was.
 //!
 //! An increment has a gap as well where its coordinator counted a version that is unknown here.
 

@@ -1,6 +1,7 @@
 //! A node, assembled: what it holds, what it believes of the others, how it answers them, and what it does by itself.
 //!
-//! The same code runs in production and in the simulator; they differ in the [`Env`] and the store they bring.
+//! Production and the simulator run this code alike; they differ in the [`Env`] and the store they
+//! bring.
 
 mod answer;
 mod backup;
@@ -68,7 +69,8 @@ pub struct NodeOptions {
     pub max_skew: Duration,
     /// Within which time every partition is compared with every other owner's.
     pub sync_interval: Duration,
-    /// When this node joins a cluster that holds data, it gets its place only when somebody commits that.
+    /// When this node joins a cluster that holds data, it gets its place only when an operator
+    /// commits that.
     pub joins_staged: bool,
     /// Where backups lie.
     pub backups: PathBuf,

@@ -1,5 +1,6 @@
-//! The end of a node in the eyes of the others: they coordinate what it did, and whoever had sent it a command before it
-//! heard of that still gets its answer. So nobody has to be told that something may or may not have been done.
+//! The end of a node in the eyes of the others: they coordinate what it did, and a peer that had
+//! sent it a command before it heard of that still gets its answer. So nobody has to be told that
+//! something may or may not have been done.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -126,7 +126,7 @@ impl NodeCore {
             .collect()
     }
 
-    /// The same, but no more than so many, whichever chance has it.
+    /// At most `most` live peers other than `but`, chosen at random.
     pub(super) fn some_live(&self, but: NodeId, most: usize) -> Vec<NodeId> {
         let mut others = self.others_live(but);
         while others.len() > most {

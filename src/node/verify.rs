@@ -63,11 +63,11 @@ pub struct SyncStatus {
     pub overdue_live: usize,
     /// The pair that was compared longest ago; none if this node shares nothing with anybody.
     pub oldest: Option<Unverified>,
-    /// The same among pairs whose other owner is live.
+    /// The pair compared longest ago among those whose other owner is live.
     pub oldest_live: Option<Unverified>,
-    /// With whom it is comparing now, and how many partitions.
+    /// The peer being compared with now, and how many partitions.
     pub running: Option<(NodeId, usize)>,
-    /// How many pairs somebody asked for that have not been compared yet.
+    /// How many pairs an operator asked for that have not been compared yet.
     pub wanted: usize,
 }
 
@@ -130,7 +130,7 @@ impl SyncSchedule {
         }
     }
 
-    /// What is to be compared now, in order: with whom, and what.
+    /// What is to be compared now, in order: the peer and the partitions.
     fn due(&self) -> Vec<(NodeId, Vec<Partition>)> {
         let after = self.core.options.sync_interval - self.core.options.sync_interval / STEPS;
         let wanted = self.verified.state.lock().wanted.clone();

@@ -158,7 +158,8 @@ impl Liveness {
             .await;
     }
 
-    /// Whether any of those who are live here reaches a member, or it reaches this node: in a life no later than `life`.
+    /// Whether any live peer reaches a member, or the member reaches this node: in a life no later
+    /// than `life`.
     pub(super) async fn is_reached_by_anyone(&self, about: NodeId, life: u64) -> bool {
         let began = self.watch.now();
         if self.is_live(about) || self.probe(about, life, self.core.others_live(about)).await {
@@ -222,8 +223,8 @@ impl Liveness {
             .all(|id| !view.is_live(id) || detector.has_asked(id, now))
     }
 
-    /// Whoever has just started and has not seen the others yet would take itself for the coordinator of everything, and depose
-    /// them all.
+    /// A node that has just started and has not seen the others yet would take itself for the
+    /// coordinator of everything, and depose them all.
     pub(super) fn is_looking_around(&self) -> bool {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();

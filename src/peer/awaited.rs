@@ -7,10 +7,10 @@ use crate::base::codec::{Decoded, Reader, put_bytes};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 
-/// What somebody waits for.
+/// What a blocked client waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Awaited {
-    /// Its number among those who wait at its node.
+    /// Its number among the clients that wait at its node.
     pub waiter: u64,
     /// The database of the keys.
     pub db: Db,

@@ -40,7 +40,7 @@ pub type Proof = [u8; 32];
 /// What a handshake consists of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HandshakeStep {
-    /// Who dials.
+    /// The dialler introduces itself.
     Hello(Hello),
     /// The acceptor's proof, and what the dialler's is to be over.
     Challenge {
@@ -57,11 +57,11 @@ pub enum HandshakeStep {
     Welcome {
         /// These are the members.
         membership: Membership,
-        /// Under which incarnation whoever dialled was known before. If it is not among them, that is the incarnation of
-        /// the member of its name, which is away and whose place it is to take.
+        /// Under which incarnation the dialler was known before. If it is not among them, that is
+        /// the incarnation of the member of its name, which is away and whose place it is to take.
         former: Option<u64>,
     },
-    /// Whoever dialled is no member any more, and why.
+    /// The dialler is no member any more, and why.
     Dismissed(String),
     /// It is not, and why.
     Refused(String),
@@ -117,9 +117,9 @@ impl LinkSecret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Prover {
-    /// Who dialled.
+    /// The node that dialled.
     Dialler = 1,
-    /// Who accepted.
+    /// The node that accepted.
     Acceptor = 2,
 }
 

@@ -1,4 +1,5 @@
-//! What a forwarded write carries that is to be done once, whoever does it: see [`crate::replication::write::idempotency`].
+//! What a forwarded write carries that is to be done once, whichever node does it: see
+//! [`crate::replication::write::idempotency`].
 
 use bytes::{BufMut, BytesMut};
 
@@ -10,7 +11,7 @@ use crate::cluster::IDEMPOTENT_WRITES;
 pub struct IdempotencyId {
     /// By which it is known again.
     pub number: u64,
-    /// Somebody was sent with it before, and fell silent.
+    /// The write was sent before, to a coordinator that fell silent.
     pub again: bool,
 }
 

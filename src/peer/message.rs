@@ -33,7 +33,7 @@ pub enum Request {
         digest: Digest,
         /// How it is.
         health: Health,
-        /// It takes whom it asks for live.
+        /// The sender takes the receiver for live.
         sees_you: bool,
         /// What it sees; nothing from a program that does not say, and is not told.
         outlook: Option<Outlook>,
@@ -50,7 +50,7 @@ pub enum Request {
         quorum: Quorum,
         /// Name and arguments.
         args: Vec<Bytes>,
-        /// By what it is known again, if it must be done once.
+        /// The idempotency id, if the write must be done only once.
         idempotency_id: Option<IdempotencyId>,
         /// Until when it may be begun, as your clock shows it.
         until_ms: Option<u64>,
@@ -79,7 +79,7 @@ pub enum Request {
     },
     /// A delta of a region whose `owner` is away: apply it, and keep it as a hint.
     Keep {
-        /// Whom it is for.
+        /// The owner that the hint is for.
         owner: NodeId,
         /// What changed.
         delta: Delta,
@@ -94,7 +94,7 @@ pub enum Request {
     Probe {
         /// Which.
         node: NodeId,
-        /// Its last life that is meant: whoever knows of a later one has heard nothing of it.
+        /// Its last life that is meant: a node that knows of a later one has heard nothing of it.
         life: u64,
     },
     /// These are the dots of my cell of a row: what do I lack, what of it is gone, what have you not seen?
@@ -128,7 +128,8 @@ pub enum Request {
         /// The answer may say in which key range it ended.
         names_end: bool,
     },
-    /// The same of whole leaves, for programs that know of no key ranges: your rows that I do not have as you have them.
+    /// Which rows of these whole leaves do you have that I lack, or have otherwise? Only the first
+    /// release sends this, to a peer that is not in its view.
     LeafRows {
         /// Where.
         region: Region,
@@ -192,11 +193,11 @@ pub enum Request {
     },
     /// A message for your subscribers.
     Publish(News),
-    /// Who listens at your node?
+    /// Which subscriptions does your node have?
     Listening(Listening),
     /// About the scripts that you keep, or run.
     Scripts(Notice),
-    /// How are you? For somebody who looks at the whole cluster.
+    /// How are you? For an operator who looks at the whole cluster.
     Describe,
     /// A client of mine waits for keys that you coordinate: answer when its turn has come, with the number of the key.
     Await(Awaited),
@@ -233,7 +234,7 @@ pub enum Response {
         health: Health,
         /// Its wall time, in milliseconds.
         now_ms: u64,
-        /// What it sees, if whoever asked can be told.
+        /// What it sees, if the asking peer can be told.
         outlook: Option<Outlook>,
     },
     /// The members that I know now.
@@ -252,7 +253,7 @@ pub enum Response {
         /// Its number.
         number: u64,
     },
-    /// The same of several, each under its name: name, what its elements make up, and its number.
+    /// Several long replies, each under its name: name, what its elements make up, and its number.
     Named(Vec<(Reply, ReplyShape, u64)>),
     /// Elements of a long reply.
     Part {

@@ -20,12 +20,12 @@ pub trait Access: Send + Sync {
 }
 
 impl Coordinator {
-    /// Says who keeps the users. Only the first call counts.
+    /// Sets the keeper of the ACL users. Only the first call counts.
     pub fn set_access(&self, access: Weak<dyn Access>) {
         let _ = self.access.set(access);
     }
 
-    /// Who keeps the users; nobody in a simulated node.
+    /// The keeper of the ACL users; none in a simulated node.
     pub fn access(&self) -> Option<Arc<dyn Access>> {
         self.access.get()?.upgrade()
     }

@@ -68,8 +68,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Of these head rows, has counters that others went on with count only what they had not seen removed. Done by who removed
-    /// them, when nobody else can have anything of the region that is not known here.
+    /// Of these head rows, has counters that others went on with count only what they had not seen
+    /// removed. Done by the node that removed them, when no other node can have anything of the
+    /// region that is not known here.
     pub async fn reconcile_counters(
         self: &Arc<Self>,
         region: Region,
@@ -126,7 +127,8 @@ impl Coordinator {
         self.clocks_of(region, owners.into_iter()).await
     }
 
-    /// The same of those who own none of it and may have stood in. Who refuses may have something all the same.
+    /// The region's clocks at the nodes that do not own it and may have stood in. A node that
+    /// refuses may still hold some of it.
     async fn clocks_of_others(&self, region: Region) -> Option<Vec<Clock>> {
         let view = self.view.load_full();
         let owners = self.view.load().holders(region);

@@ -28,7 +28,7 @@ pub struct Entered {
 }
 
 impl Load {
-    /// Nothing yet, with these limits.
+    /// An empty load with these limits.
     pub fn new(most_commands: usize, most_bytes: usize) -> Arc<Load> {
         let zero = AtomicUsize::default;
         Arc::new(Load {
@@ -57,7 +57,7 @@ impl Load {
         })
     }
 
-    /// The same for a client's command, with the answer for one that was not let in.
+    /// Admits a client's command, or returns the reply that says that the node is overloaded.
     pub(super) fn admit(
         self: &Arc<Self>,
         view: &ClusterView,

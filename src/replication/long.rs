@@ -1,8 +1,9 @@
 //! Long replies of which another node has the elements: they come a part at a time, as the client takes them.
 //!
-//! Who has them keeps the reply and tells its number. Who answers the client asks for part after part, and says when it
-//! wants no more. So neither has more of it in memory than a part. Where one breaks off, the client's connection ends, as
-//! it does when its own node cannot read on.
+//! The node that has them keeps the reply and tells its number. The node that answers the client
+//! asks for part after part, and says when it wants no more. So neither has more of it in memory
+//! than a part. Where one breaks off, the client's connection ends, as it does when its own node
+//! cannot read on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +68,8 @@ impl LongReplies {
         }
     }
 
-    /// The number of a reply from now on. At random: whoever asks for one of an earlier life must not get another one.
+    /// Keeps a reply and returns its number. The number is random, so that a peer that asks for a
+    /// reply from before a restart does not get another one.
     fn keep(&self, long: Long) -> u64 {
         let number = self.core.env.random();
         self.kept.lock().insert(number, (long, Instant::now()));
@@ -103,7 +105,7 @@ impl LongReplies {
         }
     }
 
-    /// Nobody wants more of a reply.
+    /// Drops a kept reply that the peer no longer wants.
     pub fn forget(&self, number: u64) {
         self.kept.lock().remove(&number);
     }
@@ -157,7 +159,8 @@ impl LongReplies {
 }
 
 impl Finished {
-    /// The same with a reply that can be put into others, or read by whoever asked.
+    /// Fetches the elements that another node keeps, so that the reply can be read here or nested
+    /// in another.
     pub async fn gathered(mut self) -> Finished {
         let inner = match &mut self.reply {
             Reply::Named(pairs) => pairs.iter_mut().map(|(_, value)| value).collect(),

@@ -1,5 +1,6 @@
-//! The coordinator: what becomes of a command that concerns keys. It finds who coordinates, evaluates there, tells the
-//! other owners, answers when enough have it; it reads at a quorum and repairs whoever was behind.
+//! The coordinator: what becomes of a command that concerns keys. It finds the coordinating node,
+//! evaluates there, tells the other owners, answers when enough have it; it reads at a quorum and
+//! repairs each replica that was behind.
 //!
 //! ```text
 //! start ─▶ one region? ─▶ coordinator here? ─▶ read: ask R−1 owners, merge, evaluate, repair
@@ -10,8 +11,8 @@
 //! Everything up to telling the peers happens before [`Coordinator::start`] returns whenever this node may evaluate at
 //! once, so commands of one connection take effect in their order without waiting for each other.
 //!
-//! Async over [`Env`](crate::env::Env). Deliberately absent: sockets, RESP bytes, clocks of its own, and who is alive
-//! (a [`ClusterView`] says so).
+//! Async over [`Env`](crate::env::Env). Deliberately absent: sockets, RESP bytes, clocks of its
+//! own, and failure detection (a [`ClusterView`] says so).
 
 pub mod access;
 pub mod blocking;
@@ -91,7 +92,7 @@ pub struct Task {
     pub quorum: Quorum,
     /// How often it was forwarded to come here: 0 if a client sent it.
     pub hops: u8,
-    /// By what it is known again, if it must be done once.
+    /// The idempotency id, if the write must be done only once.
     pub idempotency_id: Option<IdempotencyId>,
     /// Until when it may be begun, by this node's [`Env::uptime_ms`]; as long as anybody waits, if nothing is said.
     pub until_ms: Option<u64>,
@@ -141,12 +142,12 @@ pub struct Coordinator {
     pub slots_moved: Arc<Notify>,
     /// How fast peers answer.
     pub peer_latencies: PeerLatencies,
-    /// What their clocks show.
+    /// The peers' monotonic clocks.
     pub uptimes: Uptimes,
     lost_copies: lost_copies::LostCopies,
     /// What is being coordinated or forwarded.
     pub load: Arc<Load>,
-    /// What is told on behind its reply.
+    /// Fan-outs that continue after their reply.
     behind: Arc<Load>,
     /// The scripts that this node has met.
     pub scripts: Scripts,
@@ -154,9 +155,9 @@ pub struct Coordinator {
     pub libraries: Libraries,
     /// Which keyspace events are published.
     pub notified: Notified,
-    /// Keys that somebody watches, and to which nothing was done by being written.
+    /// Watched keys that were written without being changed.
     watched: scripts::watched::Watched,
-    /// Who waits for keys that this node coordinates.
+    /// The clients that wait for keys that this node coordinates.
     pub waiters: Arc<Waiters>,
     /// The queues of `waiters`.
     pub queues: Arc<blocking::queues::Queues>,
@@ -174,7 +175,7 @@ pub struct Coordinator {
     pub syncs: Syncs,
     /// Under which terms strict writes were made.
     written: write::strict::Written,
-    /// Who listens at this node.
+    /// This node's subscribers.
     audience: OnceLock<Arc<dyn Audience>>,
     access: OnceLock<Weak<dyn access::Access>>,
 }

@@ -6,7 +6,7 @@
 //! What a peer did not answer is noted with the time that it was waited for: it took at least that long. Hedges are
 //! bounded by how much is asked at all, so that a cluster which is slow as a whole is not asked twice for everything.
 //!
-//! No clock in here: whoever asks a peer measures.
+//! No clock in here: the caller measures.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,14 +30,14 @@ const LEAST_HEDGE: Duration = Duration::from_millis(1);
 /// Of the percentile, how much a peer may take before its replica slot is given away, and what it always may.
 const FORBEARANCE: u32 = 8;
 const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
-/// Of all the time that there is, the part that is left for whoever sits there instead.
+/// The fraction of the timeout that is left for a stand-in.
 const LEFT: u32 = 3;
 
 /// What each question earns towards a hedge, and how many hedges can be saved up.
 const EARNED: f64 = 0.05;
 const SAVED: f64 = 10.0;
 
-/// The pace of one peer.
+/// The latency of one peer.
 #[derive(Debug, Clone, Default)]
 pub struct PeerLatency {
     times: DecayingWindow,
@@ -47,7 +47,7 @@ pub struct PeerLatency {
 }
 
 impl PeerLatency {
-    /// An answer took so long, or did not come in it.
+    /// Records how long an answer took, or was waited for in vain.
     pub fn note(&mut self, took: Duration) {
         if self.times.weight() >= MEMORY {
             self.times.fade(0.5);
@@ -82,7 +82,7 @@ impl PeerLatency {
     }
 }
 
-/// The pace of all peers.
+/// The latencies of all peers.
 #[derive(Debug)]
 pub struct PeerLatencies {
     /// What `peer-timeout` allows.
@@ -92,7 +92,7 @@ pub struct PeerLatencies {
 }
 
 impl PeerLatencies {
-    /// Nothing is known; nobody may take longer than `most`.
+    /// No samples yet; `most` is the longest wait for a peer.
     pub fn new(most: Duration) -> PeerLatencies {
         PeerLatencies {
             most,
@@ -101,7 +101,7 @@ impl PeerLatencies {
         }
     }
 
-    /// An answer of `peer` took so long, or did not come in it.
+    /// Records how long an answer of `peer` took, or was waited for in vain.
     pub fn note(&self, peer: NodeId, took: Duration) {
         self.peers.lock().entry(peer).or_default().note(took);
     }

@@ -22,12 +22,12 @@ struct Setting {
     strict: AtomicBool,
 }
 
-/// What a command needs.
+/// The quorum that a command needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Need {
     /// How many replicas: R or W, and no more than there are owners.
     pub replicas: usize,
-    /// The same, however many owners there are.
+    /// R or W as requested, not capped by the number of owners.
     pub asked: usize,
     /// In how many zones it must be, or in as many as there are owners in.
     pub zones: u8,
@@ -98,7 +98,7 @@ impl Need {
 }
 
 impl Quorums {
-    /// The same for all databases, where stand-ins count.
+    /// Sloppy quorums with one R and W for all databases.
     pub fn new(databases: u16, read: u8, write: u8) -> Self {
         let setting = || Setting {
             read: read.into(),
@@ -147,7 +147,7 @@ impl Quorums {
         )
     }
 
-    /// What it needs for a write, likewise.
+    /// The quorum that a command needs for a write.
     pub fn write(&self, task: &Task, owners: usize) -> Need {
         let asked = task.quorum.write.unwrap_or(self.write_of(task.db));
         let need = Need::of(

@@ -1,8 +1,9 @@
-//! A read: ask other replicas what this one lacks until R have answered, merge, evaluate, and repair whoever was behind.
+//! A read: ask other replicas what this one lacks until R have answered, merge, evaluate, and
+//! repair each replica that was behind.
 //!
-//! One round trip: the question carries this replica's dots of the row, which for a head row are its digest; the answer
-//! says what is missing here, what of it is gone, and what the peer has not seen. Who is slow is not waited for: the next
-//! replica is asked as well.
+//! One round trip: the question carries this replica's dots of the row, which for a head row are
+//! its digest; the answer says what is missing here, what of it is gone, and what the peer has not
+//! seen. A replica that is slow is not waited for: the next replica is asked as well.
 //!
 //! The answer for a head row includes the digest of the key's elements. If that differs, they are compared by range
 //! digests and merged, without joining clocks.
@@ -49,17 +50,17 @@ struct Question<'a> {
     region: Region,
     rows: &'a [Bytes],
     asked: FuturesUnordered<BoxFuture<'a, Heard>>,
-    /// Who knows of nothing more.
+    /// Peers that have answered and know nothing more.
     heard: Nodes,
-    /// Who has not answered, and when it was asked.
+    /// Peers that have not answered, and when each was asked.
     pending: SmallVec<[(NodeId, Instant); 4]>,
-    /// Whom to ask in place of those who fail or are slow.
+    /// Peers to ask in place of failed or slow ones.
     left: std::slice::Iter<'a, NodeId>,
-    /// Who was asked because others were slow.
+    /// Peers that were asked because others were slow.
     hedges: Nodes,
-    /// What was not here until somebody answered: who, of which row, and the version's dot.
+    /// Versions that answers brought: the peer, the row's index, and the dot.
     brought: SmallVec<[(NodeId, usize, Dot); 2]>,
-    /// Who was asked, and how many of those it was asked about: all that had been brought by then.
+    /// Each peer that was asked, and how many entries of `brought` its request covered.
     told: SmallVec<[(NodeId, usize); 4]>,
 }
 
@@ -76,7 +77,7 @@ impl Question<'_> {
         }
     }
 
-    /// Those who were heard and have to be asked again.
+    /// Peers that were heard and have to be asked again.
     fn take_unsure(&mut self) -> Nodes {
         let unsure: Nodes = self
             .heard
@@ -104,15 +105,16 @@ impl Question<'_> {
     }
 }
 
-/// Whom to ask about rows.
+/// Which peers to ask about rows, and how.
 pub(super) struct Asking {
     /// How many others must answer.
     pub others: usize,
-    /// Whom to ask, in order: the first `others` at once, the rest in place of those who fail or are slow.
+    /// The peers in order: the first `others` are asked at once, the rest in place of failed or
+    /// slow ones.
     pub candidates: Nodes,
     /// How long to wait in all.
     pub timeout: Duration,
-    /// Whoever was behind counts only when it has what it lacked.
+    /// A replica that was behind counts only when it has what it lacked.
     pub repairs: bool,
 }
 
@@ -184,7 +186,8 @@ impl Coordinator {
         }))
     }
 
-    /// Whether this node counts for a read, and whom to ask besides: owners first, then stand-ins.
+    /// Whether this node counts for a read, and which peers to ask besides: owners first, then
+    /// stand-ins.
     fn to_read(&self, view: &ClusterView, region: Region, need: Need) -> (Option<NodeId>, Asking) {
         let replica_slots = view.replica_slots(region);
         // Nobody else is there to be asked: what this node has in its store is all there is, also when that has failed.
@@ -239,7 +242,8 @@ impl Coordinator {
         rows
     }
 
-    /// Merges what others know of some rows; answers who did. Fewer than were asked for when nobody is left to ask.
+    /// Merges what others know of some rows; returns the peers that answered. Fewer than were asked
+    /// for when nobody is left to ask.
     pub(super) async fn hear_rows(
         self: &Arc<Self>,
         region: Region,
@@ -342,7 +346,7 @@ impl Coordinator {
         question
     }
 
-    /// Asks the next of the candidates; answers who that was.
+    /// Asks the next of the candidates; returns that peer.
     fn ask_next<'a>(&'a self, question: &mut Question<'a>) -> Option<NodeId> {
         let peer = *question.left.next()?;
         self.ask_it(question, peer);
@@ -358,7 +362,7 @@ impl Coordinator {
             .push(self.ask(peer, question.region, question.rows));
     }
 
-    /// Asks somebody else for each that is slow, within bounds.
+    /// Asks another peer for each slow one, within bounds.
     fn hedge<'a>(&'a self, question: &mut Question<'a>) {
         for _ in 0..question.pending.len() {
             if question.left.len() == 0 || !self.peer_latencies.may_hedge() {
@@ -382,7 +386,8 @@ impl Coordinator {
         }
     }
 
-    /// Whoever has not answered took at least so long; and whoever was asked in its place was worth it.
+    /// Records the time so far as the latency of peers that have not answered, and counts the
+    /// hedges that paid off.
     fn note_the_slow(&self, question: &Question) {
         if question
             .pending

@@ -31,7 +31,8 @@ const BATCH: usize = 200;
 /// Regions that are reaped side by side: most of it is waiting for others.
 const SIDE_BY_SIDE: usize = 8;
 
-/// What nodes hold of regions that they do not own, since they have stood in; nobody is in it who did not answer.
+/// What nodes hold of regions that they do not own, since they have stood in; nodes that did not
+/// answer are left out.
 type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
 
 impl Coordinator {
@@ -148,9 +149,10 @@ impl Coordinator {
         self.knows_all(view, region, &live, &Strays::new())
     }
 
-    /// Whether those who were heard, and this node, have between them whatever was acknowledged of a region. Where only owners
-    /// count, as many of them as meet every quorum have it. Elsewhere any W nodes may have acknowledged something, stand-ins
-    /// among them: so fewer than W may be unheard.
+    /// Whether the peers that were heard, and this node, have between them whatever was
+    /// acknowledged of a region. Where only owners count, as many of them as meet every quorum have
+    /// it. Elsewhere any W nodes may have acknowledged something, stand-ins among them: so fewer
+    /// than W may be unheard.
     fn knows_all(
         &self,
         view: &ClusterView,

@@ -1,4 +1,4 @@
-//! What `DYNAMO WITH REPORT` adds to a reply: who answered.
+//! What `DYNAMO WITH REPORT` adds to a reply: which replicas answered.
 
 use std::collections::BTreeSet;
 

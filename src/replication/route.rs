@@ -21,11 +21,12 @@ use crate::metrics;
 use crate::peer::{IdempotencyId, Request, Response};
 use crate::resp::Reply;
 
-/// How often a command may be forwarded: by the node that the client talks to, and by one that knows better who
-/// coordinates. Two that take each other for the coordinator so end in two steps.
+/// How often a command may be forwarded: by the node that the client talks to, and by one that
+/// knows the coordinator better. Two that take each other for the coordinator so end in two steps.
 pub const MAX_HOPS: u8 = 2;
 
-/// How long to wait before it is: the next coordinator must have seen that it is one.
+/// How long to wait before an idempotent write is sent again: the next coordinator must have seen
+/// that it is one.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A coordinator that was sent a write, and did not answer.
@@ -60,7 +61,7 @@ impl Coordinator {
         self.run_streamed(task).await.gathered().await
     }
 
-    /// The same where a long reply may lie elsewhere.
+    /// Runs a command to its end; the elements of a long reply may stay at another node.
     pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
         let began = Instant::now();
         let finished = match self.start(task) {
@@ -72,7 +73,7 @@ impl Coordinator {
         finished
     }
 
-    /// A command of a client took so long: background work goes by it. What failed says nothing of that.
+    /// Gives the throttle the latency of a client's command, unless the command failed.
     pub fn note(&self, took: Duration, reply: &Reply) {
         if !reply.is_error() {
             self.throttle.note(took);
@@ -145,7 +146,7 @@ impl Coordinator {
         if coordinator == view.me {
             return Onwards::Here;
         }
-        // Whoever sent it here does not see that node, or sees another one first: this node may know better.
+        // The sender does not see that node, or sees another one first: this node may know better.
         let ready = view
             .nodes
             .get(&coordinator)
@@ -199,7 +200,8 @@ impl Coordinator {
         }
     }
 
-    /// The same; says so if the coordinator of a write did not answer.
+    /// Tries the coordinator, then the rest of the preference list. Fails if a node was sent a
+    /// write and did not answer.
     async fn send(self: Arc<Self>, region: Region, task: Task) -> Result<Finished, Silent> {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
@@ -335,7 +337,7 @@ impl Coordinator {
 pub(super) enum Onwards {
     /// It is run here.
     Here,
-    /// It is sent to whoever coordinates.
+    /// It is sent to the coordinator.
     Elsewhere,
     /// It cannot be run, and why.
     Nowhere(&'static str),

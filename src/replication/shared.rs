@@ -22,13 +22,13 @@ const LEAST_BYTES_PER_MICRO: u64 = 10;
 
 /// The state that every part of the coordinator may use. It refers to none of them.
 pub struct CoordinatorCore {
-    /// The way to the world.
+    /// Time, randomness, tasks and the network.
     pub env: Arc<dyn Env>,
     /// What this node holds.
     pub replica: Arc<Replica>,
-    /// Who is there and who owns what.
+    /// The members, their liveness, and the owners of each partition.
     pub view: ArcSwap<ClusterView>,
-    /// When another view last came in the place of one.
+    /// When the view was last replaced.
     swapped: Mutex<Instant>,
     /// R and W.
     pub quorums: Quorums,
@@ -61,14 +61,15 @@ impl CoordinatorCore {
         })
     }
 
-    /// Puts another view in the place of the one there is.
+    /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
         self.view.store(Arc::new(view));
         *self.swapped.lock() = Instant::now();
     }
 
-    /// Whether the view was swapped a moment ago. The next one often comes at once: who was just admitted, or made an owner,
-    /// has yet to be heard, and a node that has just started hears of the others one by one.
+    /// Whether the view was swapped a moment ago. The next one often comes at once: a node that was
+    /// just admitted, or made an owner, has yet to be heard, and a node that has just started hears
+    /// of the others one by one.
     pub(super) fn is_view_fresh(&self) -> bool {
         self.swapped.lock().elapsed() < self.timeout / 4
     }

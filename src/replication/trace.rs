@@ -39,7 +39,7 @@ pub(super) enum Step {
     Begins,
     /// It evaluates the command, since it coordinates the partition.
     Coordinates(Partition),
-    /// It sends the command on to who does.
+    /// It sends the command on to the coordinator.
     SendsOn(NodeId),
     /// That one did something, and when, on this node's clock.
     Elsewhere(TracedStep),
@@ -57,7 +57,7 @@ pub(super) enum Step {
     Has(NodeId, Option<NodeId>),
     /// Another replica did not take it, or not as one that counts.
     Refused(NodeId),
-    /// Another coordinator was at work, or somebody had what the command had not seen.
+    /// Another coordinator was at work, or a replica had what the command had not seen.
     ResolvesConflict,
     /// It claims the partition's term before it evaluates.
     Claims(Partition),
@@ -80,13 +80,13 @@ pub(super) fn note(step: Step) {
     let _ = TRACE.try_with(|trace| trace.add(step));
 }
 
-/// Whether one is kept of what runs now.
+/// Whether the running command is traced.
 pub(super) fn is_kept() -> bool {
     TRACE.try_with(|_| ()).is_ok()
 }
 
 impl Trace {
-    /// One that begins now.
+    /// A trace that begins now.
     pub fn begin() -> Trace {
         Trace(Arc::new(Timeline {
             began: Instant::now(),
@@ -94,7 +94,7 @@ impl Trace {
         }))
     }
 
-    /// One of a command that has waited so long for its turn.
+    /// The trace of a command that has waited so long for its turn.
     pub fn begin_after(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
@@ -104,7 +104,7 @@ impl Trace {
         }))
     }
 
-    /// The one that is kept of what runs now, or else a new one.
+    /// The trace of the running command, or else a new one.
     pub fn here() -> Trace {
         TRACE
             .try_with(Trace::clone)
@@ -246,7 +246,7 @@ pub fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
     Reply::array([reply, shown(steps)])
 }
 
-/// Steps as clients see them: microseconds since the command came, who, and what.
+/// Steps as clients see them: the microseconds since the command came, the node, and the step.
 pub fn shown(steps: Vec<TracedStep>) -> Reply {
     Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
         Reply::array([

@@ -1,4 +1,5 @@
-//! The keys of a backup, written anew as if somebody typed them: whatever deleted them since does not know of these writes.
+//! The keys of a backup, written anew as if a client typed them: whatever deleted them since does
+//! not know of these writes.
 //!
 //! Nodes write their files at different moments, and none has to have all that was acknowledged. So the files of all nodes are read
 //! beside each other, wherever they lie. They are sorted alike, by region and row, so that few rows are in memory; of a row a

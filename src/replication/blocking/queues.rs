@@ -1,7 +1,9 @@
-//! Queues of clients that wait for keys, at the node that coordinates these keys. Whoever came first has its turn first:
-//! it is told, looks, and then goes or waits for its next turn, at its old place.
+//! Queues of clients that wait for keys, at the node that coordinates these keys. The client that
+//! came first has its turn first: it is told, looks, and then goes or waits for its next turn, at
+//! its old place.
 //!
-//! Data and locks only. Who has turns given, and what a client does with its turn, is in [`waiting`](super::waiting).
+//! Data and locks only. When turns are given, and what a client does with its turn, is in
+//! [`waiting`](super::waiting).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -16,13 +18,13 @@ use crate::base::id::{Db, NodeId};
 use crate::base::kind::Kind;
 use crate::peer::Awaited;
 
-/// Who waits: a node, and the number that it gave the client's waiting.
+/// A waiting client: a node, and the number that it gave the client's waiting.
 pub type WaiterId = (NodeId, u64);
 
 /// What is waited for: a key, and the kind that it must hold; none for whatever becomes of it.
 pub type Wanted = (Db, Bytes, Option<Kind>);
 
-/// What stands for all keys of one who waits, where a turn names one of them.
+/// What stands for all keys of a client that waits, where a turn names one of them.
 pub const ALL: u64 = u64::MAX;
 
 /// All queues of a node.
@@ -47,7 +49,7 @@ struct State {
 struct Queue {
     /// By number of their places.
     waiters: BTreeMap<u64, Arc<Waiter>>,
-    /// Held by whoever gives turns.
+    /// Held by the task that gives turns.
     serving: Arc<tokio::sync::Mutex<()>>,
     /// The key has changed since that began.
     stirred: bool,
@@ -55,7 +57,7 @@ struct Queue {
     seen: Option<Bytes>,
 }
 
-/// One who waits at a place of its own in the queues of its keys.
+/// A client that waits at a place of its own in the queues of its keys.
 pub struct Waiter {
     who: WaiterId,
     place: u64,
@@ -77,8 +79,9 @@ enum Turn {
 }
 
 impl Queues {
-    /// Gives somebody a place in the queues of its keys, or has it wait on at the one it has. What is answered says whose
-    /// turn has come, as the number of a key among those that were named; nothing when the place is lost.
+    /// Gives a client a place in the queues of its keys, or has it wait on at the one it has. What
+    /// is answered says whose turn has come, as the number of a key among those that were named;
+    /// nothing when the place is lost.
     pub fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -120,7 +123,7 @@ impl Queues {
         receiver
     }
 
-    /// Takes somebody out of all queues.
+    /// Takes a client out of all queues.
     pub fn leave(&self, who: WaiterId) {
         let mut state = self.state.lock();
         let Some(waiter) = state.waiters.remove(&who) else {
@@ -141,7 +144,7 @@ impl Queues {
         waiter.back.notify_one();
     }
 
-    /// Nobody gives turns here any more: whoever waits is told so.
+    /// Empties all queues and tells every waiting client that its place is lost.
     pub fn close(&self) {
         *self.state.lock() = State::default();
         self.any.store(false, Ordering::SeqCst);
@@ -153,7 +156,7 @@ impl Queues {
         self.moved.notify_waiters();
     }
 
-    /// Whether somebody waits for anything.
+    /// Whether any client waits for anything.
     pub fn any(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
@@ -192,7 +195,7 @@ impl Queues {
         (keys.len() as u64, going as u64)
     }
 
-    /// Nodes of which somebody waits.
+    /// The ids of all waiting clients.
     pub fn waiters(&self) -> Vec<WaiterId> {
         self.state.lock().waiters.keys().copied().collect()
     }
@@ -214,7 +217,7 @@ impl Queues {
         })
     }
 
-    /// The same, and it goes on being so.
+    /// Whether the key has changed since turns were last given; leaves the mark set.
     pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
         self.state
             .lock()
@@ -241,7 +244,7 @@ impl Waiter {
         self.place
     }
 
-    /// Who it is.
+    /// The id of the waiting client.
     pub(super) fn who(&self) -> WaiterId {
         self.who
     }
@@ -272,7 +275,7 @@ impl Waiter {
 }
 
 fn tell(sender: oneshot::Sender<u64>, key: u64) -> Turn {
-    // Whoever does not listen any more is taken out by whoever waits for it to come back.
+    // A client that no longer listens is removed when its turn times out.
     let _ = sender.send(key);
     Turn::Taken
 }

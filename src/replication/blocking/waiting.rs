@@ -9,13 +9,15 @@
 //! nothing ── Await ────────────────────▶ it waits on at its place
 //! ```
 //!
-//! **To wait is only to wait.** What there is, is taken by an ordinary command with all that holds of it: nothing is taken for
-//! somebody who has left or was not reached, and no coordinator that died can have taken it silently.
+//! **To wait is only to wait.** What there is, is taken by an ordinary command with all that holds
+//! of it: nothing is taken for a client who has left or was not reached, and no coordinator that
+//! died can have taken it silently.
 //!
-//! A lost turn heals: whoever's coordinator dies or changes takes a place at the new one and looks; whoever does not come
-//! back from its turn loses its place, and looks at once when it asks for it; and twice a second each coordinator compares
-//! keys that are awaited with what they were when turns were last given. A client that waits costs a place in memory, no
-//! thread and no messages.
+//! A lost turn heals: a client whose coordinator dies or changes takes a place at the new one and
+//! looks; a client that does not come back from its turn loses its place, and looks at once when it
+//! asks for it; and twice a second each coordinator compares keys that are awaited with what they
+//! were when turns were last given. A client that waits costs a place in memory, no thread and no
+//! messages.
 //!
 //! Popping at the coordinator would save a message, and lose the element if either node died meanwhile. A write to an
 //! awaited key is answered after the waiting clients' turns (250 ms at most), so the writer then sees the list as it
@@ -47,7 +49,8 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
 
-/// How long somebody may take for its turn before the next has it, and how long a write waits for those it serves.
+/// How long a client may take for its turn before the next has it, and how long a write waits for
+/// those it serves.
 const TURN: Duration = Duration::from_millis(250);
 /// Pauses before a place is asked for again that could not be had or was lost: at first, at most.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
@@ -67,7 +70,8 @@ impl Waiters {
         })
     }
 
-    /// Starts a write, then has those served who wait for what it touches, before it is answered.
+    /// Starts a write, then serves the clients that wait for what it touches, before it is
+    /// answered.
     pub(in crate::replication) fn serving(
         self: &Arc<Self>,
         task: Task,
@@ -79,7 +83,7 @@ impl Waiters {
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
         let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
         let started = start(task);
-        // To be asked after the write: whoever has taken a place before looks after it.
+        // Checked after the write: a client that takes its place later looks at the key itself.
         if !self.queues.any() {
             return started;
         }
@@ -136,8 +140,9 @@ impl Waiters {
         fed.filter_map(|at| task.args.get(at).cloned()).collect()
     }
 
-    /// Gives turns for keys that have changed. Resolves when all who could have something had theirs, or after a while; the
-    /// rest goes on by itself. Who is not `patient` leaves what is being served already to whoever does it.
+    /// Gives turns for keys that have changed. Resolves when all clients that could have something
+    /// had theirs, or after a while; the rest goes on by itself. Unless `patient`, it leaves a
+    /// queue that is being served to the task that serves it.
     fn serve(
         self: &Arc<Self>,
         wanted: Vec<Wanted>,
@@ -171,7 +176,7 @@ impl Waiters {
                 self.give_turns(wanted).await;
             }
             drop(held);
-            // Somebody may have left it to this one just now.
+            // Another task may just have left the queue to this one.
             if !self.queues.is_stirred(wanted) {
                 return;
             }
@@ -207,8 +212,8 @@ impl Waiters {
         fingerprint(&self.head_of(*db, key), self.core.env.now_ms(), 0)
     }
 
-    /// Serves keys that have changed without anybody having been served, and forgets those who wait at nodes that are
-    /// away. To be called about twice a second.
+    /// Serves keys that have changed without anybody having been served, and forgets clients that
+    /// wait at nodes that are away. To be called about twice a second.
     pub async fn mend_queues(self: &Arc<Self>) {
         if !self.queues.any() {
             return;

@@ -23,7 +23,7 @@ impl Coordinator {
         };
         let keys = (waits.keys)(&call);
         if keys.is_empty() {
-            // Its arguments are wrong: whoever looks at them says so.
+            // Its arguments are wrong: the command itself reports that.
             return Ok(
                 match self.start_in(self.region_of(task.db, b""), task.clone()) {
                     Started::Done(finished) | Started::Committed(finished, _) => finished,

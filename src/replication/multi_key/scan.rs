@@ -29,8 +29,9 @@ use crate::ring::{MemberRole, Slot, Token};
 /// Keys that one step of a scan of everything asks for.
 const PAGE: u32 = 10_000;
 
-/// How many timeouts clearing may take: it is acknowledged behind all that was written before, by every region's owners. Whoever
-/// empties a database waits for that rather than not know whether it is empty.
+/// How many timeouts clearing may take: it is acknowledged behind all that was written before, by
+/// every region's owners. A client that empties a database waits for that rather than not know
+/// whether it is empty.
 const CLEARING: u32 = 15;
 
 /// Which partitions a sweep goes over.
@@ -67,7 +68,7 @@ impl Coordinator {
             .await
     }
 
-    /// The same over the partitions of a scope.
+    /// Runs a call that concerns many partitions, limited to those of `scope`.
     pub async fn sweep_in(
         self: &Arc<Self>,
         scope: ScanScope,
@@ -99,7 +100,7 @@ impl Coordinator {
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => self.random_key(scope, db).await,
             ClusterCall::Flush(which) => self.flush(scope, which).await,
-            // Whoever serves the connection looks and keeps what is seen, or waits.
+            // The task that serves the connection looks and keeps what is seen, or waits.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
             }
@@ -271,7 +272,7 @@ impl Coordinator {
         Ok((keys, next.or_else(next_partition)))
     }
 
-    /// The same from this node's rows; the next token only within the region.
+    /// A page of visible keys from this node's rows; the next token only within the region.
     pub async fn page_here(
         self: &Arc<Self>,
         region: Region,
@@ -449,14 +450,15 @@ impl Coordinator {
             if left.is_empty() {
                 break;
             }
-            // Somebody took over meanwhile, and may have written what this node had not seen.
+            // Another coordinator took over meanwhile, and may have written what this node had not
+            // seen.
             if Instant::now() < deadline {
                 self.terms.step_back(tried).await
             } else {
                 return Err("another node coordinates these keys as well".into());
             }
         }
-        // Who waits in a group that is gone is told so.
+        // A client that waits in a group that is gone is told so.
         self.waiters.mend_queues().await;
         Ok(())
     }
@@ -545,7 +547,7 @@ impl Coordinator {
         self.terms.outlived(&held).await
     }
 
-    /// The regions of some databases, by who coordinates them.
+    /// The regions of some databases, grouped by coordinator.
     fn by_coordinator(
         &self,
         scope: ScanScope,
@@ -573,7 +575,8 @@ impl Coordinator {
         Ok(nodes)
     }
 
-    /// Everything about where a key lies: its preference list, who is live, and what each owner holds.
+    /// Everything about where a key lies: its preference list, which nodes are live, and what each
+    /// owner holds.
     async fn where_is(&self, db: Db, key: &Bytes) -> Reply {
         let region = self.region_of(db, key);
         let token = Token::of(key);

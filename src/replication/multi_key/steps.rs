@@ -233,8 +233,8 @@ impl Coordinator {
         Ok(done)
     }
 
-    /// The same of sorted sets: `combine` says what is written in place of the key that is written to, which comes first or,
-    /// where it is an option, last.
+    /// Stores a combination of sorted sets: `combine` says what is written in place of the key that
+    /// is written to, which comes first or, where it is an option, last.
     async fn store_scored(
         self: &Arc<Self>,
         task: &Task,
@@ -557,7 +557,7 @@ impl Coordinator {
         })
     }
 
-    /// One of a client's commands, likewise.
+    /// Runs an ordinary command at its key's coordinator, as one step.
     pub(super) async fn plain<const N: usize>(
         self: &Arc<Self>,
         task: &Task,

@@ -1,4 +1,5 @@
-//! Keyspace events, published by whoever coordinates the change: to the subscribers of all nodes, as any message is.
+//! Keyspace events, published by the node that coordinates the change: to the subscribers of all
+//! nodes, as any message is.
 //!
 //! An event is sent when the change is in this node's memory, beside its way to the other owners. A change that is
 //! withdrawn later, because another coordinator wrote beside it, has been told of all the same.
@@ -19,18 +20,18 @@ use crate::replication::{Coordinator, Task};
 pub struct Notified(AtomicU32);
 
 impl Notified {
-    /// From now on these.
+    /// Sets the classes of events to publish.
     pub fn set(&self, classes: Classes) {
         self.0.store(classes.0, Ordering::Relaxed);
     }
 
-    /// Those that are now.
+    /// The classes of events that are published.
     pub fn classes(&self) -> Classes {
         Classes(self.0.load(Ordering::Relaxed))
     }
 }
 
-/// What is to be told of once a change is in memory.
+/// The events and messages to publish once a change is in memory.
 #[derive(Default)]
 pub(in crate::replication) struct Noted {
     pub events: Vec<Event>,
@@ -109,7 +110,7 @@ impl Coordinator {
         }
     }
 
-    /// Publishes one.
+    /// Publishes one keyspace event.
     pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
         if self.notified.classes().any() {
             let name = Bytes::from_static(name.as_bytes());

@@ -1,8 +1,9 @@
 //! Messages to subscribers: to those of this node at once, to every other node as one peer message each.
 //!
-//! A link carries requests in their order and a node takes them in as they arrive, so what one publisher says arrives in
-//! its order, and once. Nothing is sent again and nothing is kept: who is not reached has missed it, as in Redis. It goes
-//! to every member, also one that is taken for dead: whoever still has a link hears it.
+//! A link carries requests in their order and a node takes them in as they arrive, so what one
+//! publisher says arrives in its order, and once. Nothing is sent again and nothing is kept: a
+//! subscriber that is not reached has missed it, as in Redis. It goes to every member, also one
+//! that is taken for dead: a node that still has a link hears it.
 //!
 //! Nodes without subscribers get messages too: a table of subscriptions would lose what is published right after a
 //! SUBSCRIBE. PUBLISH counts local subscribers only, so that it need not wait for the slowest node. PUBSUB asks all,
@@ -23,7 +24,7 @@ use crate::resp::Reply;
 
 /// The subscribers of this node.
 pub trait Audience: Send + Sync {
-    /// Lets those who listen have a message; answers how many they are.
+    /// Delivers a message to the subscribers; answers how many they are.
     fn hear(&self, news: &News) -> usize;
 
     /// Answers what is asked about them.
@@ -34,7 +35,7 @@ pub trait Audience: Send + Sync {
 }
 
 impl Coordinator {
-    /// Says who listens at this node. Once: a node serves one server for as long as it is there.
+    /// Sets this node's subscribers. Once: a node serves one server for as long as it is there.
     pub fn set_audience(&self, audience: Arc<dyn Audience>) {
         let _ = self.audience.set(audience);
     }
@@ -68,8 +69,8 @@ impl Coordinator {
             })
     }
 
-    /// What all nodes that are live answer together. One that does not answer in time is left out: it is about who could
-    /// hear something now.
+    /// What all nodes that are live answer together. One that does not answer in time is left out:
+    /// only subscribers that can be reached now count.
     pub(in crate::replication) async fn listening(&self, asked: &Listening) -> Reply {
         let here = self.listening_here(asked);
         let request = Request::Listening(asked.clone());

@@ -29,7 +29,8 @@ use crate::storage::tree::LEAVES_PER_BRANCH;
 /// Partitions whose roots are asked for in one message.
 const ROOTS_AT_ONCE: usize = 64;
 
-/// Regions that are pulled from one peer side by side: what nobody waits for leaves the other threads to those who do.
+/// Regions that are pulled from one peer side by side: a repair takes fewer, to leave threads for
+/// commands.
 const fn side_by_side(work: Work) -> usize {
     match work {
         Work::Repair => 4,
@@ -100,8 +101,9 @@ impl Syncs {
         }
     }
 
-    /// Keeps what is heard here of regions that this node does not own, until it has decided by it. It gives back what it does
-    /// not own whenever it does not take itself for the coordinator, and may be asked as one all the same.
+    /// Pins those of `regions` that this node does not own, so that fetched rows stay until a
+    /// command is evaluated. It gives back what it does not own whenever it does not take itself
+    /// for the coordinator, and may be asked as one all the same.
     pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
         let view = self.core.view.load();
         let foreign = regions
@@ -112,9 +114,10 @@ impl Syncs {
             .collect()
     }
 
-    /// For what is asked of whole regions: where this node coordinates but is not authoritative, it pulls what enough other
-    /// owners have. One that took over may lack acknowledged writes: a scan would not show them, a clear would leave them;
-    /// for that one it claims a term first. Where stand-ins count, whoever can be reached will do.
+    /// For what is asked of whole regions: where this node coordinates but is not authoritative, it
+    /// pulls what enough other owners have. One that took over may lack acknowledged writes: a scan
+    /// would not show them, a clear would leave them; for that one it claims a term first. Where
+    /// stand-ins count, any replica that can be reached will do.
     pub async fn catch_up(&self, regions: &[Region], claims: bool) -> Result<(), String> {
         let strict = regions
             .iter()
@@ -153,8 +156,8 @@ impl Syncs {
         }
     }
 
-    /// Pulls from those who granted what is held, or else from all that sit; says whether they were enough everywhere, also of
-    /// `asked`, which this node may not own.
+    /// Pulls from the owners that granted the term, or else from all replica slots; says whether
+    /// they were enough everywhere, also of `asked`, which this node may not own.
     async fn pull_from_enough(
         &self,
         partitions: &[Partition],
@@ -212,7 +215,8 @@ impl Syncs {
         self.sync_also(peer, partitions, &[], work).await
     }
 
-    /// The same, and what differs in some regions that it holds for others.
+    /// Pulls what differs in these partitions, including the regions in `also`, which this node
+    /// holds for others.
     async fn sync_also(
         &self,
         peer: NodeId,

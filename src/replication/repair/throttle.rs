@@ -98,7 +98,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// As a peer says it.
+    /// The kind of work that a request's `catch_up` flag names.
     pub fn of(catch_up: bool) -> Work {
         if catch_up {
             Work::CatchUp
@@ -108,7 +108,7 @@ impl Work {
     }
 }
 
-/// What is set.
+/// The settings of the throttle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
     /// Whether background work is held back at all.
@@ -185,7 +185,7 @@ pub struct Slice {
     pub reason: ThrottleReason,
     /// The foreground's 99th percentile lately; none if there is too little of it.
     pub foreground: Option<Duration>,
-    /// The same without background work; none if that is not known yet.
+    /// The foreground's 99th percentile without background work; none if that is not known yet.
     pub calm: Option<Duration>,
     /// What it is not to exceed; none if that is not known yet.
     pub limit: Option<Duration>,
@@ -271,7 +271,7 @@ impl Calm {
 }
 
 impl Controller {
-    /// One that knows nothing yet.
+    /// A controller without measurements.
     pub fn new(rules: Rules) -> Controller {
         Controller {
             rules,
@@ -408,7 +408,8 @@ impl Controller {
         }
     }
 
-    /// What background work may take although the foreground is near its limit, in bytes a second. Who sets a limit means it.
+    /// What background work may take although the foreground is near its limit, in bytes a second.
+    /// An operator who sets a limit means it.
     fn free(&self) -> f64 {
         let most = SUFFERING
             .0
@@ -461,9 +462,9 @@ pub struct Throttle {
     foreground: Lanes<Latencies>,
     state: Mutex<State>,
     turns: [tokio::sync::Mutex<()>; 2],
-    /// Held by whoever repairs with a processor.
+    /// Held by the repair that is using a processor.
     permit: tokio::sync::Mutex<()>,
-    /// Somebody asked in this interval.
+    /// Background work asked in this interval.
     wanted: AtomicBool,
     throttled_micros: AtomicU64,
 }
@@ -473,7 +474,7 @@ struct State {
     controller: Controller,
     /// Bytes that may be taken; below 0 what was taken ahead.
     balance: f64,
-    /// The same of what catch-up may take at least.
+    /// The balance of the minimum rate that catch-up is guaranteed.
     catch_up: f64,
     at: Instant,
     used: u64,
@@ -504,7 +505,7 @@ impl Throttle {
         self.state.lock().controller.set_rules(rules);
     }
 
-    /// A command of a client took so long.
+    /// Records the latency of a client's command.
     pub fn note(&self, took: Duration) {
         self.foreground.mine().note(took);
     }
@@ -523,12 +524,13 @@ impl Throttle {
             .fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// The same for so many rows of so many bytes together.
+    /// Waits until background work may move `rows` rows of `bytes` bytes in total.
     pub async fn take_rows(&self, work: Work, rows: usize, bytes: usize) {
         self.take(work, cost(rows, bytes)).await;
     }
 
-    /// The same for whoever is waited for: after `most` the piece goes through, and what comes next waits for longer.
+    /// Like [`Throttle::take_rows`], for work that a peer waits for: after `most` the piece goes
+    /// through, and what comes next waits for longer.
     pub async fn take_rows_within(&self, work: Work, rows: usize, bytes: usize, most: Duration) {
         if timeout(most, self.take_rows(work, rows, bytes))
             .await

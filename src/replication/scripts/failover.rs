@@ -11,7 +11,8 @@
 //! waited for: those that were on their way when the runner ended may be lacking, and a write that the standby does not know of
 //! may have been done. So writes are idempotent, and the standby asks whether anybody has heard of them.
 //!
-//! Deliberately absent: standbys of standbys. Who finishes a script makes no failover log.
+//! Deliberately absent: standbys of standbys. A standby that finishes a script makes no failover
+//! log.
 //!
 //! This costs one round trip per script and one message per write: about a tenth of a job queue's throughput.
 
@@ -44,7 +45,8 @@ struct Kept {
     is_orphan: bool,
 }
 
-/// This node's own will. Whoever drops it has come to the end of the script.
+/// The runner's handle on its failover log. Dropping it tells the standby that the script has
+/// ended.
 pub struct FailoverHandle {
     logs: Arc<FailoverLogs>,
     standby: NodeId,
@@ -200,7 +202,7 @@ impl FailoverLogs {
         orphans
     }
 
-    /// Those whose testators are gone, or have not been heard of for long.
+    /// The logs whose runners are down, or have not been heard of for long.
     fn doubtful(&self) -> Vec<(u64, NodeId)> {
         let view = self.core.view.load();
         let kept = self.kept.lock();

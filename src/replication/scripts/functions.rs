@@ -56,7 +56,7 @@ struct Kept {
 }
 
 impl Libraries {
-    /// They have changed: whoever asks next reads them anew.
+    /// Marks the libraries as changed, so that the next use reads them anew.
     pub fn expire(&self) {
         let mut kept = self.0.lock();
         kept.read = None;
@@ -82,7 +82,7 @@ impl Libraries {
         (known.len() as u64, functions as u64)
     }
 
-    /// Whether they are to be read anew in the background: says so to one who asks.
+    /// Whether they are to be read anew in the background: true for one caller only.
     fn is_due(&self) -> bool {
         let mut kept = self.0.lock();
         let due = kept.read.is_some_and(|read| read.elapsed() >= FRESH);

@@ -67,7 +67,7 @@ struct All {
 #[derive(Default)]
 pub struct Runnings(Arc<All>);
 
-/// Ends with the script.
+/// Keeps a script listed as running until it is dropped.
 pub struct RunGuard(pub Arc<Running>);
 
 impl Drop for RunGuard {
@@ -179,7 +179,7 @@ impl Runnings {
         RunGuard(running)
     }
 
-    /// Whether any holds a region now, slow or not.
+    /// Whether any script holds a region now, slow or not.
     pub fn any_holds(&self) -> bool {
         self.0.running.lock().iter().any(|one| one.region.is_some())
     }
@@ -201,7 +201,8 @@ impl Runnings {
             .cloned()
     }
 
-    /// What those are told who were too early for [`Runnings::wait_for`], and wait for the region itself.
+    /// The error for commands that came too early for [`Runnings::wait_for`], and wait for the
+    /// region itself.
     pub fn busy(&self) -> Busy {
         let all = Runnings(self.0.clone());
         Box::new(move |region| {

@@ -1,9 +1,10 @@
 //! Scripts whose keys lie in one region: run over one draft, as one internal command, so whatever is true of a transaction
 //! is true of them. What other nodes are told is what a script changed, never the script.
 //!
-//! The texts of scripts are rows as any others, in a database that no client can choose: so they are on as many disks, are
-//! compared and repaired, and whoever was away gets them back. A node keeps those that it has met in memory. What came with
-//! an EVAL is kept there only, and found there by others: as in Redis it is forgotten in the end, and clients send it again.
+//! The texts of scripts are rows as any others, in a database that no client can choose: so they
+//! are on as many disks, are compared and repaired, and a node that was away gets them back. A node
+//! keeps those that it has met in memory. What came with an EVAL is kept there only, and found
+//! there by others: as in Redis it is forgotten in the end, and clients send it again.
 //!
 //! A script's keys are not known in advance. So after a failover it waits until the coordinator has pulled the whole
 //! partition, where other commands fetch only their own rows.
@@ -139,7 +140,7 @@ impl Scripts {
         (known.len() as u64, known.weight())
     }
 
-    /// Forgets all.
+    /// Empties the script cache.
     pub fn clear(&self) {
         self.known.lock().clear();
     }
@@ -370,7 +371,7 @@ impl Coordinator {
         }
     }
 
-    /// The same, and others are asked for one that this node does not know.
+    /// Finds the script that a client calls, asking other nodes if this one does not know it.
     pub async fn find_script(self: &Arc<Self>, script: &Script) -> Result<ResolvedScript, Reply> {
         match self.known_script(script) {
             Err(None) => {}
@@ -540,7 +541,7 @@ fn is_idle(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if *text == NOT_BUSY)
 }
 
-/// Whether a script has to be run by somebody who can reach more than one region. It has done nothing.
+/// Whether a script needs more than one region. It has done nothing.
 pub fn wants_more(finished: &Finished) -> bool {
     matches!(&finished.reply, Reply::Error(text) if *text == single_partition::ELSEWHERE)
 }

@@ -1,6 +1,7 @@
-//! Transactions whose keys lie in one region: all commands of an EXEC over one draft, as one internal command. So it is
-//! isolated, one batch, one delta: every replica that the delta reaches has all of it or nothing, whoever dies meanwhile;
-//! and it is forwarded, claimed for, acknowledged and thought over again as any write is.
+//! Transactions whose keys lie in one region: all commands of an EXEC over one draft, as one
+//! internal command. So it is isolated, one batch, one delta: every replica that the delta reaches
+//! has all of it or nothing, whichever node dies meanwhile; and it is forwarded, claimed for,
+//! acknowledged and thought over again as any write is.
 //!
 //! What was watched is compared inside the same draft. A watched key is what its versions' dots are: any change gives it
 //! other ones, also one of its time to live; so does its end. One that was absent, and is again, has not changed.
@@ -49,7 +50,7 @@ pub(in crate::replication) fn is(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[0])
 }
 
-/// Whether a command asks by what WATCH knows a key again.
+/// Whether a command asks for a key's WATCH fingerprint.
 pub(in crate::replication) fn sees(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[1])
 }
@@ -180,7 +181,7 @@ pub(in crate::replication) fn perform(
     Ok(Reply::Array(replies))
 }
 
-/// `.SEEN key`: by what WATCH knows it again.
+/// `.SEEN key`: the key's fingerprint for WATCH.
 fn seen(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let now = view.now();
@@ -188,7 +189,8 @@ fn seen(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }
 
-/// By what a watched key is known again, whose digest is `digest_offset` from the one that it is known by: nothing if it is absent.
+/// The fingerprint of a watched key, with its digest corrected by `digest_offset`; empty if the key
+/// is absent.
 pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: u128) -> Bytes {
     if kind_of_head(cell, now).is_none() {
         return Bytes::new();
@@ -207,7 +209,7 @@ pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: 
 }
 
 impl Coordinator {
-    /// What some keys of a database are known again by, as their coordinators see them.
+    /// The WATCH fingerprints of some keys of a database, as their coordinators see them.
     pub async fn seen(
         self: &Arc<Self>,
         db: Db,

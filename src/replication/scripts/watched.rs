@@ -1,10 +1,11 @@
 //! Watched keys to which something was done that changed nothing.
 //!
-//! A member that is added where it is already gets another dot all the same, so that who removes it elsewhere at that moment does
-//! not take it. What a stream's groups are given is in rows of the stream. WATCH knows a key again by the dots of its rows, and would
-//! take it for changed, where Redis does not. So the coordinator keeps, of keys that were watched lately, by what their digests differ
-//! from what they would be without such writes. Where another node takes over, or the key was watched too long ago, that is forgotten,
-//! and the key has changed.
+//! A member that is added where it is already gets another dot all the same, so that a client that
+//! removes it elsewhere at that moment does not take it. What a stream's groups are given is in
+//! rows of the stream. WATCH knows a key again by the dots of its rows, and would take it for
+//! changed, where Redis does not. So the coordinator keeps, of keys that were watched lately, by
+//! what their digests differ from what they would be without such writes. Where another node takes
+//! over, or the key was watched too long ago, that is forgotten, and the key has changed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,7 +24,7 @@ const KEPT: usize = 10_000;
 /// For how many milliseconds after the last WATCH writes look here.
 const LATELY_MS: u64 = 60_000;
 
-/// By what digests of watched keys differ from what they stand for.
+/// Corrections to the digests of watched keys, for writes that changed nothing.
 pub(in crate::replication) struct Watched {
     /// Until when writes look here, in milliseconds since the epoch.
     until_ms: AtomicU64,
@@ -41,7 +42,7 @@ impl Default for Watched {
 }
 
 impl Watched {
-    /// By what the digest of a key differs from the one by which it is known again.
+    /// The correction to a key's digest in its WATCH fingerprint.
     pub fn digest_offset(&self, head: &Bytes) -> u128 {
         self.digest_offset.lock().get(head).copied().unwrap_or(0)
     }
@@ -57,7 +58,7 @@ impl Watched {
 }
 
 impl Coordinator {
-    /// `.SEEN key`: by what WATCH knows a key again that this node coordinates.
+    /// `.SEEN key`: the WATCH fingerprint of a key that this node coordinates.
     pub(in crate::replication) fn see(&self, call: &Call, view: &mut View) -> Answer {
         let key = call.arg(1);
         let now = view.now();

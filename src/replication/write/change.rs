@@ -9,7 +9,8 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, WriteCommand};
 
 impl Coordinator {
-    /// Runs a command over a draft; notes what a script publishes and, if events are, those that its changes are.
+    /// Runs a command over a draft; notes what a script publishes and, if they are enabled, the
+    /// keyspace events.
     pub(super) fn change(
         &self,
         call: &Call,
@@ -29,7 +30,7 @@ impl Coordinator {
         answer
     }
 
-    /// The same of a command that is no transaction.
+    /// Runs a single command or script over a draft, and notes its events.
     fn change_one(
         &self,
         call: &Call,

@@ -1,5 +1,6 @@
-//! The fan-out of a write to a sloppy quorum: owners are sent the delta, stand-ins are sent it to keep, and whoever fails
-//! or is slow is replaced by the next stand-in of the preference list (paper §4.6).
+//! The fan-out of a write to a sloppy quorum: owners are sent the delta, stand-ins are sent it to
+//! keep, and a replica that fails or is slow is replaced by the next stand-in of the preference
+//! list (paper §4.6).
 //!
 //! ```text
 //! told at once ─▶ answers ─▶ enough nodes that count have it: answered; the rest goes on behind the reply
@@ -36,7 +37,7 @@ pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 /// What a replica slot said.
 type Said = (ReplicaSlot, Result<Response, CallError>);
 
-/// How a delta is told.
+/// The term and flags with which a delta is sent.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::replication) struct Under {
     /// The coordinator's term, if it holds one.
@@ -51,19 +52,19 @@ pub(in crate::replication) struct Under {
 /// A call on its way.
 pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
 
-/// A delta that is being told.
+/// A delta on its way to the replicas.
 pub(in crate::replication) struct FanOut {
     delta: Delta,
     conditional: bool,
     stand_ins_look: bool,
     asked: FuturesUnordered<BoxFuture<'static, Said>>,
-    /// Who has not answered yet.
+    /// The replicas that have not answered yet.
     pending: SmallVec<[ReplicaSlot; 4]>,
-    /// Who was told, or has it: none is told twice.
+    /// The nodes that were sent the delta or have it: none gets it twice.
     used: Nodes,
-    /// Who was replaced: once is enough.
+    /// The nodes that a stand-in has replaced: once is enough.
     replaced: Nodes,
-    /// Who has it.
+    /// The replicas that have stored the delta.
     stored: SmallVec<[ReplicaSlot; 4]>,
     /// How many owners there are on each side: see [`ReplicaSlots::owners`].
     owners: [usize; 2],
@@ -71,18 +72,18 @@ pub(in crate::replication) struct FanOut {
     /// When those that have not answered are late.
     late_at: Instant,
     hurried: bool,
-    /// The latest term that somebody named.
+    /// The latest term that a replica named.
     deposed: Option<Term>,
-    /// Who has versions that the delta did not see.
+    /// The replicas with versions that the delta did not see.
     conflicts: Nodes,
 }
 
-/// What telling came to.
+/// The result of a fan-out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::replication) enum FanOutResult {
     /// Enough have it.
     Enough,
-    /// Somebody knows better.
+    /// A replica reported a later term or a conflict.
     Doubted,
     /// Too few have it, and nobody is left to ask, or no time.
     Short,
@@ -153,12 +154,13 @@ impl Coordinator {
             .iter()
             .map(|replica_slot| self.peer_latencies.give_up_after(replica_slot.node))
             .max();
-        // There must be time left for who is told instead.
+        // There must be time left for the stand-in.
         fan_out.late_at = now + late.unwrap_or(Duration::ZERO).min(self.timeout / 2);
         fan_out
     }
 
-    /// Goes on telling those that have not answered when the reply was given, so that whoever fails still has a stand-in.
+    /// Goes on telling those that have not answered when the reply was given, so that a replica
+    /// that fails still has a stand-in.
     pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
         if fan_out.pending.is_empty() {
             return;
@@ -170,7 +172,7 @@ impl Coordinator {
         let this = self.clone();
         self.env.spawn(Box::pin(async move {
             let deadline = fan_out.began + this.timeout;
-            // Nobody waits any more: there is time to see who only was slow.
+            // Nobody waits any more: there is time to wait for replicas that are only slow.
             fan_out.hurried = true;
             while let FanOutResult::Doubted = fan_out.await_acks(&this, Need::MORE, deadline).await
             {
@@ -203,7 +205,8 @@ impl FanOut {
         }));
     }
 
-    /// Waits until as many replicas that count have it as are needed, or somebody knows better.
+    /// Waits until as many replicas that count have it as are needed, or one reports a later term
+    /// or a conflict.
     pub(in crate::replication) async fn await_acks(
         &mut self,
         coordinator: &Coordinator,
@@ -232,7 +235,8 @@ impl FanOut {
         }
     }
 
-    /// Whether it lacks a zone. Where nobody who was told is there, somebody who is keeps it for an owner of that zone.
+    /// Whether the delta is in too few zones. If it was sent to no node of a zone, a stand-in there
+    /// keeps it for an owner of that zone.
     fn reach_zones(&mut self, coordinator: &Coordinator, need: Need) -> bool {
         let view = coordinator.view.load();
         let region = self.delta.region;
@@ -265,12 +269,12 @@ impl FanOut {
             .count()
     }
 
-    /// Who has it.
+    /// The replicas that have stored the delta.
     pub(super) fn stored(&self) -> &[ReplicaSlot] {
         &self.stored
     }
 
-    /// Who has not answered yet.
+    /// The replicas that have not answered yet.
     pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
         self.pending.iter().map(|replica_slot| replica_slot.node)
     }
@@ -290,7 +294,7 @@ impl FanOut {
         self.conditional
     }
 
-    /// The latest term that somebody named.
+    /// The latest term that a replica named.
     pub(in crate::replication) fn deposed(&self) -> Option<Term> {
         self.deposed
     }
@@ -300,12 +304,12 @@ impl FanOut {
         self.deposed = self.deposed.max(Some(term));
     }
 
-    /// Who has versions that the delta did not see.
+    /// The replicas with versions that the delta did not see.
     pub(super) fn conflicts(&self) -> &[NodeId] {
         &self.conflicts
     }
 
-    /// Goes on although somebody knew better.
+    /// Forgets the later terms and conflicts that were reported.
     fn acquit(&mut self) {
         self.deposed = None;
         self.conflicts.clear();
@@ -353,7 +357,8 @@ impl FanOut {
                     votes: false,
                     ..replica_slot
                 });
-                // It has it, but somebody must count in its place; unless somebody sits there for that reason.
+                // The replica has the delta but does not vote, so it needs a stand-in, unless it
+                // already has one.
                 if replica_slot.votes {
                     self.replace(coordinator, replica_slot);
                 }
@@ -362,7 +367,8 @@ impl FanOut {
         }
     }
 
-    /// Whoever has not answered by now gets a stand-in; if it answers later, so much the better.
+    /// Each replica that has not answered by now gets a stand-in; if it answers later, so much the
+    /// better.
     fn hurry(&mut self, coordinator: &Coordinator) {
         self.hurried = true;
         let me = coordinator.view.load().me;

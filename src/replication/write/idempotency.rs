@@ -1,17 +1,19 @@
 //! Idempotency: writes that must be done only once, although the coordinator that they are sent to may end before
 //! it answers. Those are the writes of scripts whose keys lie in several partitions: half of such a script is worse than none.
 //!
-//! An idempotent write has an id. Replicas remember it with the reply, for a while, as the coordinator tells it with the change. When
-//! the coordinator falls silent, the idempotent write is sent to the next one, which asks all others: whoever has heard of it has the
-//! change and the reply. If nobody has, it is done now.
+//! An idempotent write has an id. Replicas remember it with the reply, for a while, as the
+//! coordinator tells it with the change. When the coordinator falls silent, the idempotent write is
+//! sent to the next one, which asks all others: a node that has heard of it has the change and the
+//! reply. If nobody has, it is done now.
 //!
 //! ```text
-//! sent ─▶ no answer ─▶ sent again ─▶ somebody has heard of it: its reply, once enough have the change
+//! sent ─▶ no answer ─▶ sent again ─▶ a node has heard of it: its reply, once enough have the change
 //!                                 └─▶ nobody has: evaluated
 //! ```
 //!
-//! What a coordinator had stored and told nobody when it ended comes to light when it returns: such an idempotent write is done twice. No
-//! other command is sent twice, for that reason: whoever reads UNKNOWN can look before it tries again.
+//! What a coordinator had stored and told nobody when it ended comes to light when it returns: such
+//! an idempotent write is done twice. No other command is sent twice, for that reason: a client
+//! that reads UNKNOWN can look before it tries again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -201,7 +201,7 @@ impl Coordinator {
         }
     }
 
-    /// The only owner needs nobody.
+    /// Writes as the sole owner, without a term or a fan-out.
     fn write_alone(&self, region: Region, task: &Task, command: WriteCommand) -> Started {
         let call = Call {
             spec: task.spec,
@@ -257,7 +257,7 @@ impl Coordinator {
             self.await_authority(&writing).await;
         }
         if let Onwards::Elsewhere = self.onwards(writing.region, &writing.task) {
-            // Somebody else took over, or came back, and nothing is written yet.
+            // Another coordinator took over, or came back, and nothing is written yet.
             return self.forward(writing.region, writing.task).await;
         }
         let term = match timeout_at(writing.deadline, self.take_over(&writing, None, &[])).await {
@@ -268,7 +268,7 @@ impl Coordinator {
         match self.done_before(&writing).await {
             Ok(None) => {}
             Ok(Some(reply)) => return self.found(writing, reply).await,
-            // Whoever sent it tries again until it is told, or gives up.
+            // The sender tries again until it gets an answer, or gives up.
             Err(why) => return Finished::not_done(why),
         }
         let replica_slots = self.view.load().replica_slots(writing.region);
@@ -366,8 +366,9 @@ impl Coordinator {
         Finished::not_done(why)
     }
 
-    /// Holds a term later than `deposed`, and hears of the rows from those who granted it, and from `also`; answers the
-    /// term. Where stand-ins count, whoever can be reached will do.
+    /// Holds a term later than `deposed`, and hears of the rows from the owners that granted it,
+    /// and from `also`; answers the term. Where stand-ins count, any replica that can be reached
+    /// will do.
     pub(super) async fn take_over(
         self: &Arc<Self>,
         writing: &Writing,
@@ -382,7 +383,7 @@ impl Coordinator {
                 Err(why) if Instant::now() + self.timeout / 8 >= writing.deadline => {
                     return Err(why);
                 }
-                // Whoever is live may answer the next time.
+                // A live replica may answer the next time.
                 Err(_) => self.terms.step_back(tried + 2).await,
                 term => return term,
             }
@@ -443,8 +444,8 @@ impl Coordinator {
         }
     }
 
-    /// Whom to hear before a write is evaluated: those who granted the term; where stand-ins count, and owners are too few,
-    /// those that sit.
+    /// The replicas to read before a write is evaluated: the owners that granted the term, then, in
+    /// a sloppy quorum, the other replica slots.
     fn to_hear(
         &self,
         granted_term: &GrantedTerm,
@@ -525,7 +526,8 @@ impl Coordinator {
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
-    /// Refuses to begin what nobody waits for any more: whoever sent it was told that the outcome is unknown, and may have looked.
+    /// Refuses to begin what nobody waits for any more: the client that sent it was told that the
+    /// outcome is unknown, and may have looked.
     fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.env.uptime_ms() => {
@@ -568,7 +570,8 @@ impl Coordinator {
         )
     }
 
-    /// To be asked after the commit: whoever was granted a later term here before that may have read without it.
+    /// To be asked after the commit: a coordinator that was granted a later term here before that
+    /// may have read without it.
     pub(super) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.replica.term(region.partition);
         if known > term {

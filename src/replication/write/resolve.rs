@@ -9,8 +9,9 @@
 //! - it only counted: nobody is in conflict with that, but the reply is counted again;
 //! - something lives beside it: what it wrote is withdrawn, and the command evaluated again, in one draft.
 //!
-//! What a conditional command wrote and somebody replaced meanwhile cannot be judged any more: the outcome is unknown. Nor
-//! can what a removal took away be given back: see [`Coordinator::judge_taken`].
+//! What a conditional command wrote and another write replaced meanwhile cannot be judged any more:
+//! the outcome is unknown. Nor can what a removal took away be given back: see
+//! [`Coordinator::judge_taken`].
 //!
 //! After its timeout a command is never evaluated again. Its write is still followed for a while, and withdrawn if
 //! another coordinator wrote beside it. Terms are compared before and after the rows are read, because a conflict may
@@ -49,7 +50,8 @@ enum Judgement {
 }
 
 impl Coordinator {
-    /// Makes of an attempt that met doubts one that has met none yet. `tried` says how often that was done.
+    /// Turns an attempt that met a later term or a conflict into a fresh one. `tried` says how
+    /// often that was done.
     pub(super) async fn resolve_conflict(
         self: &Arc<Self>,
         writing: &Writing,
@@ -68,7 +70,7 @@ impl Coordinator {
         }
         let term = self.take_over(writing, deposed, &conflicts).await?;
         if term != attempt.term {
-            // Whoever had one in between may not have answered yet.
+            // A node that had one in between may not have answered yet.
             attempt.fan_out.depose(term);
         }
         let replica_slots = self.view.load().replica_slots(region);
@@ -101,8 +103,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Whether who coordinates later has seen all of this that was acknowledged: only owners count, and no fewer than are set.
-    /// What a client's context leaves beside it is to stay there.
+    /// Whether a later coordinator has seen all of this that was acknowledged: only owners count,
+    /// and no fewer than are set. What a client's context leaves beside it is to stay there.
     pub(super) fn is_exact(&self, writing: &Writing) -> bool {
         let Writing { region, need, .. } = writing;
         let set = self
@@ -114,7 +116,8 @@ impl Coordinator {
         need.strict && need.replicas >= set && !names_its_context(writing)
     }
 
-    /// Whether somebody who coordinated later than `term` had seen what was written under it, or nobody can tell.
+    /// Whether a node that coordinated later than `term` had seen what was written under it, or
+    /// nobody can tell.
     async fn is_built_on(&self, region: Region, dots: &[Dot], term: Term) -> bool {
         match self.ask_for_terms(region, dots).await {
             Told::Terms(terms) => terms.iter().any(|later| *later > remembered(term)),
@@ -141,13 +144,14 @@ impl Coordinator {
         let went_on_for_good =
             attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
         match outcome {
-            // A client's context says what a PUT replaces, whatever else is there: siblings are its answer, and whoever has
-            // seen what it wrote must be able to name it.
+            // A client's context says what a PUT replaces, whatever else is there: siblings are its
+            // answer, and a client that has seen what it wrote must be able to name it.
             _ if names_its_context(writing) => Judgement::Stands,
-            // Whoever sent it elsewhere since may have been told that it was done.
+            // A node that sent it elsewhere since may have been told that it was done.
             _ if writing.abandoned && writing.task.idempotency_id.is_some() => Judgement::Stands,
-            // Whoever told of a conflict had nothing that was not known here when the command was evaluated: it is to own the
-            // key and its row is old. What has become of the attempt since, later commands did here.
+            // The replica that told of a conflict had nothing that was not known here when the
+            // command was evaluated: it is to own the key and its row is old. What has become of
+            // the attempt since, later commands did here.
             _ if attempt.fan_out.deposed().is_none()
                 && !self.replica.has_learned_since(writing.region, attempt.last) =>
             {
@@ -163,8 +167,8 @@ impl Coordinator {
                 .count_again(delta)
                 .map_or(Judgement::Stands, Judgement::Replies),
             _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, outcome),
-            // Who coordinated meanwhile may have replaced what it went on from, and removed that: of which nothing is left, and
-            // the reply would tell of what was gone.
+            // A node that coordinated meanwhile may have replaced what it went on from, and removed
+            // that: of which nothing is left, and the reply would tell of what was gone.
             WriteOutcome::Stands
                 if conditional
                     && went_on
@@ -190,10 +194,11 @@ impl Coordinator {
                 Judgement::Stands
             }
             WriteOutcome::Replaced => Judgement::Unknown,
-            // Taken back, it would take what it had replaced with it, which may have been acknowledged: what is beside it may
-            // be of a write whose outcome nobody knows, and whose coordinator had not seen that. So both stay, as siblings.
-            // Whoever has a later term may have been told otherwise meanwhile; and so may, where a database is not strict,
-            // those who asked stand-ins.
+            // Taken back, it would take what it had replaced with it, which may have been
+            // acknowledged: what is beside it may be of a write whose outcome nobody knows, and
+            // whose coordinator had not seen that. So both stay, as siblings. A coordinator that
+            // has a later term may have been told otherwise meanwhile; and so may, where a database
+            // is not strict, clients that asked stand-ins.
             WriteOutcome::Contested if conditional && went_on => {
                 let certain = strict && attempt.fan_out.deposed().is_none();
                 let answers = certain || writing.abandoned || !writing.need.strict;
@@ -280,10 +285,11 @@ impl Coordinator {
         }
     }
 
-    /// What was taken away is not there any more, and nothing brings it back: evaluated again, the command would not find it
-    /// (the sum of a counter, what is to be renamed). Nor can anybody tell whether what is there now was written by somebody
-    /// who had seen it gone (a lock that was free again) and must stay, or had been there before and must go as well. Where
-    /// only owners count such a guess would be an exact answer that is wrong.
+    /// What was taken away is not there any more, and nothing brings it back: evaluated again, the
+    /// command would not find it (the sum of a counter, what is to be renamed). Nor can anybody
+    /// tell whether what is there now was written by a client who had seen it gone (a lock that was
+    /// free again) and must stay, or had been there before and must go as well. Where only owners
+    /// count such a guess would be an exact answer that is wrong.
     fn judge_taken(
         &self,
         writing: &Writing,
@@ -322,8 +328,9 @@ impl Coordinator {
             })
     }
 
-    /// What an increment is to answer, now that others have become known: what the counter shows without this node's
-    /// increments since. None if the counter is gone: then whoever took it away had seen the increment.
+    /// What an increment is to answer, now that others have become known: what the counter shows
+    /// without this node's increments since. None if the counter is gone: then the command that
+    /// took it away had seen the increment.
     fn count_again(&self, delta: &Delta) -> Option<Reply> {
         let [(row, change)] = delta.rows.as_slice() else {
             return None;

@@ -1,10 +1,11 @@
 //! Under which terms strict writes were made, and which of two values stays that did not see each other (see
 //! rule 7 (terms)).
 //!
-//! A strict write is acknowledged when W owners have it that know of no later term. Who makes one under a later term has heard
-//! enough owners since they granted it to have seen all that was acknowledged. So of two such values beside each other the one of
-//! the earlier term was acknowledged to nobody, nor can it be any more: its coordinator had been deposed. It goes, or plain reads
-//! would show it in place of the other.
+//! A strict write is acknowledged when W owners have it that know of no later term. A coordinator
+//! that makes one under a later term has heard enough owners since they granted it to have seen all
+//! that was acknowledged. So of two such values beside each other the one of the earlier term was
+//! acknowledged to nobody, nor can it be any more: its coordinator had been deposed. It goes, or
+//! plain reads would show it in place of the other.
 //!
 //! Nothing of this is stored. A node that may have forgotten says so, and then both stay, as siblings.
 //!
@@ -77,19 +78,20 @@ struct Removed {
 /// What is to become of an attempt that is not in its row any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gone {
-    /// Somebody replaced it who had seen it, as far as is known.
+    /// A write that had seen it replaced it, as far as is known.
     Replaced,
     /// It was removed: it has never taken effect.
     Removed,
-    /// Whoever replaced it was removed.
+    /// The write that replaced it was removed.
     Either,
 }
 
-/// What is known of who wrote some versions.
+/// What is known of the terms under which some versions were written.
 pub(super) enum Told {
     /// The latest terms under which they were written or seen.
     Terms(Vec<Term>),
-    /// Somebody may have forgotten, or runs a program that tells nobody under which term it writes.
+    /// A replica may have forgotten, or runs a program that tells nobody under which term it
+    /// writes.
     Forgotten,
     /// Too few have answered.
     TooFew,
@@ -102,7 +104,7 @@ pub(in crate::replication) struct Written {
 }
 
 impl Written {
-    /// Nothing yet: who told a node what it holds when it starts is forgotten.
+    /// An empty record: the terms of what a node holds when it starts are unknown.
     pub(in crate::replication) fn new(replica: &Replica) -> Written {
         let mut places: Vec<Remembered> = Vec::new();
         places.resize_with(replica.partitions().count().into(), Remembered::default);
@@ -247,7 +249,8 @@ impl Coordinator {
         )
     }
 
-    /// Goes through keys that have come to have several values: nobody may write them any more, who would do it.
+    /// Goes through keys that have come to have several values: a write would mend them, but none
+    /// may come.
     pub async fn mend_siblings(self: &Arc<Self>) {
         for (region, row) in self.replica.take_new_siblings() {
             if self.view.load().coordinator(region.partition) == Some(self.view.load().me)
@@ -328,9 +331,10 @@ impl Coordinator {
         })
     }
 
-    /// Removes from rows what coordinators wrote who had been deposed, where it lies beside what a later one wrote. To be called
-    /// by who has just read these rows from those who granted its term. Says whether it could be decided: whoever goes on from a
-    /// value although others may tell of a later one hides what was acknowledged.
+    /// Removes from rows what deposed coordinators wrote, where it lies beside what a later one
+    /// wrote. The caller must just have read these rows from the owners that granted its term. Says
+    /// whether it could be decided: a write that goes on from a value although others may tell of a
+    /// later one hides what was acknowledged.
     pub(super) async fn remove_deposed(
         self: &Arc<Self>,
         region: Region,
@@ -378,7 +382,8 @@ impl Coordinator {
         Ok(true)
     }
 
-    /// Asks those who granted what this node holds under which terms these were written, or seen.
+    /// Asks the owners that granted this node's term under which terms these dots were written, or
+    /// seen.
     pub(super) async fn ask_for_terms(&self, region: Region, dots: &[Dot]) -> Told {
         let view = self.view.load_full();
         if !view

@@ -1,16 +1,17 @@
-//! Terms: who coordinates a partition (see rule 7 (terms)).
+//! Terms: which node coordinates a partition (see rule 7 (terms)).
 //!
 //! A coordinator claims a term at N − W other owners, then reads from those very owners, then evaluates under that term.
 //! Every write that was acknowledged before has one of them in its quorum, so it is seen by the read; every write of an
 //! earlier coordinator that reaches one of them afterwards is answered with "deposed". It must be in this order: a read
 //! before the claim would miss what was acknowledged in between.
 //!
-//! A [`GrantedTerm`] is a term with those who granted it. It serves all commands of the partition until a later term becomes
-//! known; commands that come while it is being claimed wait for it. A partition whose every row was pulled from those
-//! owners since is *authoritative*: its commands are evaluated at once.
+//! A [`GrantedTerm`] is a term with the owners that granted it. It serves all commands of the
+//! partition until a later term becomes known; commands that come while it is being claimed wait
+//! for it. A partition whose every row was pulled from those owners since is *authoritative*: its
+//! commands are evaluated at once.
 //!
-//! Only who takes itself for the coordinator may claim: every claim deposes whoever coordinates now. A node that just
-//! wants to hold what it should pulls, and claims nothing.
+//! Only a node that takes itself for the coordinator may claim: every claim deposes the current
+//! one. A node that just wants to hold what it should pulls, and claims nothing.
 //!
 //! Owners and the coordinator check the term after they apply a delta. If they checked first, a grant in between would
 //! hide the write from the read that follows the grant.
@@ -40,19 +41,20 @@ use crate::ring::Ring;
 
 /// How often a claim is renewed that others were faster than.
 const TRIES: u32 = 4;
-/// What part of a command's timeout those who are slow to grant may take when enough have.
+/// What part of a command's timeout owners that are slow to grant may take when enough have.
 const GRACE: u32 = 8;
-/// How long to leave the way to another who claims as well; doubled with each try, and never quite the same.
+/// How long to leave the way to another node that claims as well; doubled with each try, and never
+/// quite the same.
 const STEP_BACK: Duration = Duration::from_millis(5);
 
-/// A term of this node, and who granted it.
+/// A term of this node, and the owners that granted it.
 #[derive(Debug, Clone)]
 pub struct GrantedTerm {
     /// The term.
     pub term: Term,
     /// The other owners that granted it.
     pub granted: Nodes,
-    /// When those that did not were asked last, and who owned the partition then.
+    /// When those that did not were asked last, and the partition's owners at that time.
     asked: Instant,
     owners: Nodes,
 }
@@ -68,7 +70,7 @@ impl GrantedTerm {
     }
 }
 
-/// By what this node coordinates a partition.
+/// The state of this node's term for one partition.
 #[derive(Default)]
 struct PartitionTerm {
     granted_term: Option<GrantedTerm>,
@@ -82,7 +84,7 @@ struct PartitionTerm {
     came_up: Option<Instant>,
 }
 
-/// Terms that are claimed, by whom is asked.
+/// Terms that are claimed, by the peer that is asked.
 type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
 
 /// What a round of claims came to.
@@ -118,14 +120,15 @@ impl HeldTerms {
         self.authoritative(partition).is_some()
     }
 
-    /// Whether it may coordinate a region so.
+    /// Whether this node may coordinate a region without asking others first.
     pub fn is_authoritative_in(&self, region: Region) -> bool {
         self.authoritative_in(&self.core.view.load(), region)
             .is_some()
     }
 
-    /// The term under which it may. Whoever owns other regions of a partition coordinates one that it does not own only until
-    /// an owner is ready, and may be rid of it at any time: it always asks.
+    /// The term under which this node may coordinate a region without asking. None for a region
+    /// that it does not own: it coordinates that only until an owner is ready, and may drop it at
+    /// any time.
     pub(super) fn authoritative_in(&self, view: &ClusterView, region: Region) -> Option<Term> {
         self.authoritative(region.partition)
             .filter(|_| view.owns_region(region))
@@ -142,8 +145,8 @@ impl HeldTerms {
         (self.core.replica.term(partition) == term).then_some(term)
     }
 
-    /// Everything that those who granted `term` had of `partition` since has been pulled. Of no effect if a later term has
-    /// become known meanwhile.
+    /// Everything that the owners that granted `term` had of `partition` since has been pulled. Of
+    /// no effect if a later term has become known meanwhile.
     pub fn set_authoritative(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
             let granted_term = place
@@ -165,7 +168,7 @@ impl HeldTerms {
             .unwrap_or(false)
     }
 
-    /// Says so; to say that it has not also revokes its authority.
+    /// Records whether this node has caught up on `partition`; `false` also revokes its authority.
     pub fn set_caught_up(&self, partition: Partition, yes: bool) {
         self.with(partition, |place| {
             place.caught_up = yes;
@@ -219,7 +222,7 @@ impl HeldTerms {
         view.owns(partition) && kinds.all(is_heard)
     }
 
-    /// The same of one region.
+    /// Whether `others` include enough owners of one region to meet every quorum of `write`.
     pub(in crate::replication) fn is_enough_of(
         &self,
         region: Region,
@@ -229,9 +232,10 @@ impl HeldTerms {
         self.owners_among(region, others) >= self.others_to_hear(region, write)
     }
 
-    /// Claims terms of partitions that this node is about to catch up on as their coordinator, and answers by what it holds
-    /// them then. Those to pull from are [`GrantedTerm::granted`]; those to pull from before [`HeldTerms::set_authoritative`] are
-    /// as many of them as [`HeldTerms::is_enough`] wants.
+    /// Claims terms of partitions that this node is about to catch up on as their coordinator, and
+    /// returns the terms that it then holds. Those to pull from are [`GrantedTerm::granted`]; those
+    /// to pull from before [`HeldTerms::set_authoritative`] are as many of them as
+    /// [`HeldTerms::is_enough`] wants.
     pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |partition: &Partition| match self.held(*partition) {
             Some(granted_term) => {
@@ -264,8 +268,8 @@ impl HeldTerms {
         }
     }
 
-    /// Whether somebody who came up has not been asked yet for what is held. Of whom a later term is heard only once
-    /// something is written, that write may have to be answered by "unknown".
+    /// Whether an owner came up and has not been asked to grant the held term. If it names a later
+    /// term only after a write, that write's outcome may be unknown.
     pub(super) fn has_unheard(&self, partition: Partition) -> bool {
         let came_up_since = |place: &mut PartitionTerm| {
             let asked = place
@@ -329,9 +333,9 @@ impl HeldTerms {
         }
     }
 
-    /// By what this node coordinates a region, claimed if need be. With fewer than `others` owners that granted it,
-    /// which only those may go on with whose quorums are not strict.
-    /// With `strict` everybody who answers soon is heard before it is claimed, see [`HeldTerms::has_unheard`].
+    /// The term under which this node coordinates a region, claimed if need be. It may have fewer
+    /// than `others` grants, which is enough only for a sloppy quorum. With `strict` every owner
+    /// that answers soon is heard before it is claimed, see [`HeldTerms::has_unheard`].
     pub(super) async fn granted_term(
         &self,
         region: Region,
@@ -353,7 +357,8 @@ impl HeldTerms {
             {
                 return Some(granted_term);
             }
-            // Also where nobody need grant it: whoever has a later term says so now, not when something has been written.
+            // Also where nobody need grant it: an owner that has a later term says so now, not when
+            // something has been written.
             let enough = |_, by: &Nodes| !by.is_empty() && self.owners_among(region, by) >= others;
             if !self.claim_once(&[partition], enough, grace).await {
                 return self.held(partition);
@@ -372,7 +377,8 @@ impl HeldTerms {
             .count()
     }
 
-    /// Whether those who own the partition now were asked a moment ago: to ask them again is of no use.
+    /// Whether the nodes that own the partition now were asked a moment ago: to ask them again is
+    /// of no use.
     fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
         granted_term.asked.elapsed() < self.core.timeout
             && granted_term.owners[..] == *self.core.view.load().ring.owners(partition)
@@ -384,13 +390,13 @@ impl HeldTerms {
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
-    /// Its hold, if no later term is known.
+    /// The term that this node holds, if no later one is known.
     pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
         let granted_term = self.with(partition, |place| place.granted_term.clone())??;
         (self.core.replica.term(partition) == granted_term.term).then_some(granted_term)
     }
 
-    /// Has the next command ask others to grant a term: of those who did too few answer.
+    /// Has the next command ask others to grant a term: too few of its granters answer.
     pub(super) fn let_go(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
             if place
@@ -409,7 +415,8 @@ impl HeldTerms {
         self.outlived(&[(region, term, others)]).await.is_empty()
     }
 
-    /// Those of some regions, each with a term and how many other owners must know no later one, of which they do not say so.
+    /// The regions whose term too few owners confirm. Each entry of `held` has a region, its term,
+    /// and the number of confirmations needed.
     pub(in crate::replication) async fn outlived(
         &self,
         held: &[(Region, Term, usize)],
@@ -439,8 +446,8 @@ impl HeldTerms {
             .collect()
     }
 
-    /// Those who granted what is held of a partition, are live, and own some of it still: by another layout others do, who
-    /// know nothing of the term.
+    /// The granters of a term that are live and still own some of the partition. Owners under a
+    /// newer layout know nothing of the term.
     pub(super) fn live_of(&self, partition: Partition, granted_term: &GrantedTerm) -> Nodes {
         let view = self.core.view.load();
         let owns =
@@ -448,8 +455,9 @@ impl HeldTerms {
         granted_term.granted.iter().copied().filter(owns).collect()
     }
 
-    /// Has more owners grant what is held, or claims the next term of what is not. Waits until those who have granted each are
-    /// `enough`, and for a `grace` more, or all have answered. Says whether somebody knew a later one.
+    /// Has more owners grant what is held, or claims the next term of what is not. Waits until the
+    /// owners that have granted each are `enough`, and for a `grace` more, or all have answered.
+    /// Says whether an owner knew a later one.
     async fn claim_once(
         &self,
         partitions: &[Partition],
@@ -575,7 +583,7 @@ impl HeldTerms {
         }
     }
 
-    /// Takes note of a term that somebody named.
+    /// Takes note of a term that a peer named.
     pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
         // What is not stored is heard of again.
         let _ = self.core.replica.adopt(partition, term);

@@ -15,8 +15,8 @@ use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
 impl Coordinator {
-    /// A write that changed nothing was decided by what is here: under strict quorums only if no later coordinator was
-    /// granted a term meanwhile, which those who would have granted it say.
+    /// Confirms a strict write that changed nothing: enough owners must know no later term.
+    /// Otherwise the write is evaluated again.
     pub(super) async fn confirm(
         self: Arc<Self>,
         writing: Writing,
@@ -33,9 +33,10 @@ impl Coordinator {
         self.write_after_asking(writing).await
     }
 
-    /// Answers a write that changed nothing. What it found may be here only, since the outcome of what made it so was unknown:
-    /// under strict quorums it is answered when as many have it as if it had been written now. Where those knew more than it
-    /// was decided by, it is decided again: a disk that was set back looks well until somebody is asked.
+    /// Answers a write that changed nothing. What it found may be here only, since the outcome of
+    /// what made it so was unknown: under strict quorums it is answered when as many have it as if
+    /// it had been written now. Where those knew more than it was decided by, it is decided again:
+    /// a disk that was set back looks well until a peer is asked.
     pub(super) async fn found(self: Arc<Self>, mut writing: Writing, reply: Reply) -> Finished {
         let Writing { region, need, .. } = writing;
         if !need.strict {

@@ -1,4 +1,5 @@
-//! Keys of a backup, written as if somebody copied them: what deleted them in the meantime does not know of these writes.
+//! Keys of a backup, written as if a client copied them: what deleted them in the meantime does not
+//! know of these writes.
 
 use std::sync::Arc;
 
