@@ -80,9 +80,9 @@ impl Node {
         self.handoff.hand_off_hints().await
     }
 
-    /// Calls `layout`.
+    /// Calls `members`.
     pub fn has_left(&self) -> bool {
-        self.layout.has_left()
+        self.members.has_left()
     }
 
     /// Calls `liveness`.

@@ -30,8 +30,6 @@ const LOOK: Duration = Duration::from_millis(1);
 const AT_ONCE: usize = 16;
 /// Others that are told at once what is new.
 const TOLD_AT_ONCE: usize = 8;
-/// Why a node ends that was told to leave.
-const LEFT: &str = "this node has left its cluster: the others have what it had";
 
 /// What an operator wants of the next layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -194,7 +192,7 @@ impl LayoutChanges {
                 .await;
                 if told.contains(&true) {
                     this.finish_commands().await;
-                    return this.members.dismiss(LEFT);
+                    return this.members.leave();
                 }
                 sleep(PAUSE).await;
             }
@@ -207,11 +205,6 @@ impl LayoutChanges {
         while self.core.coordinator.load.now().0 > 0 && Instant::now() < end {
             sleep(LOOK).await;
         }
-    }
-
-    /// Whether this node is no member any more since it was told to leave, and did.
-    pub fn has_left(&self) -> bool {
-        self.members.why_dismissed().is_some_and(|why| why == LEFT)
     }
 
     /// Whether the view is that of these members.

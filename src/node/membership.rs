@@ -29,6 +29,17 @@ pub const MEMBERSHIP_KEY: &[u8] = b"membership";
 /// How long one that was just admitted may take until it answers others.
 const ARRIVAL: Duration = Duration::from_secs(1);
 
+/// Why a node ends that was told to leave.
+const LEFT: &str = "this node has left its cluster: the others have what it had";
+
+/// Why a node is no member any more.
+enum Departure {
+    /// It was told to leave, and has handed over its data.
+    Left,
+    /// It was removed or replaced.
+    Dismissed(String),
+}
+
 /// The members as this node knows them. It alone stores them and swaps the view.
 pub struct Members {
     core: Arc<NodeCore>,
@@ -43,7 +54,7 @@ pub struct Members {
     /// Others know of a later life than its disk does.
     outlived: AtomicBool,
     /// Why this node is no member any more.
-    dismissed: OnceLock<String>,
+    dismissed: OnceLock<Departure>,
     /// Rung when it is none.
     dismissal: Notify,
     /// Former ownership epochs of which something may still be under way.
@@ -201,7 +212,21 @@ impl Members {
 
     /// This node is no member any more: it is to end, and to say why.
     pub fn dismiss(&self, why: &str) {
-        if self.dismissed.set(why.to_owned()).is_ok() {
+        self.depart(Departure::Dismissed(why.to_owned()));
+    }
+
+    /// Ends this node after it has handed over its data.
+    pub(super) fn leave(&self) {
+        self.depart(Departure::Left);
+    }
+
+    /// Whether this node is no member any more since it was told to leave, and did.
+    pub fn has_left(&self) -> bool {
+        matches!(self.dismissed.get(), Some(Departure::Left))
+    }
+
+    fn depart(&self, departure: Departure) {
+        if self.dismissed.set(departure).is_ok() {
             self.dismissal.notify_one();
         }
     }
@@ -216,14 +241,17 @@ impl Members {
 
     /// Why this node is no member any more, if it is none.
     pub fn why_dismissed(&self) -> Option<&str> {
-        self.dismissed.get().map(String::as_str)
+        self.dismissed.get().map(|departure| match departure {
+            Departure::Left => LEFT,
+            Departure::Dismissed(why) => why.as_str(),
+        })
     }
 
     /// Resolves when this node is no member any more, and says why.
     pub async fn dismissed(&self) -> String {
         loop {
-            if let Some(why) = self.dismissed.get() {
-                return why.clone();
+            if let Some(why) = self.why_dismissed() {
+                return why.to_owned();
             }
             self.dismissal.notified().await;
         }
