@@ -22,7 +22,7 @@ const CHANGES: &str = "INCR @visits; INCRBY @visits #; APPEND @name x; SETEX @se
     HDEL @profile town; SADD @tags t#; SPOP @tags; ZINCRBY @scores 0.3 a; ZADD @scores # m#; ZPOPMIN @scores; \
     RPUSH @inbox #; LPUSH @inbox #; LPOP @inbox; RPOPLPUSH @inbox @read; XADD @events MAXLEN ~ 50 * n #; \
     XGROUP CREATE @events g 0; XREADGROUP GROUP g c COUNT 1 STREAMS @events >; PFADD @seen #; SETBIT @days 9 1; \
-    RENAME @session @old; SUNIONSTORE @all @tags @all; MSET @a # @b #; DEL @a @old; SET @lock # NX PX 50000000; \
+    RENAME @session @old; SUNIONSTORE @all @tags @none; MSET @a # @b #; DEL @a @old; SET @lock # NX PX 50000000; \
     EVAL redis.call('incr',KEYS[1]) 1 @visits";
 
 /// Values at the edges of their encodings, and streams in odd states. Servers refuse the commands that they lack.
