@@ -169,6 +169,15 @@ impl RowKey {
     }
 }
 
+/// The first row key after `row`.
+pub fn after(row: &[u8]) -> Bytes {
+    // What it takes and no more: else it is moved when it grows, and once more when it is shared.
+    let mut next = Vec::with_capacity(row.len() + 1);
+    next.extend_from_slice(row);
+    next.push(0);
+    next.into()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

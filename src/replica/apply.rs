@@ -5,29 +5,27 @@
 //!
 //! A dot is searched in its own row only, never in the whole change, which may have a million rows.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod summaries;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::cache::ranks::{Moved, moved_between};
-use super::cache::row_cache::without_hidden;
+use super::cache::ranks::Moved;
+use super::clock_notes::note;
 use super::hints::NewHint;
-use super::region::{RegionState, difference, leaf_of, makes_siblings, record_key, row_hash};
+use super::region::{RegionState, difference, leaf_of, record_key};
 use super::{Applied, Intake, Replica};
-use crate::base::codec::{Decoded, Reader};
 use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::scratch::carve;
-use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
-use crate::model::delta::{put_region, read_region};
 use crate::model::draft::Changed;
-use crate::model::rank::has_place;
-use crate::model::summarize::{cleared_by, index_of, summarize};
-use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow, reindex};
+use crate::model::summarize::cleared_by;
+use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
 use crate::ring::slot::Token;
 use crate::storage::{Change, Space, StoreError, Ticket};
 
@@ -360,7 +358,7 @@ impl Replica {
         }
         let (heads, others, moved) = match row_update.iter().all(RowUpdate::is_alone) {
             true => (row_update, Others::new(), Moved::new()),
-            false => self.with_row_source(state, row_update)?,
+            false => self.with_summaries(state, row_update)?,
         };
         let marks = heads.iter().map(
             |RowUpdate {
@@ -435,120 +433,6 @@ impl Replica {
             state.clock.add(dot);
         });
         Ok(ticket)
-    }
-
-    /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
-    /// index rows among them.
-    fn with_row_source(
-        &self,
-        state: &RegionState,
-        row_update: SmallVec<[RowUpdate; 1]>,
-    ) -> Result<WithRowSource, Fault> {
-        let mut keys = Keys::default();
-        for row_update in row_update {
-            let key = match keys.of(&row_update.row) {
-                Some(key) => key,
-                None => {
-                    let Some(row) = RowKey::head_of(&row_update.row) else {
-                        continue;
-                    };
-                    let head = self.row_cache.of_region(&*self.store, state).head(&row)?;
-                    let (before, after, touched) = (head.clone(), head, SmallVec::new());
-                    keys.add(OneKey {
-                        row,
-                        token: row_update.token,
-                        before,
-                        after,
-                        touched,
-                    })
-                }
-            };
-            let RowUpdate {
-                row,
-                tag,
-                before,
-                after,
-                ..
-            } = row_update;
-            match tag {
-                Tag::HEAD => (key.before, key.after) = (before, after),
-                tag => key.touched.push(TouchedRow {
-                    tag,
-                    row,
-                    before,
-                    after,
-                }),
-            }
-        }
-        let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
-        let ranked = !state.ranks.borrow().is_empty();
-        for OneKey {
-            row,
-            token,
-            before,
-            after,
-            touched,
-        } in keys.list
-        {
-            let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
-            let clear = cleared_by(&before, &after);
-            let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
-                Some(summary) => summary,
-                None => {
-                    let mut heads = self.row_cache.of_region(&*self.store, state);
-                    others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
-                    heads.recount(&row, &before, &after, &touched)?
-                }
-            };
-            if ranked && clear.is_some() {
-                state.ranks.borrow_mut().forget(&row);
-            }
-            others.extend(self.keep_seen(
-                state,
-                &row,
-                (&before, &after),
-                &touched,
-                &mut summary,
-            )?);
-            summary.under = state.under;
-            let after = Arc::new(after.with_summary(summary));
-            for TouchedRow {
-                tag,
-                row: other,
-                before,
-                after,
-            } in touched
-            {
-                if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
-                    metrics::siblings_made(kind);
-                }
-                let shown = without_hidden(after.clone(), clear.as_ref());
-                let index = (
-                    index_of(&row, tag, &other, &before),
-                    index_of(&row, tag, &other, &shown),
-                );
-                if ranked {
-                    let place = |cell: &Cell| has_place(cell).then(|| other.clone());
-                    moved.extend(moved_between(place(&before), place(&after)));
-                    let place =
-                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
-                    moved.extend(moved_between(place(&index.0), place(&index.1)));
-                }
-                if index.0 != index.1 {
-                    others.extend(index.0.map(|(row, _)| (row, Arc::default())));
-                    others.extend(index.1.map(|(row, cell)| (row, Arc::new(cell))));
-                }
-                others.push((other, after));
-            }
-            heads.push(RowUpdate {
-                row,
-                token,
-                tag: Tag::HEAD,
-                before,
-                after,
-            });
-        }
-        Ok((heads, others, moved))
     }
 
     /// Stores rows that nobody else knows of, or of which nobody else sees a difference.
@@ -631,53 +515,8 @@ impl Replica {
     }
 }
 
-/// A key of which rows change: its head row as it was and as it will be, and its other rows.
-struct OneKey {
-    row: Bytes,
-    token: Token,
-    before: Arc<Cell>,
-    after: Arc<Cell>,
-    touched: SmallVec<[TouchedRow; 1]>,
-}
-
-/// Keys of which rows change: one after the other, and nearly always a single one.
-#[derive(Default)]
-struct Keys {
-    list: SmallVec<[OneKey; 1]>,
-    /// By head row, once there are several.
-    places: BTreeMap<Bytes, usize>,
-}
-
-impl Keys {
-    /// The key that a row is of, if another of its rows was met.
-    fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
-        let last = self.list.len().checked_sub(1)?;
-        let at = match RowKey::is_of(row, &self.list.get(last)?.row) {
-            true => last,
-            false => *self.places.get(&RowKey::head_of(row)?)?,
-        };
-        self.list.get_mut(at)
-    }
-
-    fn add(&mut self, key: OneKey) -> &mut OneKey {
-        if self.list.len() == 1 {
-            self.places
-                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
-        }
-        let at = self.list.len();
-        if at > 0 {
-            self.places.insert(key.row.clone(), at);
-        }
-        self.list.push(key);
-        &mut self.list[at]
-    }
-}
-
 /// Rows with what they will be.
 type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
-
-/// Head rows on their way, other rows, and what of that came or went.
-type WithRowSource = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 /// Head rows first: what they clear goes before what comes with it.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
@@ -774,34 +613,4 @@ fn encode(cell: &Cell) -> Bytes {
         .map(|version| version.payload.data_len() + 64)
         .sum();
     carve(expect, |out| cell.put_stored(out))
-}
-
-/// A note: which region gained which dots; nothing for none.
-fn note(region: Region, gained: &[Dot]) -> Bytes {
-    if gained.is_empty() {
-        return Bytes::new();
-    }
-    carve(gained.len() * 16, |out| {
-        put_region(region, out);
-        put_dots(out, gained);
-    })
-}
-
-/// A note without dots: all that the log had of the region before it is void.
-pub(super) fn cancel_notes(region: Region) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_region(region, &mut out);
-    put_dots(&mut out, &[]);
-    out
-}
-
-/// Reads notes one after the other. One without dots voids those of its region before it.
-pub(super) fn read_notes(raw: Bytes, mut each: impl FnMut(Region, &[Dot])) -> Decoded<()> {
-    let mut reader = Reader::new(raw);
-    while reader.remaining() > 0 {
-        let region = read_region(&mut reader)?;
-        let dots: SmallVec<[Dot; 4]> = read_dots(&mut reader)?;
-        each(region, &dots);
-    }
-    Ok(())
 }

@@ -18,6 +18,7 @@
 mod apply;
 mod backup;
 mod cache;
+mod clock_notes;
 mod doubt;
 mod hints;
 mod identity;
@@ -64,13 +65,14 @@ pub use self::reclaim::sweep::{Expired, ScannedKey};
 use self::region::RegionState;
 pub use self::region::Tally;
 pub use self::shown::Hiding;
-pub use self::sync::compare::{LeafRows, Snapshot};
+pub use self::sync::compare::LeafRows;
 pub use self::sync::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
 pub use self::sync::in_flight::Pulling;
 pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::range_digests::{
     Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings, rows_said,
 };
+pub use self::sync::region_snapshot::Snapshot;
 pub use self::tap::{Tap, TapError};
 use self::terms::Terms;
 

@@ -15,7 +15,7 @@ use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
 use super::region::RegionState;
 use super::terms::Terms;
-use super::{Intake, Replica, apply};
+use super::{Intake, Replica, clock_notes};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Clock, Hlc, Stamp};
@@ -138,7 +138,7 @@ impl Replica {
     fn replay(&self) -> Result<BTreeMap<Region, Clock>, ReplicaOpenError> {
         let (mut noted, mut damage) = (BTreeMap::<Region, Clock>::new(), None);
         replay_notes(&*self.store, |batch, notes| {
-            let read = apply::read_notes(notes, |region, dots| match dots {
+            let read = clock_notes::read_notes(notes, |region, dots| match dots {
                 [] => drop(noted.remove(&region)),
                 dots => noted
                     .entry(region)

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use super::disk_options::DiskOptions;
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
 use super::memtable::{Memtable, Rows, RowsBack};
 use super::room::Room;
@@ -38,8 +39,6 @@ use super::{
     Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError,
     StoreUsage, Visitor,
 };
-
-const MIB: u64 = 1024 * 1024;
 
 /// How often somebody looks whether tables need merging.
 const MERGE_PAUSE: Duration = Duration::from_millis(500);
@@ -52,34 +51,6 @@ const MANY_REMOVED: usize = 10_000;
 
 /// How often the carrier looks whether merging has caught up.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// What an operator may choose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DiskOptions {
-    /// Block cache, in bytes.
-    pub cache_bytes: u64,
-    /// Size at which a segment of the write-ahead log is full and its rows are flushed into tables, in bytes. Larger ones
-    /// are compacted less and take more memory: rows take their bytes in the write-ahead log and about 80 more.
-    pub segment_bytes: u64,
-    /// Full segments that may wait for that before writes do, at least one.
-    pub segments_waiting: usize,
-    /// Size of a table, in bytes. Segments and tables are smaller where there is little room.
-    pub table_bytes: u64,
-    /// Compress older levels with lz4. Fixed when the directory is made.
-    pub compress: bool,
-}
-
-impl Default for DiskOptions {
-    fn default() -> Self {
-        DiskOptions {
-            cache_bytes: 256 * MIB,
-            segment_bytes: 64 * MIB,
-            segments_waiting: 3,
-            table_bytes: 64 * MIB,
-            compress: true,
-        }
-    }
-}
 
 /// See the module.
 pub struct DiskStore {

@@ -23,6 +23,7 @@
 pub mod backup;
 pub mod committer;
 pub mod disk;
+mod disk_options;
 pub mod format;
 pub mod map;
 pub mod memory;
@@ -43,7 +44,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use committer::{Committer, SyncPolicy, Ticket};
-pub use disk::{DiskOptions, DiskStore};
+pub use disk::DiskStore;
+pub use disk_options::DiskOptions;
 pub use format::{Fingerprint, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;

@@ -40,7 +40,7 @@ use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 use self::moving::Cuts;
-use super::disk::DiskOptions;
+use super::disk_options::DiskOptions;
 use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
 use super::room::Room;

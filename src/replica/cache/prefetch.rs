@@ -14,14 +14,12 @@ use std::hint::black_box;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::row_cache::AT_ONCE;
 use crate::base::id::{Db, Region};
 use crate::model::RowKey;
 use crate::replica::Replica;
 use crate::replica::region::leaf_of;
 use crate::ring::slot::Token;
-
-/// Rows of which memory is asked for at once.
-pub(super) const AT_ONCE: usize = 16;
 
 /// A row by what its places are found by.
 struct Sought {

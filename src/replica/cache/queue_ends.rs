@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::row_cache::after;
 use crate::base::kind::{Kind, Tag};
 use crate::model::RowKey;
+use crate::model::row::after;
 
 /// Most orders of a region of which ends are remembered.
 const KEPT: usize = 64;

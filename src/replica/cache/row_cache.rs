@@ -30,7 +30,6 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::AccessStats;
-use super::prefetch::AT_ONCE;
 use super::queue_ends::QueueEnd;
 use super::ranks::LARGE;
 use crate::base::codec::Reader;
@@ -73,6 +72,9 @@ pub struct RowCache {
 /// A part of the cache, on lines of memory of its own.
 #[repr(align(128))]
 struct Shard(RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>);
+
+/// Rows of which memory is asked for at once.
+pub(super) const AT_ONCE: usize = 16;
 
 /// Most shards: many more than threads that serve.
 const SHARDS: usize = 64;
@@ -527,15 +529,6 @@ impl RegionRows<'_> {
 
 /// Rows that are read in one go when a key is counted anew.
 const RECOUNTED_AT_ONCE: usize = 1_000;
-
-/// The first row key after `row`.
-pub(in crate::replica) fn after(row: &[u8]) -> Bytes {
-    // What it takes and no more: else it is moved when it grows, and once more when it is shared.
-    let mut next = Vec::with_capacity(row.len() + 1);
-    next.extend_from_slice(row);
-    next.push(0);
-    next.into()
-}
 
 /// The cell without the versions that `clear` superseded.
 pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::base::id::Region;
 use crate::model::Fault;
-use crate::replica::apply::cancel_notes;
+use crate::replica::clock_notes::cancel_notes;
 use crate::replica::region::{RegionState, record_key};
 use crate::replica::{Intake, Replica};
 use crate::storage::{Change, Space, Ticket};

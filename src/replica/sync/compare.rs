@@ -8,8 +8,9 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::region_snapshot::Snapshot;
 use crate::base::id::{Db, Partition, Region};
-use crate::causality::{Cell, Clock, Known};
+use crate::causality::{Cell, Known};
 use crate::model::{Fault, RowKey};
 use crate::replica::doubt::{clock_names_unissued, peer_names_unissued};
 use crate::replica::region::leaf_of;
@@ -17,31 +18,8 @@ use crate::replica::{Intake, Replica};
 use crate::storage::Ticket;
 use crate::storage::tree::BRANCHES;
 
-/// What a replica knows of a region at one moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Snapshot {
-    /// Changes when the region is dropped or rolled back.
-    pub incarnation: u64,
-    /// Its clock.
-    pub clock: Clock,
-    /// What its clear hides, if one is kept.
-    pub clear: Option<Clock>,
-    /// Branches of its Merkle tree.
-    pub branches: Vec<u128>,
-}
-
 /// Rows of leaves, ascending.
 pub type LeafRows = Vec<(Bytes, Cell)>;
-
-impl Snapshot {
-    /// What the replica knew.
-    pub fn known(&self) -> Known<'_> {
-        Known {
-            clock: &self.clock,
-            clear: self.clear.as_ref(),
-        }
-    }
-}
 
 impl Replica {
     /// A region's clock and tree, with the ticket after which the store has all that the clock says.

@@ -5,3 +5,4 @@ pub(super) mod differ;
 pub(super) mod in_flight;
 pub(super) mod proof;
 pub(super) mod range_digests;
+pub(super) mod region_snapshot;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::base::rng::Rng;
+use crate::storage::disk_options::MIB;
 
 const SMALL: DiskOptions = DiskOptions {
     cache_bytes: MIB,

@@ -341,7 +341,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::super::disk::DiskOptions;
+    use super::super::super::disk_options::DiskOptions;
     use super::super::super::format::DataDir;
     use super::super::super::memtable::Memtable;
     use super::*;

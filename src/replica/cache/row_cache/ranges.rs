@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AT_ONCE, RegionRows, after, decode, without_hidden};
+use super::{AT_ONCE, RegionRows, decode, without_hidden};
 use crate::causality::Cell;
 use crate::model::look::RowPage;
+use crate::model::row::after;
 use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::queue_ends::{FEW, QueueEnd};

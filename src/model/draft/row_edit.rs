@@ -1,0 +1,308 @@
+//! Edits of one row in a draft: which versions a write adds, and which it supersedes.
+
+use super::*;
+
+impl Edit<'_> {
+    pub(super) fn visible(&self) -> Option<Visible<'_>> {
+        Visible::of(self.row.cell.versions(), self.context.moment.now)
+    }
+
+    pub(super) fn set(&mut self, data: Bytes, ttl: Ttl) {
+        let (deadline, generation, keeps_expiry) = match ttl {
+            Ttl::Set(deadline) => (deadline, None, false),
+            Ttl::Keep => self.time_to_carry(),
+        };
+        let until = if keeps_expiry {
+            self.deadline()
+        } else {
+            deadline
+        };
+        let seen = self
+            .replace(|version| !(keeps_expiry && matches!(version.payload, Payload::Expiry(_))));
+        self.write_until(
+            until,
+            Payload::Value(Value {
+                data,
+                deadline: deadline.ms(),
+                generation,
+                seen,
+            }),
+        );
+    }
+
+    pub(super) fn amend(&mut self, data: Bytes) {
+        let Some((winner, mut stamp)) = self.winner_among_siblings() else {
+            return self.set(data, Ttl::Keep);
+        };
+        let ((deadline, generation, _), until) =
+            (self.time_to_carry(), self.deadline().min(self.key_ends));
+        let seen = self.replace(|version| match version.payload {
+            Payload::Value(_) => version.dot == winner,
+            Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
+            Payload::Share(_) | Payload::CounterTombstone(_) => true,
+        });
+        // It goes on being what a reader sees, however far ahead the clock was that wrote what it replaces.
+        stamp = stamp.next().max(self.context.moment.stamp);
+        stamp = until.ms().map_or(stamp, |ms| stamp.min(Stamp::last_in(ms)));
+        self.write_at(
+            stamp,
+            Payload::Value(Value {
+                data,
+                deadline: deadline.ms(),
+                generation,
+                seen,
+            }),
+        );
+    }
+
+    pub(super) fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
+        let Some(visible) = self.visible() else {
+            self.clear_out();
+            self.write(Payload::Share(CounterShare::of(None, by.into())));
+            return Ok(by);
+        };
+        let current = visible.integer().ok_or(IncrError::NotAnInteger)?;
+        let sum = current.checked_add(by).ok_or(IncrError::Overflow)?;
+        self.extend_share(by);
+        Ok(sum)
+    }
+
+    /// Gives what is there a deadline. `collections` are those beside, if there are any: when they were last written.
+    pub(super) fn expire(&mut self, deadline: Deadline, collections: Option<u64>) {
+        let values = self
+            .visible()
+            .into_iter()
+            .flat_map(|visible| visible.values().collect::<SmallVec<[_; 2]>>());
+        let mut generations: Vec<Dot> = values
+            .map(|(version, value)| expiry::generation(version, value))
+            .collect();
+        if collections.is_some() && !generations.is_empty() {
+            generations.push(expiry::WHOLE);
+        }
+        // What it saw fell before it, whatever the clocks of those who wrote it said.
+        let stamps = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .map(|version| version.stamp.ms());
+        let latest = stamps.chain(collections).max().unwrap_or_default();
+        let deadline = deadline.ms().map(|ms| ms.max(latest));
+        self.row
+            .supersede(|version| matches!(version.payload, Payload::Expiry(_)));
+        self.write(Payload::Expiry(Expiry {
+            deadline,
+            generations,
+        }));
+    }
+
+    /// Writes an image in place of all that is there.
+    pub(super) fn put_image(&mut self, image: &Image) {
+        let seen = self.replace(|_| true);
+        // The winner is written last: of equal stamps the higher dot wins.
+        for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
+            let value = Value {
+                data: data.clone(),
+                deadline: deadline.ms(),
+                generation: None,
+                seen: seen.clone(),
+            };
+            self.write_until(*deadline, Payload::Value(value));
+        }
+    }
+
+    /// Writes a value in place of exactly what a client has seen.
+    pub(super) fn put_with_context(&mut self, data: Bytes, deadline: Deadline, context: &Context) {
+        self.supersede_named(context);
+        let seen = self.still_needed(context.seen.clone());
+        let value = Value {
+            data,
+            deadline: deadline.ms(),
+            generation: None,
+            seen,
+        };
+        self.write_until(deadline, Payload::Value(value));
+    }
+
+    pub(super) fn remove_with_context(&mut self, context: &Context) {
+        self.supersede_named(context);
+        self.leave_counter_tombstone(self.still_needed(context.seen.clone()));
+    }
+
+    pub(super) fn write(&mut self, payload: Payload) {
+        self.write_until(Deadline::Never, payload);
+    }
+
+    /// Writes a version that is to end at `deadline`, which has not passed. Stamps may run ahead of the wall clock; one
+    /// beyond the deadline would say that the write fell after it, and nothing would ever hide it.
+    pub(super) fn write_until(&mut self, deadline: Deadline, payload: Payload) {
+        let latest = deadline
+            .min(self.key_ends)
+            .ms()
+            .map_or(self.context.moment.stamp, Stamp::at);
+        self.write_at(self.context.moment.stamp.min(latest), payload);
+    }
+
+    fn write_at(&mut self, stamp: Stamp, payload: Payload) {
+        self.context.counter += 1;
+        let dot = Dot::new(self.context.actor, self.context.counter);
+        self.row.made.push(dot);
+        Arc::make_mut(&mut self.row.cell).insert(Version {
+            dot,
+            stamp,
+            payload,
+        });
+    }
+
+    /// The value that a reader sees and its stamp, where there are others beside it.
+    fn winner_among_siblings(&self) -> Option<(Dot, Stamp)> {
+        let visible = self.visible()?;
+        let winner = visible
+            .winner()
+            .map(|(version, _)| (version.dot, version.stamp))?;
+        (visible.values().count() > 1).then_some(winner)
+    }
+
+    /// Takes out what `replaced` names, which is every value, share and counter tombstone; answers what its successor must remember.
+    fn replace(&mut self, replaced: impl Fn(&Version) -> bool) -> Seen {
+        let seen = seen_by_replacing(self.row.cell.versions().iter());
+        self.row.supersede(replaced);
+        self.still_needed(seen)
+    }
+
+    /// Without the shares of this actor that are no longer live: nobody else extends them, and every dot of theirs is in this
+    /// clock, so wherever one is left, merging takes it away. Only others' shares may have gone on unseen, and those of a
+    /// former life, which may have known more than is left of it here.
+    pub(super) fn still_needed(&self, mut seen: Seen) -> Seen {
+        let live = |share: Dot| {
+            self.row
+                .cell
+                .versions()
+                .iter()
+                .filter_map(share_of)
+                .any(|(name, _)| name == share)
+        };
+        let DraftContext { actor, forgot, .. } = *self.context;
+        seen.retain(|share| share.actor != actor || share.counter <= forgot || live(share));
+        seen
+    }
+
+    /// Replaces everything by nothing: but for the counter tombstone that others' counter shares leave.
+    pub(super) fn clear_out(&mut self) {
+        let seen = self.replace(|_| true);
+        self.leave_counter_tombstone(seen);
+    }
+
+    /// Remembers the sums of shares that had been removed and went on.
+    pub(super) fn take_off(&mut self, seen: &Seen) {
+        let (versions, mut torn) = (self.row.cell.versions(), seen.clone());
+        let known = seen_over(versions.iter());
+        torn.retain(|share| {
+            let removed = seen.of(share).map_or(0, |(counter, _)| counter);
+            let went_on = versions.iter().any(|version| {
+                version.dot.counter > removed
+                    && share_of(version).is_some_and(|(name, _)| name == share)
+            });
+            went_on && known.of(share).is_none_or(|(counter, _)| counter < removed)
+        });
+        self.leave_counter_tombstone(torn);
+    }
+
+    pub(super) fn leave_counter_tombstone(&mut self, seen: Seen) {
+        if !seen.is_empty() {
+            self.write(Payload::CounterTombstone(seen));
+        }
+    }
+
+    /// What a write that keeps the time to live carries on: own deadline, generation, and whether the expiry versions
+    /// of the row stay.
+    fn time_to_carry(&self) -> (Deadline, Option<Dot>, bool) {
+        let Some(visible) = self.visible() else {
+            return (Deadline::Never, None, false);
+        };
+        match visible.winner() {
+            Some((version, value)) => (
+                value.deadline.into(),
+                Some(expiry::generation(version, value)),
+                true,
+            ),
+            // A counter without a base has no generation: its deadline moves into the value.
+            None => (visible.deadline(), None, false),
+        }
+    }
+
+    /// When the key, which is there, ends.
+    pub(super) fn deadline(&self) -> Deadline {
+        self.visible()
+            .map_or(Deadline::Never, |visible| visible.deadline())
+    }
+
+    /// Adds `by` to this actor's live share, or begins one.
+    fn extend_share(&mut self, by: i64) {
+        let until = expiry::of_key(self.row.cell.versions());
+        let (first, sum) = self.take_share().unzip();
+        self.write_until(
+            until,
+            Payload::Share(CounterShare::of(
+                first,
+                sum.unwrap_or(0).saturating_add(by.into()),
+            )),
+        );
+    }
+
+    /// Takes out this actor's live share, if there is one, for it to be extended: its name and its sum.
+    pub(super) fn take_share(&mut self) -> Option<(Dot, i128)> {
+        let DraftContext { actor, forgot, .. } = *self.context;
+        let shares = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .filter(|version| version.dot.actor == actor)
+            .filter_map(share_of);
+        // Ascending by dot: the last is the latest.
+        let own = shares
+            .filter(|(share, _)| share.actor == actor && share.counter > forgot)
+            .last();
+        let (name, sum) = own.map(|(name, share)| (name, share.sum))?;
+        self.row.supersede(|version| {
+            version.dot.actor == actor && share_of(version).is_some_and(|(share, _)| share == name)
+        });
+        Some((name, sum))
+    }
+
+    /// Replaces exactly what a client has seen, also what has not arrived here yet.
+    fn supersede_named(&mut self, context: &Context) {
+        self.row
+            .supersede(|version| context.dots.contains(&version.dot));
+        self.row.say_superseded(context.dots.iter().copied());
+    }
+
+    pub(super) fn withdraw(&mut self, change: &RowChange) {
+        // What a clearing hid may be gone from the store: it cannot be brought back.
+        let stays = |version: &Version| {
+            share_of(version).is_some() || matches!(version.payload, Payload::RangeTombstone(_))
+        };
+        let withdrawn: SmallVec<[Dot; 2]> = change
+            .new
+            .iter()
+            .filter(|version| !stays(version))
+            .map(|version| version.dot)
+            .collect();
+        let going = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .filter(|version| withdrawn.contains(&version.dot));
+        let seen = seen_over(going);
+        self.row
+            .supersede(|version| withdrawn.contains(&version.dot));
+        self.row.say_superseded(
+            withdrawn
+                .into_iter()
+                .chain(change.superseded.iter().copied()),
+        );
+        self.leave_counter_tombstone(self.still_needed(seen));
+    }
+}

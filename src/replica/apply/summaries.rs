@@ -1,0 +1,182 @@
+//! The apply path for collections: the key summaries, index rows and ranks that change together
+//! with element rows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::{Others, RowUpdate};
+use crate::base::kind::Tag;
+use crate::causality::Cell;
+use crate::metrics;
+use crate::model::rank::has_place;
+use crate::model::summarize::{cleared_by, index_of, summarize};
+use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
+use crate::replica::Replica;
+use crate::replica::cache::ranks::{Moved, moved_between};
+use crate::replica::cache::row_cache::without_hidden;
+use crate::replica::region::{RegionState, makes_siblings, row_hash};
+use crate::ring::slot::Token;
+
+/// Head rows on their way, other rows, and what of that came or went.
+type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
+
+impl Replica {
+    /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
+    /// index rows among them.
+    pub(super) fn with_summaries(
+        &self,
+        state: &RegionState,
+        row_update: SmallVec<[RowUpdate; 1]>,
+    ) -> Result<WithSummaries, Fault> {
+        let mut keys = Keys::default();
+        for row_update in row_update {
+            let key = match keys.of(&row_update.row) {
+                Some(key) => key,
+                None => {
+                    let Some(row) = RowKey::head_of(&row_update.row) else {
+                        continue;
+                    };
+                    let head = self.row_cache.of_region(&*self.store, state).head(&row)?;
+                    let (before, after, touched) = (head.clone(), head, SmallVec::new());
+                    keys.add(OneKey {
+                        row,
+                        token: row_update.token,
+                        before,
+                        after,
+                        touched,
+                    })
+                }
+            };
+            let RowUpdate {
+                row,
+                tag,
+                before,
+                after,
+                ..
+            } = row_update;
+            match tag {
+                Tag::HEAD => (key.before, key.after) = (before, after),
+                tag => key.touched.push(TouchedRow {
+                    tag,
+                    row,
+                    before,
+                    after,
+                }),
+            }
+        }
+        let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
+        let ranked = !state.ranks.borrow().is_empty();
+        for OneKey {
+            row,
+            token,
+            before,
+            after,
+            touched,
+        } in keys.list
+        {
+            let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
+            let clear = cleared_by(&before, &after);
+            let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
+                Some(summary) => summary,
+                None => {
+                    let mut heads = self.row_cache.of_region(&*self.store, state);
+                    others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
+                    heads.recount(&row, &before, &after, &touched)?
+                }
+            };
+            if ranked && clear.is_some() {
+                state.ranks.borrow_mut().forget(&row);
+            }
+            others.extend(self.keep_seen(
+                state,
+                &row,
+                (&before, &after),
+                &touched,
+                &mut summary,
+            )?);
+            summary.under = state.under;
+            let after = Arc::new(after.with_summary(summary));
+            for TouchedRow {
+                tag,
+                row: other,
+                before,
+                after,
+            } in touched
+            {
+                if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
+                    metrics::siblings_made(kind);
+                }
+                let shown = without_hidden(after.clone(), clear.as_ref());
+                let index = (
+                    index_of(&row, tag, &other, &before),
+                    index_of(&row, tag, &other, &shown),
+                );
+                if ranked {
+                    let place = |cell: &Cell| has_place(cell).then(|| other.clone());
+                    moved.extend(moved_between(place(&before), place(&after)));
+                    let place =
+                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
+                    moved.extend(moved_between(place(&index.0), place(&index.1)));
+                }
+                if index.0 != index.1 {
+                    others.extend(index.0.map(|(row, _)| (row, Arc::default())));
+                    others.extend(index.1.map(|(row, cell)| (row, Arc::new(cell))));
+                }
+                others.push((other, after));
+            }
+            heads.push(RowUpdate {
+                row,
+                token,
+                tag: Tag::HEAD,
+                before,
+                after,
+            });
+        }
+        Ok((heads, others, moved))
+    }
+}
+
+/// A key of which rows change: its head row as it was and as it will be, and its other rows.
+struct OneKey {
+    row: Bytes,
+    token: Token,
+    before: Arc<Cell>,
+    after: Arc<Cell>,
+    touched: SmallVec<[TouchedRow; 1]>,
+}
+
+/// Keys of which rows change: one after the other, and nearly always a single one.
+#[derive(Default)]
+struct Keys {
+    list: SmallVec<[OneKey; 1]>,
+    /// By head row, once there are several.
+    places: BTreeMap<Bytes, usize>,
+}
+
+impl Keys {
+    /// The key that a row is of, if another of its rows was met.
+    fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
+        let last = self.list.len().checked_sub(1)?;
+        let at = match RowKey::is_of(row, &self.list.get(last)?.row) {
+            true => last,
+            false => *self.places.get(&RowKey::head_of(row)?)?,
+        };
+        self.list.get_mut(at)
+    }
+
+    fn add(&mut self, key: OneKey) -> &mut OneKey {
+        if self.list.len() == 1 {
+            self.places
+                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
+        }
+        let at = self.list.len();
+        if at > 0 {
+            self.places.insert(key.row.clone(), at);
+        }
+        self.list.push(key);
+        &mut self.list[at]
+    }
+}

@@ -1,0 +1,139 @@
+//! Ranks in large collections, compared with a walk over their rows.
+
+use super::*;
+
+/// What is kept of places in the order of the rows that are kin to this one is what a walk finds.
+pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
+    let (mut row_source, mut ranks) = (
+        replica.row_cache.of_region(&*replica.store, state),
+        state.ranks.borrow_mut(),
+    );
+    let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
+    let each = |row: &Bytes| {
+        there.push(row.clone());
+        ControlFlow::Continue(())
+    };
+    rank::walk(&mut row_source, &first, &end, each).unwrap();
+    for (row, place) in there.iter().zip(0..) {
+        assert_eq!(
+            ranks.at_rank(&mut row_source, kin, place),
+            Ok(Some(row.clone())),
+            "place {place}"
+        );
+        assert_eq!(ranks.rank(&mut row_source, row), Ok(place));
+    }
+    assert_eq!(
+        ranks.at_rank(&mut row_source, kin, there.len() as u64),
+        Ok(None)
+    );
+}
+
+#[test]
+fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_committed() {
+    let (_, replica) = new(1);
+    let (mut rng, mut there) = (Rng::new(3), BTreeSet::new());
+    for round in 0..300 {
+        let names: Vec<String> = (0..rng.below(12))
+            .map(|_| format!("{:03}", rng.below(400)))
+            .collect();
+        let adds = rng.below(300) > round / 2;
+        let checked = run(&replica, |draft| {
+            draft.begin(b"k", SET)?;
+            for name in &names {
+                if adds {
+                    draft.put_element(
+                        b"k",
+                        SET,
+                        name.as_bytes(),
+                        Bytes::new(),
+                        Ttl::Set(Deadline::Never),
+                    )?;
+                    there.insert(name.clone());
+                } else {
+                    draft.remove_element(b"k", SET, name.as_bytes())?;
+                    there.remove(name);
+                }
+            }
+            check_places(draft, &there, &mut rng)
+        });
+        checked.unwrap();
+        replica
+            .view(REGION, 0, |view| check_places(view, &there, &mut rng))
+            .unwrap();
+        check_ranks(
+            &replica,
+            &replica.region(REGION),
+            &RowKey::element(&row("k"), SET.tag(), b""),
+        );
+    }
+}
+
+#[test]
+fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
+    let (_, replica) = new(1);
+    let (mut rng, mut there, mut turns) = (Rng::new(5), BTreeSet::new(), 0);
+    let change = |there: &mut BTreeSet<String>, names: Vec<String>| {
+        for name in names {
+            match there.remove(&name) {
+                true => remove(&replica, "k", &name).unwrap().0,
+                false => there.insert(name.clone()) && add(&replica, "k", &name).unwrap().0,
+            };
+        }
+    };
+    change(
+        &mut there,
+        (0..200).map(|at| format!("{:03}", 2 * at)).collect(),
+    );
+    let kin = RowKey::element(&row("k"), SET.tag(), b"");
+    while let (found, true) = replica.turn(REGION, 0, |view| view.row_at_rank(&kin, 70)) {
+        assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
+        turns += 1;
+        change(
+            &mut there,
+            (0..9).map(|_| format!("{:03}", rng.below(400))).collect(),
+        );
+    }
+    assert!(turns > 5, "{turns}");
+    for _ in 0..50 {
+        replica
+            .view_in_turns(REGION, 0, |view| check_places(view, &there, &mut rng))
+            .unwrap();
+    }
+    check_ranks(&replica, &replica.region(REGION), &kin);
+}
+
+fn check_places(
+    look: &mut impl Look,
+    there: &BTreeSet<String>,
+    rng: &mut Rng,
+) -> Result<(), Fault> {
+    let Some(held) = look.open(b"k", SET)? else {
+        assert!(there.is_empty());
+        return Ok(());
+    };
+    let (place, name) = (
+        rng.below(there.len() as u64 + 1),
+        format!("{:03}", rng.below(400)),
+    );
+    let found = look.at_rank(b"k", held, SET.tag(), place)?;
+    assert_eq!(
+        found.as_deref(),
+        there.iter().nth(place as usize).map(String::as_bytes),
+        "place {place}"
+    );
+    let row = look.row_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
+    assert_eq!(row.map(|row| RowKey::element_of(&row)), found);
+    let span = Span {
+        from: name.as_bytes(),
+        to: None,
+    };
+    assert_eq!(
+        look.rank(b"k", held, SET.tag(), name.as_bytes())?,
+        there.range(..name.clone()).count() as u64
+    );
+    assert_eq!(
+        look.count_in(b"k", held, SET.tag(), span)?,
+        there.range(name.clone()..).count() as u64
+    );
+    Ok(())
+}
