@@ -27,7 +27,7 @@ use crate::model::draft::Changed;
 use crate::model::summarize::cleared_by;
 use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
 use crate::ring::slot::Token;
-use crate::storage::{Change, Space, StoreError, Ticket};
+use crate::storage::{Change, Space, Ticket};
 
 /// A row on its way through the apply path.
 pub(super) struct RowUpdate {
@@ -104,7 +104,7 @@ impl Replica {
         }
         let (mut row_update, mut gained) = (SmallVec::<[RowUpdate; 1]>::new(), Gained::default());
         for (row, change) in in_order(&delta.rows) {
-            let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+            let before = self.rows(state).head(row)?;
             let hides = self.hides_within(state, row, &row_update)?;
             let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
@@ -150,7 +150,7 @@ impl Replica {
         theirs: &Cell,
         peer: Known<'_>,
     ) -> Result<Option<Ticket>, Fault> {
-        let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+        let before = self.rows(state).head(row)?;
         state.syncs_in_flight.note_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
@@ -187,8 +187,8 @@ impl Replica {
         row: &Bytes,
         versions: impl Iterator<Item = &'v Version>,
     ) -> Result<(), Fault> {
-        let mut state = self.region(region);
-        let before = self.row_cache.of_region(&*self.store, &state).head(row)?;
+        let mut state = self.regions.lock(region);
+        let before = self.rows(&state).head(row)?;
         let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
         for version in versions.filter(|version| !before.holds(version.dot)) {
             after.insert(version.clone());
@@ -212,8 +212,8 @@ impl Replica {
         region: Region,
         replicate: impl FnOnce(Delta) -> S,
     ) -> Result<Option<(Ticket, S)>, Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
         if state.clock.is_empty() {
@@ -264,7 +264,7 @@ impl Replica {
         region: Region,
     ) -> Result<Ticket, Fault> {
         let record = Change::put(Space::Clocks, record_key(region), state.record());
-        let ticket = self.submit([record], &[])?;
+        let ticket = self.intake.submit([record], &[])?;
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
@@ -275,7 +275,7 @@ impl Replica {
         region: Region,
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
-        self.tap_clear(region);
+        self.taps.note_clear(region, || self.stored_rows(region));
         let mut all = state.clear.take().unwrap_or_default();
         all.join(clear);
         state.syncs_in_flight.note_gone(clear);
@@ -349,7 +349,8 @@ impl Replica {
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         if self.taps.any() {
-            self.tap_rows(state, region, &row_update);
+            self.taps
+                .note_rows(&mut self.rows(state), region, &row_update);
         }
         if !state.syncs_in_flight.is_empty() {
             state
@@ -379,7 +380,7 @@ impl Replica {
                 && after.values().count() > 1
                 && before.values().count() < 2
             {
-                self.note_new_siblings(region, row);
+                self.new_siblings.note(region, row);
             }
             // Nearly never: only clearings of collections hide anything.
             if after.is_ended() || !state.ended.is_empty() {
@@ -396,8 +397,9 @@ impl Replica {
             .iter_mut()
             .map(|row_update| put(std::mem::take(&mut row_update.row), &row_update.after));
         let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
-        let ticket =
-            self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
+        let ticket = self
+            .hints
+            .submit(of_heads.chain(of_others), &note(region, &gained), hint)?;
         state.last = ticket;
         for (
             RowUpdate {
@@ -423,7 +425,7 @@ impl Replica {
             self.row_cache.put(&row, after, ticket);
         }
         if !moved.is_empty() {
-            self.move_ranks(state, moved);
+            state.ranks.borrow_mut().apply(&mut self.rows(state), moved);
         }
         state.noted |= !gained.is_empty();
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
@@ -443,7 +445,7 @@ impl Replica {
     ) -> Result<(), Fault> {
         for (row, cell) in rows {
             let value = (!cell.is_blank()).then(|| encode(&cell));
-            let ticket = self.submit(
+            let ticket = self.intake.submit(
                 [Change {
                     space: Space::Data,
                     key: row.clone(),
@@ -468,30 +470,16 @@ impl Replica {
         self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
-    pub(super) fn submit(
-        &self,
-        changes: impl IntoIterator<Item = Change>,
-        note: &[u8],
-    ) -> Result<Ticket, Fault> {
-        self.committer
-            .submit(changes, note)
-            .map_err(|error: StoreError| Fault::Store(error.to_string()))
-    }
-
     /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.
     fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
         state.reset_derived();
         let mut fault = None;
         for row in self.stored_rows(region)? {
-            match self.row_cache.of_region(&*self.store, state).head(&row) {
+            match self.rows(state).head(&row) {
                 Ok(cell) => self.take_in(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let anew = reindex::of_row(
-                &mut self.row_cache.of_region(&*self.store, state),
-                &row,
-                None,
-            );
+            let anew = reindex::of_row(&mut self.rows(state), &row, None);
             anew.and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
         }

@@ -70,6 +70,7 @@ impl Replica {
     /// Whether a row was here and is gone: all that it says was seen, and nothing of it is left.
     pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
         let seen = self
+            .regions
             .existing(region)
             .is_some_and(|state| said.dots().all(|dot| state.clock.contains(dot)));
         Ok(seen && self.cell(region, row)?.versions().is_empty())
@@ -117,8 +118,8 @@ impl Replica {
     fn lock_stored(&self, region: Region) -> Result<Option<MutexGuard<'_, RegionState>>, Fault> {
         // Nearly all that is on its way is stored before the region's lock is taken, the rest under it.
         self.committer.commit_pending();
-        self.check_sound()?;
-        let Some(state) = self.existing(region) else {
+        self.intake.check_sound()?;
+        let Some(state) = self.regions.existing(region) else {
             return Ok(None);
         };
         if state.clock.is_empty() && state.clear.is_none() {
@@ -126,7 +127,7 @@ impl Replica {
         }
         while self.committer.committed() < state.last {
             self.committer.commit_pending();
-            self.check_sound()?;
+            self.intake.check_sound()?;
         }
         Ok(Some(state))
     }

@@ -5,90 +5,14 @@
 //! No false alarms: a region's counter advances under its lock before anybody is told of a dot, after an unclean stop it
 //! goes on above all that was ever allowed, and what a former actor gave is somebody else's.
 
-use super::Replica;
+use super::identity::Identity;
 use super::region::RegionState;
-use crate::base::id::ActorId;
 use crate::causality::counter::Seen;
 use crate::causality::{Cell, Clock, Dot, Known, Payload, Version};
 use crate::model::view::UNISSUED;
 use crate::model::{Delta, Fault};
-use crate::storage::{StoreError, SyncPolicy};
 
-impl Replica {
-    /// Whether something may be missing here that was acknowledged: such a node counts in no quorum until it has caught
-    /// up with the others and [`Replica::recovered`] was called.
-    pub fn is_amnesiac(&self) -> bool {
-        self.identity.is_amnesiac()
-    }
-
-    /// Whether the mark on disk says that nothing was ever acknowledged that had not been synced: what the machine's end
-    /// takes is then nothing.
-    pub fn promises_synced(&self) -> bool {
-        self.identity.promises_synced()
-    }
-
-    /// Whether its actor is new, or enough others were asked what they know of it. Until then no dots are given.
-    pub fn is_proven(&self) -> bool {
-        self.identity.is_proven()
-    }
-
-    /// Whether somebody has named a dot of its actor that it has not given. From then on no dots are given until
-    /// [`Replica::take_actor`].
-    pub fn is_doubted(&self) -> bool {
-        self.identity.is_doubted()
-    }
-
-    /// Whether this node goes on with the actor of a former life.
-    pub fn is_continued(&self) -> bool {
-        self.identity.is_continued()
-    }
-
-    /// Enough others were synced with since the start, and none of them knew more of this node's actor than it does. A
-    /// node without others is proven by whoever knows that.
-    pub fn prove(&self) {
-        self.identity.prove();
-    }
-
-    /// Gives dots as `fresh`, a random id that nobody has had, from now on; regions follow when they are next used. Whoever
-    /// was amnesiac or doubted is amnesiac then, whatever is said here. Blocks on the disk.
-    pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
-        self.identity.take_actor(&*self.store, fresh, amnesiac)
-    }
-
-    /// All that was acknowledged is here again: the mark says so. Blocks on the disk.
-    pub fn recovered(&self) -> Result<(), StoreError> {
-        self.identity.recovered(&*self.store)
-    }
-
-    /// Changes when what is committed is synced. A policy that promises less than before comes into force with the next
-    /// [`Replica::tend`], when the mark says so.
-    pub fn set_sync_policy(&self, policy: SyncPolicy) {
-        let mut wanted = self.wanted_policy.lock();
-        *wanted =
-            (policy != SyncPolicy::Always && self.identity.promises_synced()).then_some(policy);
-        if wanted.is_none() {
-            self.committer.set_policy(policy);
-        }
-    }
-
-    /// Housekeeping that blocks on the disk: renews the lease. To be called a few times a second.
-    pub fn tend(&self) -> Result<(), StoreError> {
-        if self.wanted_policy.lock().is_some() {
-            self.identity.expect_unsynced(&*self.store)?;
-            self.wanted_policy
-                .lock()
-                .take()
-                .into_iter()
-                .for_each(|policy| self.committer.set_policy(policy));
-        }
-        let farthest = self
-            .regions()
-            .filter_map(|region| self.existing(region).map(|state| state.counter))
-            .max();
-        self.identity
-            .renew(&*self.store, farthest.unwrap_or_default())
-    }
-
+impl Identity {
     /// Refuses what names an own dot that was not given, and doubts the actor. `names` looks under the region's lock.
     pub(super) fn refuse_unissued(
         &self,
@@ -98,7 +22,7 @@ impl Replica {
         if !names() {
             return Ok(());
         }
-        if state.actor.is_some_and(|actor| self.identity.doubt(actor)) {
+        if state.actor.is_some_and(|actor| self.doubt(actor)) {
             tracing::warn!("{UNISSUED}: this node gives no dots until it has taken a new actor id");
         }
         Err(Fault::NoDots(UNISSUED))

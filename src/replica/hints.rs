@@ -10,12 +10,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::{Applied, Intake, Replica};
+use super::intake::{Intake, IntakeGate};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition};
 use crate::metrics;
@@ -48,8 +49,10 @@ pub(super) struct NewHint {
     value: Bytes,
 }
 
-/// What is known of all hints.
+/// The hints that this node keeps for other owners.
 pub struct Hints {
+    store: Arc<dyn Store>,
+    intake: Arc<IntakeGate>,
     inner: Mutex<Inner>,
     limit_bytes: AtomicU64,
 }
@@ -92,8 +95,12 @@ impl NewHint {
 }
 
 impl Hints {
-    /// Those that the store has.
-    pub fn open(store: &dyn Store, partitions: Partitions) -> Result<Hints, StoreError> {
+    /// Counts the stored hints.
+    pub(super) fn open(
+        store: Arc<dyn Store>,
+        partitions: Partitions,
+        intake: Arc<IntakeGate>,
+    ) -> Result<Hints, StoreError> {
         let mut inner = Inner {
             owners: BTreeMap::new(),
             bytes: 0,
@@ -113,39 +120,22 @@ impl Hints {
             return Err(StoreError::Damaged("a hint makes no sense".into()));
         }
         Ok(Hints {
+            store,
+            intake,
             inner: Mutex::new(inner),
             limit_bytes: AtomicU64::new(u64::MAX),
         })
     }
-}
-
-impl Replica {
-    /// Applies a delta for an `owner` that is away, and keeps it as a hint for that owner: in one submission. See
-    /// [`Replica::apply`].
-    pub fn keep(
-        &self,
-        owner: NodeId,
-        delta: &Delta,
-        now: u64,
-        conditional: bool,
-    ) -> Result<Applied, Fault> {
-        self.apply_and(
-            delta,
-            now,
-            conditional,
-            Some(NewHint::new(owner, delta, now)),
-        )
-    }
 
     /// Keeps a hint for `owner` of a delta that this node made itself. May be called while the delta is told.
     pub fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
-        self.check_takes(Intake::Removals)?;
-        self.submit_with_hint([], &[], Some(NewHint::new(owner, delta, now)))
+        self.intake.check_takes(Intake::Removals)?;
+        self.submit([], &[], Some(NewHint::new(owner, delta, now)))
     }
 
     /// Hints for `owner` in their order, after that of number `after`, until about `limit_bytes` of them are gathered: one
     /// at least, if there is any. Reads the store.
-    pub fn hints_after(
+    pub fn after(
         &self,
         owner: NodeId,
         after: Option<u64>,
@@ -183,12 +173,12 @@ impl Replica {
     }
 
     /// Lets go of hints that `owner` has, or that nobody will ever ask for.
-    pub fn forget_hints(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
-        let mut inner = self.hints.inner.lock();
+    pub fn forget(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
+        let mut inner = self.inner.lock();
         let removed = numbers
             .iter()
             .map(|number| Change::remove(Space::Hints, key_of(owner, *number)));
-        let ticket = self.submit(removed, &[])?;
+        let ticket = self.intake.submit(removed, &[])?;
         numbers
             .iter()
             .for_each(|number| inner.remove(owner, *number));
@@ -196,9 +186,8 @@ impl Replica {
     }
 
     /// What is kept for each owner; one whose hints are all gone stays, with zeros.
-    pub fn hint_stats(&self) -> BTreeMap<NodeId, HintStats> {
-        self.hints
-            .inner
+    pub fn stats(&self) -> BTreeMap<NodeId, HintStats> {
+        self.inner
             .lock()
             .owners
             .iter()
@@ -207,9 +196,8 @@ impl Replica {
     }
 
     /// Whether a hint is kept that changes something in this partition.
-    pub fn has_hints(&self, partition: Partition) -> bool {
-        self.hints
-            .inner
+    pub fn any_in(&self, partition: Partition) -> bool {
+        self.inner
             .lock()
             .partitions
             .get(usize::from(partition.0))
@@ -217,26 +205,26 @@ impl Replica {
     }
 
     /// From now on no hint is written while there are so many bytes of them.
-    pub fn set_hint_limit(&self, bytes: u64) {
-        self.hints.limit_bytes.store(bytes, Ordering::Relaxed);
+    pub fn set_limit(&self, bytes: u64) {
+        self.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Submits changes, and the hint with them if there is room for it.
-    pub(super) fn submit_with_hint(
+    pub(super) fn submit(
         &self,
         changes: impl IntoIterator<Item = Change>,
         note: &[u8],
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         let Some(hint) = hint else {
-            return self.submit(changes, note);
+            return self.intake.submit(changes, note);
         };
         // Held over the submission: numbers follow the order of submissions.
-        let mut inner = self.hints.inner.lock();
-        if inner.bytes >= self.hints.limit_bytes.load(Ordering::Relaxed) {
+        let mut inner = self.inner.lock();
+        if inner.bytes >= self.limit_bytes.load(Ordering::Relaxed) {
             inner.owners.entry(hint.owner).or_default().stats.skipped += 1;
             metrics::HINTS_SKIPPED.increment();
-            return self.submit(changes, note);
+            return self.intake.submit(changes, note);
         }
         let number = inner
             .owners
@@ -246,7 +234,7 @@ impl Replica {
             .saturating_add(1);
         let row = Change::put(Space::Hints, key_of(hint.owner, number), hint.value);
         let weight = row.weight();
-        let ticket = self.submit(changes.into_iter().chain([row]), note)?;
+        let ticket = self.intake.submit(changes.into_iter().chain([row]), note)?;
         inner.add(hint.owner, number, hint.ms, weight, hint.partition);
         Ok(ticket)
     }

@@ -95,6 +95,7 @@ pub struct ActorLife {
 
 /// Who gives dots.
 pub struct Identity {
+    store: Arc<dyn Store>,
     life: ArcSwap<ActorLife>,
     fingerprint: Fingerprint,
     boot: u128,
@@ -107,14 +108,17 @@ pub struct Identity {
 
 impl Identity {
     /// Takes up the identity of the store's mark, or a new one.
-    pub fn take_up(store: &dyn Store, given: Circumstances) -> Result<Identity, StoreError> {
+    pub(super) fn take_up(
+        store: Arc<dyn Store>,
+        given: Circumstances,
+    ) -> Result<Identity, StoreError> {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         let mark = store
             .mark()?
             .map(|raw| Mark::read(raw).map_err(|error| damaged(&error)))
             .transpose()?;
         mark.filter(|mark| mark.clean)
-            .map_or(Ok(()), |mark| check_end(store, &mark))?;
+            .map_or(Ok(()), |mark| check_end(&*store, &mark))?;
         let known = mark.filter(|mark| mark.fingerprint == fingerprint);
         let amnesiac = match (known, mark) {
             (Some(mark), _) => mark.amnesiac || mark.may_have_lost_its_end(boot),
@@ -145,6 +149,7 @@ impl Identity {
             doubted: AtomicBool::new(false),
         };
         let identity = Identity {
+            store,
             life: ArcSwap::from_pointee(life),
             fingerprint,
             boot,
@@ -153,12 +158,12 @@ impl Identity {
             synced: AtomicBool::new(given.synced),
             marking: Mutex::new(()),
         };
-        identity.raise(store, spent.saturating_add(LEASE))?;
+        identity.raise(spent.saturating_add(LEASE))?;
         Ok(identity)
     }
 
     /// The life that gives dots now.
-    pub fn life(&self) -> Guard<Arc<ActorLife>> {
+    pub(super) fn life(&self) -> Guard<Arc<ActorLife>> {
         self.life.load()
     }
 
@@ -193,13 +198,13 @@ impl Identity {
     }
 
     /// Somebody named a dot of `actor` that it has not given. Says whether that is news.
-    pub fn doubt(&self, actor: ActorId) -> bool {
+    pub(super) fn doubt(&self, actor: ActorId) -> bool {
         let life = self.life();
         life.actor == actor && !life.doubted.swap(true, Ordering::AcqRel)
     }
 
     /// Refuses dots that `actor` may not give.
-    pub fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
+    pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let life = self.life();
         if life.actor != actor {
             return Err(Fault::NoDots("this node is taking a new actor"));
@@ -223,11 +228,11 @@ impl Identity {
 
     /// Extends the lease when `highest`, the farthest that any region has counted, comes near its end. Blocks on the
     /// disk.
-    pub fn renew(&self, store: &dyn Store, highest: u64) -> Result<(), StoreError> {
+    pub(super) fn renew(&self, highest: u64) -> Result<(), StoreError> {
         let ceiling = self.life().ceiling.load(Ordering::Acquire);
         let near = highest.saturating_add(LEASE / 2) > ceiling;
         if near {
-            self.raise(store, highest.max(ceiling).saturating_add(LEASE))
+            self.raise(highest.max(ceiling).saturating_add(LEASE))
         } else {
             Ok(())
         }
@@ -235,12 +240,7 @@ impl Identity {
 
     /// Gives dots as `fresh` from now on; whoever gave them before never does again. A node that was amnesiac or doubted is
     /// amnesiac whatever is said here. Blocks on the disk.
-    pub fn take_actor(
-        &self,
-        store: &dyn Store,
-        fresh: ActorId,
-        amnesiac: bool,
-    ) -> Result<(), StoreError> {
+    pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.life.load_full();
         let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
@@ -259,17 +259,17 @@ impl Identity {
             amnesiac,
             ..self.mark(&life, ceiling)
         };
-        store.set_mark(&mark.write())?;
+        self.store.set_mark(&mark.write())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
         self.life.store(Arc::new(life));
         Ok(())
     }
 
     /// All that was acknowledged is here again. Blocks on the disk.
-    pub fn recovered(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub fn recovered(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
-        store.set_mark(
+        self.store.set_mark(
             &Mark {
                 amnesiac: false,
                 ..now
@@ -287,11 +287,11 @@ impl Identity {
 
     /// Before anything is acknowledged that is not synced, the mark says that the machine's end may take it. Blocks on
     /// the disk.
-    pub fn expect_unsynced(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(super) fn expect_unsynced(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
         if now.synced {
-            store.set_mark(
+            self.store.set_mark(
                 &Mark {
                     synced: false,
                     ..now
@@ -304,20 +304,20 @@ impl Identity {
     }
 
     /// Says in the mark that the node stopped in order. No dot may be given afterwards, no row written.
-    pub fn retire(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(super) fn retire(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
         let last = Change::put(Space::Node, LAST_KEY, now.ceiling.to_be_bytes().to_vec());
-        store.write(vec![last], Durability::Synced)?;
-        store.set_mark(&Mark { clean: true, ..now }.write())
+        self.store.write(vec![last], Durability::Synced)?;
+        self.store.set_mark(&Mark { clean: true, ..now }.write())
     }
 
-    fn raise(&self, store: &dyn Store, ceiling: u64) -> Result<(), StoreError> {
+    fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         // A life that began meanwhile has a higher one.
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
-        store.set_mark(&Mark { ceiling, ..now }.write())?;
+        self.store.set_mark(&Mark { ceiling, ..now }.write())?;
         self.life().ceiling.store(ceiling, Ordering::Release);
         Ok(())
     }
@@ -445,13 +445,13 @@ mod tests {
 
     #[test]
     fn an_end_of_the_database_that_was_lost_while_nobody_looked_is_noticed() {
-        let store = MemoryStore::default();
-        let life = |fresh| Identity::take_up(&store, given(fresh));
-        life(1).unwrap().retire(&store).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        let life = |fresh| Identity::take_up(store.clone(), given(fresh));
+        life(1).unwrap().retire().unwrap();
         let second = life(2).unwrap();
         assert_eq!(second.actor(), ActorId(1));
         let before = store.get(Space::Node, LAST_KEY).unwrap().unwrap();
-        second.retire(&store).unwrap();
+        second.retire().unwrap();
         store
             .write(
                 vec![Change::put(Space::Node, LAST_KEY, before)],
@@ -473,9 +473,9 @@ mod tests {
 
     #[test]
     fn a_killed_process_that_had_not_caught_up_says_so_and_blames_no_machine() {
-        let store = MemoryStore::default();
-        let first = Identity::take_up(&store, given(1)).unwrap();
-        first.take_actor(&store, ActorId(2), true).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        let first = Identity::take_up(store.clone(), given(1)).unwrap();
+        first.take_actor(ActorId(2), true).unwrap();
         let mark = Mark {
             boot: 7,
             ..Mark::read(store.mark().unwrap().unwrap()).unwrap()
@@ -488,9 +488,9 @@ mod tests {
 
     #[test]
     fn after_an_unclean_stop_no_end_is_expected() {
-        let store = MemoryStore::default();
-        Identity::take_up(&store, given(1)).unwrap();
-        let next = Identity::take_up(&store, given(2)).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        Identity::take_up(store.clone(), given(1)).unwrap();
+        let next = Identity::take_up(store.clone(), given(2)).unwrap();
         assert_eq!(next.actor(), ActorId(1));
         assert!(next.life().floor >= LEASE);
     }
@@ -499,12 +499,12 @@ mod tests {
     /// distance.
     #[test]
     fn lives_that_begin_from_one_state_of_the_disk_give_no_dot_twice() {
-        let store = MemoryStore::default();
-        Identity::take_up(&store, given(1)).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        Identity::take_up(store.clone(), given(1)).unwrap();
         let before = store.snapshot();
         let mut floors = [2, 3, 4, 5].map(|fresh| {
             store.restore(&before, true);
-            Identity::take_up(&store, given(fresh))
+            Identity::take_up(store.clone(), given(fresh))
                 .unwrap()
                 .life()
                 .floor

@@ -6,14 +6,15 @@
 //! store again ends that.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use arc_swap::ArcSwapOption;
 use smallvec::SmallVec;
 
-use super::Replica;
 use super::region::RegionState;
 use crate::model::draft::Changed;
 use crate::model::{Fault, Visible};
+use crate::storage::{Change, Committer, StoreError, Ticket};
 
 /// Which changes a replica takes in, as far as there is room for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -29,11 +30,49 @@ pub enum Intake {
     Nothing,
 }
 
-impl Replica {
+/// Decides whether a replica accepts a change, and passes changes on to the committer.
+pub struct IntakeGate {
+    committer: Committer,
+    /// The node has stopped and may issue no more dots.
+    retired: AtomicBool,
+    /// What is accepted, if not everything, and why.
+    limit: ArcSwapOption<(Intake, String)>,
+}
+
+impl IntakeGate {
+    pub(super) fn new(committer: Committer) -> IntakeGate {
+        IntakeGate {
+            committer,
+            retired: AtomicBool::new(false),
+            limit: ArcSwapOption::empty(),
+        }
+    }
+
+    /// Refuses everything from now on, because the node has stopped.
+    pub(super) fn retire(&self) {
+        self.retired.store(true, Ordering::Relaxed);
+    }
+
+    /// Queues changes and their clock note. Checking the intake first is up to the caller.
+    pub(super) fn submit(
+        &self,
+        changes: impl IntoIterator<Item = Change>,
+        note: &[u8],
+    ) -> Result<Ticket, Fault> {
+        self.committer
+            .submit(changes, note)
+            .map_err(|error: StoreError| Fault::Store(error.to_string()))
+    }
+
+    /// The ticket of the latest submission.
+    pub(super) fn last_submitted(&self) -> Ticket {
+        self.committer.last()
+    }
+
     /// Takes in only this from now on, `why` being what whoever is refused is told.
-    pub fn set_intake(&self, intake: Intake, why: impl Into<String>) {
+    pub fn set(&self, intake: Intake, why: impl Into<String>) {
         let why = why.into();
-        self.intake
+        self.limit
             .store((intake != Intake::All).then(|| Arc::new((intake, why))));
     }
 
@@ -65,7 +104,7 @@ impl Replica {
     /// Refuses a change that needs `least`.
     pub(super) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;
-        match self.intake.load().as_ref() {
+        match self.limit.load().as_ref() {
             Some(held) if held.0 > least => Err(Fault::NoWrites(held.1.clone())),
             _ => Ok(()),
         }
@@ -74,7 +113,7 @@ impl Replica {
     /// Refuses what a command changed, unless it may be taken in.
     pub(super) fn check_changed(&self, changed: &SmallVec<[Changed; 1]>) -> Result<(), Fault> {
         let gone = |changed: &Changed| Visible::of(changed.after.versions(), 0).is_none();
-        match self.intake.load().as_ref() {
+        match self.limit.load().as_ref() {
             Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => {
                 Err(Fault::NoWrites(held.1.clone()))
             }

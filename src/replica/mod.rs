@@ -20,97 +20,91 @@ mod backup;
 mod cache;
 mod clock_notes;
 mod doubt;
+mod forward;
 mod hints;
 mod identity;
 mod intake;
+mod new_siblings;
 mod open;
 mod outcome;
+mod policy_switch;
 mod reclaim;
 mod region;
+mod region_table;
 mod seen;
 mod shown;
+mod stamps;
 mod sync;
 mod tap;
 mod terms;
 
 use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
-use parking_lot::{Mutex, MutexGuard};
-
-use crate::base::id::{ActorId, Db, Region};
+use crate::base::id::{ActorId, NodeId, Region};
 use crate::causality::context::Sealer;
-use crate::causality::{Cell, Clock, Dot, Hlc, Known, Moment, RowAnswer, RowChange, Stamp};
+use crate::causality::{Cell, Clock, Dot, Known, Moment, RowAnswer, RowChange, Stamp};
 use crate::model::look::RowPage;
 use crate::model::{Changed, Delta, Draft, DraftContext, Fault, RowKey, RowSource, View};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Store, SyncPolicy, Ticket};
+use crate::storage::{Committer, Store, StoreError, SyncPolicy, Ticket};
 
 pub use self::backup::{Copied, CopiedRows};
 use self::cache::access_stats::AccessStats;
-use self::cache::row_cache::RowCache;
+use self::cache::row_cache::{RegionRows, RowCache};
 use self::doubt::delta_names_unissued;
-pub use self::hints::{Hint, HintStats};
-use self::hints::{Hints, NewHint};
-use self::identity::Identity;
-pub use self::identity::LAST_KEY;
-pub use self::intake::Intake;
+use self::hints::NewHint;
+pub use self::hints::{Hint, HintStats, Hints};
+pub use self::identity::{Identity, LAST_KEY};
+pub use self::intake::{Intake, IntakeGate};
+pub use self::new_siblings::NewSiblings;
 pub use self::open::{Options, ReplicaOpenError};
+use self::policy_switch::PolicySwitch;
 pub use self::reclaim::expiry_index::ExpirySum;
 pub use self::reclaim::forget::Pinned;
+use self::reclaim::forget::Pins;
 pub use self::reclaim::sweep::{Expired, ScannedKey};
 use self::region::RegionState;
 pub use self::region::Tally;
+pub use self::region_table::Busy;
+use self::region_table::RegionTable;
 pub use self::shown::Hiding;
+use self::stamps::Stamps;
 pub use self::sync::compare::LeafRows;
 pub use self::sync::differ::{Difference, Hashed, LeafHashes, ROW_COST, weigh};
-pub use self::sync::in_flight::Pulling;
+use self::sync::proof::MissedRows;
 pub use self::sync::proof::{DueRows, HeldVersions};
+pub use self::sync::pulling::Pulling;
 pub use self::sync::range_digests::{
     Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings, rows_said,
 };
 pub use self::sync::region_snapshot::Snapshot;
-pub use self::tap::{Tap, TapError};
-use self::terms::Terms;
+pub use self::tap::{Tap, TapError, Taps};
+pub use self::terms::TermTable;
 
-/// What this node holds.
+/// This node's data: rows, and the parts that guard and observe their changes.
+///
+/// Each part keeps its state private to its module. Methods of `Replica` itself read or change
+/// rows, which takes several parts at once.
 pub struct Replica {
     store: Arc<dyn Store>,
     committer: Committer,
     partitions: Partitions,
-    /// One place per database and partition, filled when first used.
-    regions: Vec<OnceLock<Box<Mutex<RegionState>>>>,
-    row_cache: RowCache,
-    identity: Identity,
-    terms: Terms,
-    hints: Hints,
-    pins: reclaim::forget::Pins,
-    taps: tap::Taps,
-    /// A policy of syncing that waits for the mark.
-    wanted_policy: Mutex<Option<SyncPolicy>>,
     sealer: Sealer,
     hash_seed: u64,
-    hlc: Hlc,
-    max_skew_ms: u64,
-    /// The node has stopped: no dot may be given any more.
-    retired: AtomicBool,
-    /// What is taken in, if not everything, and why.
-    intake: ArcSwapOption<(Intake, String)>,
-    busy: OnceLock<Busy>,
-    /// Rows that pulls should have brought and had not.
-    missed: AtomicU64,
-    /// Head rows of keys that have several values since a moment ago.
-    new_siblings: Mutex<Vec<(Region, bytes::Bytes)>>,
+
+    regions: RegionTable,
+    row_cache: RowCache,
+    identity: Arc<Identity>,
+    intake: Arc<IntakeGate>,
+    policy: PolicySwitch,
+    stamps: Stamps,
+    terms: TermTable,
+    hints: Hints,
+    pins: Pins,
+    taps: Taps,
+    missed: MissedRows,
+    new_siblings: NewSiblings,
 }
-
-/// How many of those are kept until somebody looks.
-const MOST_NEW_SIBLINGS: usize = 1_000;
-
-/// What those are told who wait for a region that a script has held for too long.
-pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
 
 /// A change that is in memory and on its way to the disk.
 #[derive(Debug, Clone)]
@@ -155,6 +149,53 @@ impl Replica {
         &self.store
     }
 
+    /// The actor that issues this node's dots, and whether it can be trusted.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Decides which changes are accepted.
+    pub fn intake(&self) -> &IntakeGate {
+        &self.intake
+    }
+
+    /// The latest known term of each partition.
+    pub fn terms(&self) -> &TermTable {
+        &self.terms
+    }
+
+    /// The hints kept for unreachable owners.
+    pub fn hints(&self) -> &Hints {
+        &self.hints
+    }
+
+    /// The taps that note changed keys for followers.
+    pub fn taps(&self) -> &Taps {
+        &self.taps
+    }
+
+    /// The keys that have just gained siblings.
+    pub fn new_siblings(&self) -> &NewSiblings {
+        &self.new_siblings
+    }
+
+    /// Changes when commits are synced. A policy weaker than the mark promises takes effect at the
+    /// next [`Replica::tend`].
+    pub fn set_sync_policy(&self, policy: SyncPolicy) {
+        self.policy.set(policy);
+    }
+
+    /// Applies a waiting sync policy and renews the dot lease. Blocks on the disk. Call it a few
+    /// times a second.
+    pub fn tend(&self) -> Result<(), StoreError> {
+        self.policy.tend()?;
+        let farthest = self
+            .regions()
+            .filter_map(|region| self.regions.existing(region).map(|state| state.counter))
+            .max();
+        self.identity.renew(farthest.unwrap_or_default())
+    }
+
     /// Bytes of rows kept in memory, as weighed.
     pub fn cache_bytes(&self) -> u64 {
         self.row_cache.weight()
@@ -177,7 +218,7 @@ impl Replica {
 
     /// When and how often keys were used.
     pub fn access_stats(&self) -> &AccessStats {
-        &self.row_cache.access_stats
+        self.row_cache.access_stats()
     }
 
     /// What a row adds to the digest of its key.
@@ -187,9 +228,7 @@ impl Replica {
 
     /// So many entries of a stream go at a time where a trimming allows that.
     pub fn set_stream_block(&self, entries: u64) {
-        self.row_cache
-            .stream_block
-            .store(entries, Ordering::Relaxed);
+        self.row_cache.set_stream_block(entries);
     }
 
     /// Who gives this node's dots.
@@ -200,6 +239,11 @@ impl Replica {
     /// What seals contexts.
     pub fn sealer(&self) -> &Sealer {
         &self.sealer
+    }
+
+    /// The rows of a region whose lock the caller holds.
+    fn rows<'a>(&'a self, state: &'a RegionState) -> RegionRows<'a> {
+        self.row_cache.of_region(&*self.store, state)
     }
 
     /// Reads rows of a region.
@@ -243,14 +287,14 @@ impl Replica {
             now,
             stamp: Stamp::at(now),
         };
-        match self.existing_soon(region) {
+        match self.regions.existing_soon(region) {
             Err(busy) => read(
                 &mut View::new(&mut Unread(Err(busy)), &self.sealer, region.db, moment),
                 None,
             ),
-            Ok(Some(state)) if self.check_stored(&state).is_err() => read(
+            Ok(Some(state)) if self.intake.check_stored(&state).is_err() => read(
                 &mut View::new(
-                    &mut Unread(self.check_sound()),
+                    &mut Unread(self.intake.check_sound()),
                     &self.sealer,
                     region.db,
                     moment,
@@ -258,7 +302,7 @@ impl Replica {
                 None,
             ),
             Ok(Some(state)) => {
-                let mut row_source = self.row_cache.of_region(&*self.store, &state);
+                let mut row_source = self.rows(&state);
                 read(
                     &mut View::new(&mut row_source, &self.sealer, region.db, moment),
                     Some(&state),
@@ -281,27 +325,27 @@ impl Replica {
         change: impl FnOnce(&mut Draft) -> Result<T, E>,
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
-        self.check_takes(Intake::Removals)?;
-        let mut state = self.region_soon(region)?;
+        self.intake.check_takes(Intake::Removals)?;
+        let mut state = self.regions.lock_soon(region)?;
         let context = DraftContext {
             region,
             partitions: self.partitions,
-            moment: self.hlc.tick(now),
+            moment: self.stamps.tick(now),
             actor: state.dot(0).actor,
             counter: state.counter,
             forgot: state.forgot,
         };
-        let mut row_source = self.row_cache.of_region(&*self.store, &state);
+        let mut row_source = self.rows(&state);
         let mut draft = Draft::new(&mut row_source, &self.sealer, context);
         let answer = change(&mut draft);
         let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
         let (changed, counter) = draft.finish();
-        self.refuse_unissued(&state, || unissued)?;
+        self.identity.refuse_unissued(&state, || unissued)?;
         let answer = answer?;
         if changed.is_empty() {
             return Ok((answer, None));
         }
-        self.check_changed(&changed)?;
+        self.intake.check_changed(&changed)?;
         if counter > state.counter {
             self.identity.cover(context.actor, counter)?;
         }
@@ -327,6 +371,23 @@ impl Replica {
         self.apply_and(delta, now, conditional, None)
     }
 
+    /// Applies a delta for an `owner` that is away, and keeps it as a hint for that owner: in one submission. See
+    /// [`Replica::apply`].
+    pub fn keep(
+        &self,
+        owner: NodeId,
+        delta: &Delta,
+        now: u64,
+        conditional: bool,
+    ) -> Result<Applied, Fault> {
+        self.apply_and(
+            delta,
+            now,
+            conditional,
+            Some(NewHint::new(owner, delta, now)),
+        )
+    }
+
     fn apply_and(
         &self,
         delta: &Delta,
@@ -334,10 +395,11 @@ impl Replica {
         conditional: bool,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
-        self.check_takes(Intake::Removals)?;
-        self.observe_stamps(delta, now);
-        let mut state = self.region_soon(delta.region)?;
-        self.refuse_unissued(&state, || delta_names_unissued(&state, delta))?;
+        self.intake.check_takes(Intake::Removals)?;
+        self.stamps.observe(delta, now);
+        let mut state = self.regions.lock_soon(delta.region)?;
+        self.identity
+            .refuse_unissued(&state, || delta_names_unissued(&state, delta))?;
         self.apply_locked(&mut state, delta, conditional.then_some(now), hint)
     }
 
@@ -348,10 +410,11 @@ impl Replica {
         row: &bytes::Bytes,
         theirs: &[Dot],
     ) -> Result<RowAnswer, Fault> {
-        self.check_sound()?;
-        let state = self.region_soon(region)?;
-        self.refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
-        let cell = self.row_cache.of_region(&*self.store, &state).head(row)?;
+        self.intake.check_sound()?;
+        let state = self.regions.lock_soon(region)?;
+        self.identity
+            .refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
+        let cell = self.rows(&state).head(row)?;
         let hides = self.hides(&state, row)?;
         Ok(cell.answer(
             Known {
@@ -369,8 +432,8 @@ impl Replica {
         row: &bytes::Bytes,
         answer: &RowAnswer,
     ) -> Result<RowChange, Fault> {
-        let state = self.region_soon(region)?;
-        let cell = self.row_cache.of_region(&*self.store, &state).head(row)?;
+        let state = self.regions.lock_soon(region)?;
+        let cell = self.rows(&state).head(row)?;
         let hides = self.hides(&state, row)?;
         Ok(cell.reply(
             Known {
@@ -390,7 +453,7 @@ impl Replica {
         };
         let of_key = match head {
             Some(head) => {
-                let head = self.row_cache.of_region(&*self.store, state).head(&head)?;
+                let head = self.rows(state).head(&head)?;
                 head.hides().map(std::borrow::Cow::into_owned)
             }
             None => None,
@@ -406,88 +469,66 @@ impl Replica {
 
     /// The cell of a row as this replica has it.
     pub fn cell(&self, region: Region, row: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
-        match self.existing_soon(region)? {
+        match self.regions.existing_soon(region)? {
             Some(state) => {
-                self.check_stored(&state)?;
-                self.row_cache.of_region(&*self.store, &state).head(row)
+                self.intake.check_stored(&state)?;
+                self.rows(&state).head(row)
             }
             None => Ok(Arc::default()),
         }
     }
 
-    /// Head rows of keys of which several values came to lie beside each other since this was asked last.
-    pub fn take_new_siblings(&self) -> Vec<(Region, bytes::Bytes)> {
-        std::mem::take(&mut *self.new_siblings.lock())
-    }
-
-    /// Has the next [`Replica::take_new_siblings`] name this row.
-    pub fn note_new_siblings(&self, region: Region, row: &bytes::Bytes) {
-        let mut new_siblings = self.new_siblings.lock();
-        if new_siblings.len() < MOST_NEW_SIBLINGS {
-            new_siblings.push((region, row.clone()));
-        }
-    }
-
     /// What has been seen of a region.
     pub fn clock(&self, region: Region) -> Clock {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map(|state| state.clock.clone())
             .unwrap_or_default()
     }
 
     /// Whether the effect of `dot` is here.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
-        self.existing(region).is_some_and(|state| {
+        self.regions.existing(region).is_some_and(|state| {
             // Asking about an own dot that was never given says something, too; the answer is no either way.
-            let _ = self.refuse_unissued(&state, || state.is_unissued(dot));
+            let _ = self
+                .identity
+                .refuse_unissued(&state, || state.is_unissued(dot));
             state.clock.contains(dot)
         })
     }
 
     /// What to wait for until the store has all that is known of a region here.
     pub fn submitted(&self, region: Region) -> Ticket {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map(|state| state.last)
             .unwrap_or_default()
     }
 
     /// The tally of a region.
     pub fn tally(&self, region: Region) -> Tally {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map(|state| state.tally())
             .unwrap_or_default()
     }
 
     /// When the keys of one region end, together.
     pub fn ends(&self, region: Region) -> ExpirySum {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map(|state| state.expiry_index.sum())
             .unwrap_or_default()
     }
 
-    /// Regions that have ever held something.
+    /// The regions that have ever held something.
     pub fn regions(&self) -> impl Iterator<Item = Region> + '_ {
-        let count = usize::from(self.partitions.count());
-        let last = self.regions.len() / count - 1;
-        self.regions
-            .iter()
-            .enumerate()
-            .filter(|(_, slot)| slot.get().is_some())
-            .map(move |(at, _)| Region {
-                db: if at / count == last {
-                    Db::OWN
-                } else {
-                    Db((at / count) as u8)
-                },
-                partition: crate::base::id::Partition((at % count) as u16),
-            })
+        self.regions.all()
     }
 
-    /// Whether the region lies within this node's databases and partitions: a peer's word is checked by this.
+    /// Whether a region lies within this node's databases and partitions. Validates peers' input.
     pub fn knows(&self, region: Region) -> bool {
-        let own = self.regions.len() - usize::from(self.partitions.count());
-        region.partition.0 < self.partitions.count()
-            && (region.db == Db::OWN || self.place(region) < own)
+        self.regions.knows(region)
     }
 
     /// Waits while more is on its way to the store than may be: for whoever takes in work, before taking more.
@@ -503,95 +544,10 @@ impl Replica {
         self.committer.over_limit() && !self.committer.has_failed()
     }
 
-    fn observe_stamps(&self, delta: &Delta, now: u64) {
-        for version in delta.rows.iter().flat_map(|(_, change)| &change.new) {
-            if let Err(ahead) = self.hlc.observe(version.stamp, now, self.max_skew_ms) {
-                crate::metrics::CLOCK_SKEW_REJECTED.increment();
-                tracing::debug!(%ahead, "a stamp was not learned from");
-            }
-        }
-    }
-
-    /// Where a region is kept; the cluster's own database comes last, however many there are.
-    fn place(&self, region: Region) -> usize {
-        let count = usize::from(self.partitions.count());
-        let first = match region.db {
-            Db::OWN => self.regions.len() - count,
-            Db(db) => usize::from(db) * count,
-        };
-        first + usize::from(region.partition.0)
-    }
-
-    /// Says of which regions scripts keep others from for too long. To be called once.
+    /// Installs the check for regions that a script has held for too long. Call it once.
     pub fn set_busy(&self, busy: Busy) {
-        let _ = self.busy.set(busy);
+        self.regions.set_busy(busy);
     }
-
-    /// The region's state, locked; made if it is new.
-    fn region(&self, region: Region) -> MutexGuard<'_, RegionState> {
-        let state = self.state(region);
-        self.following(state.try_lock().unwrap_or_else(|| patiently(state)))
-    }
-
-    fn existing(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
-        self.regions
-            .get(self.place(region))?
-            .get()
-            .map(|_| self.region(region))
-    }
-
-    /// The same for what a client or a peer waits for: a script that holds the region is not waited for longer than that.
-    fn region_soon(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
-        let state = self.state(region);
-        let busy = || self.busy.get().and_then(|busy| busy(region));
-        let locked = state
-            .try_lock()
-            .map_or_else(|| patiently_unless(state, busy).map_err(Fault::Busy), Ok)?;
-        Ok(self.following(locked))
-    }
-
-    fn existing_soon(&self, region: Region) -> Result<Option<MutexGuard<'_, RegionState>>, Fault> {
-        let state = self.regions.get(self.place(region)).and_then(OnceLock::get);
-        state.map(|_| self.region_soon(region)).transpose()
-    }
-
-    fn state(&self, region: Region) -> &Mutex<RegionState> {
-        self.regions[self.place(region)]
-            .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.life()))))
-    }
-
-    /// A new actor counts in a region from when it is next used.
-    fn following<'a>(&self, mut state: MutexGuard<'a, RegionState>) -> MutexGuard<'a, RegionState> {
-        state.follow(&self.identity.life());
-        state
-    }
-}
-
-/// For how long a region may be held as a rule; by a script it may be for as long as that runs. Then others go on with what
-/// the thread that waits had to do.
-const USUAL: Duration = Duration::from_millis(20);
-
-fn patiently(state: &Mutex<RegionState>) -> MutexGuard<'_, RegionState> {
-    state
-        .try_lock_for(USUAL)
-        .unwrap_or_else(|| tokio::task::block_in_place(|| state.lock()))
-}
-
-/// The same, unless there is something to say to whoever waits.
-fn patiently_unless(
-    state: &Mutex<RegionState>,
-    busy: impl Fn() -> Option<String>,
-) -> Result<MutexGuard<'_, RegionState>, String> {
-    let wait = || loop {
-        match (state.try_lock_for(USUAL), busy()) {
-            (Some(locked), _) => return Ok(locked),
-            (None, Some(told)) => return Err(told),
-            (None, None) => {}
-        }
-    };
-    state
-        .try_lock_for(USUAL)
-        .map_or_else(|| tokio::task::block_in_place(wait), Ok)
 }
 
 /// The rows of a region of which the store lacks what memory has.

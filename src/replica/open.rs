@@ -3,22 +3,23 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use super::cache::row_cache::{RowCache, decode};
 use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
+use super::intake::IntakeGate;
+use super::policy_switch::PolicySwitch;
 use super::region::RegionState;
-use super::terms::Terms;
+use super::region_table::RegionTable;
+use super::stamps::Stamps;
+use super::terms::TermTable;
 use super::{Intake, Replica, clock_notes};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
-use crate::causality::{Clock, Hlc, Stamp};
+use crate::causality::{Clock, Stamp};
 use crate::model::{Fault, RowKey, RowSource};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
@@ -79,31 +80,28 @@ impl Replica {
             returning: options.returning,
             synced: options.sync == SyncPolicy::Always,
         };
-        let identity = Identity::take_up(&*store, given)?;
+        let identity = Arc::new(Identity::take_up(store.clone(), given)?);
         // What a killed process committed may not have reached the disk; nothing later would make it.
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
-        let places = (usize::from(options.databases) + 1) * usize::from(options.partitions.count());
+        let intake = Arc::new(IntakeGate::new(committer.clone()));
         let replica = Replica {
-            row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
-            committer,
             partitions: options.partitions,
-            regions: (0..places).map(|_| OnceLock::new()).collect(),
-            identity,
             sealer: options.sealer,
             hash_seed: options.hash_seed,
-            hlc: Hlc::default(),
-            max_skew_ms: options.max_skew_ms,
-            wanted_policy: Mutex::default(),
-            retired: AtomicBool::new(false),
-            busy: OnceLock::new(),
-            missed: AtomicU64::new(0),
-            new_siblings: Mutex::default(),
-            intake: ArcSwapOption::empty(),
-            terms: Terms::open(&*store, options.partitions)?,
-            hints: Hints::open(&*store, options.partitions)?,
-            taps: super::tap::Taps::default(),
+            regions: RegionTable::new(options.databases, options.partitions, identity.clone()),
+            row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
+            policy: PolicySwitch::new(identity.clone(), committer.clone()),
+            stamps: Stamps::new(options.max_skew_ms),
+            terms: TermTable::open(&*store, options.partitions, intake.clone())?,
+            hints: Hints::open(store.clone(), options.partitions, intake.clone())?,
             pins: Default::default(),
+            taps: Default::default(),
+            missed: Default::default(),
+            new_siblings: Default::default(),
+            identity,
+            intake,
+            committer,
             store,
         };
         replica.load_clocks()?;
@@ -166,12 +164,15 @@ impl Replica {
         }
     }
 
-    fn install(&self, region: Region, mut state: RegionState) -> Result<(), ReplicaOpenError> {
+    fn install(&self, region: Region, state: RegionState) -> Result<(), ReplicaOpenError> {
         self.must_know(region)?;
-        state.wake(&self.identity.life(), self.identity.is_continued());
-        let slot = &self.regions[self.place(region)];
-        slot.set(Box::new(Mutex::new(state)))
-            .map_err(|_| ReplicaOpenError::Damaged(format!("{region} was opened twice")))
+        if self.regions.install(region, state) {
+            Ok(())
+        } else {
+            Err(ReplicaOpenError::Damaged(format!(
+                "{region} was opened twice"
+            )))
+        }
     }
 
     fn scan_rows(&self) -> Result<(), ReplicaOpenError> {
@@ -195,7 +196,7 @@ impl Replica {
             return Err(fault.into());
         }
         // Stamps never repeat, even if the wall clock has been set back since.
-        let _ = self.hlc.observe(latest, latest.ms(), 0);
+        self.stamps.resume_after(latest);
         Ok(())
     }
 
@@ -213,7 +214,7 @@ impl Replica {
         let row = Bytes::copy_from_slice(row);
         let cell = Arc::new(decode(raw)?);
         self.row_cache.warm(&row, &cell);
-        let mut state = self.region(region);
+        let mut state = self.regions.lock(region);
         if !RowKey::is_head(&row) {
             return Ok(cell
                 .versions()
@@ -222,7 +223,7 @@ impl Replica {
                 .max()
                 .unwrap_or_default());
         }
-        let visible = self.row_cache.of_region(&*self.store, &state).head(&row)?;
+        let visible = self.rows(&state).head(&row)?;
         let latest = visible
             .versions()
             .iter()
@@ -236,11 +237,11 @@ impl Replica {
     /// Writes the records of regions that only notes know of, and drops those notes: a few at a time, each committed here,
     /// so that nobody else's changes wait for all of them. To be called every minute or so, and at the end.
     pub fn checkpoint(&self) -> Result<Option<Ticket>, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         let before = self.committer.current_batch();
         let mut written = 0;
         for region in self.regions().collect::<Vec<_>>() {
-            if let Some(mut state) = self.existing(region)
+            if let Some(mut state) = self.regions.existing(region)
                 && state.noted
             {
                 self.write_record(&mut state, region)?;
@@ -266,9 +267,9 @@ impl Replica {
 
     /// Says in the mark that all is stored. The committer must have stopped in order; no dot may be given afterwards.
     pub fn retire(&self) -> Result<(), StoreError> {
-        self.retired.store(true, Ordering::Relaxed);
+        self.intake.retire();
         match self.committer.failed() {
-            None => self.identity.retire(&*self.store),
+            None => self.identity.retire(),
             Some(error) => Err(error),
         }
     }

@@ -15,12 +15,12 @@ impl Replica {
         attempt: &Delta,
         now: u64,
     ) -> Result<WriteOutcome, Fault> {
-        let Some(state) = self.existing(region) else {
+        let Some(state) = self.regions.existing(region) else {
             return Ok(WriteOutcome::Replaced);
         };
         let mut worst = WriteOutcome::Stands;
         for (row, change) in &attempt.rows {
-            let cell = self.row_cache.of_region(&*self.store, &state).head(row)?;
+            let cell = self.rows(&state).head(row)?;
             worst = worst.max(attempt.outcome(change, &cell, now));
         }
         Ok(worst)
@@ -28,7 +28,8 @@ impl Replica {
 
     /// Whether something that others did may have become known of a region since this node gave `dot` there.
     pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .is_none_or(|state| state.has_learned_since(dot))
     }
 

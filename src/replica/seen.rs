@@ -97,7 +97,7 @@ impl Replica {
         limit: usize,
         tell: impl FnOnce(Delta, bool) -> S,
     ) -> Result<(bool, Option<Commit<S>>), Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         if !self.keeps_seen(region, head)? {
             return Ok((false, None));
         }
@@ -122,7 +122,7 @@ impl Replica {
         }
         let (_, commit) =
             self.update(region, now, |draft| draft.take_off(head, &seen), Some(tell))?;
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok((false, commit));
         };
         for (row, cell) in taken {
@@ -131,7 +131,7 @@ impl Replica {
                 self.store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
-        let mut cell = Cell::clone(&*self.row_cache.of_region(&*self.store, &state).head(head)?);
+        let mut cell = Cell::clone(&*self.rows(&state).head(head)?);
         let ended_again = cell
             .summary()
             .is_some_and(|summary| summary.hidden.is_some());

@@ -23,7 +23,10 @@ impl Replica {
         most: usize,
         mut each: impl FnMut(&[u8], Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let clear = self.existing(region).and_then(|state| state.clear.clone());
+        let clear = self
+            .regions
+            .existing(region)
+            .and_then(|state| state.clear.clone());
         let (mut hiding, mut left) = (self.hiding_at(from, clear.as_ref())?, most);
         let mut from = Some(Bytes::copy_from_slice(from));
         while let Some(first) = from.take().filter(|first| first[..] < *to) {

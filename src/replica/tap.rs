@@ -9,9 +9,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::Replica;
 use super::apply::RowUpdate;
-use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::kind::Tag;
 use crate::model::dirty::Dirty;
@@ -23,7 +21,7 @@ const ENTRY_BYTES: usize = 200;
 
 /// The taps of a replica.
 #[derive(Default)]
-pub(super) struct Taps {
+pub struct Taps {
     any: AtomicBool,
     all: Mutex<Vec<Weak<Tap>>>,
 }
@@ -61,8 +59,54 @@ struct DirtyRegion {
 
 impl Taps {
     #[inline]
-    pub fn any(&self) -> bool {
+    pub(super) fn any(&self) -> bool {
         self.any.load(Ordering::SeqCst)
+    }
+
+    /// Starts noting the changes of some partitions, in up to `limit` bytes.
+    pub fn open(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
+        let tap = Arc::new(Tap {
+            partitions: partitions.iter().copied().collect(),
+            limit,
+            noted: Mutex::new(Ok(Noted::default())),
+        });
+        let mut all = self.all.lock();
+        all.push(Arc::downgrade(&tap));
+        self.any.store(true, Ordering::SeqCst);
+        tap
+    }
+
+    /// Notes rows that are about to change.
+    #[cold]
+    pub(super) fn note_rows(
+        &self,
+        row_source: &mut impl RowSource,
+        region: Region,
+        rows: &[RowUpdate],
+    ) {
+        self.note(region, |dirty| {
+            rows.iter()
+                .try_for_each(|row| dirty.note_row(row_source, row))
+        });
+    }
+
+    /// Notes all keys of a region that is about to be cleared: Redis has no command that empties
+    /// part of a database.
+    pub(super) fn note_clear(
+        &self,
+        region: Region,
+        stored_rows: impl Fn() -> Result<Vec<Bytes>, Fault>,
+    ) {
+        self.note(region, |dirty| {
+            for head in stored_rows()?
+                .into_iter()
+                .filter(|row| RowKey::is_head(row))
+            {
+                dirty.bytes += ENTRY_BYTES + head.len();
+                dirty.keys.insert(head, Dirty::Whole);
+            }
+            Ok(())
+        });
     }
 
     /// A failure ends the tap, never the write.
@@ -176,46 +220,5 @@ impl DirtyRegion {
             former.insert(Bytes::copy_from_slice(row), before.clone());
         }
         Ok(())
-    }
-}
-
-impl Replica {
-    /// Begins to note the changes of some partitions, in up to `limit` bytes.
-    pub fn tap(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
-        let partitions = partitions.iter().copied().collect();
-        let tap = Arc::new(Tap {
-            partitions,
-            limit,
-            noted: Mutex::new(Ok(Noted::default())),
-        });
-        let mut all = self.taps.all.lock();
-        all.push(Arc::downgrade(&tap));
-        self.taps.any.store(true, Ordering::SeqCst);
-        tap
-    }
-
-    /// Notes rows that are about to change.
-    #[cold]
-    pub(super) fn tap_rows(&self, state: &RegionState, region: Region, rows: &[RowUpdate]) {
-        let mut row_source = self.row_cache.of_region(&*self.store, state);
-        self.taps.note(region, |dirty| {
-            rows.iter()
-                .try_for_each(|row| dirty.note_row(&mut row_source, row))
-        });
-    }
-
-    /// Notes all keys of a region that is about to be cleared: Redis has no command that empties part of a database.
-    pub(super) fn tap_clear(&self, region: Region) {
-        self.taps.note(region, |dirty| {
-            for head in self
-                .stored_rows(region)?
-                .into_iter()
-                .filter(|row| RowKey::is_head(row))
-            {
-                dirty.bytes += ENTRY_BYTES + head.len();
-                dirty.keys.insert(head, Dirty::Whole);
-            }
-            Ok(())
-        });
     }
 }

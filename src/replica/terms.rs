@@ -3,11 +3,12 @@
 //! writes.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use parking_lot::RwLock;
 
-use super::{Intake, Replica};
+use super::intake::{Intake, IntakeGate};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::model::Fault;
@@ -19,11 +20,18 @@ const PREFIX: &[u8] = b"term";
 const END: &[u8] = b"tern";
 
 /// The latest term of every partition.
-pub struct Terms(RwLock<Vec<Term>>);
+pub struct TermTable {
+    latest: RwLock<Vec<Term>>,
+    intake: Arc<IntakeGate>,
+}
 
-impl Terms {
-    /// Those that the store has.
-    pub fn open(store: &dyn Store, partitions: Partitions) -> Result<Terms, StoreError> {
+impl TermTable {
+    /// Loads the stored terms.
+    pub(super) fn open(
+        store: &dyn Store,
+        partitions: Partitions,
+        intake: Arc<IntakeGate>,
+    ) -> Result<TermTable, StoreError> {
         let mut terms = vec![Term::NONE; usize::from(partitions.count())];
         let mut odd = false;
         store.visit(Space::Node, PREFIX, END, &mut |key, raw| {
@@ -40,16 +48,16 @@ impl Terms {
         if odd {
             Err(StoreError::Damaged("a term makes no sense".into()))
         } else {
-            Ok(Terms(RwLock::new(terms)))
+            Ok(TermTable {
+                latest: RwLock::new(terms),
+                intake,
+            })
         }
     }
-}
 
-impl Replica {
     /// The latest term of a partition that is known here; [`Term::NONE`] before the first.
-    pub fn term(&self, partition: Partition) -> Term {
-        self.terms
-            .0
+    pub fn latest(&self, partition: Partition) -> Term {
+        self.latest
             .read()
             .get(usize::from(partition.0))
             .copied()
@@ -64,7 +72,7 @@ impl Replica {
         claims: &[(Partition, Term)],
     ) -> Result<(Vec<(Partition, Term)>, Ticket), Fault> {
         let submitted = self.advance(claims)?;
-        let terms = self.terms.0.read();
+        let terms = self.latest.read();
         let known = |(partition, _): &(Partition, Term)| {
             terms
                 .get(usize::from(partition.0))
@@ -73,13 +81,13 @@ impl Replica {
         // What was known before may still be on its way to the store.
         Ok((
             claims.iter().filter_map(known).collect(),
-            submitted.unwrap_or_else(|| self.committer.last()),
+            submitted.unwrap_or_else(|| self.intake.last_submitted()),
         ))
     }
 
     /// Takes note of a term that somebody uses; none if it is no later than what is known.
     pub fn adopt(&self, partition: Partition, term: Term) -> Result<Option<Ticket>, Fault> {
-        if term <= self.term(partition) {
+        if term <= self.latest(partition) {
             Ok(None)
         } else {
             self.advance(&[(partition, term)])
@@ -87,9 +95,9 @@ impl Replica {
     }
 
     fn advance(&self, claims: &[(Partition, Term)]) -> Result<Option<Ticket>, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         // Held over the submission: what is stored last is the latest.
-        let mut terms = self.terms.0.write();
+        let mut terms = self.latest.write();
         let later = |(partition, term): &&(Partition, Term)| {
             terms
                 .get(usize::from(partition.0))
@@ -101,7 +109,7 @@ impl Replica {
         if news.is_empty() {
             return Ok(None);
         }
-        let ticket = self.submit(news.iter().map(change), &[])?;
+        let ticket = self.intake.submit(news.iter().map(change), &[])?;
         for (partition, term) in news {
             terms
                 .iter_mut()

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::id::{ClusterId, NodeId, Partition, Term};
+use crate::base::id::{ClusterId, Db, NodeId, Partition, Term};
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextKey};
 use crate::causality::expiry::Deadline;
@@ -62,7 +62,7 @@ fn stop_and_start(store: &Arc<MemoryStore>, replica: &Replica, fresh: u64) -> Re
     replica.committer.commit_pending();
     replica.retire().unwrap();
     let next = open(store, fresh);
-    next.prove();
+    next.identity().prove();
     next
 }
 
@@ -164,13 +164,13 @@ fn looking_ahead_waits_for_no_lock_and_changes_nothing() {
     let (_, replica) = new(1);
     (0..40).for_each(|n| drop(set(&replica, &format!("k{n}"), "v")));
     let keys: Vec<Bytes> = (0..60).map(|n| format!("k{n}").into()).collect();
-    let state = replica.region(REGION);
+    let state = replica.regions.lock(REGION);
     let before = state.digest_of_all();
     replica.look_at(REGION.db, &keys);
     assert_eq!(state.digest_of_all(), before);
     drop(state);
     replica.look_at(REGION.db, &keys);
-    assert_eq!(replica.region(REGION).digest_of_all(), before);
+    assert_eq!(replica.regions.lock(REGION).digest_of_all(), before);
     assert_eq!(
         (text(&replica, "k0"), text(&replica, "k59")),
         (Some("v".into()), None)
@@ -222,13 +222,13 @@ proptest! {
             match step {
                 0..3 => {
                     // Twice the same partition in one message: the later counts, whatever the order.
-                    let (answer, _) = replica.grant(&[claim, (claim.0, Term { number: 0, ..term })]).unwrap();
+                    let (answer, _) = replica.terms().grant(&[claim, (claim.0, Term { number: 0, ..term })]).unwrap();
                     let latest = known.get(at_most).map(|term| (claim.0, *term));
                     prop_assert_eq!(answer, latest.into_iter().chain(latest).collect::<Vec<_>>());
                 }
                 3 | 4 => {
                     let news = before.is_some_and(|before| before < term);
-                    prop_assert_eq!(replica.adopt(claim.0, term).unwrap().is_some(), news);
+                    prop_assert_eq!(replica.terms().adopt(claim.0, term).unwrap().is_some(), news);
                 }
                 _ => {
                     replica.committer.commit_pending();
@@ -237,10 +237,10 @@ proptest! {
                 }
             }
             for (at, term) in known.iter().enumerate() {
-                prop_assert_eq!(replica.term(Partition(at as u16)), *term);
+                prop_assert_eq!(replica.terms().latest(Partition(at as u16)), *term);
             }
         }
-        prop_assert_eq!(replica.term(Partition(2)), Term::NONE);
+        prop_assert_eq!(replica.terms().latest(Partition(2)), Term::NONE);
     }
 }
 
@@ -351,7 +351,7 @@ fn what_a_life_that_was_lost_had_counted_comes_back_without_what_the_end_of_its_
     let lost: Delta = lost.and_then(|commit| commit.told).unwrap();
     drop(mine);
     let mine = open(&store, 2);
-    mine.prove();
+    mine.identity().prove();
     assert_eq!(
         run(&mine, |draft| count(draft, 0, 1)).unwrap().0,
         6,
@@ -437,14 +437,17 @@ fn what_a_stand_in_holds_is_what_it_knows_of_and_does_not_own() {
     let (_, replica) = new(1);
     assert_eq!(replica.regions_outside(|_| false), []);
     set(&replica, "k", "v");
-    replica.keep_own(OWNER, &Delta::new(REGION), 1).unwrap();
+    replica
+        .hints()
+        .keep_own(OWNER, &Delta::new(REGION), 1)
+        .unwrap();
     assert_eq!(replica.regions_outside(|_| false), [REGION]);
     assert_eq!(replica.regions_outside(|_| true), []);
     replica
         .forget_region(REGION, replica.digest(REGION), || false)
         .unwrap();
     assert_eq!(replica.regions_outside(|_| false), []);
-    assert!(replica.has_hints(REGION.partition), "hints stay");
+    assert!(replica.hints().any_in(REGION.partition), "hints stay");
 }
 
 #[test]
@@ -550,7 +553,7 @@ fn a_record_of_an_earlier_program_is_read() {
         )
         .unwrap();
     let next = open(&store, 2);
-    next.prove();
+    next.identity().prove();
     assert_eq!(clock(&next), before);
     let dot = set(&next, "k", "w").rows[0].1.new[0].dot;
     assert_eq!(dot, Dot::new(ActorId(1), 2));

@@ -591,17 +591,12 @@ impl World {
     /// Key summaries are what a count of the rows says, and the tree is made of them.
     pub fn check_facts(&self, of: usize) {
         let replica = &self.replicas[of];
-        let state = replica.region(REGION);
+        let state = replica.regions.lock(REGION);
         let mut tree = HashTree::new();
         for key in KEYS {
-            let head = replica
-                .row_cache
-                .of_region(&*replica.store, &state)
-                .head(&row(key))
-                .unwrap();
+            let head = replica.rows(&state).head(&row(key)).unwrap();
             let counted = replica
-                .row_cache
-                .of_region(&*replica.store, &state)
+                .rows(&state)
                 .recount(&row(key), &head, &head, &[])
                 .unwrap();
             let facts = |summary: &KeySummary| {
@@ -639,7 +634,7 @@ impl World {
 
 /// Members of sorted sets are found by their scores, and by no others.
 fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
-    let mut row_source = replica.row_cache.of_region(&*replica.store, state);
+    let mut row_source = replica.rows(state);
     let mut rows = |tag| {
         row_source
             .range(

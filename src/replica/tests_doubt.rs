@@ -7,7 +7,10 @@ use crate::causality::{CounterShare, Expiry, Value};
 use crate::storage::{Fingerprint, StoreError};
 
 fn unissued(replica: &Replica) -> Dot {
-    let counter = replica.existing(REGION).map_or(0, |state| state.counter);
+    let counter = replica
+        .regions
+        .existing(REGION)
+        .map_or(0, |state| state.counter);
     Dot::new(replica.actor(), counter + 1)
 }
 
@@ -139,11 +142,11 @@ fn whoever_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted()
             "saying {which}: {said:?}"
         );
         assert!(
-            replica.is_doubted() && replica.is_amnesiac(),
+            replica.identity().is_doubted() && replica.identity().is_amnesiac(),
             "saying {which}"
         );
         assert_eq!(clock(&replica), before, "refused as a whole");
-        assert!(replica.hint_stats().is_empty());
+        assert!(replica.hints().stats().is_empty());
         assert!(matches!(
             run(&replica, |draft| write(draft, "k", "w")),
             Err(Fault::NoDots(_))
@@ -158,7 +161,7 @@ fn whoever_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_act
     drop(first);
     let before = store.snapshot();
     let forgotten = open(&store, 2);
-    forgotten.prove();
+    forgotten.identity().prove();
     let told = set(&forgotten, "k", "v");
     drop(forgotten);
     // Whichever of the two begins further above.
@@ -169,7 +172,7 @@ fn whoever_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_act
             matches!(replica.apply(&told, 0, false), Err(Fault::NoDots(_))),
             "life {fresh}"
         );
-        assert!(replica.is_doubted());
+        assert!(replica.identity().is_doubted());
     }
 }
 
@@ -179,14 +182,14 @@ fn a_question_may_cause_doubt_and_an_answer_without_dots_does_not() {
     set(&replica, "k", "v");
     assert!(!replica.has(REGION, unissued(&replica)));
     assert!(
-        replica.is_doubted(),
+        replica.identity().is_doubted(),
         "somebody asks for a dot of ours that is none"
     );
     let (_, replica) = new(1);
     replica
         .reply(REGION, &row("k"), &RowAnswer::default())
         .unwrap();
-    assert!(!replica.is_doubted());
+    assert!(!replica.identity().is_doubted());
 }
 
 #[test]
@@ -195,7 +198,7 @@ fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_
     set(&replica, "k", "v");
     let all = |replica: &Replica, dot| (0..SAYINGS).try_for_each(|which| say(replica, which, dot));
     assert_eq!(all(&replica, Dot::new(ActorId(1), 1)), Ok(()));
-    replica.take_actor(ActorId(2), false).unwrap();
+    replica.identity().take_actor(ActorId(2), false).unwrap();
     assert_eq!(
         all(&replica, Dot::new(ActorId(1), 1_000)),
         Ok(()),
@@ -205,7 +208,7 @@ fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_
     replica.committer.commit_pending();
     drop(replica);
     let replica = open(&store, 4);
-    replica.prove();
+    replica.identity().prove();
     assert_eq!(replica.actor(), ActorId(2));
     let given_perhaps = Dot::new(ActorId(2), 1_000);
     assert_eq!(
@@ -213,7 +216,7 @@ fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_
         Ok(()),
         "after an unclean end counters go on above all of them"
     );
-    assert!(!replica.is_doubted());
+    assert!(!replica.identity().is_doubted());
 }
 
 #[test]
@@ -257,9 +260,12 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
             .apply(&change([value(unissued(&replica))], &[]), 0, false)
             .is_err()
     );
-    replica.take_actor(ActorId(2), false).unwrap();
-    assert!(replica.is_proven() && !replica.is_doubted());
-    assert!(replica.is_amnesiac(), "what was doubted has lost something");
+    replica.identity().take_actor(ActorId(2), false).unwrap();
+    assert!(replica.identity().is_proven() && !replica.identity().is_doubted());
+    assert!(
+        replica.identity().is_amnesiac(),
+        "what was doubted has lost something"
+    );
     let made = incr(&replica, "n", 2).rows[0].1.new[0].clone();
     assert_eq!(made.dot, Dot::new(ActorId(2), 1));
     assert_eq!(
@@ -267,10 +273,10 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
         Payload::Share(CounterShare::of(None, 2)),
         "another's run is not extended"
     );
-    replica.recovered().unwrap();
-    assert!(!replica.is_amnesiac());
+    replica.identity().recovered().unwrap();
+    assert!(!replica.identity().is_amnesiac());
     let replica = stop_and_start(&store, &replica, 3);
-    assert!(!replica.is_amnesiac());
+    assert!(!replica.identity().is_amnesiac());
     let made = incr(&replica, "n", 3).rows[0].1.new[0].clone();
     assert_eq!(
         (made.dot, text(&replica, "n").as_deref()),
@@ -287,12 +293,12 @@ fn the_mark_is_on_disk_before_the_first_dot_of_a_new_actor() {
     let (store, replica) = new(1);
     store.fail_writes("full");
     assert!(matches!(
-        replica.take_actor(ActorId(2), false),
+        replica.identity().take_actor(ActorId(2), false),
         Err(StoreError::Failed(_))
     ));
     assert_eq!(replica.actor(), ActorId(1));
     store.heal();
-    replica.take_actor(ActorId(2), false).unwrap();
+    replica.identity().take_actor(ActorId(2), false).unwrap();
     store.crash(0);
     drop(replica);
     assert_eq!(open(&store, 3).actor(), ActorId(2));
@@ -301,17 +307,20 @@ fn the_mark_is_on_disk_before_the_first_dot_of_a_new_actor() {
 #[test]
 fn an_actor_of_a_former_life_gives_no_dot_before_it_is_proven() {
     let (store, replica) = new(1);
-    assert!(replica.is_proven(), "a new one has no former life");
+    assert!(
+        replica.identity().is_proven(),
+        "a new one has no former life"
+    );
     replica.retire().unwrap();
     let replica = open(&store, 2);
-    assert!(replica.is_continued() && !replica.is_proven());
+    assert!(replica.identity().is_continued() && !replica.identity().is_proven());
     assert!(matches!(
         run(&replica, |draft| write(draft, "k", "v")),
         Err(Fault::NoDots(_))
     ));
     let (_, told) = run(&replica, |draft| draft.remove(b"k")).unwrap();
     assert!(told.is_none(), "what gives no dot is not refused");
-    replica.prove();
+    replica.identity().prove();
     set(&replica, "k", "v");
 }
 
@@ -337,7 +346,7 @@ fn after(befall: impl FnOnce(&MemoryStore), first: SyncPolicy, returning: bool) 
         },
     )
     .unwrap();
-    (next.actor().0, next.is_amnesiac())
+    (next.actor().0, next.identity().is_amnesiac())
 }
 
 #[test]
@@ -386,19 +395,19 @@ fn amnesia_lasts_until_it_is_over() {
     drop(replica);
     store.reboot();
     let replica = open(&store, 2);
-    assert!(replica.is_amnesiac());
+    assert!(replica.identity().is_amnesiac());
     replica.retire().unwrap();
     let replica = open(&store, 3);
     assert!(
-        replica.is_amnesiac(),
+        replica.identity().is_amnesiac(),
         "stopping in order brings nothing back"
     );
-    replica.take_actor(ActorId(4), false).unwrap();
-    assert!(replica.is_amnesiac(), "nor does another name");
-    replica.recovered().unwrap();
+    replica.identity().take_actor(ActorId(4), false).unwrap();
+    assert!(replica.identity().is_amnesiac(), "nor does another name");
+    replica.identity().recovered().unwrap();
     replica.tend().unwrap();
     drop(replica);
-    assert!(!open(&store, 5).is_amnesiac());
+    assert!(!open(&store, 5).identity().is_amnesiac());
 }
 
 #[test]
@@ -430,7 +439,7 @@ fn a_policy_that_promises_less_comes_into_force_when_the_mark_says_so() {
     assert_eq!(replica.committer.policy(), SyncPolicy::EverySec);
     drop(replica);
     store.crash(0);
-    assert!(open(&store, 2).is_amnesiac());
+    assert!(open(&store, 2).identity().is_amnesiac());
 }
 
 #[test]
@@ -447,8 +456,11 @@ fn the_mark_of_an_earlier_program_is_read_and_says_nothing_of_boots() {
     };
     store.set_mark(&old(false)).unwrap();
     let replica = open(&store, 1);
-    assert_eq!((replica.actor(), replica.is_amnesiac()), (ActorId(5), true));
-    replica.prove();
+    assert_eq!(
+        (replica.actor(), replica.identity().is_amnesiac()),
+        (ActorId(5), true)
+    );
+    replica.identity().prove();
     assert!(set(&replica, "k", "v").rows[0].1.new[0].dot.counter > 100);
     store
         .write(
@@ -461,5 +473,5 @@ fn the_mark_of_an_earlier_program_is_read_and_says_nothing_of_boots() {
         )
         .unwrap();
     store.set_mark(&old(true)).unwrap();
-    assert!(!open(&store, 2).is_amnesiac());
+    assert!(!open(&store, 2).identity().is_amnesiac());
 }

@@ -85,6 +85,7 @@ impl Side {
     fn scan(&self, now: u64) -> BTreeSet<Bytes> {
         let clear = self
             .replica
+            .regions
             .existing(REGION)
             .and_then(|state| state.clear.clone());
         let rows = self.store.range(Space::Data, &[], &[], usize::MAX).unwrap();
@@ -149,6 +150,7 @@ fn what_is_due_is_found_without_a_look_at_what_is_not() {
         run(&replica, set).unwrap();
     }
     let due = replica
+        .regions
         .existing(REGION)
         .unwrap()
         .expiry_index

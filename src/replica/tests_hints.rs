@@ -11,7 +11,7 @@ fn a_hint_and_the_rows_that_it_changes_are_there_together_or_not_at_all() {
     drop(stand_in);
     let stand_in = open(&store, 3);
     assert_eq!(
-        (text(&stand_in, "k"), stand_in.hint_stats().len()),
+        (text(&stand_in, "k"), stand_in.hints().stats().len()),
         (None, 0),
         "nothing was committed"
     );
@@ -21,7 +21,7 @@ fn a_hint_and_the_rows_that_it_changes_are_there_together_or_not_at_all() {
     drop(stand_in);
     let stand_in = open(&store, 4);
     assert_eq!(text(&stand_in, "k").as_deref(), Some("v"));
-    let hints = stand_in.hints_after(OWNER, None, usize::MAX).unwrap();
+    let hints = stand_in.hints().after(OWNER, None, usize::MAX).unwrap();
     assert_eq!(hints, [(1, 5, delta.clone()), (2, 6, delta)]);
 }
 
@@ -40,15 +40,15 @@ proptest! {
                 0..5 => {
                     ms += 1;
                     let delta = Delta::of_row(REGION, row(&at.to_string()), RowChange::default());
-                    replica.keep_own(owner, &delta, ms).unwrap();
+                    replica.hints().keep_own(owner, &delta, ms).unwrap();
                     hints.push((ms, delta));
                 }
                 5 | 6 if !hints.is_empty() => {
                     let which = which % hints.len();
                     replica.committer.commit_pending();
-                    let all = replica.hints_after(owner, None, usize::MAX).unwrap();
+                    let all = replica.hints().after(owner, None, usize::MAX).unwrap();
                     // Acknowledged twice, and with what nobody ever kept.
-                    replica.forget_hints(owner, &[all[which].0, all[which].0, 1_000]).unwrap();
+                    replica.hints().forget(owner, &[all[which].0, all[which].0, 1_000]).unwrap();
                     hints.remove(which);
                 }
                 _ => {
@@ -59,16 +59,16 @@ proptest! {
             }
             replica.committer.commit_pending();
             for (owner, hints) in &kept {
-                let found = replica.hints_after(*owner, None, usize::MAX).unwrap();
+                let found = replica.hints().after(*owner, None, usize::MAX).unwrap();
                 prop_assert!(found.is_sorted_by_key(|(number, ..)| *number));
                 prop_assert_eq!(&found.iter().map(|(_, ms, delta)| (*ms, delta.clone())).collect::<Vec<_>>(), hints);
-                let stats = replica.hint_stats().get(owner).copied().unwrap_or_default();
+                let stats = replica.hints().stats().get(owner).copied().unwrap_or_default();
                 prop_assert_eq!(stats.count, hints.len() as u64);
                 prop_assert_eq!(stats.oldest_ms, hints.first().map_or(0, |(ms, _)| *ms));
                 let stored = store.range(Space::Hints, &owner.0.to_be_bytes(), &(owner.0 + 1).to_be_bytes(), 99).unwrap();
                 prop_assert_eq!(stats.bytes, stored.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>());
             }
-            prop_assert_eq!(replica.has_hints(REGION.partition), kept.values().any(|hints| !hints.is_empty()));
+            prop_assert_eq!(replica.hints().any_in(REGION.partition), kept.values().any(|hints| !hints.is_empty()));
         }
     }
 
@@ -77,18 +77,18 @@ proptest! {
         let (_, replica) = new(1);
         let hint = |n: u64| Delta::of_row(REGION, row(&n.to_string()), RowChange::default());
         for n in 0..count {
-            replica.keep_own(OWNER, &hint(n), n).unwrap();
+            replica.hints().keep_own(OWNER, &hint(n), n).unwrap();
         }
         replica.committer.commit_pending();
         let (mut after, mut found) = (None, Vec::new());
         loop {
-            let page = replica.hints_after(OWNER, after, page).unwrap();
+            let page = replica.hints().after(OWNER, after, page).unwrap();
             let Some((last, ..)) = page.last() else { break };
             after = Some(*last);
             found.extend(page.into_iter().map(|(_, _, delta)| delta));
         }
         prop_assert_eq!(found, (0..count).map(hint).collect::<Vec<_>>());
-        prop_assert_eq!(replica.hints_after(OWNER, Some(u64::MAX), 1).unwrap(), []);
+        prop_assert_eq!(replica.hints().after(OWNER, Some(u64::MAX), 1).unwrap(), []);
     }
 }
 
@@ -99,19 +99,19 @@ fn over_the_limit_rows_are_kept_and_hints_are_not() {
     stand_in
         .keep(OWNER, &set(&writer, "a", "1"), 1, false)
         .unwrap();
-    stand_in.set_hint_limit(1);
+    stand_in.hints().set_limit(1);
     stand_in
         .keep(OWNER, &set(&writer, "b", "2"), 2, false)
         .unwrap();
     stand_in.committer.commit_pending();
-    let stats = stand_in.hint_stats()[&OWNER];
+    let stats = stand_in.hints().stats()[&OWNER];
     assert_eq!(
         (stats.count, stats.skipped, text(&stand_in, "b").as_deref()),
         (1, 1, Some("2"))
     );
-    stand_in.forget_hints(OWNER, &[1, 1, 99]).unwrap();
+    stand_in.hints().forget(OWNER, &[1, 1, 99]).unwrap();
     assert_eq!(
-        stand_in.hint_stats()[&OWNER],
+        stand_in.hints().stats()[&OWNER],
         HintStats {
             skipped: 1,
             ..HintStats::default()
@@ -121,7 +121,7 @@ fn over_the_limit_rows_are_kept_and_hints_are_not() {
         .keep(OWNER, &set(&writer, "c", "3"), 3, false)
         .unwrap();
     assert_eq!(
-        stand_in.hint_stats()[&OWNER].count,
+        stand_in.hints().stats()[&OWNER].count,
         1,
         "there is room again"
     );
@@ -132,6 +132,7 @@ fn a_coordinator_that_stands_in_keeps_a_hint_while_it_tells() {
     let (_, replica) = new(1);
     let tell = |delta: Delta, _| {
         replica
+            .hints()
             .keep_own(OWNER, &delta, 3)
             .map(|ticket| (delta, ticket))
     };
@@ -142,7 +143,7 @@ fn a_coordinator_that_stands_in_keeps_a_hint_while_it_tells() {
     replica.committer.commit_pending();
     assert!(ticket <= replica.committer.committed());
     assert_eq!(
-        replica.hints_after(OWNER, None, 1).unwrap(),
+        replica.hints().after(OWNER, None, 1).unwrap(),
         [(1, 3, delta)]
     );
 }
@@ -162,7 +163,8 @@ fn a_hint_of_an_earlier_program_is_read() {
         .unwrap();
     assert_eq!(
         open(&store, 3)
-            .hints_after(OWNER, None, usize::MAX)
+            .hints()
+            .after(OWNER, None, usize::MAX)
             .unwrap(),
         [(1, 5, delta)]
     );

@@ -55,7 +55,10 @@ fn what_a_failed_commit_left_in_memory_is_shown_to_nobody() {
         (Some("stored"), None)
     );
     assert_eq!(next.actor(), replica.actor());
-    assert!(!next.is_amnesiac(), "nothing that was acknowledged is gone");
+    assert!(
+        !next.identity().is_amnesiac(),
+        "nothing that was acknowledged is gone"
+    );
 }
 
 #[test]
@@ -82,13 +85,13 @@ fn with_little_room_peers_and_deletions_go_on_and_with_less_nothing_does() {
     let (_, replica) = new(1);
     set(&replica, "k", "v");
     set(&replica, "other", "v");
-    replica.set_intake(Intake::Leaving, "little room");
+    replica.intake().set(Intake::Leaving, "little room");
     assert!(
-        no_writes(replica.check_healthy()),
+        no_writes(replica.intake().check_healthy()),
         "others are to take over"
     );
     set(&replica, "k", "w");
-    replica.set_intake(Intake::Removals, "little room");
+    replica.intake().set(Intake::Removals, "little room");
     assert_eq!(
         change(&replica, |draft| write(draft, "k", "x")),
         Err(Fault::NoWrites("little room".into()))
@@ -108,15 +111,15 @@ fn with_little_room_peers_and_deletions_go_on_and_with_less_nothing_does() {
         (text(&replica, "k"), text(&replica, "theirs").as_deref()),
         (None, Some("x"))
     );
-    replica.set_intake(Intake::Nothing, "no room");
+    replica.intake().set(Intake::Nothing, "no room");
     assert!(no_writes(change(&replica, |draft| draft
         .remove(b"other")
         .map(drop))));
     assert!(no_writes(replica.apply(&delta, 0, false)) && no_writes(replica.clear(REGION, drop)));
     assert!(
-        replica.check_sound().is_ok() && replica.snapshot(REGION).is_ok(),
+        replica.intake().check_sound().is_ok() && replica.snapshot(REGION).is_ok(),
         "what is stored is told"
     );
-    replica.set_intake(Intake::All, "");
+    replica.intake().set(Intake::All, "");
     set(&replica, "k", "again");
 }

@@ -4,10 +4,7 @@ use super::*;
 
 /// What is kept of places in the order of the rows that are kin to this one is what a walk finds.
 pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
-    let (mut row_source, mut ranks) = (
-        replica.row_cache.of_region(&*replica.store, state),
-        state.ranks.borrow_mut(),
-    );
+    let (mut row_source, mut ranks) = (replica.rows(state), state.ranks.borrow_mut());
     let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
     let each = |row: &Bytes| {
         there.push(row.clone());
@@ -62,7 +59,7 @@ fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_commi
             .unwrap();
         check_ranks(
             &replica,
-            &replica.region(REGION),
+            &replica.regions.lock(REGION),
             &RowKey::element(&row("k"), SET.tag(), b""),
         );
     }
@@ -99,7 +96,7 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
             .view_in_turns(REGION, 0, |view| check_places(view, &there, &mut rng))
             .unwrap();
     }
-    check_ranks(&replica, &replica.region(REGION), &kin);
+    check_ranks(&replica, &replica.regions.lock(REGION), &kin);
 }
 
 fn check_places(

@@ -39,7 +39,7 @@ impl Replica {
                     let Some(row) = RowKey::head_of(&row_update.row) else {
                         continue;
                     };
-                    let head = self.row_cache.of_region(&*self.store, state).head(&row)?;
+                    let head = self.rows(state).head(&row)?;
                     let (before, after, touched) = (head.clone(), head, SmallVec::new());
                     keys.add(OneKey {
                         row,
@@ -82,7 +82,7 @@ impl Replica {
             let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
                 Some(summary) => summary,
                 None => {
-                    let mut heads = self.row_cache.of_region(&*self.store, state);
+                    let mut heads = self.rows(state);
                     others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
                     heads.recount(&row, &before, &after, &touched)?
                 }

@@ -62,7 +62,7 @@ impl Replica {
                 db,
                 partition: self.partitions.of_token(sought.token),
             };
-            let state = self.regions.get(self.place(region))?.get()?.try_lock()?;
+            let state = self.regions.peek(region)?;
             Some((state, leaf_of(self.partitions, sought.token)))
         };
         let states: SmallVec<[_; AT_ONCE]> = rows.iter().filter_map(locked).collect();

@@ -15,8 +15,6 @@ use bytes::Bytes;
 
 use crate::model::rank::{find, walk};
 use crate::model::{Fault, RowKey, RowSource};
-use crate::replica::Replica;
-use crate::replica::region::RegionState;
 
 /// Rows of a chunk at most; one with more is cut in pieces of half as many. For each place that is asked for half a chunk
 /// is read on average, and each chunk costs about 100 bytes.
@@ -127,6 +125,23 @@ impl Ranks {
         }
     }
 
+    /// Updates the counts for rows that the apply path added or removed.
+    pub fn apply(&mut self, row_source: &mut impl RowSource, moved: Moved) {
+        let grown: BTreeSet<Bytes> = moved
+            .into_iter()
+            .filter(|(row, came)| self.moved(row, *came))
+            .map(|(row, _)| row)
+            .collect();
+        for row in grown {
+            // The write stands even if the cut fails: the next reader gets the error.
+            if self.cut(row_source, &row).is_err()
+                && let Some((first, _)) = RowKey::kin_of(&row)
+            {
+                self.known.remove(&first);
+            }
+        }
+    }
+
     /// Forgets all of the key of a head row.
     pub fn forget(&mut self, head: &[u8]) {
         let key = head.split_last().map(|(_, key)| key);
@@ -165,29 +180,6 @@ pub fn moved_between(
         .into_iter()
         .chain(after.map(|row| (row, true)));
     moved.filter(move |_| !stays)
-}
-
-impl Replica {
-    /// Takes the way of rows through the apply path into the counts that are kept.
-    pub(in crate::replica) fn move_ranks(&self, state: &RegionState, moved: Moved) {
-        let mut ranks = state.ranks.borrow_mut();
-        let grown: BTreeSet<Bytes> = moved
-            .into_iter()
-            .filter(|(row, came)| ranks.moved(row, *came))
-            .map(|it| it.0)
-            .collect();
-        for row in grown {
-            if ranks
-                .cut(&mut self.row_cache.of_region(&*self.store, state), &row)
-                .is_err()
-            {
-                // The rows are in all the same: whoever asks next will hear why they cannot be read.
-                if let Some((first, _)) = RowKey::kin_of(&row) {
-                    ranks.known.remove(&first);
-                }
-            }
-        }
-    }
 }
 
 /// The rows of one order, cut into chunks: groups of them, never empty.

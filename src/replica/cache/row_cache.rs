@@ -64,9 +64,9 @@ pub struct RowCache {
     /// How often something was drawn at random.
     draws: AtomicU64,
     /// When and how often keys were used.
-    pub access_stats: AccessStats,
+    access_stats: AccessStats,
     /// How many entries of a stream go at a time, as it is set.
-    pub stream_block: AtomicU64,
+    stream_block: AtomicU64,
 }
 
 /// A part of the cache, on lines of memory of its own.
@@ -192,6 +192,16 @@ impl RowCache {
             access_stats,
             stream_block,
         }
+    }
+
+    /// When and how often keys were used.
+    pub fn access_stats(&self) -> &AccessStats {
+        &self.access_stats
+    }
+
+    /// Sets how many stream entries an approximate trim removes at a time.
+    pub fn set_stream_block(&self, entries: u64) {
+        self.stream_block.store(entries, Ordering::Relaxed);
     }
 
     /// Takes in a stored row, as long as all of them fit.

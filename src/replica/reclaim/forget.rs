@@ -55,13 +55,17 @@ impl Replica {
         let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
         let outside = self.regions().filter(|region| !owns(*region));
         outside
-            .filter(|region| self.existing(*region).is_some_and(|state| holds(&state)))
+            .filter(|region| {
+                self.regions
+                    .existing(*region)
+                    .is_some_and(|state| holds(&state))
+            })
             .collect()
     }
 
     /// Root and hash of all that is known of a region: what [`Replica::forget_region`] compares.
     pub fn digest(&self, region: Region) -> (u128, u64) {
-        self.existing(region).map_or_else(
+        self.regions.existing(region).map_or_else(
             || RegionState::default().digest_of_all(),
             |state| state.digest_of_all(),
         )
@@ -76,8 +80,8 @@ impl Replica {
         expected: (u128, u64),
         wanted: impl FnOnce() -> bool,
     ) -> Result<Option<Ticket>, Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
         let wanted = wanted() || self.pins.0.lock().contains_key(&region);
@@ -93,7 +97,9 @@ impl Replica {
         let removed = rows
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()));
-        let ticket = self.submit(removed.chain([record]), &cancel_notes(region))?;
+        let ticket = self
+            .intake
+            .submit(removed.chain([record]), &cancel_notes(region))?;
         *state = after;
         // Not taken out: until the store has let go of them it would be asked.
         for row in rows {

@@ -68,6 +68,7 @@ impl Replica {
     /// Costs what is due, however many rows there are.
     pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
         let due = self
+            .regions
             .existing(region)
             .map(|state| state.expiry_index.due(now, limit))
             .unwrap_or_default();
@@ -110,11 +111,11 @@ impl Replica {
 
     /// Whether fields of a hash have ended. If not, its key summary learns when the next one does.
     fn has_ended_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(false);
         };
         let head = RowKey::head(region.db, key);
-        let mut rows = self.row_cache.of_region(&*self.store, &state);
+        let mut rows = self.rows(&state);
         let before = rows.head(&head)?;
         let (from, to) = (
             RowKey::element(&head, Tag::HASH_ENDS, b""),
@@ -146,7 +147,9 @@ impl Replica {
 
     /// Whether rows that a clear hides may still be stored, and after which ticket all of them can be found.
     pub fn hidden_until(&self, region: Region) -> Option<Ticket> {
-        self.existing(region).and_then(|state| state.hidden_until)
+        self.regions
+            .existing(region)
+            .and_then(|state| state.hidden_until)
     }
 
     /// Takes rows that the region's clear hides out of the store, `from` on, at most `limit` of them; answers where to go
@@ -160,7 +163,7 @@ impl Replica {
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         let first = if from.is_empty() {
             RowKey::bound(region.db, self.first_token(region))
         } else {
@@ -170,7 +173,7 @@ impl Replica {
             .store
             .range(Space::Data, &first, &self.end_of(region), limit)
             .map_err(fault)?;
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
         let Some(clear) = state.clear.clone() else {
@@ -195,8 +198,8 @@ impl Replica {
     /// Lets go of a region's clear if its clock covers it. To be called when all that [`Replica::purge`] did is in the
     /// store; a clear that came since stays.
     pub fn drop_clear(&self, region: Region) -> Result<(), Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(());
         };
         let covered = state
@@ -212,12 +215,12 @@ impl Replica {
 
     /// Keys that were ended by a clock and of which something is left to be done.
     pub fn ended(&self, region: Region) -> Vec<Bytes> {
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Vec::new();
         };
         // What a clear of the region took is nobody's business any more.
         let left = |head: &Bytes| {
-            let cell = self.row_cache.of_region(&*self.store, &state).head(head);
+            let cell = self.rows(&state).head(head);
             cell.map_or(true, |cell| cell.is_ended())
         };
         let ended: BTreeSet<Bytes> = state
@@ -239,7 +242,7 @@ impl Replica {
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         let first = if from.is_empty() {
             after(head)
         } else {
@@ -249,10 +252,10 @@ impl Replica {
             .store
             .range(Space::Data, &first, &RowKey::after_key(head), limit)
             .map_err(fault)?;
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
-        let cell = self.row_cache.of_region(&*self.store, &state).head(head)?;
+        let cell = self.rows(&state).head(head)?;
         let Some(hidden) = cell.summary().and_then(|summary| summary.hidden.clone()) else {
             return Ok(None);
         };
@@ -278,11 +281,11 @@ impl Replica {
 
     /// All that `hidden` names has been taken out of the store; if more is hidden meanwhile, that stays to be done.
     pub fn purged_key(&self, region: Region, head: &Bytes, hidden: &Clock) -> Result<(), Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(());
         };
-        let before = self.row_cache.of_region(&*self.store, &state).head(head)?;
+        let before = self.rows(&state).head(head)?;
         let Some(summary) = before
             .summary()
             .filter(|summary| summary.hidden.as_ref() == Some(hidden))
@@ -313,7 +316,8 @@ impl Replica {
 
     /// Whether a region's clock has all of `clear`.
     pub fn covers(&self, region: Region, clear: &Clock) -> bool {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .is_some_and(|state| state.clock.covers(clear))
     }
 
@@ -328,7 +332,7 @@ impl Replica {
         if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
             return self.rewrite_index(state, row, hidden);
         }
-        let cell = self.row_cache.of_region(&*self.store, state).head(row)?;
+        let cell = self.rows(state).head(row)?;
         let mut row_update: SmallVec<[RowUpdate; 1]> = SmallVec::new();
         row_update.push(self.row_update(region, row.clone(), cell.clone(), cell)?);
         self.pass(state, region, row_update, SmallVec::new(), None)
@@ -342,7 +346,7 @@ impl Replica {
         row: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        let mut cell = Cell::clone(&*self.row_cache.of_region(&*self.store, state).head(row)?);
+        let mut cell = Cell::clone(&*self.rows(state).head(row)?);
         cell.retain(|version| !hidden.contains(version.dot));
         self.store_rows(state, [(row.clone(), Arc::new(cell))])
     }
@@ -389,10 +393,10 @@ impl Replica {
         end: &Bytes,
         each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let Some(state) = self.existing(region) else {
+        let Some(state) = self.regions.existing(region) else {
             return Ok(None);
         };
-        self.check_stored(&state)?;
+        self.intake.check_stored(&state)?;
         let clear = state.clear.clone();
         drop(state);
         let (mut failed, mut passed, mut next) = (None, 0, None);

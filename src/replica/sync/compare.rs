@@ -24,8 +24,8 @@ pub type LeafRows = Vec<(Bytes, Cell)>;
 impl Replica {
     /// A region's clock and tree, with the ticket after which the store has all that the clock says.
     pub fn snapshot(&self, region: Region) -> Result<(Snapshot, Ticket), Fault> {
-        self.check_sound()?;
-        let state = self.region(region);
+        self.intake.check_sound()?;
+        let state = self.regions.lock(region);
         let snapshot = Snapshot {
             incarnation: state.incarnation,
             clock: state.clock.clone(),
@@ -41,6 +41,7 @@ impl Replica {
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
             let state = self
+                .regions
                 .existing(region)
                 .filter(|state| !state.clock.is_empty() || state.clear.is_some())?;
             let mut clock = Vec::new();
@@ -52,13 +53,15 @@ impl Replica {
 
     /// Branch hashes of a region's tree as they are now.
     pub fn branches(&self, region: Region) -> Vec<u128> {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())
     }
 
     /// Leaf hashes under one branch as they are now.
     pub fn leaves(&self, region: Region, branch: usize) -> Vec<u128> {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map(|state| state.tree.leaves(branch).to_vec())
             .unwrap_or_default()
     }
@@ -70,7 +73,8 @@ impl Replica {
 
     /// The incarnation of a region.
     pub fn incarnation(&self, region: Region) -> u64 {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .map_or_else(|| self.identity.life().nonce, |state| state.incarnation)
     }
 
@@ -82,11 +86,12 @@ impl Replica {
         rows: &[(Bytes, Cell)],
         peer: Known<'_>,
     ) -> Result<u64, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         let mut changed = 0;
         for (row, theirs) in rows {
-            let mut state = self.region(region);
-            self.refuse_unissued(&state, || peer_names_unissued(&state, theirs, peer))?;
+            let mut state = self.regions.lock(region);
+            self.identity
+                .refuse_unissued(&state, || peer_names_unissued(&state, theirs, peer))?;
             changed += u64::from(
                 self.merge_locked(&mut state, region, row, theirs, peer)?
                     .is_some(),
@@ -105,9 +110,10 @@ impl Replica {
         mine: u64,
         theirs: u64,
     ) -> Result<Option<Ticket>, Fault> {
-        self.check_takes(Intake::Removals)?;
-        let mut state = self.region(region);
-        self.refuse_unissued(&state, || clock_names_unissued(&state, peer.known()))?;
+        self.intake.check_takes(Intake::Removals)?;
+        let mut state = self.regions.lock(region);
+        self.identity
+            .refuse_unissued(&state, || clock_names_unissued(&state, peer.known()))?;
         if state.incarnation != mine
             || peer.incarnation != theirs
             || state.syncs_in_flight.has_doubts(peer)

@@ -12,9 +12,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::id::Region;
+use super::region_snapshot::Snapshot;
 use crate::causality::{Clock, Dot};
-use crate::replica::{Replica, Snapshot};
 
 /// Rows that are noted for one pull. Where there are more it is begun anew: what came is no difference any more then.
 const MOST: usize = 1_000;
@@ -24,7 +23,7 @@ const MOST: usize = 1_000;
 pub struct SyncsInFlight(Vec<Pull>);
 
 #[derive(Debug)]
-pub(in crate::replica) struct Pull {
+pub(super) struct Pull {
     pub peer: Arc<Snapshot>,
     /// What was seen here when it began.
     pub had: Clock,
@@ -49,8 +48,27 @@ impl Pull {
 }
 
 impl SyncsInFlight {
-    /// That of a peer's snapshot.
-    pub(in crate::replica) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
+    /// Registers a pull from `peer`; `had` is the region's clock at this moment.
+    pub(super) fn begin(&mut self, peer: Arc<Snapshot>, had: Clock) {
+        self.0.push(Pull::new(peer, had));
+    }
+
+    /// Unregisters the pull from `peer`.
+    pub(super) fn end(&mut self, peer: &Arc<Snapshot>) {
+        self.0.retain(|pull| !Arc::ptr_eq(&pull.peer, peer));
+    }
+
+    /// Takes the rows noted for the pull from `peer`. `None` if there were too many.
+    pub(super) fn take_doubtful(&mut self, peer: &Arc<Snapshot>) -> Option<BTreeSet<Bytes>> {
+        match self.0.iter_mut().find(|pull| Arc::ptr_eq(&pull.peer, peer)) {
+            Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
+            // The region was forgotten meanwhile: joining fails.
+            None => Some(BTreeSet::new()),
+        }
+    }
+
+    /// The pull that began with this snapshot of a peer.
+    pub(super) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
@@ -107,72 +125,6 @@ impl SyncsInFlight {
         self.0
             .iter()
             .any(|pull| std::ptr::eq(&*pull.peer, peer) && !is_sure(pull))
-    }
-}
-
-/// A pull that is under way, until it is dropped.
-pub struct Pulling {
-    pub(in crate::replica) replica: Arc<Replica>,
-    pub(in crate::replica) region: Region,
-    pub(in crate::replica) peer: Arc<Snapshot>,
-}
-
-impl Replica {
-    /// From now on what others bring is noted; to be called before anything is compared.
-    pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
-        let mut state = self.region(region);
-        let had = state.clock.clone();
-        state.syncs_in_flight.0.push(Pull::new(peer.clone(), had));
-        drop(state);
-        Pulling {
-            replica: self.clone(),
-            region,
-            peer: peer.clone(),
-        }
-    }
-}
-
-impl Pulling {
-    /// None if the region was forgotten meanwhile.
-    pub(in crate::replica) fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
-        self.replica
-            .region(self.region)
-            .syncs_in_flight
-            .of(&self.peer)
-            .map(look)
-    }
-
-    /// Whether anything is noted.
-    pub fn is_doubtful(&self) -> bool {
-        self.replica
-            .region(self.region)
-            .syncs_in_flight
-            .has_doubts(&self.peer)
-    }
-
-    /// Rows that have to be compared with the peer's once more. None if they were too many.
-    pub fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
-        let mut state = self.replica.region(self.region);
-        match state
-            .syncs_in_flight
-            .0
-            .iter_mut()
-            .find(|pull| Arc::ptr_eq(&pull.peer, &self.peer))
-        {
-            Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
-            // The region was forgotten meanwhile: joining fails.
-            None => Some(BTreeSet::new()),
-        }
-    }
-}
-
-impl Drop for Pulling {
-    fn drop(&mut self) {
-        self.replica
-            .region(self.region)
-            .syncs_in_flight
-            .0
-            .retain(|pull| !Arc::ptr_eq(&pull.peer, &self.peer));
     }
 }
 

@@ -4,5 +4,6 @@ pub(super) mod compare;
 pub(super) mod differ;
 pub(super) mod in_flight;
 pub(super) mod proof;
+pub(super) mod pulling;
 pub(super) mod range_digests;
 pub(super) mod region_snapshot;

@@ -7,15 +7,15 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use crate::base::id::Region;
-use crate::causality::{Clock, Dot, Version};
+use crate::causality::{Clock, Dot};
 use crate::metrics;
-use crate::model::{Fault, RowSource};
-use crate::replica::{Pulling, Replica};
+use crate::model::Fault;
+use crate::replica::Replica;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Rows that are read for one answer, and named in it, at most.
@@ -35,6 +35,10 @@ pub struct HeldVersions {
     /// The region's incarnation after all that was read.
     pub incarnation: u64,
 }
+
+/// Counts the rows that pulls should have brought and did not.
+#[derive(Default)]
+pub(in crate::replica) struct MissedRows(AtomicU64);
 
 impl Replica {
     /// What lives here of the versions that `due` names, in some leaves of a region; in rows from `from` on.
@@ -77,13 +81,13 @@ impl Replica {
 
     /// Counts rows that a pull should have brought and had not.
     pub fn note_missed(&self, rows: usize) {
-        self.missed.fetch_add(rows as u64, Ordering::Relaxed);
+        self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
     /// How many that were since the node started: none, unless something is wrong.
     pub fn missed(&self) -> u64 {
-        self.missed.load(Ordering::Relaxed)
+        self.missed.0.load(Ordering::Relaxed)
     }
 
     /// The leaves among these, each with its hash at a peer, that are not the same here now.
@@ -100,59 +104,5 @@ impl Replica {
             .filter(|leaf| !is_same(leaf))
             .map(|(leaf, _)| *leaf)
             .collect()
-    }
-}
-
-impl Pulling {
-    /// Versions that the peer had seen when the pull began, and this replica had not, or has removed since because the peer was
-    /// said not to have them.
-    pub fn due(&self) -> Clock {
-        self.with(|pull| {
-            let mut due = pull.peer.clock.without(&pull.had);
-            due.join(&pull.dropped);
-            due
-        })
-        .unwrap_or_default()
-    }
-
-    /// Of rows that the peer holds, those of which something due is not here, although nobody is known to have replaced it.
-    pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
-        let mut missing = Vec::new();
-        for (row, dots) in held {
-            if !self.lacking(row, dots.iter().copied())?.is_empty() {
-                missing.push(row.clone());
-            }
-        }
-        // Where the store has failed meanwhile, rows were looked at that it has not got.
-        self.replica.check_sound()?;
-        Ok(missing)
-    }
-
-    /// Puts back what this pull has lost of a row, as the peer has it now: also where the clock here says that it was seen.
-    pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
-        let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
-        let versions = versions
-            .iter()
-            .filter(|version| lacking.contains(&version.dot));
-        self.replica.put_back(self.region, row, versions)
-    }
-
-    fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
-        let state = self.replica.region(self.region);
-        let cell = self
-            .replica
-            .row_cache
-            .of_region(&*self.replica.store, &state)
-            .head(row)?;
-        let hides = self.replica.hides(&state, row)?;
-        let Some(pull) = state.syncs_in_flight.of(&self.peer) else {
-            return Ok(Vec::new());
-        };
-        let is_here =
-            |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
-        let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
-        Ok(dots
-            .filter(|dot| !is_here(*dot) && !is_gone(*dot))
-            .collect())
     }
 }

@@ -1,0 +1,28 @@
+//! A bounded list of the keys that have just gained concurrent values.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::base::id::Region;
+
+/// Rows kept between two calls of [`NewSiblings::take`]; further ones are dropped.
+const MOST_NEW_SIBLINGS: usize = 1_000;
+
+/// The head rows of keys that have just gained siblings.
+#[derive(Default)]
+pub struct NewSiblings(Mutex<Vec<(Region, Bytes)>>);
+
+impl NewSiblings {
+    /// Takes the rows noted since the last call.
+    pub fn take(&self) -> Vec<(Region, Bytes)> {
+        std::mem::take(&mut *self.0.lock())
+    }
+
+    /// Notes a head row, unless the list is full.
+    pub fn note(&self, region: Region, row: &Bytes) {
+        let mut rows = self.0.lock();
+        if rows.len() < MOST_NEW_SIBLINGS {
+            rows.push((region, row.clone()));
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The table of a replica's regions, and the ways to lock one.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::identity::Identity;
+use super::region::RegionState;
+use crate::base::id::{Db, Partition, Region};
+use crate::model::Fault;
+use crate::ring::partition::Partitions;
+
+/// What those are told who wait for a region that a script has held for too long.
+pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
+
+/// The state of every region, each behind its own lock.
+pub(super) struct RegionTable {
+    /// One entry per database and partition, filled on first use.
+    states: Vec<OnceLock<Box<Mutex<RegionState>>>>,
+    partitions: Partitions,
+    identity: Arc<Identity>,
+    busy: OnceLock<Busy>,
+}
+
+impl RegionTable {
+    /// An empty table for the clients' `databases` and the cluster's own.
+    pub fn new(databases: u16, partitions: Partitions, identity: Arc<Identity>) -> RegionTable {
+        let places = (usize::from(databases) + 1) * usize::from(partitions.count());
+        RegionTable {
+            states: (0..places).map(|_| OnceLock::new()).collect(),
+            partitions,
+            identity,
+            busy: OnceLock::new(),
+        }
+    }
+
+    /// Enters a region's stored state. Returns false if the region already has one.
+    pub fn install(&self, region: Region, mut state: RegionState) -> bool {
+        state.wake(&self.identity.life(), self.identity.is_continued());
+        self.states[self.place(region)]
+            .set(Box::new(Mutex::new(state)))
+            .is_ok()
+    }
+
+    /// Regions that have ever held something.
+    pub fn all(&self) -> impl Iterator<Item = Region> + '_ {
+        let count = usize::from(self.partitions.count());
+        let last = self.states.len() / count - 1;
+        self.states
+            .iter()
+            .enumerate()
+            .filter(|(_, slot)| slot.get().is_some())
+            .map(move |(at, _)| Region {
+                db: if at / count == last {
+                    Db::OWN
+                } else {
+                    Db((at / count) as u8)
+                },
+                partition: Partition((at % count) as u16),
+            })
+    }
+
+    /// Whether the region lies within this node's databases and partitions: a peer's word is checked by this.
+    pub fn knows(&self, region: Region) -> bool {
+        let own = self.states.len() - usize::from(self.partitions.count());
+        region.partition.0 < self.partitions.count()
+            && (region.db == Db::OWN || self.place(region) < own)
+    }
+
+    /// Installs the check that [`RegionTable::lock_soon`] uses.
+    pub fn set_busy(&self, busy: Busy) {
+        let _ = self.busy.set(busy);
+    }
+
+    /// The region's state, locked; made if it is new.
+    pub fn lock(&self, region: Region) -> MutexGuard<'_, RegionState> {
+        let state = self.state(region);
+        self.following(state.try_lock().unwrap_or_else(|| patiently(state)))
+    }
+
+    /// Locks a region if it exists.
+    pub fn existing(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+        self.states
+            .get(self.place(region))?
+            .get()
+            .map(|_| self.lock(region))
+    }
+
+    /// The same for what a client or a peer waits for: a script that holds the region is not waited for longer than that.
+    pub fn lock_soon(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
+        let state = self.state(region);
+        let busy = || self.busy.get().and_then(|busy| busy(region));
+        let locked = state
+            .try_lock()
+            .map_or_else(|| patiently_unless(state, busy).map_err(Fault::Busy), Ok)?;
+        Ok(self.following(locked))
+    }
+
+    /// Like [`RegionTable::lock_soon`], but creates no region.
+    pub fn existing_soon(
+        &self,
+        region: Region,
+    ) -> Result<Option<MutexGuard<'_, RegionState>>, Fault> {
+        let state = self.states.get(self.place(region)).and_then(OnceLock::get);
+        state.map(|_| self.lock_soon(region)).transpose()
+    }
+
+    /// Locks a region if it exists and is free. For prefetching only: its actor may be out of date.
+    pub fn peek(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+        self.states.get(self.place(region))?.get()?.try_lock()
+    }
+
+    /// Where a region is kept; the cluster's own database comes last, however many there are.
+    fn place(&self, region: Region) -> usize {
+        let count = usize::from(self.partitions.count());
+        let first = match region.db {
+            Db::OWN => self.states.len() - count,
+            Db(db) => usize::from(db) * count,
+        };
+        first + usize::from(region.partition.0)
+    }
+
+    fn state(&self, region: Region) -> &Mutex<RegionState> {
+        self.states[self.place(region)]
+            .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.life()))))
+    }
+
+    /// A new actor counts in a region from when it is next used.
+    fn following<'a>(&self, mut state: MutexGuard<'a, RegionState>) -> MutexGuard<'a, RegionState> {
+        state.follow(&self.identity.life());
+        state
+    }
+}
+
+/// For how long a region may be held as a rule; by a script it may be for as long as that runs. Then others go on with what
+/// the thread that waits had to do.
+const USUAL: Duration = Duration::from_millis(20);
+
+fn patiently(state: &Mutex<RegionState>) -> MutexGuard<'_, RegionState> {
+    state
+        .try_lock_for(USUAL)
+        .unwrap_or_else(|| tokio::task::block_in_place(|| state.lock()))
+}
+
+/// The same, unless there is something to say to whoever waits.
+fn patiently_unless(
+    state: &Mutex<RegionState>,
+    busy: impl Fn() -> Option<String>,
+) -> Result<MutexGuard<'_, RegionState>, String> {
+    let wait = || loop {
+        match (state.try_lock_for(USUAL), busy()) {
+            (Some(locked), _) => return Ok(locked),
+            (None, Some(told)) => return Err(told),
+            (None, None) => {}
+        }
+    };
+    state
+        .try_lock_for(USUAL)
+        .map_or_else(|| tokio::task::block_in_place(wait), Ok)
+}

@@ -1,0 +1,39 @@
+//! The replica's hybrid logical clock, and how far peers may advance it.
+
+use crate::causality::{Hlc, Moment, Stamp};
+use crate::model::Delta;
+
+/// The source of this replica's stamps.
+pub(super) struct Stamps {
+    hlc: Hlc,
+    max_skew_ms: u64,
+}
+
+impl Stamps {
+    pub fn new(max_skew_ms: u64) -> Stamps {
+        Stamps {
+            hlc: Hlc::default(),
+            max_skew_ms,
+        }
+    }
+
+    /// The moment of a new write.
+    pub fn tick(&self, now: u64) -> Moment {
+        self.hlc.tick(now)
+    }
+
+    /// Continues after the latest stored stamp, however far ahead of the wall clock that is.
+    pub fn resume_after(&self, latest: Stamp) {
+        let _ = self.hlc.observe(latest, latest.ms(), 0);
+    }
+
+    /// Advances the clock to a delta's stamps, except those too far ahead of `now`.
+    pub fn observe(&self, delta: &Delta, now: u64) {
+        for version in delta.rows.iter().flat_map(|(_, change)| &change.new) {
+            if let Err(ahead) = self.hlc.observe(version.stamp, now, self.max_skew_ms) {
+                crate::metrics::CLOCK_SKEW_REJECTED.increment();
+                tracing::debug!(%ahead, "a stamp was not learned from");
+            }
+        }
+    }
+}

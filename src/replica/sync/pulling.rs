@@ -1,0 +1,121 @@
+//! The handle of one pull: it registers the pull with its region and finds the rows still missing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::in_flight::Pull;
+use super::proof::DueRows;
+use super::region_snapshot::Snapshot;
+use crate::base::id::Region;
+use crate::causality::{Clock, Dot, Version};
+use crate::model::{Fault, RowSource};
+use crate::replica::Replica;
+
+/// A pull that is under way, until it is dropped.
+pub struct Pulling {
+    replica: Arc<Replica>,
+    region: Region,
+    peer: Arc<Snapshot>,
+}
+
+impl Replica {
+    /// From now on what others bring is noted; to be called before anything is compared.
+    pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
+        let mut state = self.regions.lock(region);
+        let had = state.clock.clone();
+        state.syncs_in_flight.begin(peer.clone(), had);
+        drop(state);
+        Pulling {
+            replica: self.clone(),
+            region,
+            peer: peer.clone(),
+        }
+    }
+}
+
+impl Pulling {
+    /// None if the region was forgotten meanwhile.
+    fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
+        self.replica
+            .regions
+            .lock(self.region)
+            .syncs_in_flight
+            .of(&self.peer)
+            .map(look)
+    }
+
+    /// Whether anything is noted.
+    pub fn is_doubtful(&self) -> bool {
+        self.replica
+            .regions
+            .lock(self.region)
+            .syncs_in_flight
+            .has_doubts(&self.peer)
+    }
+
+    /// Takes the rows that must be compared with the peer's again. `None` if there were too many.
+    pub fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
+        let mut state = self.replica.regions.lock(self.region);
+        state.syncs_in_flight.take_doubtful(&self.peer)
+    }
+
+    /// Versions that the peer had seen when the pull began, and this replica had not, or has removed since because the peer was
+    /// said not to have them.
+    pub fn due(&self) -> Clock {
+        self.with(|pull| {
+            let mut due = pull.peer.clock.without(&pull.had);
+            due.join(&pull.dropped);
+            due
+        })
+        .unwrap_or_default()
+    }
+
+    /// Of rows that the peer holds, those of which something due is not here, although nobody is known to have replaced it.
+    pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
+        let mut missing = Vec::new();
+        for (row, dots) in held {
+            if !self.lacking(row, dots.iter().copied())?.is_empty() {
+                missing.push(row.clone());
+            }
+        }
+        // Where the store has failed meanwhile, rows were looked at that it has not got.
+        self.replica.intake.check_sound()?;
+        Ok(missing)
+    }
+
+    /// Puts back what this pull has lost of a row, as the peer has it now: also where the clock here says that it was seen.
+    pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
+        let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
+        let versions = versions
+            .iter()
+            .filter(|version| lacking.contains(&version.dot));
+        self.replica.put_back(self.region, row, versions)
+    }
+
+    fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
+        let state = self.replica.regions.lock(self.region);
+        let cell = self.replica.rows(&state).head(row)?;
+        let hides = self.replica.hides(&state, row)?;
+        let Some(pull) = state.syncs_in_flight.of(&self.peer) else {
+            return Ok(Vec::new());
+        };
+        let is_here =
+            |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
+        let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
+        Ok(dots
+            .filter(|dot| !is_here(*dot) && !is_gone(*dot))
+            .collect())
+    }
+}
+
+impl Drop for Pulling {
+    fn drop(&mut self) {
+        self.replica
+            .regions
+            .lock(self.region)
+            .syncs_in_flight
+            .end(&self.peer);
+    }
+}
