@@ -38,8 +38,7 @@ const LEASE: u64 = 1 << 22;
 /// Of 64 bits of chance, how many do not count towards how far above its former life's ceiling a life begins.
 const NEARNESS: u32 = 30;
 
-/// Without boot id and amnesia.
-const OLD_FORMAT: u8 = 1;
+/// First byte of the mark.
 const FORMAT: u8 = 2;
 
 /// The row that is written last, in [`Space::Node`]: the ceiling of the life that ends, which no other life had.
@@ -358,25 +357,19 @@ impl Mark {
 
     fn read(raw: Bytes) -> Decoded<Mark> {
         let mut reader = Reader::new(raw);
-        let format = reader.u8()?;
-        if ![OLD_FORMAT, FORMAT].contains(&format) {
+        if reader.u8()? != FORMAT {
             return Err(DecodeError::Unknown("mark"));
         }
-        let mut mark = Mark {
+        let mark = Mark {
             actor: ActorId(reader.u64()?),
             ceiling: reader.u64()?,
             floor: reader.u64()?,
             clean: reader.u8()? != 0,
             fingerprint: Fingerprint(reader.u128()?),
-            amnesiac: false,
-            boot: 0,
-            synced: false,
+            amnesiac: reader.u8()? != 0,
+            boot: reader.u128()?,
+            synced: reader.u8()? != 0,
         };
-        if format == FORMAT {
-            mark.amnesiac = reader.u8()? != 0;
-            mark.boot = reader.u128()?;
-            mark.synced = reader.u8()? != 0;
-        }
         reader.finish()?;
         Ok(mark)
     }

@@ -441,37 +441,3 @@ fn a_policy_that_promises_less_comes_into_force_when_the_mark_says_so() {
     store.crash(0);
     assert!(open(&store, 2).identity().is_amnesiac());
 }
-
-#[test]
-fn the_mark_of_an_earlier_program_is_read_and_says_nothing_of_boots() {
-    let store = Arc::new(MemoryStore::new());
-    let old = |clean: bool| {
-        let mut mark = vec![1];
-        mark.extend(5u64.to_be_bytes());
-        mark.extend(100u64.to_be_bytes());
-        mark.extend(0u64.to_be_bytes());
-        mark.push(clean.into());
-        mark.extend(0u128.to_be_bytes());
-        mark
-    };
-    store.set_mark(&old(false)).unwrap();
-    let replica = open(&store, 1);
-    assert_eq!(
-        (replica.actor(), replica.identity().is_amnesiac()),
-        (ActorId(5), true)
-    );
-    replica.identity().prove();
-    assert!(set(&replica, "k", "v").rows[0].1.new[0].dot.counter > 100);
-    store
-        .write(
-            vec![Change::put(
-                Space::Node,
-                LAST_KEY,
-                100u64.to_be_bytes().to_vec(),
-            )],
-            Durability::Synced,
-        )
-        .unwrap();
-    store.set_mark(&old(true)).unwrap();
-    assert!(!open(&store, 2).identity().is_amnesiac());
-}

@@ -661,22 +661,17 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
     }
 }
 
-/// Makes the write-ahead log of a fresh directory or one of an older format, or reads the one that is there.
+/// Makes the write-ahead log of a fresh directory, or reads the one that is there.
 fn open_wal(dir: &mut DataDir, tables: &Tables) -> Result<(Wal, Recovered), OpenError> {
     let (place, boot) = (dir.wal(), boot_id());
-    let recovered = if dir.has_wal() {
+    let recovered = if dir.is_fresh() {
+        dir.make_wal()?;
+        Recovered::none()
+    } else {
         let marker = tables
             .marker()
             .map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
         wal::recover(&place, marker, boot)?
-    } else {
-        dir.make_wal()?;
-        if !dir.is_fresh() {
-            tables
-                .migrate()
-                .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
-        }
-        Recovered::none()
     };
     if let Some(notice) = &recovered.notice {
         tracing::warn!("{}: {notice}", dir.path().display());

@@ -14,7 +14,7 @@
 //!
 //! A directory is made in this order: `LOCK`, `FORMAT.new`, `rows/`, `journal/`, and at last `FORMAT.new` renamed to
 //! `FORMAT`. So a directory without `FORMAT` holds nothing worth keeping and a crash while making one is repaired by
-//! making it again. Format 1 had no `journal/`, and in format 2 every space had one tree; a directory of an older format is
+//! making it again. Format 1 is refused. In format 2 every space had one tree; such a directory is
 //! raised by renaming a new `FORMAT` over the old one when all else is done, before anything is written into the write-ahead log.
 //! Every file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
 
@@ -34,8 +34,8 @@ use crate::base::codec::Reader;
 /// The format that this program writes. A change of anything on disk that an older program would misread raises it.
 pub const FORMAT_VERSION: u32 = 3;
 
-/// The first format with a write-ahead log of its own.
-const FORMAT_WITH_WAL: u32 = 2;
+/// The oldest format that this program migrates.
+const OLDEST_FORMAT: u32 = 2;
 
 const FORMAT: &str = "FORMAT";
 const FORMAT_NEW: &str = "FORMAT.new";
@@ -77,6 +77,17 @@ pub enum OpenError {
     /// It was made by a program that knows more formats than this one.
     #[error("{} has data format {found}; this program knows up to {FORMAT_VERSION}", .dir.display())]
     UnknownFormat {
+        /// Which directory.
+        dir: PathBuf,
+        /// What its FORMAT file says.
+        found: u32,
+    },
+    /// Its format is older than any that this program migrates.
+    #[error(
+        "{} has data format {found}, which this program no longer reads; start a version that writes format {OLDEST_FORMAT} on it once",
+        .dir.display()
+    )]
+    ObsoleteFormat {
         /// Which directory.
         dir: PathBuf,
         /// What its FORMAT file says.
@@ -209,11 +220,6 @@ impl DataDir {
     /// Where the write-ahead log's segments are kept.
     pub fn wal(&self) -> PathBuf {
         self.path.join(WAL)
-    }
-
-    /// Whether a write-ahead log must be there.
-    pub fn has_wal(&self) -> bool {
-        !self.fresh && self.version >= FORMAT_WITH_WAL
     }
 
     /// Makes the write-ahead log's directory, empty.
@@ -369,6 +375,12 @@ fn check_format(dir: &Path) -> Result<u32, OpenError> {
             found: version,
         });
     }
+    if version < OLDEST_FORMAT {
+        return Err(OpenError::ObsoleteFormat {
+            dir: dir.to_owned(),
+            found: version,
+        });
+    }
     Ok(version)
 }
 
@@ -485,7 +497,7 @@ mod tests {
         dir.make_wal().unwrap();
         drop(dir);
         let again = DataDir::open(tmp.path()).unwrap();
-        assert!(again.is_fresh() && !again.has_wal());
+        assert!(again.is_fresh());
         assert!(!again.rows().exists() && !again.wal().exists());
     }
 
@@ -567,18 +579,35 @@ mod tests {
         );
     }
 
-    #[test]
-    fn a_directory_of_format_1_is_raised_when_it_is_finished() {
-        let tmp = tempfile::tempdir().unwrap();
-        drop(made(tmp.path()));
-        let body = format!("{FORMAT_MAGIC}\nformat 1\ncreated by 0.1.0\n");
+    fn made_in_format(path: &Path, version: u32) -> String {
+        drop(made(path));
+        let body = format!("{FORMAT_MAGIC}\nformat {version}\ncreated by 0.1.0\n");
         let text = format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()));
-        fs::write(tmp.path().join(FORMAT), text).unwrap();
+        fs::write(path.join(FORMAT), &text).unwrap();
+        text
+    }
+
+    #[test]
+    fn a_directory_of_format_1_is_refused_and_left_as_it_was() {
+        let tmp = tempfile::tempdir().unwrap();
+        let text = made_in_format(tmp.path(), 1);
+        let error = DataDir::open(tmp.path()).unwrap_err().to_string();
+        assert!(
+            error.contains("has data format 1, which this program no longer reads"),
+            "{error}"
+        );
+        assert_eq!(fs::read_to_string(tmp.path().join(FORMAT)).unwrap(), text);
+    }
+
+    #[test]
+    fn a_directory_of_format_2_is_raised_when_it_is_finished() {
+        let tmp = tempfile::tempdir().unwrap();
+        made_in_format(tmp.path(), 2);
         let mut dir = DataDir::open(tmp.path()).unwrap();
-        assert!(!dir.is_fresh() && !dir.has_wal());
+        assert!(!dir.is_fresh());
+        assert_eq!(check_format(tmp.path()).unwrap(), 2);
         dir.finish().unwrap();
-        drop(dir);
-        assert!(DataDir::open(tmp.path()).unwrap().has_wal());
+        assert_eq!(check_format(tmp.path()).unwrap(), FORMAT_VERSION);
     }
 
     #[test]

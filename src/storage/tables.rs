@@ -9,8 +9,7 @@
 //! - an ingested table has one sequence number, higher than all before, and appears to readers at once;
 //! - nothing slows an ingestion down when compaction falls behind: [`Tables::behind`] is for the caller to look at;
 //! - an ingestion asks a worker for a step of compaction, whatever room that takes; so there are no workers, and
-//!   [`Tables::merge`] takes the steps for which there is room. Only memtables would need one, and an ingestion flushes those
-//!   that an older format has left;
+//!   [`Tables::merge`] takes the steps for which there is room. Only fjall's memtables would need one;
 //! - tables that were merged or dropped stay on disk as long as a list of tables that names them is remembered; a list is
 //!   forgotten when a later one is older than every snapshot, which is looked at when something is ingested: so
 //!   [`Tables::let_go`] ingests a row;
@@ -174,16 +173,6 @@ impl Tables {
         .unwrap_or_else(|_| Err("writing tables panicked".into()))
     }
 
-    /// Moves what an older program left in fjall's journal into tables, and makes sure that it can never come back from
-    /// there: every space gets a row that is newer.
-    pub fn migrate(&self) -> Result<(), String> {
-        let nothing = Memtable::default();
-        Space::ALL.into_iter().try_for_each(|space| {
-            self.ingest_space(space, &nothing, Some(Marker::default()))
-                .map_err(|e| reason(&e))
-        })
-    }
-
     /// How far the tables have come.
     pub fn marker(&self) -> Result<Marker, StoreError> {
         match self.get(Space::Clocks, &RESERVED_KEY)? {
@@ -315,12 +304,6 @@ impl Tables {
         Space::ALL
             .into_iter()
             .flat_map(|space| self.trees_of(space))
-    }
-
-    /// Rows of the given keys and spaces, in fjall's own journal.
-    #[cfg(test)]
-    pub fn write_as_format_1(&self, rows: impl Iterator<Item = (&'static str, Space)>) {
-        rows.for_each(|(key, space)| self.tree(space, 0).insert(key, "old").unwrap());
     }
 
     /// The rows of one space in order, the marker among them under the key that no row has.

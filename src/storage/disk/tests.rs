@@ -406,45 +406,6 @@ fn a_flipped_bit_in_the_wal_is_refused_with_one_line_and_changes_nothing() {
     assert_eq!(all(&open(tmp.path()).unwrap(), Space::Data).len(), 200);
 }
 
-#[test]
-fn a_directory_of_the_first_format_is_taken_over_and_its_old_fjall_log_never_counts_again() {
-    let tmp = tempfile::tempdir().unwrap();
-    {
-        // As a program of the first format left it: rows in fjall's own journal, no write-ahead log of ours.
-        let mut dir = DataDir::open(tmp.path()).unwrap();
-        let tables = Tables::open(&dir, &SMALL).unwrap();
-        let rows = Space::ALL
-            .iter()
-            .flat_map(|space| [("kept", *space), ("gone", *space)]);
-        tables.write_as_format_1(rows);
-        dir.finish().unwrap();
-    }
-    let body = "redynamo data directory\nformat 1\ncreated by 0.1.0\n";
-    let format = format!(
-        "{body}checksum {:016x}\n",
-        xxhash_rust::xxh3::xxh3_64(body.as_bytes())
-    );
-    fs::write(tmp.path().join("FORMAT"), format).unwrap();
-    let store = open(tmp.path()).unwrap();
-    for space in Space::ALL {
-        assert_eq!(all(&store, space).len(), 2);
-        store
-            .write(vec![Change::remove(space, "gone")], Durability::Buffered)
-            .unwrap();
-        put(&store, space, "kept", "new");
-    }
-    drop(store);
-    for _ in 0..3 {
-        let store = open(tmp.path()).unwrap();
-        flushed(&store);
-        assert!(
-            Space::ALL
-                .iter()
-                .all(|space| all(&store, *space) == [("kept".into(), "new".into())])
-        );
-    }
-}
-
 /// Nobody writes any more: the segment would never be full.
 #[test]
 fn what_was_removed_lets_go_of_its_memory() {
