@@ -163,7 +163,7 @@ impl Reader {
         self.0.split_off(0)
     }
 
-    /// Says that all has been read.
+    /// Fails if unread bytes remain.
     pub fn finish(self) -> Decoded<()> {
         if self.0.is_empty() {
             Ok(())

@@ -1,4 +1,4 @@
-//! CRC-64 as Redis takes it of what it dumps: the polynomial of Jones, reflected, beginning with 0.
+//! The CRC-64 of Redis' dumps: Jones polynomial, reflected, initial value 0.
 
 const TABLE: [u64; 256] = table();
 

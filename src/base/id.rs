@@ -7,8 +7,8 @@ use std::str::FromStr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// Who gives dots: a random id made with a data directory and replaced whenever that directory may have lost something
-/// (see rule 6 (amnesia)). Never used by two lives of a node.
+/// The issuer of dots: a random id made with a data directory and replaced whenever that directory
+/// may have lost something (see rule 6 (amnesia)). Never used by two lives of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActorId(pub u64);
 
@@ -39,13 +39,14 @@ pub struct Region {
     pub partition: Partition,
 }
 
-/// Who coordinates a partition, as its owners have granted it. A later term deposes an earlier one (see
-/// rule 7 (terms)); numbers may be claimed by two nodes at once, so the node decides between equals.
+/// A node's mandate to coordinate a partition, granted by the owners. A later term deposes an
+/// earlier one (see rule 7 (terms)); numbers may be claimed by two nodes at once, so the node
+/// decides between equals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term {
     /// How-manieth.
     pub number: u64,
-    /// Who claimed it.
+    /// The node that claimed the term.
     pub node: NodeId,
 }
 

@@ -85,7 +85,7 @@ impl Tag {
     pub const HASH_ENDS: Tag = Tag(INDEX | Kind::Hash as u8);
     /// Members of sorted sets by score.
     pub const ZSET_INDEX: Tag = Tag(INDEX | Kind::Zset as u8);
-    /// Pending entries of streams by who has them.
+    /// Pending entries of streams, by consumer.
     pub const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
     /// What others had counted in elements that are gone, whatever their kind.
     pub const SEEN: Tag = Tag(INDEX | 7);
@@ -100,7 +100,7 @@ impl Tag {
         self.0
     }
 
-    /// Whose row it is.
+    /// The kind that the row belongs to.
     pub fn kind(self) -> Option<Kind> {
         match self {
             Tag::STREAM_SIDE => Some(Kind::Stream),
@@ -111,7 +111,7 @@ impl Tag {
         }
     }
 
-    /// What it is there.
+    /// The row's role within its key.
     pub fn role(self) -> RowRole {
         match self {
             Tag::HEAD => RowRole::Head,

@@ -1,5 +1,5 @@
-//! What all threads count, each by itself: a number that two processors write to in turn travels between them each time,
-//! which costs more than all else about counting.
+//! Per-thread counters. A cache line that two processors write in turn moves between them each
+//! time, which costs more than the counting itself.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// How many threads have a lane of their own; further ones share.
 const LANES: usize = 8;
 
-/// A `T` for each lane. Whoever reads puts them together.
+/// A `T` for each lane. A reader combines them.
 #[derive(Debug)]
 pub struct Lanes<T>([Lane<T>; LANES]);
 
-/// On lines of memory of its own: processors fetch them in pairs.
+/// One lane, on cache lines of its own: processors fetch them in pairs.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Lane<T>(T);
@@ -30,13 +30,13 @@ impl<T: Default> Default for Lanes<T> {
 }
 
 impl<T> Lanes<T> {
-    /// This thread's.
+    /// The current thread's lane.
     pub fn mine(&self) -> &T {
         let lane = MINE.get();
         &self.0.get(lane).unwrap_or_else(|| &self.0[choose()]).0
     }
 
-    /// All of them.
+    /// All lanes.
     pub fn all(&self) -> impl Iterator<Item = &T> {
         self.0.iter().map(|lane| &lane.0)
     }

@@ -33,7 +33,7 @@ fn upper_bound(bucket: usize) -> Duration {
     Duration::from_micros(micros)
 }
 
-/// Times as they happen, until somebody takes them.
+/// A histogram that collects latencies until [`Latencies::take`] drains it.
 #[derive(Debug)]
 pub struct Latencies([AtomicU32; BUCKETS]);
 
@@ -44,7 +44,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Counts one.
+    /// Records one latency.
     pub fn note(&self, took: Duration) {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
@@ -77,7 +77,7 @@ impl BucketCounts {
         self.total += u64::from(count);
     }
 
-    /// How many there are.
+    /// The number of samples.
     pub fn total(&self) -> u64 {
         self.total
     }
@@ -103,7 +103,7 @@ impl FromIterator<Duration> for BucketCounts {
     }
 }
 
-/// Times that weigh less the older they are.
+/// A latency histogram in which older samples weigh less.
 #[derive(Debug, Clone)]
 pub struct DecayingWindow {
     weights: Box<[f32; BUCKETS]>,
@@ -120,13 +120,13 @@ impl Default for DecayingWindow {
 }
 
 impl DecayingWindow {
-    /// Adds one time.
+    /// Adds one sample.
     pub fn note(&mut self, took: Duration) {
         self.weights[bucket_of(took)] += 1.0;
         self.total += 1.0;
     }
 
-    /// Adds many.
+    /// Adds a batch of samples.
     pub fn add(&mut self, counts: &BucketCounts) {
         for (bucket, count) in &counts.buckets {
             self.weights[*bucket] += *count as f32;
@@ -134,18 +134,19 @@ impl DecayingWindow {
         self.total += counts.total as f32;
     }
 
-    /// Lets everything weigh only `part` of what it did.
+    /// Multiplies the weight of every sample by `part`.
     pub fn fade(&mut self, part: f32) {
         self.weights.iter_mut().for_each(|weight| *weight *= part);
         self.total = self.weights.iter().sum();
     }
 
-    /// What it all weighs: how many times, the old ones counted for less.
+    /// The total weight of the samples.
     pub fn weight(&self) -> f32 {
         self.total
     }
 
-    /// The time that `part` of all did not exceed; none of nothing. Never less than the truth, and not a quarter more.
+    /// The latency that `part` of the samples did not exceed; `None` without samples. Overestimates
+    /// by less than a quarter, and never underestimates.
     pub fn quantile(&self, part: f32) -> Option<Duration> {
         if self.total < 0.5 {
             return None;

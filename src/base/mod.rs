@@ -1,5 +1,5 @@
-//! Words that every room uses: ids, numbers, byte codecs, limits. Only `std` and `bytes` below this line;
-//! no async, no clocks, no locks, nothing that can block.
+//! Basics for all modules: ids, numbers, byte codecs, limits. Only `std` and `bytes` below this
+//! line; no async, no clocks, no locks, nothing that can block.
 
 pub mod codec;
 pub mod crc64;

@@ -111,8 +111,8 @@ impl Cell {
         cell
     }
 
-    /// What copies of a row make together, each with what was known where it was made: a version stays unless somebody has seen it
-    /// go.
+    /// Merges copies of a row, each with what its replica knew. A version stays unless one of the
+    /// replicas has seen it superseded.
     pub fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
         let stays = |version: &&Version| {
             copies.iter().all(|(cell, known)| {
@@ -143,7 +143,7 @@ impl Cell {
         self.summary.as_deref()
     }
 
-    /// The same versions with another key summary.
+    /// A copy of this cell with another key summary.
     pub fn with_summary(&self, summary: KeySummary) -> Cell {
         let mut cell = Cell {
             versions: self.versions.clone(),
@@ -153,12 +153,12 @@ impl Cell {
         cell
     }
 
-    /// Replaces that; nothing is as good as none.
+    /// Replaces the key summary; an empty one counts as none.
     pub fn set_summary(&mut self, summary: Option<Box<KeySummary>>) {
         self.summary = summary.filter(|summary| !summary.is_empty());
     }
 
-    /// The contexts of what ended the key's collections and is not forgotten yet.
+    /// The range tombstones in this cell, with their dots.
     pub fn cleared(&self) -> impl Iterator<Item = (Dot, &Clock)> {
         self.versions
             .iter()
@@ -168,7 +168,7 @@ impl Cell {
             })
     }
 
-    /// Of a head row: all that it hides of the key's other rows, which nearly always is nothing.
+    /// For a head row: the dots that it hides in the key's other rows. Nearly always none.
     pub fn hides(&self) -> Option<Cow<'_, Clock>> {
         let hidden = self
             .summary
@@ -184,7 +184,7 @@ impl Cell {
         }))
     }
 
-    /// Of a head row: whether there is something to be done about what ended its collections.
+    /// For a head row: whether a clear of its collections still needs cleaning up.
     pub fn is_ended(&self) -> bool {
         self.summary
             .as_ref()
@@ -197,14 +197,14 @@ impl Cell {
         &self.versions
     }
 
-    /// Those that are whole values: of a string several lie beside each other where none replaced the others.
+    /// The versions that are whole values; several are siblings.
     pub fn values(&self) -> impl Iterator<Item = &Version> {
         self.versions
             .iter()
             .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
-    /// Their dots, ascending.
+    /// The dots of the versions, ascending.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.versions.iter().map(|version| version.dot)
     }
@@ -263,9 +263,10 @@ impl Cell {
         changed
     }
 
-    /// Merges a peer's cell, given all that the peer knows: keep what both have, what is mine and unknown to the peer,
-    /// what is the peer's and unknown to me. What a clear hides at the peer counts as gone there, swept or not. Joining the
-    /// clocks is for whoever has compared the whole region (see rule 1 (clock join)).
+    /// Merges a peer's cell, given all that the peer knows: keep what both have, what is mine and
+    /// unknown to the peer, what is the peer's and unknown to me. What a clear hides at the peer
+    /// counts as gone there, swept or not. The caller joins the clocks once it has compared the
+    /// whole region (see rule 1 (clock join)).
     pub fn merge(
         &mut self,
         clock: &mut Clock,

@@ -112,7 +112,7 @@ impl Context {
         Self::read(Bytes::copy_from_slice(body)).map_err(|_| ContextError::Malformed)
     }
 
-    /// What a seal covers.
+    /// The bytes that a seal authenticates.
     pub fn body(&self) -> Vec<u8> {
         let mut out = vec![if self.clear.is_some() {
             FORMAT_OF_COLLECTION

@@ -7,10 +7,11 @@ use bytes::BufMut;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 
-/// Which actor, and its how-manieth change of this region. Counters start at 1 and are never given twice.
+/// An actor and the sequence number of its change in a region. Counters start at 1 and are never
+/// issued twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who made the change.
+    /// The actor that made the change.
     pub actor: ActorId,
     /// Its place in that actor's sequence for the region.
     pub counter: u64,

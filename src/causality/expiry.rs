@@ -34,8 +34,9 @@ impl Deadline {
         }
     }
 
-    /// Whether it has passed at `now` for something written at `stamp`. It passes with the end of its millisecond, as in
-    /// Redis: so whoever writes while it has passed is stamped after it and is not hidden.
+    /// Whether it has passed at `now` for something written at `stamp`. It passes with the end of
+    /// its millisecond, as in Redis: so a write made after that is stamped after it and is not
+    /// hidden.
     pub fn hides(self, stamp: Stamp, now: u64) -> bool {
         matches!(self, Deadline::At(ms) if ms < now && stamp.ms() <= ms)
     }
@@ -73,8 +74,8 @@ pub fn of_value(version: &Version, value: &Value, row: &[Version]) -> Deadline {
         .unwrap_or_else(|| value.deadline.into())
 }
 
-/// The deadline of a key as a whole: that of its longest-lived value, else what binds to the key itself. Counter runs
-/// live and end with it.
+/// The deadline of a key as a whole: that of its longest-lived value, else what binds to the key
+/// itself. Counter shares live and end with it.
 pub fn of_key(row: &[Version]) -> Deadline {
     let values = row.iter().filter_map(|version| match &version.payload {
         Payload::Value(value) => Some(of_value(version, value, row)),

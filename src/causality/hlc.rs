@@ -18,7 +18,7 @@ impl Stamp {
         Stamp(ms << 16 | 0xffff)
     }
 
-    /// The stamp right behind it.
+    /// The next greater stamp.
     pub fn next(self) -> Stamp {
         Stamp(self.0.saturating_add(1))
     }

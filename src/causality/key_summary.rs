@@ -57,8 +57,8 @@ pub struct KindSummary {
     pub bounds: Option<Arc<Bounds>>,
 }
 
-/// Names of elements, both included: there may be fewer than these say, and none beyond. So an end of a list is found
-/// without a look at what was taken from it before.
+/// Inclusive bounds on the names of a list's elements. They may be loose. They let a pop find an
+/// end without skipping over rows removed earlier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bounds {
     /// None is before it.
@@ -72,12 +72,12 @@ const HIDDEN: u8 = 1;
 const REMEMBERS: u8 = 2;
 
 impl KeySummary {
-    /// What there is of `kind`.
+    /// The summary of `kind`, if there is one.
     pub fn part(&self, kind: Kind) -> Option<&KindSummary> {
         self.parts.iter().find(|part| part.kind == kind)
     }
 
-    /// The same, made if there is nothing yet.
+    /// The summary of `kind`, created if it is missing.
     pub fn part_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self
             .parts
@@ -102,7 +102,7 @@ impl KeySummary {
             .fold(0, |digest, part| digest ^ part.digest)
     }
 
-    /// Appends the facts.
+    /// Appends the summary.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.under);
         let is = |yes: bool, bit: u8| if yes { bit } else { 0 };
@@ -136,7 +136,7 @@ impl KeySummary {
 }
 
 impl KindSummary {
-    /// Nothing of `kind`.
+    /// An empty summary of `kind`.
     pub fn new(kind: Kind) -> KindSummary {
         KindSummary {
             kind,
@@ -153,7 +153,7 @@ impl KindSummary {
         }
     }
 
-    /// Whether all that is left of it is what a removal remembers of others' counters.
+    /// Whether this kind is absent, and its remaining rows only remember removed counter shares.
     pub fn is_spent(&self) -> bool {
         !self.is_there() && self.rows == self.shares
     }
@@ -165,12 +165,12 @@ impl KindSummary {
             && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
     }
 
-    /// Whether the key is there because of it, all deadlines aside.
+    /// Whether this kind makes the key exist, ignoring deadlines.
     pub fn is_there(&self) -> bool {
         self.count > 0 || self.side > 0
     }
 
-    /// A version with this dot was written at this time.
+    /// Records the dot and time of a written version.
     pub fn note(&mut self, dot: Dot, ms: u64) {
         self.latest = self.latest.max(ms);
         match self
@@ -183,7 +183,7 @@ impl KindSummary {
         }
     }
 
-    /// There is an element of this name now, in a list.
+    /// Widens a list's bounds to include an element.
     pub fn reach(&mut self, name: &[u8]) {
         let Some(bounds) = &mut self.bounds else {
             let name = Bytes::copy_from_slice(name);

@@ -24,14 +24,15 @@ pub enum Payload {
     CounterTombstone(Seen),
     /// A deadline, or the word "none", that binds to what it names (see rule 10 (expiry)).
     Expiry(Expiry),
-    /// The end of a collection (see rule 2 (range tombstones)): all versions of the key's elements that this clock
-    /// contains are superseded. It stays in the head row until every owner's clock has what it names, and only another
-    /// that names as much, or who knows that, supersedes it.
+    /// The end of a collection (see rule 2 (range tombstones)): all versions of the key's elements
+    /// that this clock contains are superseded. It stays in the head row until every owner's clock
+    /// has what it names, and only a tombstone that covers it, or a node that knows all owners have
+    /// it, supersedes it.
     RangeTombstone(Clock),
 }
 
 impl Payload {
-    /// How many bytes of a client's it holds: what of a version's size is not much the same for all.
+    /// The bytes of client data in the payload: the variable part of a version's size.
     pub fn data_len(&self) -> usize {
         match self {
             Payload::Value(value) => value.data.len(),

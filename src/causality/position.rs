@@ -1,9 +1,10 @@
 //! Where an element of a list stands: a name that sorts as elements do, with room for others before it, behind it and
 //! between any two.
 //!
-//! A position is a path of steps; each has a place, who took it, and the dot's counter, negative for what was put before
-//! what was there. Who goes on pushing stays at one place, since its counters rise: so positions do not grow with what is
-//! pushed, what two sides push at the same time stays together, and no two elements ever share a name.
+//! A position is a path of steps; each has a place, the actor that took it, and the dot's counter,
+//! negative for what was put before what was there. An actor that keeps pushing stays at one place,
+//! since its counters rise: so positions do not grow with what is pushed, what two sides push at
+//! the same time stays together, and no two elements ever share a name.
 //!
 //! What is put between two neighbours goes on behind the one or before the other, if that was put there in the same
 //! direction; else it takes the place in the middle, and if there is none, one a step below. So putting again and again in
@@ -15,7 +16,7 @@ use smallvec::SmallVec;
 use super::Dot;
 use crate::base::id::ActorId;
 
-/// See the module.
+/// The position of a list element: a path of steps that sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(SmallVec<[Step; 1]>);
 
@@ -176,7 +177,7 @@ impl Step {
         })
     }
 
-    /// The same place once more, if it was taken by the same actor in the same direction.
+    /// Reuses this step's place, if the same actor took it in the same direction.
     fn goes_on(self, dot: Dot, counter: i64) -> Option<Step> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
         same.then_some(Step { counter, ..self })
@@ -233,7 +234,8 @@ mod tests {
         proptest::collection::vec(step, 1..4).prop_map(|steps| Position(steps.into()))
     }
 
-    /// A list into which elements were put one after the other, each `(where, by whom)`; two neighbours in it are in order.
+    /// A list into which elements were put one after the other, each `(index, actor)`; two
+    /// neighbours in it are in order.
     fn list(puts: impl IntoIterator<Item = (usize, u64)>) -> Vec<Position> {
         let mut list: Vec<Position> = Vec::new();
         for (counter, (at, actor)) in (1..).zip(puts) {

@@ -22,7 +22,7 @@ pub struct ScoreReached {
     pub beside: u64,
 }
 
-/// What says which versions are in a row beside that of `own`.
+/// A digest of the row's versions other than `own`.
 pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row
@@ -57,8 +57,8 @@ pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     added.fold(base.unwrap_or(0.0), add)
 }
 
-/// The sum of two scores where nobody can be told that there is none: of opposite infinities nothing, as where Redis unites
-/// sorted sets.
+/// Adds two scores where no error can be returned. Opposite infinities give 0, as in Redis' unions
+/// of sorted sets.
 pub fn add(score: f64, more: f64) -> f64 {
     let sum = score + more;
     if sum.is_nan() { 0.0 } else { sum }

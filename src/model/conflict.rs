@@ -1,5 +1,5 @@
-//! What lives in a row beside what a command wrote: whether another command, of which it knew nothing, wrote there too
-//! (see rule 7 (terms)).
+//! Conflict detection: whether a row holds a concurrent write that a command had not seen (see rule
+//! 7 (terms)).
 
 use super::delta::{Delta, adds_shares};
 use super::visible::Visible;
@@ -12,8 +12,8 @@ use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
 pub enum WriteOutcome {
     /// They live, and nothing that a reader sees lives beside them of which the command did not know.
     Stands,
-    /// Not all of them live: somebody who had seen them replaced them. Whether something else had been written beside
-    /// them before, their rows can no longer tell.
+    /// Not all of them live: a command that had seen them replaced them. Whether something else had
+    /// been written beside them before, their rows can no longer tell.
     Replaced,
     /// Something that a reader sees lives beside them, and the command did not know of it.
     Contested,
@@ -72,7 +72,7 @@ impl Delta {
             return WriteOutcome::Replaced;
         }
         match self.conflicts(change, cell, now) {
-            // What was between them has not arrived yet; whoever wrote that had seen this.
+            // The versions in between have not arrived yet, but their writer had seen this one.
             true if cell
                 .versions()
                 .iter()

@@ -26,7 +26,7 @@ pub struct Delta {
     pub answered: Option<Box<Answered>>,
 }
 
-/// The reply to a write that must be done once.
+/// The reply to an idempotent write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answered {
     /// The number by which the write is known again.
@@ -109,7 +109,7 @@ impl Delta {
         put_dots(out, self.first.as_slice());
     }
 
-    /// The same for programs that know nothing of `first`: they may ask for a row that they do not lack.
+    /// Appends the delta without `first`. Its receiver may then fetch a row that it does not lack.
     pub fn put_as_before(&self, out: &mut impl BufMut) {
         put_region(self.region, out);
         out.put_u8(self.clear.is_some().into());

@@ -36,16 +36,16 @@ use crate::ring::partition::Partitions;
 pub use savepoint::Became;
 use savepoint::Savepoint;
 
-/// What a draft needs to know of where it is made.
+/// The region, time and dot counter that a draft starts from.
 #[derive(Debug, Clone, Copy)]
 pub struct DraftContext {
     /// The region it changes.
     pub region: Region,
-    /// How the slots are cut.
+    /// The division of hash slots into partitions.
     pub partitions: Partitions,
     /// Now, and the stamp of what it writes.
     pub moment: Moment,
-    /// Who gives its dots.
+    /// The actor that issues the draft's dots.
     pub actor: ActorId,
     /// The last counter given in the region: its first dot is the next one.
     pub counter: u64,
@@ -203,8 +203,9 @@ impl<'a> Draft<'a> {
         self.names_unissued
     }
 
-    /// Takes back what a former attempt at the same command wrote: as if somebody who had seen it had deleted it. Its
-    /// increments stay. What it had replaced stays replaced, and is named once more for those whom it has not reached.
+    /// Takes back what a former attempt at the same command wrote: as if a command that had seen it
+    /// had deleted it. Its increments stay. What it had replaced stays replaced, and is named once
+    /// more for replicas that it has not reached.
     pub fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.withdrew = true;
         for (key, change) in &attempt.rows {
@@ -247,7 +248,7 @@ impl<'a> Draft<'a> {
         self.context.moment.now
     }
 
-    /// How many entries of a stream go at a time where somebody allows that.
+    /// How many stream entries an approximate trim removes at a time.
     pub fn stream_block(&self) -> u64 {
         self.row_source.stream_block()
     }
@@ -273,7 +274,7 @@ impl<'a> Draft<'a> {
         Dot::new(self.context.actor, self.context.counter + 1)
     }
 
-    /// Who gives its dots.
+    /// The actor that issues the draft's dots.
     pub fn actor(&self) -> ActorId {
         self.context.actor
     }
@@ -344,8 +345,9 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes what a command made of the string that it read, as APPEND does: in place of that one, with its time to live.
-    /// Siblings stay: nothing of them is in what is written, and somebody may have been told that they are safe.
+    /// Writes what a command made of the string that it read, as APPEND does: in place of that one,
+    /// with its time to live. Siblings stay: nothing of them is in what is written, and a client
+    /// may have been told that they are safe.
     pub fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
         self.looked = true;
         if self.row(key)?.more {

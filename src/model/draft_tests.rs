@@ -52,7 +52,7 @@ impl Rows {
         }
     }
 
-    /// Shares a draft and commits it; the changes are for the other replica.
+    /// Runs a draft and commits it; the changes are for the other replica.
     fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<Changed> {
         self.edit_at(NOW, share)
     }

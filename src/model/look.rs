@@ -198,7 +198,8 @@ pub trait Look {
     /// them where to go on if there may be more.
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// The same from the end: descending, and with them, if there may be more, the row before which to go on.
+    /// Rows of `[from, to)` of one key, descending. If there may be more, also returns the row
+    /// before which to continue.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// See [`RowSource::outermost`](super::RowSource::outermost).
@@ -334,7 +335,7 @@ pub trait Look {
         self.beside(key, held, held.kind.tag(), name)
     }
 
-    /// The same of another row of the collection.
+    /// Like [`Look::element`], for a row of the collection with another tag.
     fn beside(
         &mut self,
         key: &[u8],
@@ -361,7 +362,7 @@ pub trait Look {
         self.page_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// The same of other rows of the collection.
+    /// Like [`Look::page_back`], for the collection's rows with the given tag.
     fn page_of(
         &mut self,
         key: &[u8],
@@ -393,7 +394,7 @@ pub trait Look {
         self.page_back_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// The same of other rows of the collection.
+    /// Like [`Look::page_back`], for the collection's rows with the given tag.
     fn page_back_of(
         &mut self,
         key: &[u8],
@@ -570,7 +571,7 @@ pub trait Look {
 /// Rows in order, and where to go on.
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
-/// What is to be seen of an element's cell; none if nothing is.
+/// The visible part of an element's cell, if any.
 pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
@@ -599,7 +600,7 @@ impl View<'_> {
         Ok(elements(rows, held, View::now(self)))
     }
 
-    /// The same from the end: descending.
+    /// Like `scroll`, in descending order.
     pub fn scroll_back(
         &mut self,
         key: &[u8],

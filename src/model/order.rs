@@ -1,10 +1,10 @@
-//! The order in which rows were put there, as the dots of their versions tell it. Nothing is stored for it, and replicas with the
-//! same rows agree on it.
+//! The insertion order of rows, derived from their dots. Nothing is stored for it, and replicas
+//! with the same rows agree on it.
 
 use crate::causality::{Cell, Dot, Payload, Stamp, Version};
 
-/// Puts rows into the order in which they were put there. What was counted up or appended to since keeps its place; what was
-/// written anew has that of its last write.
+/// Sorts rows by insertion order. What was counted up or appended to since keeps its place; what
+/// was written anew has that of its last write.
 pub fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
     let first = |row: &T| cell(row).versions().iter().find_map(first_write);
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);

@@ -1,5 +1,5 @@
-//! Places in the order of a key's rows: how many stand before one, and which one has so many before it. Here by a walk, for
-//! whoever keeps no counts; and what a draft's changes make of places.
+//! Ranks within a key's rows: the rank of a row, and the row at a rank. This module finds them by
+//! walking, for row sources that keep no counts, and adjusts them for a draft's changes.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -27,7 +27,7 @@ pub fn walk(
     walk_by(row_source, from, to, PAGE, each)
 }
 
-/// The same, so many rows at a time.
+/// Like [`walk`], with a given page size.
 fn walk_by(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,

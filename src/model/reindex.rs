@@ -44,7 +44,7 @@ pub fn of_key(
     Ok(anew)
 }
 
-/// The same of one row; nothing of one that is right, or no index row.
+/// Rebuilds one index row. Returns nothing if the row is correct or is no index row.
 pub fn of_row(
     row_source: &mut impl RowSource,
     row: &Bytes,

@@ -28,12 +28,12 @@ impl RowKey {
         Self::head_at(db, Token::of(key), key)
     }
 
-    /// The same, for whoever has the token already.
+    /// Like [`RowKey::head`], for a caller that already has the key's token.
     pub fn head_at(db: Db, token: Token, key: &[u8]) -> Bytes {
         carve(key.len() + 16, |out| Self::put_head_at(db, token, key, out))
     }
 
-    /// Appends it.
+    /// Appends the encoded key of a head row.
     pub fn put_head_at(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
         out.put_u8(db.0);
         out.put_u64(token.raw());
@@ -60,14 +60,13 @@ impl RowKey {
         })
     }
 
-    /// What the row keys of all rows of the same key and tag begin with, this one's among them: the first possible one. None
-    /// of what is no row key.
+    /// The prefix shared by all rows of this row's key and tag (its *kin*), which is also the first
+    /// possible one. `None` for an invalid row key.
     pub fn kin(row: &[u8]) -> Option<&[u8]> {
         row.get(..=Self::tag_at(row)?)
     }
 
-    /// The first possible row of the key and tag that `row` is of, and the first behind all of them; none of what is no row
-    /// key.
+    /// The half-open range of the rows with this row's key and tag. `None` for an invalid row key.
     pub fn kin_of(row: &Bytes) -> Option<(Bytes, Bytes)> {
         let first = row.slice(..=Self::tag_at(row)?);
         let mut end = first.to_vec();
@@ -124,7 +123,7 @@ impl RowKey {
             .is_some_and(|(_, key)| row.starts_with(key))
     }
 
-    /// What a row is, and its element; none of what is no row key.
+    /// A row's tag and element. `None` for an invalid row key.
     pub fn split(row: &[u8]) -> Option<(Tag, &[u8])> {
         let (tag, element) = row.get(Self::tag_at(row)?..)?.split_first()?;
         Some((Tag::of(*tag)?, element))
@@ -141,7 +140,7 @@ impl RowKey {
             && Self::tag_at(row).is_some_and(|at| at + 1 == row.len())
     }
 
-    /// The head row of the key that a row is of; none of what is no row key.
+    /// The head row of a row's key. `None` for an invalid row key.
     pub fn head_of(row: &[u8]) -> Option<Bytes> {
         let mut head = row.get(..=Self::tag_at(row)?)?.to_vec();
         *head.last_mut()? = Tag::HEAD.byte();
@@ -160,7 +159,7 @@ impl RowKey {
         })
     }
 
-    /// The token of an encoded row key; none of what is no row key.
+    /// The token of an encoded row key. `None` for an invalid one.
     pub fn token_of(row: &[u8]) -> Option<Token> {
         row.get(1..9)
             .and_then(|raw| raw.try_into().ok())

@@ -10,7 +10,7 @@ use crate::causality::score::score_of;
 /// Bytes of a place, and of a score in a member's value.
 pub const SCORE_BYTES: usize = 8;
 
-/// Where a score stands among others: the places of two scores compare as they do.
+/// Maps a score to a number that sorts as the score does.
 pub fn place_of(score: f64) -> u64 {
     let bits = kept(score).to_bits();
     if bits >> 63 == 0 {
@@ -20,7 +20,7 @@ pub fn place_of(score: f64) -> u64 {
     }
 }
 
-/// The score that has a place.
+/// The inverse of [`place_of`].
 pub fn score_at(place: u64) -> f64 {
     f64::from_bits(if place >> 63 == 1 {
         place & !(1 << 63)

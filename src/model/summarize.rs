@@ -1,5 +1,5 @@
-//! What a change of rows makes of the summary of their key, and of its index rows. The apply path calls it; a replica
-//! in a test does likewise.
+//! Updates a key's summary and index rows for a change of its rows. Used by the apply path and by
+//! test replicas.
 //!
 //! An element has at most one index row. It carries the dots and stamps of the element's versions, so a tombstone or
 //! deadline that hides those hides it too.
@@ -109,7 +109,7 @@ pub fn count_row(
     part.digest ^= hash(row, cell);
 }
 
-/// Clearings that a change of the head row brings.
+/// The range tombstones that a change of the head row adds.
 pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
     after
         .cleared()
@@ -117,7 +117,7 @@ pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item
         .map(|(_, clock)| clock)
 }
 
-/// All that those name together; none if none came.
+/// The union of the [`fresh_clears`], if there are any.
 pub fn cleared_by(before: &Cell, after: &Cell) -> Option<Clock> {
     fresh_clears(before, after).fold(None, |mut all: Option<Clock>, clear| {
         all.get_or_insert_default().join(clear);
@@ -163,13 +163,15 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
     Some((RowKey::element(head, index, &name), stands_for.collect()))
 }
 
-/// How the names of rows begin that say who has an entry of a stream. Their group follows, then the entry's id.
+/// The first byte in the name of a row that says which consumer holds a stream entry. The group
+/// follows, then the entry's id.
 pub const PENDING_ROW: u8 = 3;
 
 /// Bytes of an entry's id.
 const ID_BYTES: usize = 16;
 
-/// The name of the index row of a pending entry: group, who has it, which the row's value begins with, then the id.
+/// The name of the index row of a pending entry: group, consumer (from the start of the row's
+/// value), then the id.
 fn by_owner(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (group, id) = name
         .strip_prefix(&[PENDING_ROW])?
@@ -263,7 +265,7 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
         .versions()
         .iter()
         .for_each(|version| part.note(version.dot, version.stamp.ms()));
-    // Who only remembers what others have counted must not take it for his own.
+    // An actor that only remembers other actors' sums must not take them for its own.
     let seen = after
         .versions()
         .iter()

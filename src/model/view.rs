@@ -41,7 +41,7 @@ pub enum Fault {
     Busy(String),
 }
 
-/// Why there are no dots when somebody knows of one that this node has not given.
+/// The reason for refusing dots after a peer or client named one that this node has not issued.
 pub const UNISSUED: &str = "somebody names a change of this node that its disk does not have";
 
 /// Rows in order, read when they are asked for.
@@ -56,7 +56,8 @@ pub trait RowSource {
     /// where to go on, if there may be more.
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// The same from the end: descending, and with them, if there may be more, the row before which to go on.
+    /// Rows of `[from, to)` of one key, descending. If there may be more, also returns the row
+    /// before which to continue.
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let (mut rows, mut next) = (Vec::new(), Some(from.clone()));
         while let Some(first) = next {
@@ -101,7 +102,7 @@ pub trait RowSource {
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
-    /// The same from the end: descending.
+    /// Like `scroll`, in descending order.
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let (mut rows, mut next) = (Vec::new(), Some(to.clone()));
         while let Some(end) = next {
@@ -120,7 +121,8 @@ pub trait RowSource {
         0
     }
 
-    /// How many entries of a stream go at a time where somebody allows that; Redis' `stream-node-max-entries`.
+    /// How many stream entries an approximate trim removes at a time: Redis'
+    /// `stream-node-max-entries`.
     fn stream_block(&self) -> u64 {
         100
     }

@@ -47,8 +47,8 @@ impl RowUpdate {
 }
 
 impl Replica {
-    /// Commits what a draft changed. The delta has its rows only if somebody is to be told; `fan_out` says so, and whether
-    /// the change is conditional.
+    /// Commits what a draft changed. The delta has its rows only if it will be replicated;
+    /// `fan_out` says so, and whether the change is conditional.
     pub(super) fn commit_draft(
         &self,
         state: &mut RegionState,
@@ -437,7 +437,7 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// Stores rows that nobody else knows of, or of which nobody else sees a difference.
+    /// Stores rows that are local to this replica, or whose change is invisible to peers.
     pub(super) fn store_rows(
         &self,
         state: &mut RegionState,

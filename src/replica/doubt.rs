@@ -1,9 +1,10 @@
-//! Rule 6 (amnesia) at run time: whether this node is still who it was. A dot of its own actor that it has not given,
-//! named by anybody in anything, proves that its disk is behind or that it has a twin. What names one is refused, the
-//! actor is doubted and gives no dots any more; whoever runs the node takes a new one and catches up.
+//! Rule 6 (amnesia) at run time. If a peer or client names a dot of this node's actor that the node
+//! has not issued, its disk was rolled back or it has a twin. The request is refused, and the actor
+//! is doubted and issues no more dots. The node then takes a new actor and catches up.
 //!
-//! No false alarms: a region's counter advances under its lock before anybody is told of a dot, after an unclean stop it
-//! goes on above all that was ever allowed, and what a former actor gave is somebody else's.
+//! No false alarms: a region's counter advances under its lock before a dot leaves the node, after
+//! an unclean stop it goes on above all that was ever allowed, and the dots of a former actor count
+//! as foreign.
 
 use super::identity::Identity;
 use super::region::RegionState;
@@ -46,13 +47,13 @@ pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {
         })
 }
 
-/// Whether a peer's clock or clear has one.
+/// Whether a peer's clock or clear names an unissued dot.
 pub(super) fn clock_names_unissued(state: &RegionState, peer: Known<'_>) -> bool {
     let has = |clock: &Clock| state.has_unissued(clock);
     has(peer.clock) || peer.clear.is_some_and(has)
 }
 
-/// Whether a peer's row does, or what the peer knew when it was asked first.
+/// Whether a peer's row, or its clock at the start of the sync, names an unissued dot.
 pub(super) fn peer_names_unissued(state: &RegionState, cell: &Cell, peer: Known<'_>) -> bool {
     cell.versions()
         .iter()

@@ -4,9 +4,10 @@
 //! owner (8 bytes) · number (8 bytes)  →  moment in ms (8 bytes) · delta
 //! ```
 //!
-//! A hint is stored in one submission with the rows that it changes here, and numbers are given in the order of
-//! submissions: whoever reads up to a number has read all before it. How many there are is known without reading. Over
-//! the limit no hint is written; the rows are, and giving back whole regions delivers them.
+//! A hint is stored in one submission with the rows that it changes here, and numbers are given in
+//! the order of submissions: a reader that has read up to a number has read all before it. How many
+//! there are is known without reading. Over the limit no hint is written; the rows are, and giving
+//! back whole regions delivers them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
@@ -172,7 +173,7 @@ impl Hints {
         odd.map_or(Ok(hints), Err)
     }
 
-    /// Lets go of hints that `owner` has, or that nobody will ever ask for.
+    /// Deletes hints that `owner` has received or will never need.
     pub fn forget(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
         let mut inner = self.inner.lock();
         let removed = numbers

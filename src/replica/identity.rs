@@ -1,18 +1,21 @@
 //! The actor that issues this node's dots, and its lease on them: the durable mark says how far it may count.
 //!
-//! Dots are never given twice. All regions count on their own, below one ceiling that is on disk, synced, before the
-//! first dot under it is given. After an unclean stop every region goes on above the ceiling of its former life, so
-//! that dots which were given but not stored are not given again; unused ones stay a gap, never marked as seen. How far
-//! above is chance: a disk that was set back knows nothing of the lives that began where it begins now, and whoever it asks
-//! may not have heard yet of a dot that is still on its way. Whoever names one that was skipped so knows such a life.
+//! Dots are never given twice. All regions count on their own, below one ceiling that is on disk,
+//! synced, before the first dot under it is given. After an unclean stop every region goes on above
+//! the ceiling of its former life, so that dots which were given but not stored are not given
+//! again; unused ones stay a gap, never marked as seen. How far above is random: a disk that was
+//! set back knows nothing of the lives that began where it begins now, and the peers that it asks
+//! may not have heard yet of a dot that is still on its way. A peer that names a skipped dot
+//! therefore knows of such a forgotten life.
 //!
-//! What may have lost something says so (see rule 6 (amnesia)). A directory whose mark does not fit (none beside rows,
-//! none where the cluster knows the node, another machine's fingerprint) gets a new actor, and the node is *amnesiac*:
-//! it counts in no quorum until it has caught up. So does one whose machine went down while not all was synced, though
-//! it keeps its actor: its rows may end too early. An actor of a former life is *unproven* until others were asked
-//! whether they know more of it; and whenever anybody names a dot of it that was not given here, it is *doubted*: its
-//! disk is behind, or it has a twin. An actor that is unproven or doubted gives no dots. A new one may be taken at any
-//! time.
+//! A node that may have lost data says so (see rule 6 (amnesia)). A directory whose mark does not
+//! fit (none beside rows, none where the cluster knows the node, another machine's fingerprint)
+//! gets a new actor, and the node is *amnesiac*: it counts in no quorum until it has caught up. So
+//! does one whose machine went down while not all was synced, though it keeps its actor: its rows
+//! may end too early. An actor of a former life is *unproven* until others were asked whether they
+//! know more of it; and whenever a peer or client names a dot of it that was not given here, it is
+//! *doubted*: its disk is behind, or it has a twin. An actor that is unproven or doubted gives no
+//! dots. A new one may be taken at any time.
 //!
 //! A node that stops in order writes a last row, then the mark that names it. So an end of the database that was lost
 //! while nobody looked (a damaged write-ahead log reads like one that a crash tore) is noticed at the next start.
@@ -62,12 +65,12 @@ struct Mark {
     synced: bool,
 }
 
-/// What an identity is taken up with.
+/// The facts at startup from which [`Identity::take_up`] decides.
 #[derive(Debug, Clone, Copy)]
 pub struct Circumstances {
     /// The actor id to take if there is none to go on with; random.
     pub fresh: ActorId,
-    /// The store holds anything: rows without a mark are somebody's past.
+    /// The store holds rows. Without a mark, they come from an unknown former life.
     pub has_rows: bool,
     /// The cluster knows this node from a former life.
     pub returning: bool,
@@ -78,7 +81,7 @@ pub struct Circumstances {
 /// One actor's time on this node.
 #[derive(Debug)]
 pub struct ActorLife {
-    /// Who gives dots.
+    /// The issuer of this node's dots.
     pub actor: ActorId,
     /// Counters go on after this, in every region.
     pub floor: u64,
@@ -92,7 +95,7 @@ pub struct ActorLife {
     doubted: AtomicBool,
 }
 
-/// Who gives dots.
+/// The issuer of this node's dots.
 pub struct Identity {
     store: Arc<dyn Store>,
     life: ArcSwap<ActorLife>,
@@ -176,27 +179,33 @@ impl Identity {
         self.continued
     }
 
-    /// Whether something may be missing here that was acknowledged, or somebody else may be giving this node's dots.
+    /// Whether acknowledged writes may be missing here, or a twin may be issuing this node's dots.
+    /// Such a node counts in no quorum until it has caught up and [`Identity::recovered`] was
+    /// called.
     pub fn is_amnesiac(&self) -> bool {
         self.amnesiac.load(Ordering::Acquire) || self.life().doubted.load(Ordering::Acquire)
     }
 
-    /// Whether nobody knows more of the actor than this node does.
+    /// Whether the actor is new, or enough peers have confirmed that they know no unissued dot of
+    /// it. Until then no dots are issued.
     pub fn is_proven(&self) -> bool {
         self.life().proven.load(Ordering::Acquire)
     }
 
-    /// Whether somebody has named a dot of the actor that it has not given.
+    /// Whether a peer or client has named a dot that the actor has not issued. From then on no dots
+    /// are issued until [`Identity::take_actor`].
     pub fn is_doubted(&self) -> bool {
         self.life().doubted.load(Ordering::Acquire)
     }
 
-    /// Enough others were asked, and none knows more of the actor.
+    /// Marks the actor as proven: enough peers were synced with and none knew more of it, or the
+    /// node has no peers.
     pub fn prove(&self) {
         self.life().proven.store(true, Ordering::Release);
     }
 
-    /// Somebody named a dot of `actor` that it has not given. Says whether that is news.
+    /// Records that an unissued dot of `actor` was named. Returns whether this newly puts the
+    /// current actor in doubt.
     pub(super) fn doubt(&self, actor: ActorId) -> bool {
         let life = self.life();
         life.actor == actor && !life.doubted.swap(true, Ordering::AcqRel)
@@ -237,8 +246,9 @@ impl Identity {
         }
     }
 
-    /// Gives dots as `fresh` from now on; whoever gave them before never does again. A node that was amnesiac or doubted is
-    /// amnesiac whatever is said here. Blocks on the disk.
+    /// Switches for good to the actor `fresh`, an unused random id; regions follow when they are
+    /// next locked. A node that was amnesiac or doubted ends up amnesiac regardless of `amnesiac`.
+    /// Blocks on the disk.
     pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.life.load_full();
@@ -264,7 +274,7 @@ impl Identity {
         Ok(())
     }
 
-    /// All that was acknowledged is here again. Blocks on the disk.
+    /// Ends amnesia, durably: all acknowledged writes are here again. Blocks on the disk.
     pub fn recovered(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();

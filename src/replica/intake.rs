@@ -1,9 +1,10 @@
-//! Whether changes are taken in: none when memory and store have parted ways, and fewer when the disk is nearly full.
+//! Which changes a replica accepts: none after a failed commit, and fewer when the disk is nearly
+//! full.
 //!
-//! A commit that failed leaves in memory what the store does not have, and may never have. From then on nothing that
-//! memory alone knows is told to anybody: point reads go to the store for rows that were on their way (see the cache of
-//! heads), a region whose clear was on its way is not read, and clocks, trees and counts answer nobody. Only opening the
-//! store again ends that.
+//! A commit that failed leaves in memory what the store does not have, and may never have. From
+//! then on nothing that memory alone knows is served: point reads go to the store for rows that
+//! were on their way (see the row cache), a region whose clear was on its way is not read, and
+//! clocks, trees and counts are withheld. Only opening the store again ends that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,9 +23,9 @@ pub enum Intake {
     /// All.
     #[default]
     All,
-    /// All for a moment still: others are to take over before anything is refused.
+    /// All changes for the time being, so that peers can take over before any is refused.
     Leaving,
-    /// What peers tell, so that this replica does not fall behind, and what only removes.
+    /// Removals, and peers' deltas so that this replica does not fall behind.
     Removals,
     /// None.
     Nothing,
@@ -69,7 +70,7 @@ impl IntakeGate {
         self.committer.last()
     }
 
-    /// Takes in only this from now on, `why` being what whoever is refused is told.
+    /// Accepts only `intake` from now on. `why` becomes the error text of refused changes.
     pub fn set(&self, intake: Intake, why: impl Into<String>) {
         let why = why.into();
         self.limit
@@ -86,7 +87,7 @@ impl IntakeGate {
         self.check_takes(Intake::All)
     }
 
-    /// Refuses when memory and store have parted ways, or the node has stopped.
+    /// Fails after a failed commit, or once the node has stopped.
     pub fn check_sound(&self) -> Result<(), Fault> {
         if self.retired.load(Ordering::Relaxed) {
             return Err(Fault::NoWrites("this node is stopping".into()));

@@ -113,11 +113,11 @@ pub struct Commit<S> {
     pub last: Dot,
     /// Wait for it with [`Committer::wait`].
     pub ticket: Ticket,
-    /// What telling the peers gave, if anybody was told.
+    /// The result of the `replicate` callback, if there was one.
     pub told: Option<S>,
     /// The command looked at what was there before it decided: versions that it did not see matter.
     pub conditional: bool,
-    /// It ended counters' runs: what they had added up to is known to this command only.
+    /// It ended counters' shares: what they had added up to is known to this command only.
     pub took_sums: bool,
 }
 
@@ -134,12 +134,12 @@ pub struct Applied {
 }
 
 impl Replica {
-    /// How the slots are cut.
+    /// The division of hash slots into partitions.
     pub fn partitions(&self) -> Partitions {
         self.partitions
     }
 
-    /// What takes changes to the store.
+    /// The group commit queue.
     pub fn committer(&self) -> &Committer {
         &self.committer
     }
@@ -226,17 +226,17 @@ impl Replica {
         region::row_hash(self.hash_seed, row, cell)
     }
 
-    /// So many entries of a stream go at a time where a trimming allows that.
+    /// Sets how many stream entries an approximate trim removes at a time.
     pub fn set_stream_block(&self, entries: u64) {
         self.row_cache.set_stream_block(entries);
     }
 
-    /// Who gives this node's dots.
+    /// The actor that issues this node's dots.
     pub fn actor(&self) -> ActorId {
         self.identity.actor()
     }
 
-    /// What seals contexts.
+    /// The key and cluster id that authenticate clients' contexts.
     pub fn sealer(&self) -> &Sealer {
         &self.sealer
     }
@@ -251,8 +251,9 @@ impl Replica {
         self.look(region, now, |view, _| read(view))
     }
 
-    /// The same for what may ask for places in a large collection. The first time its rows are counted, and others are let in
-    /// meanwhile; then `read` begins anew.
+    /// Like [`Replica::view`], for reads that may ask for ranks in a large collection. The first
+    /// such read counts the rows in turns, releasing the lock in between; `read` starts over in
+    /// each turn.
     pub fn view_in_turns<T>(
         &self,
         region: Region,
@@ -266,7 +267,7 @@ impl Replica {
         }
     }
 
-    /// One of those turns; says whether it was too short.
+    /// One turn of [`Replica::view_in_turns`]; also returns whether another is needed.
     fn turn<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> (T, bool) {
         self.look(region, now, |view, state| {
             let count_in_turns =
@@ -315,9 +316,10 @@ impl Replica {
         }
     }
 
-    /// Runs `change` over a draft of a region and commits what it changed. An error of its own drops the draft. `replicate`, if
-    /// there is anybody to tell, is called with the delta before the region's lock goes: so peers are told in the order of
-    /// changes. It also hears whether the change is conditional, and may hand the delta back for conflict resolution.
+    /// Runs `change` over a draft of a region and commits what it changed. An error of its own
+    /// drops the draft. `replicate`, if given, is called with the delta before the region's lock is
+    /// released: so peers are told in the order of changes. It also learns whether the change is
+    /// conditional, and may hand the delta back for conflict resolution.
     pub fn update<T, S, E: From<Fault>>(
         &self,
         region: Region,
@@ -478,7 +480,7 @@ impl Replica {
         }
     }
 
-    /// What has been seen of a region.
+    /// A copy of a region's clock.
     pub fn clock(&self, region: Region) -> Clock {
         self.regions
             .existing(region)
@@ -497,7 +499,7 @@ impl Replica {
         })
     }
 
-    /// What to wait for until the store has all that is known of a region here.
+    /// The ticket of a region's latest change.
     pub fn submitted(&self, region: Region) -> Ticket {
         self.regions
             .existing(region)
@@ -513,7 +515,7 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// When the keys of one region end, together.
+    /// The number and sum of a region's deadlines.
     pub fn ends(&self, region: Region) -> ExpirySum {
         self.regions
             .existing(region)
@@ -531,7 +533,8 @@ impl Replica {
         self.regions.knows(region)
     }
 
-    /// Waits while more is on its way to the store than may be: for whoever takes in work, before taking more.
+    /// Backpressure: waits while the commit queue is over its limit. Call it before accepting more
+    /// work.
     pub async fn keep_up(&self) {
         while self.is_behind() {
             // A failure is for the next change to say.
@@ -539,7 +542,7 @@ impl Replica {
         }
     }
 
-    /// Whether that has to be waited for.
+    /// Whether [`Replica::keep_up`] would wait.
     pub fn is_behind(&self) -> bool {
         self.committer.over_limit() && !self.committer.has_failed()
     }

@@ -32,11 +32,11 @@ const RECORDS_AT_ONCE: usize = 16;
 pub struct Options {
     /// How many databases there are for clients, 1 to 255.
     pub databases: u16,
-    /// How the slots are cut.
+    /// The division of hash slots into partitions.
     pub partitions: Partitions,
     /// Bytes for the row cache.
     pub cache_bytes: u64,
-    /// What seals contexts.
+    /// The key and cluster id that authenticate clients' contexts.
     pub sealer: Sealer,
     /// Keys the hashes of Merkle trees: the same on all nodes of a cluster.
     pub hash_seed: u64,

@@ -1,4 +1,5 @@
-//! The state of a region: what it knows (clock, clear), what of it is handed on to no one (counts, tree).
+//! The state of a region: its causal knowledge (clock, clear) and what is derived from its rows
+//! (counts, Merkle tree).
 //!
 //! Clocks, trees and locks are per database and partition, so that FLUSHDB is one small message per region and a
 //! database can have its own N. The price is a clock for each region in use.
@@ -38,14 +39,15 @@ pub struct RegionState {
     pub clear: Option<Clock>,
     /// Rows that the clear hides may still be stored; the ticket after which all of them can be found.
     pub hidden_until: Option<Ticket>,
-    /// Who gives dots here; not always known of what an earlier program stored.
+    /// The actor that issues dots here; `None` in a record of the old format.
     pub actor: Option<ActorId>,
     /// That actor's last counter here. It outlives the clock, which a stand-in forgets.
     pub counter: u64,
     /// That counter when something was last learned here that others did, see [`RegionState::has_learned_since`].
     pub learned: u64,
-    /// Runs that began at or before it are not extended (see rule 3 (counters)): a former life may have extended them
-    /// further than is stored here, or they were forgotten here, and others have those sums.
+    /// Counter shares that began at or before it are not extended (see rule 3 (counters)): a former
+    /// life may have extended them further than is stored here, or they were forgotten here, and
+    /// others have those sums.
     pub forgot: u64,
     /// Counters that this life of the node has left out, see [`ActorLife::skipped`].
     skipped: (u64, u64),
@@ -64,15 +66,15 @@ pub struct RegionState {
     pub under: u64,
     /// Rows of collections that the store may not have yet.
     pub pending: RefCell<PendingRows>,
-    /// What lies at the ends of some collections. Whoever reads from there adds to it.
+    /// The rows at the ends of some collections. Reads fill it.
     pub queue_ends: RefCell<QueueEndCache>,
-    /// Places in large collections. Made by whoever looks first, who only reads.
+    /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
     pub ranks: RefCell<Ranks>,
     /// Its last change: when that is stored, all is that is known here.
     pub last: Ticket,
     /// Head rows of keys that were ended by a clock: hidden rows may still be stored, or the clock is still kept.
     pub ended: BTreeSet<Bytes>,
-    /// Who it is being pulled from.
+    /// The pulls of this region that are under way.
     pub syncs_in_flight: SyncsInFlight,
 }
 
@@ -158,7 +160,7 @@ impl RegionState {
         self.learned = self.counter;
     }
 
-    /// Somebody else's doing has become known.
+    /// Records that a change by another actor has arrived.
     pub fn learn(&mut self) {
         self.learned = self.counter;
     }
@@ -176,25 +178,24 @@ impl RegionState {
         }
     }
 
-    /// Whether that may have happened since this node gave `dot`.
+    /// Whether another actor's change may have arrived since this node issued `dot`.
     pub fn has_learned_since(&self, dot: Dot) -> bool {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
-    /// The dot `counter` of whoever gives dots here.
+    /// The dot `counter` of this region's actor.
     pub fn dot(&self, counter: u64) -> Dot {
         Dot::new(self.actor.unwrap_or(ActorId(0)), counter)
     }
 
-    /// Whether `dot` is one of this node's that it has not given: somebody knows more of it than it does (see
-    /// rule 6 (amnesia)).
+    /// Whether `dot` belongs to this node's actor but was not issued here (see rule 6 (amnesia)).
     pub fn is_unissued(&self, dot: Dot) -> bool {
         let (first, last) = self.skipped;
         Some(dot.actor) == self.actor
             && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
     }
 
-    /// The same of any dot in `clock`.
+    /// Whether `clock` contains an unissued dot of this node's actor.
     pub fn has_unissued(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
             clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
@@ -235,7 +236,7 @@ impl RegionState {
         }
     }
 
-    /// What is left when the region is forgotten: who counts here and how far (see rule 4 (handoff)).
+    /// What is left when the region is forgotten: its actor and counter (see rule 4 (handoff)).
     pub fn forgotten(&self) -> RegionState {
         let incarnation = self.incarnation.wrapping_add(1);
         let (skipped, forgot) = (self.skipped, self.counter);

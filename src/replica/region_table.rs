@@ -11,7 +11,7 @@ use crate::base::id::{Db, Partition, Region};
 use crate::model::Fault;
 use crate::ring::partition::Partitions;
 
-/// What those are told who wait for a region that a script has held for too long.
+/// Returns the error text for a region's waiters if a script has held the region for too long.
 pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
 
 /// The state of every region, each behind its own lock.
@@ -87,7 +87,8 @@ impl RegionTable {
             .map(|_| self.lock(region))
     }
 
-    /// The same for what a client or a peer waits for: a script that holds the region is not waited for longer than that.
+    /// Like [`RegionTable::lock`], for requests of clients and peers: fails with [`Fault::Busy`]
+    /// once a script has held the region for too long.
     pub fn lock_soon(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
         let state = self.state(region);
         let busy = || self.busy.get().and_then(|busy| busy(region));
@@ -133,8 +134,8 @@ impl RegionTable {
     }
 }
 
-/// For how long a region may be held as a rule; by a script it may be for as long as that runs. Then others go on with what
-/// the thread that waits had to do.
+/// The longest that a region's lock is normally held; a script may hold it longer. After this wait,
+/// a thread hands its other tasks back to the runtime.
 const USUAL: Duration = Duration::from_millis(20);
 
 fn patiently(state: &Mutex<RegionState>) -> MutexGuard<'_, RegionState> {
@@ -143,7 +144,7 @@ fn patiently(state: &Mutex<RegionState>) -> MutexGuard<'_, RegionState> {
         .unwrap_or_else(|| tokio::task::block_in_place(|| state.lock()))
 }
 
-/// The same, unless there is something to say to whoever waits.
+/// Waits for the lock like [`patiently`], but gives up once `busy` returns an error text.
 fn patiently_unless(
     state: &Mutex<RegionState>,
     busy: impl Fn() -> Option<String>,

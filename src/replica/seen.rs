@@ -1,9 +1,11 @@
-//! What clearings hide of others' counters (see rule 3 (counters)).
+//! Other actors' counter sums that a range tombstone hides (see rule 3 (counters)).
 //!
-//! Whoever removes a counter notes the sums that others had reached, for shares that go on elsewhere at that moment. A collection
-//! of any size is ended by one version, without a look at its rows. So the replica that ends it keeps these sums to itself, in
-//! a row beside each element that is swept up, until all owners know of the end and nothing of theirs is unheard. By then it is
-//! known which shares went on: for those, and only those, it writes what a removal by itself would have left.
+//! A replica that removes a counter notes the sums that others had reached, for shares that go on
+//! elsewhere at that moment. A collection of any size is ended by one version, without a look at
+//! its rows. So the replica that ends it keeps these sums to itself, in a row beside each element
+//! that is swept up, until all owners know of the end and nothing of theirs is unheard. By then it
+//! is known which shares went on: for those, and only those, it writes what a removal by itself
+//! would have left.
 //!
 //! Where nobody else has counted nothing is kept.
 

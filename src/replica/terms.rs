@@ -1,6 +1,6 @@
-//! Terms: who coordinates each partition, as far as this replica has granted it or been told (see rule 7 (terms)). They
-//! never go back, not even over a restart: a replica that forgot a grant would acknowledge a deposed coordinator's
-//! writes.
+//! Terms: which node coordinates each partition, as far as this replica has granted it or been told
+//! (see rule 7 (terms)). They never go back, not even over a restart: a replica that forgot a grant
+//! would acknowledge a deposed coordinator's writes.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -64,9 +64,9 @@ impl TermTable {
             .unwrap_or(Term::NONE)
     }
 
-    /// Grants what is claimed, where no later term is known; answers what is known of those partitions then: a claim was
-    /// granted if it is among that. To be answered when the ticket is committed. Partitions that do not exist are left
-    /// out.
+    /// Grants each claim unless a later term is known. Returns the partitions' latest terms, which
+    /// include the granted claims, and a ticket to wait for before answering. Skips unknown
+    /// partitions.
     pub fn grant(
         &self,
         claims: &[(Partition, Term)],
@@ -85,7 +85,7 @@ impl TermTable {
         ))
     }
 
-    /// Takes note of a term that somebody uses; none if it is no later than what is known.
+    /// Records a term that a peer uses. Returns `None` if it is no later than the known one.
     pub fn adopt(&self, partition: Partition, term: Term) -> Result<Option<Ticket>, Fault> {
         if term <= self.latest(partition) {
             Ok(None)

@@ -56,7 +56,7 @@ fn new(actor: u64) -> (Arc<MemoryStore>, Replica) {
     (store.clone(), open(&store, actor))
 }
 
-/// The same in another life, after an end in order.
+/// Stops a replica cleanly and opens its store again.
 fn stop_and_start(store: &Arc<MemoryStore>, replica: &Replica, fresh: u64) -> Replica {
     replica.checkpoint().unwrap();
     replica.committer.commit_pending();

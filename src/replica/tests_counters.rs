@@ -1,5 +1,5 @@
-//! Counters in collections on replicas that lose messages, sync, restart, sweep and forget: an increment counts unless somebody
-//! who had seen it removed its field, or the whole key.
+//! Counters in collections on replicas that lose messages, sync, restart, sweep and forget: an
+//! increment counts unless a replica that had seen it removed its field, or the whole key.
 
 use super::collections::{World, sweep};
 use super::*;
@@ -90,7 +90,7 @@ impl Counters {
             None => run(replica, |draft| draft.remove(KEY)).unwrap(),
         };
         if there {
-            // Whoever has seen a share's sum has seen all that had been added by then.
+            // A replica that has seen a share's sum has seen all that had been added by then.
             let seen: BTreeMap<Dot, u64> = self
                 .counted
                 .iter()

@@ -1,4 +1,5 @@
-//! Who may give dots: proofs, doubts, new actors, and what a mark says of the life before.
+//! When an actor may issue dots: proofs, doubts, new actors, and what a mark says of the life
+//! before.
 
 use super::*;
 use crate::causality::RowAnswer;

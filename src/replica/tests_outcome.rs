@@ -243,7 +243,7 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
         .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().told.unwrap();
-    // In either order, and for those whom the attempt never reached.
+    // In either order, and for replicas that the attempt never reached.
     for first in [true, false] {
         let third = new(3).1;
         apply(&third, &set(&new(2).1, "k", "theirs"));

@@ -219,7 +219,7 @@ mod tests {
         )
     }
 
-    /// The same by trying everything: most taken, then least cost.
+    /// Solves the assignment by brute force: most jobs taken, then least cost.
     fn assign_naively(costs: &[Vec<Option<u32>>], used: u32) -> (u64, u64) {
         let Some((worker, rest)) = costs.split_first() else {
             return (0, 0);

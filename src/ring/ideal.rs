@@ -1,4 +1,4 @@
-//! Who should own how much: each node's share by weight, under what a partition's owners must look like.
+//! Ideal loads: each node's share by weight, within the constraints on a partition's owners.
 //!
 //! **Each partition.** It has r owners: N different nodes, or all that have weight when they are fewer. Zones share
 //! them as evenly as their sizes allow: there is a level ℓ such that a zone holds all of its nodes if it has no more

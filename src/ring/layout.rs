@@ -26,7 +26,7 @@ pub const MAX_MEMBERS: usize = 1000;
 
 /// First byte of an encoded layout.
 const FORMAT: u8 = 1;
-/// The same where databases have an N of their own: programs before this one know of none, and refuse it.
+/// First byte of a layout in which some databases have their own N.
 const WITH_OWN: u8 = 2;
 
 /// A member as a layout sees it. Members of weight 0 own nothing: they take requests and pass them on.
@@ -224,7 +224,7 @@ impl Layout {
             .collect()
     }
 
-    /// Who gets a region of `partition` by `next` that it has not.
+    /// The nodes that gain a region of `partition` in `next`.
     pub fn gainers(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
         self.kinds(next)
             .flat_map(|db| self.moves_in(of(db, partition), next).collect::<Vec<_>>())
@@ -362,7 +362,7 @@ impl Layout {
         next.partitions.iter().flat_map(of_partition).collect()
     }
 
-    /// Who replaces whom in a region.
+    /// Which node replaces which in a region.
     fn moves_in(
         &self,
         region: Region,

@@ -1,13 +1,15 @@
 //! The ring: where a key lives. Pure values: no I/O, no clock, no chance; the same input gives the same ring on every
 //! node and in every version, which is why golden vectors pin it.
 //!
-//! Read in this order: a key has a [`Slot`] and a [`Token`] ([`slot`]); a run of slots is a partition ([`partition`]);
-//! a [`Layout`] says who owns each partition ([`layout`]), and how many of them each database has ([`replicas`]); [`plan()`] computes the next layout from the last
-//! ([`mod@plan`], on `ideal` shares and a small `flow` solver); a [`Ring`] is a layout made ready for requests, with
-//! the preference list of each partition ([`preference`]); and [`replacements`] says who owns what when owners are gone for good.
+//! Read in this order: a key has a [`Slot`] and a [`Token`] ([`slot`]); a run of slots is a
+//! partition ([`partition`]); a [`Layout`] says which nodes own each partition ([`layout`]), and
+//! how many of them each database has ([`replicas`]); [`plan()`] computes the next layout from the
+//! last ([`mod@plan`], on `ideal` shares and a small `flow` solver); a [`Ring`] is a layout made
+//! ready for requests, with the preference list of each partition ([`preference`]); and
+//! [`replacements`] picks new owners when the old ones are gone for good.
 //!
-//! Deliberately absent: who is alive (callers pass a closure), how far a change of layout has come (cluster), and how
-//! data moves (replication).
+//! Deliberately absent: which nodes are alive (callers pass a closure), how far a change of layout
+//! has come (cluster), and how data moves (replication).
 
 mod flow;
 mod ideal;

@@ -65,8 +65,8 @@ pub fn plan(
     let ideal = Ideal::new(&members, partitions, replicas.most());
     let before = Before(previous.filter(|layout| layout.partitions() == partitions));
     let chosen = choose(&ideal, partitions, before);
-    // Where databases have an N of their own the order says who owns what. If only N changes, it stays as far as it was: so
-    // nothing moves of a database whose N stays.
+    // Where databases have an N of their own the order says which node owns which region. If only N
+    // changes, it stays as far as it was: so nothing moves of a database whose N stays.
     let stays =
         !replicas.own().is_empty() && previous.is_some_and(|layout| layout.members == members);
     let owners = order(&ideal, partitions, chosen, before, stays);
@@ -129,7 +129,8 @@ fn drains_by_weight(
     dealer.drains(places, shares.collect())
 }
 
-/// Puts the owners of each partition in order, position by position; if it `stays`, whoever had a position keeps it.
+/// Puts the owners of each partition in order, position by position; if it `stays`, a node that had
+/// a position keeps it.
 fn order(
     ideal: &Ideal,
     partitions: Partitions,
@@ -244,8 +245,9 @@ fn drains_by_pair(
     names.zip(drains.into_iter().flatten()).collect()
 }
 
-/// Partitions by hash, otherwise for each version: who comes first keeps its owners, and in ring order the same
-/// runs of partitions would change hands together, time after time, until a few nodes share most of what they have.
+/// Partitions ordered by a hash that differs for each version: a partition that comes first keeps
+/// its owners, and in ring order the same runs of partitions would change hands together, time
+/// after time, until a few nodes share most of what they have.
 fn shuffled(partitions: Partitions, version: u64) -> Vec<Partition> {
     sorted(partitions.iter(), |partition| {
         xxh3_64_with_seed(&partition.0.to_be_bytes(), version)
@@ -257,7 +259,7 @@ fn zone_affinity(partition: Partition, zone: &Zone) -> u64 {
     affinity(partition, zone.name.as_bytes(), zone.share)
 }
 
-/// The same for nodes.
+/// The order in which `partition` tries nodes: a hash, lower for nodes that should own more.
 fn node_affinity(partition: Partition, node: NodeId, share: Share) -> u64 {
     affinity(partition, &node.0.to_be_bytes(), share)
 }
@@ -281,8 +283,8 @@ impl Before<'_> {
         self.0.map_or(0, Layout::version)
     }
 
-    /// Whether `node` was an owner that is worth keeping, of which there are to be `count`: where some databases had more than
-    /// others, those who are first in the list have more of the data.
+    /// Whether `node` was an owner that is worth keeping, of which there are to be `count`: where
+    /// some databases had more than others, the first nodes in the list have more of the data.
     fn owned(self, partition: Partition, node: NodeId, count: u64) -> bool {
         let owners = self.owners(partition);
         let alike = self
@@ -375,7 +377,7 @@ impl Dealer {
             .pipe(at, remainder, share.ceil() - share.floor(), 0);
     }
 
-    /// Deals as cheaply as possible; returns who got what.
+    /// Deals as cheaply as possible; returns each partition's owners.
     fn deal(mut self, partitions: Partitions) -> Owners {
         self.net.fill(self.source, self.sink);
         let mut owners = vec![Vec::new(); partitions.count().into()];

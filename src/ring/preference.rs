@@ -119,7 +119,7 @@ impl Ring {
             .min(self.owners(region.partition).len())
     }
 
-    /// Everyone who owns a region of `partition`, coordinator first.
+    /// Every node that owns a region of `partition`, coordinator first.
     pub fn owners(&self, partition: Partition) -> &[NodeId] {
         self.layout.owners(partition)
     }
@@ -129,7 +129,8 @@ impl Ring {
         self.first_of(region, self.owners(region.partition), false)
     }
 
-    /// Of those who own its partition on the other side of a change, the ones that own a region there.
+    /// Of the nodes that own its partition on the other side of a change, the ones that own a
+    /// region there.
     pub fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_of(region, others, true)
     }
@@ -138,14 +139,15 @@ impl Ring {
         owners.get(..self.replicas(region, other)).unwrap_or(owners)
     }
 
-    /// The stand-ins of a region, in order. Whoever owns other regions of its partition comes first.
+    /// The stand-ins of a region, in order. A node that owns other regions of its partition comes
+    /// first.
     pub fn stand_ins_of(&self, region: Region) -> &[NodeId] {
         self.preference(region.partition)
             .get(self.owner_count(region)..)
             .unwrap_or(&[])
     }
 
-    /// Those who own nothing of `partition`, in the order in which they stand in.
+    /// The members that own nothing of `partition`, in the order in which they stand in.
     pub fn stand_ins(&self, partition: Partition) -> &[NodeId] {
         self.preference(partition)
             .get(self.owners(partition).len()..)
@@ -175,8 +177,8 @@ impl Ring {
             .map(|(_, role)| role)
     }
 
-    /// Who coordinates `partition` while those are live whom `is_live` names: the first live owner, or else the first
-    /// live stand-in.
+    /// The coordinator of `partition` according to `is_live`: the first live owner, or else the
+    /// first live stand-in.
     pub fn first_live(
         &self,
         partition: Partition,

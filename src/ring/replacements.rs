@@ -1,16 +1,17 @@
 //! Replacement owners.
 //!
-//! Who gets the places of owners that are gone for good before their layout came into force.
+//! Picks the nodes that replace owners which were gone for good before their layout came into
+//! force.
 //!
-//! As long as one owner of every region is left, nobody has to: the next plan fills the gaps. Where none is, there is nobody
-//! to hand a region over to, so those take the places who would stand in for them.
+//! While every region has an owner left, none are needed: the next plan fills the gaps. A region
+//! without one cannot be handed over, so its stand-ins become its owners.
 
 use super::layout::Layout;
 use super::preference::preference_lists;
 use crate::base::id::NodeId;
 
 impl Layout {
-    /// Whether some region has no owner among those who are left.
+    /// Whether some region has no owner among the remaining nodes.
     pub fn has_orphans(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
         let least = usize::from(self.replicas.least());
         self.owners
@@ -18,8 +19,9 @@ impl Layout {
             .any(|owners| !owners.iter().take(least).any(|owner| is_left(*owner)))
     }
 
-    /// This layout with other owners where regions have none left: members that are, in the order in which they would stand
-    /// in, then whoever was to own it. None if nobody is left who may own anything.
+    /// This layout with other owners where regions have none left: remaining members, in the order
+    /// in which they would stand in, then the nodes that were to own it. None if no remaining node
+    /// may own anything.
     pub fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
         if !self
@@ -51,7 +53,7 @@ impl Layout {
         })
     }
 
-    /// This layout once more, as what follows it instead of `next`.
+    /// A copy of this layout, to succeed it in place of `next`.
     pub fn instead_of(&self, next: &Layout) -> Layout {
         Layout {
             version: next.version,

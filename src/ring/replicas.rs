@@ -79,7 +79,7 @@ impl Replicas {
         };
     }
 
-    /// Those that databases have for themselves, as text: `5=2,7=1`.
+    /// The databases with their own N, as text: `5=2,7=1`.
     pub fn own_text(&self) -> String {
         let own: Vec<String> = self
             .own

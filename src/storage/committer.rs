@@ -6,16 +6,18 @@
 //! submit ──┘            (one at a time)        └─ committed, synced
 //! ```
 //!
-//! Callers hand in changes and get a ticket; somebody takes all that is queued, writes it as one batch and publishes how
-//! far it came. While it writes, the next batch gathers, so batches grow with load by themselves. Order of submission is
-//! order of commit, and a submission is never split: that is what makes a caller's order (rows before the cursor that
-//! claims them) hold on disk.
+//! Callers hand in changes and get a ticket; a leader takes all that is queued, writes it as one
+//! batch and publishes how far it came. While it writes, the next batch gathers, so batches grow
+//! with load by themselves. Order of submission is order of commit, and a submission is never
+//! split: that is what makes a caller's order (rows before the cursor that claims them) hold on
+//! disk.
 //!
-//! Who that somebody is: a thread in [`Committer::run`], or, with [`Committer::let_waiters_lead`], the first of those who
-//! wait and find nobody at it. They let those go first who are ready to run and may submit as well, then one of them
-//! leads: it commits for all, and again for those who came meanwhile and found it at work. That spares a hop to another
-//! thread and back. The thread still commits where it may take long (a sync in every batch, no room in the store, a
-//! megabyte), and what nobody has waited for in a tick.
+//! The leader is the thread in [`Committer::run`] or, with [`Committer::let_waiters_lead`], the
+//! first waiter that finds no commit in progress. Waiters first yield to runnable tasks, which may
+//! submit as well. Then one commits for all, and again for those that arrived meanwhile. That
+//! spares a hop to another thread and back. The thread still commits batches that may take long (a
+//! sync in every batch, no room in the store, a megabyte), and submissions that had no waiter for a
+//! tick.
 //!
 //! A failed write is final: what was in that batch is unknown, everything later fails at once, and only reopening the
 //! store (and a new committer) ends it. Deliberately absent: retrying, and any opinion on what the changes mean.
@@ -45,20 +47,21 @@ const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 /// How often [`Committer::run_sync`] syncs under [`SyncPolicy::EverySec`].
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a submission may wait for somebody who waits for it, where those commit.
+/// How long a submission may go without a waiter to lead its commit before the thread takes it.
 const TICK: Duration = Duration::from_millis(5);
 
 /// Ticks without a submission after which the thread in [`Committer::run`] sleeps until it is rung for.
 const IDLE_TICKS: u32 = 40;
 
-/// Batches that one who waits commits for others before the thread has to go on.
+/// Batches that a waiter commits for others before the thread takes over.
 const LED_BATCHES: u32 = 3;
 
-/// Notes that a checkpoint drops in one go. A busy minute leaves a million: in one batch they would hold up everybody for
-/// as long as it takes to write them.
+/// Notes that a checkpoint drops in one go. A busy minute leaves a million: in one batch they would
+/// hold up all writers for as long as it takes to write them.
 const DROPPED_AT_ONCE: u64 = 1000;
 
-/// Bytes that one who waits commits at most: copying, checking and writing more would hold up those whom its thread serves.
+/// Bytes that a waiter commits at most: copying, checking and writing more would hold up the
+/// connections that its thread serves.
 const LED_BYTES: usize = 1024 * 1024;
 
 /// When what was committed is made to survive the machine: Redis' `appendfsync`.
@@ -88,7 +91,7 @@ pub struct Totals {
     pub syncs: u64,
 }
 
-/// See the module. Cheap to clone; all clones are one.
+/// The group commit queue in front of a store. Cheap to clone; all clones share one queue.
 #[derive(Clone)]
 pub struct Committer(Arc<Inner>);
 
@@ -104,7 +107,7 @@ struct Inner {
     committed: Waiters,
     synced: Waiters,
     policy: AtomicU8,
-    /// Who waits commits: see the module.
+    /// Whether waiters lead commits: see the module.
     leads: AtomicBool,
     pending_bytes: AtomicUsize,
     limit_bytes: AtomicUsize,
@@ -127,7 +130,7 @@ struct Queue {
     /// The first batch whose notes are kept once the queue is written.
     first_batch: u64,
     sleeping: bool,
-    /// The thread in `run` is to commit what is queued without waiting for anybody to do it.
+    /// The thread in `run` is to commit what is queued without waiting for a leader.
     urgent: bool,
     stopping: bool,
     waker: Option<Waker>,
@@ -232,8 +235,8 @@ impl Committer {
         self.wait_for(&self.0.committed, ticket).await
     }
 
-    /// Waits until `ticket` survives the machine. Under [`SyncPolicy::No`] that is when somebody calls
-    /// [`sync`](Self::sync).
+    /// Waits until `ticket` survives the machine. Under [`SyncPolicy::No`] that is at the next call
+    /// of [`sync`](Self::sync).
     pub async fn wait_synced(&self, ticket: Ticket) -> Result<(), StoreError> {
         self.wait_for(&self.0.synced, ticket).await
     }
@@ -252,7 +255,8 @@ impl Committer {
         .await
     }
 
-    /// Writes all that is queued as one batch and wakes who waits for it. Returns how many changes were taken.
+    /// Writes all that is queued as one batch and wakes its waiters. Returns how many changes were
+    /// taken.
     pub fn commit_pending(&self) -> usize {
         let one_at_a_time = self.0.writing.lock();
         self.0.commit_queued(&one_at_a_time)
@@ -272,9 +276,9 @@ impl Committer {
                 return;
             }
         }
-        // Not before one who leads is through with what it took.
+        // This also waits for a leader to finish the batch that it took.
         self.commit_pending();
-        // A failure is kept and answers whoever asks.
+        // A failure is recorded, and later calls return it.
         let _ = self.sync();
     }
 
@@ -304,12 +308,13 @@ impl Committer {
         self.0.failure.get().cloned()
     }
 
-    /// Whether there is one: cheap enough for the way of every read.
+    /// Whether a failure has ended all commits. Cheap enough for every read.
     pub fn has_failed(&self) -> bool {
         self.0.failure.get().is_some()
     }
 
-    /// Ends all commits from outside, as if a write had failed: for whoever sees that one never ends.
+    /// Ends all commits from outside, as if a write had failed: for a caller that sees a write
+    /// hang.
     pub fn halt(&self, why: &str) {
         self.0.fail(StoreError::Failed(why.into()));
     }
@@ -347,7 +352,7 @@ impl Committer {
         self.0.ring();
     }
 
-    /// Lets those who wait commit: see the module. Needs the thread in [`run`](Self::run) all the same.
+    /// Lets waiters commit: see the module. Needs the thread in [`run`](Self::run) all the same.
     pub fn let_waiters_lead(&self) {
         self.0.leads.store(true, Ordering::Relaxed);
     }
@@ -415,7 +420,7 @@ impl Committer {
             }
             waiting.registered = Some(context.waker().clone());
         }
-        // After registering: a failure is set before everybody is woken.
+        // After registering: a failure is set before the waiters are woken.
         match self.failed() {
             Some(error) => Poll::Ready(Err(error)),
             None => Poll::Pending,
@@ -423,7 +428,7 @@ impl Committer {
     }
 }
 
-/// How far somebody is with waiting.
+/// The progress of one waiter.
 #[derive(Default)]
 struct Waiting {
     /// Tasks that are ready to run submit what they have: of 50 connections four or five then share a commit.
@@ -440,12 +445,13 @@ impl Inner {
         }
     }
 
-    /// Whether a commit may be done by whoever waits for it: where it is one write into a file, and no sync.
+    /// Whether a commit may be done by its waiter: where it is one write into a file, and no sync.
     fn waiters_lead(&self) -> bool {
         self.leads.load(Ordering::Relaxed) && self.policy() != SyncPolicy::Always
     }
 
-    /// Commits all that is queued, unless somebody else is doing so: then that one will see what is queued now.
+    /// Commits all that is queued, unless another leader is doing so: then that one will see what
+    /// is queued now.
     fn lead_group_commit(&self) {
         for _ in 0..LED_BATCHES {
             if !self.store.is_ready() || self.pending_bytes.load(Ordering::Relaxed) > LED_BYTES {
@@ -456,7 +462,8 @@ impl Inner {
             };
             self.commit_queued(&one_at_a_time);
             drop(one_at_a_time);
-            // After unlocking: whoever submitted before it, and found it locked, has left it to us.
+            // Checked after unlocking: a waiter that found the lock held has left its submission to
+            // us.
             if self.queue.lock().is_empty() {
                 return;
             }
@@ -553,7 +560,8 @@ impl Inner {
         !queue.is_empty()
     }
 
-    /// Whether nobody who waits will commit what is queued, or has done so in a tick: the last one was `seen` before it.
+    /// Whether no waiter will commit what is queued, or has done so in a tick: the last one was
+    /// `seen` before it.
     fn is_for_the_thread(&self, queue: &mut Queue, seen: u64) -> bool {
         !self.waiters_lead() || queue.urgent || queue.taken < seen
     }
@@ -632,7 +640,7 @@ impl Queue {
     }
 }
 
-/// A panic while a batch is written leaves it unknown: whoever waits must hear of it.
+/// A panic while a batch is written leaves it unknown: its waiters must hear of it.
 struct FailOnPanic<'a>(&'a Inner);
 
 impl Drop for FailOnPanic<'_> {

@@ -40,19 +40,19 @@ use super::{
     StoreUsage, Visitor,
 };
 
-/// How often somebody looks whether tables need merging.
+/// How often the merge thread checks whether tables need merging.
 const MERGE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A store of which no segment was full for so long is idle.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// With fewer removed rows than this in memory nobody minds what they take.
+/// Fewer removed rows than this take too little memory to matter.
 const MANY_REMOVED: usize = 10_000;
 
-/// How often the carrier looks whether merging has caught up.
+/// How often the flush thread checks whether merging has caught up.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// A [`Store`] in a data directory, with its flush and merge threads.
 pub struct DiskStore {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -61,7 +61,7 @@ pub struct DiskStore {
     dir: DataDir,
 }
 
-/// What the carrier and everybody else have in common.
+/// State shared by the store and its background threads.
 struct Shared {
     path: PathBuf,
     tables: Tables,
@@ -208,7 +208,7 @@ impl Store for DiskStore {
     }
 
     fn is_ready(&self) -> bool {
-        // Whoever appends now is not slow either, or it waits for room itself.
+        // A thread that is appending now is either quick or itself waiting for room.
         self.shared
             .wal
             .try_writer()
@@ -357,7 +357,7 @@ impl Shared {
         }
     }
 
-    /// The same from the end.
+    /// Like `merged`, in descending order.
     fn merged_back(
         &self,
         space: Space,
@@ -488,7 +488,7 @@ impl Shared {
         });
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
-            // A failure is kept and answers whoever writes.
+            // A failure is recorded, and the next write returns it.
             let _ = self.seal(&mut writer);
         }
     }
@@ -510,7 +510,7 @@ impl Shared {
         };
         let mut writer = self.wal.writer();
         if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
-            // A failure is kept and answers whoever writes.
+            // A failure is recorded, and the next write returns it.
             let _ = self.seal(&mut writer);
         }
     }

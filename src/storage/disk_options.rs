@@ -2,7 +2,7 @@
 
 pub(super) const MIB: u64 = 1024 * 1024;
 
-/// What an operator may choose.
+/// Sizes and compression of the store on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskOptions {
     /// Block cache, in bytes.

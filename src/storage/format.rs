@@ -1,4 +1,4 @@
-//! The data directory: whose it is, which format it has, who holds it, and the mark beside the database.
+//! The data directory: its format, its lock, its fingerprint, and the durable mark.
 //!
 //! ```text
 //! FORMAT      text: magic, format version, which program made it, checksum
@@ -46,8 +46,8 @@ const ROWS: &str = "rows";
 const WAL: &str = "journal";
 /// Where backups lie, if the directory has any.
 pub const BACKUPS: &str = "backups";
-/// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted: with any of these it is
-/// damaged, or somebody else's who uses the same names.
+/// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted:
+/// with any of these it is damaged, or belongs to another program that uses the same names.
 const MADE_LATER: [&str; 3] = [ROWS, WAL, MARK];
 
 /// Where Redis saves its data.
@@ -207,7 +207,7 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Whether nothing was in it.
+    /// Whether the directory is being created.
     pub fn is_fresh(&self) -> bool {
         self.fresh
     }
@@ -230,7 +230,7 @@ impl DataDir {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }

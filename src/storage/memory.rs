@@ -15,10 +15,10 @@ use super::{
     Batch, Change, Durability, Fingerprint, Space, Store, StoreError, StoreUsage, Visitor,
 };
 
-/// See the module.
+/// A [`Store`] in memory into which tests can inject disk faults.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
-    /// Shared with whoever visits them, whatever is written meanwhile.
+    /// Copied on write, so that a reader keeps its snapshot.
     rows: RwLock<Arc<Rows>>,
     disk: Mutex<Disk>,
     faults: RwLock<Faults>,
@@ -54,7 +54,7 @@ struct Faults {
 }
 
 impl MemoryStore {
-    /// An empty one.
+    /// An empty store.
     pub fn new() -> Self {
         Self::default()
     }
@@ -136,7 +136,7 @@ impl MemoryStore {
         });
     }
 
-    /// Another machine's, from now on.
+    /// Changes the fingerprint, as if the disk had moved to another machine.
     pub fn set_fingerprint(&self, fingerprint: Fingerprint) {
         self.disk.lock().fingerprint = fingerprint.0;
     }

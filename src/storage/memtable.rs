@@ -33,7 +33,7 @@ pub(super) use rows::{Rows, RowsBack};
 /// Most leaves of a group.
 const GROUP_LEAVES: usize = 128;
 
-/// Rows of which memory is asked for at once.
+/// Rows that are prefetched together.
 const AT_ONCE: usize = 16;
 
 /// A row set or removed: key and value behind each other, as in the write-ahead log.
@@ -44,7 +44,7 @@ pub(super) struct Row {
     removed: bool,
 }
 
-/// See the module.
+/// The rows of one write-ahead log segment, sorted by space and key.
 #[derive(Debug, Default)]
 pub(super) struct Memtable {
     spaces: [Index; Space::ALL.len()],
@@ -100,8 +100,8 @@ impl Memtable {
         }
     }
 
-    /// Sets or removes rows, in order. Before the first is put, all that they lie beside is looked at: memory answers many
-    /// who ask at once nearly as fast as one, and a row alone would wait for it three times over.
+    /// Sets or removes rows, in order. Prefetches the neighbours of all rows first: parallel memory
+    /// loads cost little more than one, and each row alone would wait for three in sequence.
     pub fn put_all(&mut self, rows: impl IntoIterator<Item = (Space, Row)>) {
         let mut rows = rows.into_iter();
         loop {

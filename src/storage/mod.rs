@@ -223,7 +223,7 @@ pub trait Store: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// The same from the end: descending, the last `limit` of them.
+    /// The last `limit` rows of `[from, to)`, descending.
     fn range_back(
         &self,
         space: Space,
@@ -241,7 +241,7 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// The same from the end: descending.
+    /// Like `scroll`, in descending order.
     fn scroll_back(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
         match self.range_back(space, from, to, usize::MAX) {
             Ok(rows) => Box::new(rows.into_iter().map(Ok)),

@@ -11,7 +11,7 @@ const LARGEST: u64 = 64 << 20;
 /// Below this, a file costs more than what is in it.
 const SMALLEST: u64 = 256 << 10;
 
-/// A disk, as it is now.
+/// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
     /// Bytes that this process may still write.
@@ -21,7 +21,7 @@ pub struct Room {
 }
 
 impl Room {
-    /// Of the disk on which `path` lies, or will lie once it is made.
+    /// Measures the disk that holds `path`, or will once it is created.
     pub fn at(path: &Path) -> io::Result<Room> {
         let there = path
             .ancestors()

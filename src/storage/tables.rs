@@ -55,7 +55,7 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// Unmerged tables of a tree from which on they are merged.
 const UNMERGED: u8 = 8;
 
-/// See the module.
+/// The sorted tables of all spaces, in one fjall database.
 pub(super) struct Tables {
     db: Database,
     /// Of each space the tree that it always has.
@@ -64,7 +64,7 @@ pub(super) struct Tables {
     seconds: [OnceLock<Keyspace>; Space::ALL.len()],
     /// Which rows lie in which. Held while a tree is chosen and asked, so that no row is looked for where it was.
     cuts: RwLock<Arc<Cuts>>,
-    /// Held by who writes tables: a move takes the rows as they are.
+    /// Held while tables are written: a move takes the rows as they are.
     writing: Mutex<()>,
     /// Set when a move has failed: the disk may say already what `cuts` does not, so that nothing goes into tables before the
     /// store has been opened again.
@@ -151,7 +151,8 @@ impl Tables {
             })
     }
 
-    /// Takes in all rows of a memtable, durably: first those, then the marker that says so. Twice is as good as once.
+    /// Takes in all rows of a memtable, durably: first those, then the marker that says so.
+    /// Idempotent.
     pub fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
         let _alone = self.writing.lock();
         if self.adrift.load(Ordering::Relaxed) {
@@ -269,7 +270,7 @@ impl Tables {
         room.part().min(most).max(least)
     }
 
-    /// Its part of the usage.
+    /// The tables' part of the store's usage.
     pub fn usage(&self, room: Room) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
         StoreUsage {

@@ -19,7 +19,7 @@ pub const BRANCHES: usize = 32;
 /// Leaves under one branch.
 pub const LEAVES_PER_BRANCH: usize = LEAVES / BRANCHES;
 
-/// See the module.
+/// The Merkle tree of one region. It allocates nothing until the first row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HashTree(Option<Box<Levels>>);
 
@@ -52,7 +52,7 @@ impl HashTree {
         levels.root ^= hash;
     }
 
-    /// Reads of what [`toggle`](Self::toggle) changes.
+    /// Prefetches the hashes that [`toggle`](Self::toggle) changes.
     pub fn touch(&self, leaf: usize) -> u128 {
         let (branch, leaf) = (
             leaf / LEAVES_PER_BRANCH % BRANCHES,

@@ -1,4 +1,4 @@
-//! Those who wait for a number to be reached: a runtime-agnostic list of wakers.
+//! Tasks that wait for a number to be reached: a runtime-agnostic list of wakers.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,7 +7,7 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 
-/// A number that only grows, and the wakers of those who wait for it.
+/// A number that only grows, and the wakers of the tasks that wait for it.
 ///
 /// An entry outlives a waiter that gave up; it goes, with one idle wake-up, when its number is reached.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// How far it is.
+    /// The number reached so far.
     pub fn reached(&self) -> u64 {
         self.reached.load(Ordering::Acquire)
     }
@@ -42,12 +42,12 @@ impl Waiters {
         self.wake_until(number);
     }
 
-    /// Wakes everybody, since what they wait for will not come.
+    /// Wakes all waiters, since what they wait for will not come.
     pub fn wake_all(&self) {
         self.wake_until(u64::MAX);
     }
 
-    /// Wakes outside of the lock, in portions, so that waiters who run at once do not meet it.
+    /// Wakes outside of the lock, in portions, so that waiters that run at once do not meet it.
     fn wake_until(&self, number: u64) {
         let mut due: smallvec::SmallVec<[Waker; 32]> = smallvec::SmallVec::new();
         loop {

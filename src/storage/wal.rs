@@ -1,9 +1,10 @@
 //! The write-ahead log (WAL): what was written, in order, in segments on disk, until tables have it.
 //! Its directory and its metrics are called `journal`.
 //!
-//! A batch is one frame and one `write(2)`, so it survives the end of the process when [`Wal::append`] returns; a
-//! [`Wal::sync`] makes it survive the machine, beside appends that go on meanwhile. A segment is made, synced and
-//! entered in its directory before the first frame goes into it, by whoever has time for that ([`Wal::prepare`]).
+//! A batch is one frame and one `write(2)`, so it survives the end of the process when
+//! [`Wal::append`] returns; a [`Wal::sync`] makes it survive the machine, beside appends that go on
+//! meanwhile. A segment is made, synced and entered in its directory before the first frame goes
+//! into it, ahead of time if possible ([`Wal::prepare`]).
 //!
 //! Reading back ([`recover`]) tells three things apart:
 //!
@@ -52,19 +53,19 @@ pub(super) struct Marker {
     pub sequence: u64,
 }
 
-/// See the module.
+/// An open write-ahead log.
 pub(super) struct Wal {
     dir: PathBuf,
     boot: u128,
     writer: Mutex<Writer>,
-    /// Held while files are synced: who syncs second covers what the first took.
+    /// Held while files are synced: a second sync must wait for the files that the first one took.
     syncing: Mutex<()>,
     synced: AtomicU64,
-    /// The writer's length, for those who must not wait for an append.
+    /// The writer's length, for readers that must not wait for an append.
     len: AtomicU64,
 }
 
-/// What one appender at a time has.
+/// The state behind the append lock.
 pub(super) struct Writer {
     segment: Segment,
     len: u64,
@@ -124,12 +125,12 @@ impl Wal {
         self.len.load(Ordering::Relaxed)
     }
 
-    /// The right to append.
+    /// Takes the append lock.
     pub fn writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock()
     }
 
-    /// The right to append, if nobody has it.
+    /// Takes the append lock if it is free.
     pub fn try_writer(&self) -> Option<MutexGuard<'_, Writer>> {
         self.writer.try_lock()
     }
@@ -280,7 +281,7 @@ pub(super) struct Recovered {
 }
 
 impl Recovered {
-    /// Nothing: a new write-ahead log's.
+    /// The empty result for a new write-ahead log.
     pub fn none() -> Recovered {
         Recovered {
             sealed: Vec::new(),
@@ -404,7 +405,7 @@ fn find_segments(
         let raw = Bytes::from(fs::read(&path).map_err(OpenError::io(&path))?);
         match Header::read(&raw) {
             Ok(header) if header.number == number => segments.push(Found { path, header, raw }),
-            // Whoever made it was interrupted: a segment is synced before a frame goes into it.
+            // Its creation was interrupted: a segment is synced before a frame goes into it.
             Err(_) if raw.len() <= HEADER_BYTES => recovered.obsolete.push(path),
             _ => {
                 return Err(damaged(

@@ -120,7 +120,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
     ghost.judge(&converge(&machines, KEYS)?)
 }
 
-/// A delta arrives; whoever doubts itself because of it comes back first, and then takes it.
+/// A delta arrives; a machine that doubts itself because of it comes back first, and then takes it.
 fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outcome {
     let done = machines[to].apply(told).map(drop);
     let doubted = machines[to].replica.is_doubted();

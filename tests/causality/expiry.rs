@@ -547,7 +547,7 @@ fn what_is_written_once_a_deadline_is_seen_as_passed_is_not_hidden_by_it() {
             now > 100,
             "as Redis: a key lives to the end of its millisecond"
         );
-        // The same deadline, set elsewhere at the same time, must let it be.
+        // An equal deadline, set elsewhere at the same time, must let it be.
         assert_eq!(deadline.hides(written, 1000), !has_passed);
     }
 }

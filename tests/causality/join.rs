@@ -20,7 +20,7 @@ const STAND_IN: usize = 3;
 enum Order {
     /// Read before the comparison, joined after every differing row.
     Right,
-    /// The same, but each row is answered with the clock of that time: also right.
+    /// Like `Right`, but each row is answered with the clock of that time: also right.
     RowsWithLiveClock,
     /// Wrong: read when the rows have been merged.
     ReadAfterRows,

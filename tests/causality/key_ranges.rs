@@ -20,7 +20,7 @@ const PAGE: usize = 128 << 10;
 
 const KEYS: [&[u8]; 2] = [b"a", b"b"];
 
-/// Every version that was made, with its row, and those that somebody replaced or removed.
+/// Every version that was made, with its row, and those that a command replaced or removed.
 #[derive(Default)]
 struct Ghost {
     made: BTreeMap<Dot, Bytes>,

@@ -189,7 +189,7 @@ fn heard<'a>(deltas: impl IntoIterator<Item = &'a Delta>) -> Replica {
     replica
 }
 
-/// The same, but it sweeps hidden rows later.
+/// Like [`heard`], but the replica sweeps hidden rows later.
 fn heard_lazily<'a>(deltas: impl IntoIterator<Item = &'a Delta>) -> Replica {
     let mut replica = Replica {
         sweeping: Sweeping::Later,

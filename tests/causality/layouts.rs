@@ -1,6 +1,7 @@
-//! Changes of layout as members go through them ([`redynamo::cluster::change`]): every node has its own copy of what is
-//! known, copies merge in any order, and writes and reads take their time while owners change. What was acknowledged must
-//! be read by whoever asks afterwards, whatever layout it goes by; and every change ends.
+//! Changes of layout as members go through them ([`redynamo::cluster::change`]): every node has its
+//! own copy of what is known, copies merge in any order, and writes and reads take their time while
+//! owners change. What was acknowledged must be read by any node that asks afterwards, whatever
+//! layout it goes by; and every change ends.
 
 use std::collections::BTreeSet;
 
@@ -25,9 +26,9 @@ enum Rule {
     PullsNothing,
     /// A write needs a quorum of the owners in force alone.
     OneQuorum,
-    /// Who does not own a partition any more forgets it while others still read it.
+    /// A node that does not own a partition any more forgets it while others still read it.
     DropsEarly,
-    /// Whoever was removed still counts as one who is to own something.
+    /// A removed node still counts as a future owner.
     NoReplacementOwners,
 }
 
@@ -319,7 +320,7 @@ impl World {
         }
     }
 
-    /// Whoever was told by an operator gives a place to one of the nodes, or takes it away.
+    /// On an operator's command, node `at` gives a place to one of the nodes, or takes it away.
     fn propose(&mut self, at: usize) {
         let about = self.pick(NODES);
         let about = self.nodes[about].id;
@@ -356,7 +357,7 @@ impl World {
             .map(|at| self.nodes[at].id)
             .filter(|id| !self.gone.contains(id) && !is_read(id));
         let left: Vec<NodeId> = left.filter(|id| *id != self.nodes[by].id).collect();
-        // Those who are to own something more often than others.
+        // Future owners are picked more often than other nodes.
         let next = self.nodes[by].knows.latest().owners(KEY).to_vec();
         let next: Vec<NodeId> = left
             .iter()
@@ -403,7 +404,7 @@ impl World {
         }
     }
 
-    /// Whoever knew of a removal may have gone itself before it told anybody.
+    /// The node that knew of a removal may have gone itself before it told a peer.
     fn remove_again(&mut self) {
         if let Some(node) = self
             .nodes

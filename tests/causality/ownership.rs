@@ -72,7 +72,7 @@ fn wrong_ways_to_change_owners_are_caught() {
     });
 }
 
-/// A write on its way: whom it has yet to reach, and who has it.
+/// A write on its way: the nodes that it has yet to reach, and those that have it.
 struct Write {
     delta: Delta,
     to_tell: Vec<usize>,

@@ -67,7 +67,7 @@ impl Machine {
         self.replica = Arc::new(open_as(&self.store, fresh.0, returning));
     }
 
-    /// The same in order.
+    /// Stops the replica cleanly and opens it again.
     pub fn stop_and_start(&mut self) {
         self.replica.checkpoint().unwrap();
         self.commit();
@@ -99,7 +99,7 @@ impl Machine {
         ))
     }
 
-    /// The same after withdrawing an earlier attempt.
+    /// Like `run`, after withdrawing an earlier attempt.
     pub fn run_again<T>(
         &self,
         attempt: &Delta,
@@ -158,7 +158,7 @@ impl Machine {
         self.sync_counted(peer).map(drop)
     }
 
-    /// The same, and says what it took.
+    /// Like `sync_from`, and returns the traffic that it took.
     pub fn sync_counted(&self, peer: &Machine) -> Result<Traffic, Fault> {
         let mut sync = Sync {
             page: PAGE,

@@ -16,9 +16,11 @@ const W: usize = 2;
 /// How a coordinator that takes over makes sure of what was acknowledged before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Takeover {
-    /// It claims a term of itself and another owner, then reads from that one; whoever is deposed evaluates again.
+    /// It claims a term of itself and another owner, then reads from that one; a deposed
+    /// coordinator evaluates again.
     Terms,
-    /// The same, but whoever was deposed and finds its version alone lets it stand: also right.
+    /// Like `Terms`, but a deposed coordinator that finds its version alone lets it stand: also
+    /// right.
     TermsUnlessItStands,
     /// Wrong: not at all.
     Never,
@@ -186,7 +188,8 @@ struct Conditions {
     terms: bool,
     /// Owners whose row shows something that the command had not seen count for no quorum.
     conflicts: bool,
-    /// Wrong when set: a version that somebody has replaced is taken to have been set, and the only one.
+    /// Wrong when set: a version that another command has replaced is taken to have been set, and
+    /// the only one.
     replaced_is_won: bool,
 }
 
@@ -255,7 +258,7 @@ fn set_nx(seed: u64, rule: Conditions) -> Outcome {
     for _ in 0..80 {
         let me = below(&mut rng, 3);
         if rng.chance(0.04) {
-            // Somebody else's plain SET.
+            // Another client's plain SET.
             let told = all.machines[me].set(0, "over").map_err(refused)?;
             let at = other(&mut rng, me, 3);
             all.machines[at].apply(&told).map_err(refused)?;

@@ -32,7 +32,7 @@ impl Delta {
     }
 }
 
-/// What becomes of the context of a clear at those who receive it.
+/// What becomes of the context of a clear at the replicas that receive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Keeping {
     /// Applied and forgotten: wrong.
@@ -163,7 +163,8 @@ impl Replica {
         self.commit_at(row, Stamp::at(dot.counter), payload, superseded, dot, None)
     }
 
-    /// The same with everything said. The change is applied here as it is anywhere else.
+    /// Like `commit`, with every parameter explicit. The change is applied here as it is anywhere
+    /// else.
     pub fn commit_at(
         &mut self,
         row: Row,
@@ -243,7 +244,7 @@ impl Replica {
         self.forget_spent_clears();
     }
 
-    /// Merges one row; the clocks are joined by whoever compared the whole region.
+    /// Merges one row; the caller joins the clocks after comparing the whole region.
     pub fn merge_row(&mut self, row: Row, theirs: &Cell, peer: Known<'_>) {
         self.with_cell(row, |cell, clock, clear| {
             cell.merge(clock, clear, theirs, peer)

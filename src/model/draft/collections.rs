@@ -158,7 +158,7 @@ impl Draft<'_> {
         })
     }
 
-    /// Removes such a row. Something else must be left of the collection.
+    /// Removes a row written by [`Draft::put_beside`]. The collection must have other rows left.
     pub fn remove_beside(&mut self, key: &[u8], tag: Tag, name: &[u8]) -> Result<(), Fault> {
         self.change(key, tag, name, |edit| edit.clear_out())
     }
@@ -221,7 +221,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Gives collections that are to be taken from elsewhere the deadline that they had there.
+    /// Gives collections that are being copied in the deadline of their source.
     pub fn end_at(&mut self, key: &[u8], beside_text: bool, ends: Deadline) -> Result<(), Fault> {
         let Some(ms) = ends.ms() else { return Ok(()) };
         let generations = if beside_text {
@@ -373,7 +373,7 @@ impl Draft<'_> {
         Ok(reaped)
     }
 
-    /// Shares `change` on the row of an element.
+    /// Runs `change` on the row of an element.
     pub(super) fn change<T>(
         &mut self,
         key: &[u8],
@@ -389,7 +389,7 @@ impl Draft<'_> {
         self.change_row(head_at, tag, row, change)
     }
 
-    /// The same of a row of the key whose head row is at `head_at`.
+    /// Runs `change` on a row of the key whose head row is at `head_at`.
     fn change_row<T>(
         &mut self,
         head_at: usize,
@@ -565,7 +565,8 @@ impl Draft<'_> {
             .any(|touched| touched.cleared && touched.head == *head)
     }
 
-    /// Forgets clocks that ended a key's collections, when every owner is known to have seen what they name.
+    /// Drops a key's range tombstones, once every owner is known to have seen the dots that they
+    /// name.
     pub fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
         let at = self.locate_row(head.clone())?;
         let row = &mut self.rows[at];
@@ -637,8 +638,8 @@ impl Draft<'_> {
         })
     }
 
-    /// Takes from counters what of them had been removed: others went on with them before they knew. Rows, and what was seen
-    /// there.
+    /// Subtracts removed sums from counters that other actors extended before they learned of the
+    /// removal. Takes the rows, each with the sums seen there.
     pub fn take_off(&mut self, head: &Bytes, seen: &[((Tag, Bytes), Seen)]) -> Result<(), Fault> {
         let head_at = self.locate_row(head.clone())?;
         for ((tag, row), seen) in seen {

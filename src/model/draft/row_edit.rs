@@ -79,7 +79,7 @@ impl Edit<'_> {
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE);
         }
-        // What it saw fell before it, whatever the clocks of those who wrote it said.
+        // The versions that it saw precede it, whatever their writers' clocks said.
         let stamps = self
             .row
             .cell

@@ -23,21 +23,21 @@ pub(super) struct Savepoint {
     touched: SmallVec<[Collections; 1]>,
 }
 
-/// What became of a key.
+/// A key's state before and after a command.
 #[derive(Debug, Clone)]
 pub struct Became {
     /// Its head row's name.
     pub head: Bytes,
     /// Its head row as it was, with a key summary that says what its other rows were.
     pub before: Arc<Cell>,
-    /// The same as it is.
+    /// Its head row as it is now, with an up-to-date key summary.
     pub after: Arc<Cell>,
     /// Its other rows that were changed: their names, and what they were and are.
     pub rows: Vec<(Bytes, Arc<Cell>, Arc<Cell>)>,
 }
 
 impl Became {
-    /// Whether it had ended before, and what was left of it was taken out or written over.
+    /// Whether the key had expired, and its remains were removed or overwritten.
     pub fn has_expired(&self, now: u64) -> bool {
         has_ended(&self.before, now) && !has_ended(&self.after, now)
     }
@@ -74,7 +74,7 @@ impl Became {
 }
 
 impl<'a> Draft<'a> {
-    /// From here on changes can be undone; what was saved before is forgotten.
+    /// Sets a savepoint, replacing the previous one.
     pub fn save(&mut self) {
         self.saves += 1;
         let mut rows = self
@@ -153,7 +153,7 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// How many keys it has written that had ended before, and that nobody had taken out yet.
+    /// How many of the written keys had expired without being reaped yet.
     pub fn outlived(&self) -> usize {
         let changed = self
             .rows

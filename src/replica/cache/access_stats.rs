@@ -2,9 +2,9 @@
 //!
 //! When keys were last used, and how often: what OBJECT IDLETIME and FREQ answer, and redis-cli finds hot keys by.
 //!
-//! A table of fixed size by hash, of which a key has one place: who shares it takes it away. So it knows the latest, it
-//! costs one line of memory a command, and it is neither stored nor told to anybody. Frequencies are those of Redis: a
-//! logarithmic counter that a minute without use lowers by one.
+//! A fixed-size hash table with one entry per key; a colliding key takes the entry over. It knows
+//! the most recent keys, costs one cache line per command, and is neither stored nor replicated.
+//! Frequencies work as in Redis: a logarithmic counter that drops by one per idle minute.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

@@ -14,8 +14,8 @@ use crate::storage::Ticket;
 pub struct PendingRows {
     /// As they were submitted; none for one that was removed.
     submitted: VecDeque<(Ticket, Bytes, Option<Arc<Cell>>)>,
-    /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in when a range is asked
-    /// for: whoever only writes, or takes from an end, asks for none.
+    /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in
+    /// when a range is asked for: a command that only writes, or takes from an end, asks for none.
     rows: BTreeMap<Bytes, (Option<Arc<Cell>>, Ticket)>,
     sorted: usize,
 }

@@ -1,9 +1,8 @@
-//! Looking ahead: what a command of several keys is about to need is asked of memory all at once.
+//! Prefetching the rows of a multi-key command into the processor's cache.
 //!
-//! A row that lies nowhere near the processor is a dozen waits, one behind the other: its place in the row cache, its
-//! entry, its cell, its value, its leaf of the Merkle tree. Ten rows one by one are ten dozen; but memory answers many
-//! questions at once nearly as fast as one. So before such a command is evaluated, region by region and key by key, all
-//! its rows are looked at together, and what they hold is on its way while the next is searched for.
+//! A cold row costs a dozen dependent memory loads: its place in the row cache, its entry, cell,
+//! value and Merkle leaf. Independent loads overlap, so all rows of such a command are touched
+//! together before it is evaluated key by key.
 //!
 //! Nothing is decided here and nothing kept: rows may change between the look and the command. No lock is waited for.
 //!
@@ -28,7 +27,7 @@ struct Sought {
 }
 
 impl Replica {
-    /// Looks at what is known of keys that are about to be asked for.
+    /// Prefetches the cached rows and Merkle leaves of keys that a command is about to use.
     pub fn look_at<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
         let mut scratch = Vec::with_capacity(128);
         let mut rows = keys
@@ -55,7 +54,7 @@ impl Replica {
         }
     }
 
-    /// Reads of the lines that a change of these rows toggles.
+    /// Prefetches the Merkle hashes that a change of these rows toggles.
     fn look_at_trees(&self, db: Db, rows: &[Sought]) {
         let locked = |sought: &Sought| {
             let region = Region {

@@ -1,7 +1,7 @@
 //! The queue-end cache.
 //!
-//! What lies at the ends of collections, so that whoever eats one from an end neither searches nor wades through what was
-//! eaten before.
+//! Caches the rows at the ends of collections, so that a pop neither searches the store nor skips
+//! over rows popped earlier.
 //!
 //! The rows of a queue go where the next ones are looked for, and a store that is read in order has to pass all that it was
 //! told is gone until it has tidied up. So the rows next to an end are remembered, all there are from it on up to some place,
@@ -25,10 +25,10 @@ const READ: (usize, usize) = (4, 128);
 /// Most rows that are remembered of an end.
 const LONGEST: usize = 256;
 
-/// Whoever asks for more rows than this at once reads them from the store.
+/// Requests for more rows than this go to the store.
 pub const FEW: usize = READ.1;
 
-/// An end of an order.
+/// The first or last end of a collection's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueEnd {
     /// Where rows are least.
@@ -102,7 +102,7 @@ impl QueueEndCache {
         edge.rows.front().cloned()
     }
 
-    /// A row is there from now on, or is not.
+    /// Records that a row now exists, or no longer does.
     pub fn changed(&mut self, row: &[u8], there: bool) {
         if there && self.known.is_empty() {
             return;

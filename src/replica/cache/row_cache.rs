@@ -10,9 +10,9 @@
 //! write cost on this node's side, nearly all of it waiting for memory. Two rows of one hash are not to be expected in the
 //! life of a cluster (below 2⁻⁶⁰ for ten billion rows), and without the cluster's secret nobody can look for them.
 //!
-//! It lies in shards, each behind a lock. Whoever will need several rows has them looked at beforehand
-//! ([`RowCache::look_at`]): a search waits for memory three or four times over, one line behind the other, and a lock
-//! keeps the next search from beginning meanwhile. Under the locks of all of them the searches run side by side.
+//! The cache is sharded, with a lock per shard. A command that needs several rows prefetches them
+//! ([`RowCache::look_at`]): a lookup takes three or four dependent memory loads, and taking a lock
+//! keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
 
 mod ranges;
 
@@ -73,7 +73,7 @@ pub struct RowCache {
 #[repr(align(128))]
 struct Shard(RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>);
 
-/// Rows of which memory is asked for at once.
+/// Rows that are prefetched together.
 pub(super) const AT_ONCE: usize = 16;
 
 /// Most shards: many more than threads that serve.
@@ -216,7 +216,7 @@ impl RowCache {
         self.put_at(self.hash(row), cell, ticket);
     }
 
-    /// The same, for whoever has the row's hash.
+    /// Like [`RowCache::put`], for a caller that already has the row's hash.
     pub fn put_at(&self, hash: u128, cell: Arc<Cell>, ticket: Ticket) {
         let entry = Entry { cell, ticket };
         if let Some(shard) = self.shard(hash) {
@@ -224,8 +224,8 @@ impl RowCache {
         }
     }
 
-    /// Looks at some rows that are about to be asked for, so that what is known of them lies in the processor's cache by
-    /// then: of all of them one line of memory after the other, so that none waits for another row's. Waits for no lock.
+    /// Prefetches rows into the processor's cache, interleaved so that their memory loads overlap.
+    /// Waits for no lock.
     pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
         let locked = |hash: u128| Some((hash, self.shard(hash)?.0.try_read()?));
         let shards: SmallVec<[_; AT_ONCE]> = hashes.filter_map(locked).collect();
@@ -252,7 +252,7 @@ impl RowCache {
             .get((hash >> 64) as usize & (self.shards.len() - 1))
     }
 
-    /// By what a row is found.
+    /// The hash under which a row is cached.
     pub fn hash(&self, row: &[u8]) -> u128 {
         xxh3_128_with_seed(row, self.seed)
     }

@@ -14,7 +14,7 @@ use crate::causality::{Cell, KeySummary};
 use crate::model::Visible;
 use crate::ring::slot::Token;
 
-/// See the module.
+/// The deadlines of a region's keys, in order.
 #[derive(Debug, Default)]
 pub struct ExpiryIndex {
     /// How many keys of a token end at a time: two keys may share both.

@@ -1,10 +1,12 @@
 //! A stand-in forgets a region (see rule 4 (handoff)): all of it together, or nothing.
 //!
-//! Rows, clock and clear go in one submission, and with them goes a note that voids all earlier notes of the region: the
-//! log is replayed on top of records, and would bring the clock back without the rows. What stays is who counted there and
-//! how far, so that no dot is given twice and no run extended that others know more of; and the hints.
+//! Rows, clock and clear go in one submission, and with them goes a note that voids all earlier
+//! notes of the region: the log is replayed on top of records, and would bring the clock back
+//! without the rows. What stays is the region's actor and counter, so that no dot is given twice
+//! and no counter share extended that others know more of; and the hints.
 //!
-//! A command that is told by others what there is decides by what is here then: until it has, the region is pinned.
+//! A command that fetches rows from peers then reads them here, so it pins the region until it has
+//! decided.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +43,7 @@ impl Drop for Pinned {
 }
 
 impl Replica {
-    /// Keeps a region from being forgotten; to be asked before others are heard of it.
+    /// Keeps a region from being forgotten. Call it before fetching its rows from peers.
     pub fn pin(self: &Arc<Self>, region: Region) -> Pinned {
         *self.pins.0.lock().entry(region).or_default() += 1;
         Pinned {
@@ -71,9 +73,10 @@ impl Replica {
         )
     }
 
-    /// Forgets a region if its [`Replica::digest`] still is `expected`: what came since has been given back to nobody. None
-    /// if it is another one, or nothing is known of the region, or it is pinned, or `wanted` here after all, which is asked under
-    /// the region's lock: whoever looks for it from then on finds that it is gone. Lists its rows in the store: blocks.
+    /// Forgets a region if its [`Replica::digest`] still equals `expected`; later changes have not
+    /// been handed off. Returns `None` if the digest differs, or the region is empty, pinned or
+    /// `wanted` after all. `wanted` runs under the region's lock, so any later reader finds the
+    /// region gone. Blocks while it lists the stored rows.
     pub fn forget_region(
         &self,
         region: Region,

@@ -126,7 +126,7 @@ impl Replica {
             (Some((row, _)), _) => RowKey::element_of(&row)
                 .first_chunk()
                 .map(|raw| u64::from_be_bytes(*raw)),
-            // What is hidden comes first: whoever reaps looks further.
+            // Hidden rows come first: the reaper looks past them.
             (None, Some(_)) => return Ok(true),
             (None, None) => None,
         };
@@ -213,7 +213,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Keys that were ended by a clock and of which something is left to be done.
+    /// The head rows of keys whose range tombstones still need cleaning up.
     pub fn ended(&self, region: Region) -> Vec<Bytes> {
         let Some(mut state) = self.regions.existing(region) else {
             return Vec::new();
@@ -339,7 +339,7 @@ impl Replica {
             .map(drop)
     }
 
-    /// The same of an index row, which nobody else knows of.
+    /// Stores an index row without the versions in `hidden`. Index rows are local to this replica.
     fn rewrite_index(
         &self,
         state: &mut RegionState,
@@ -385,7 +385,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The same until a key has many rows; answers where to go on behind them.
+    /// Walks head rows until it meets a key with many rows; returns the row key to resume at.
     fn walk_until_many(
         &self,
         region: Region,

@@ -1,6 +1,6 @@
 //! Syncs in flight.
 //!
-//! What others bring while a region is pulled from a peer.
+//! Tracks the versions that arrive from third nodes while a region is pulled from a peer.
 //!
 //! A pull ends with joining what the peer knew when it began (see rule 1 (clock join)): every row was compared, so
 //! whatever the peer had seen and does not hold is gone here, too. But a former owner that gives back what it has, or a
@@ -72,7 +72,7 @@ impl SyncsInFlight {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
-    /// Versions are not here any more, or not to come.
+    /// Records versions that were removed here, or superseded before they arrived.
     pub fn note_gone(&mut self, dots: &Clock) {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
     }
@@ -108,7 +108,8 @@ impl SyncsInFlight {
         }
     }
 
-    /// A row is compared with that of a peer, by its clock, now: whatever came before makes no doubt.
+    /// Records that a row has just been compared with the peer whose clock is `by`, which ends any
+    /// doubt about it.
     pub fn note_compared(&mut self, row: &Bytes, by: &Clock) {
         for pull in self
             .0

@@ -1,5 +1,6 @@
-//! Whether a pull has brought all that it was to bring: looked at before the peer's clock is joined, since what that clock
-//! contains and is not here counts as deleted from then on, for everybody.
+//! Whether a pull has brought all that it was to bring: looked at before the peer's clock is
+//! joined, since what that clock contains and is not here counts as deleted from then on, on all
+//! replicas.
 //!
 //! What differs is found by comparing [key ranges](super::range_digests); this does not go by what that came to. A version that the
 //! peer had seen when the pull began, and still holds, must be here, in the same row, unless it was replaced here meanwhile. Leaves
@@ -85,7 +86,7 @@ impl Replica {
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
-    /// How many that were since the node started: none, unless something is wrong.
+    /// The rows that pulls have missed since the node started: 0 unless something is wrong.
     pub fn missed(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }

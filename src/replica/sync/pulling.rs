@@ -21,7 +21,7 @@ pub struct Pulling {
 }
 
 impl Replica {
-    /// From now on what others bring is noted; to be called before anything is compared.
+    /// Starts tracking versions that arrive from other nodes. Call it before comparing anything.
     pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
         let mut state = self.regions.lock(region);
         let had = state.clock.clone();
@@ -46,7 +46,7 @@ impl Pulling {
             .map(look)
     }
 
-    /// Whether anything is noted.
+    /// Whether any row must be compared again.
     pub fn is_doubtful(&self) -> bool {
         self.replica
             .regions

@@ -35,7 +35,7 @@ const SAID: usize = 64 << 10;
 /// Rows that are merged with nothing at once, at most.
 const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
-/// Rows by their names: from the first bound to before the second.
+/// A half-open range of row keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeyRange {
     /// The first name that belongs to it.
@@ -89,7 +89,7 @@ pub struct RangeFindings {
     pub lacking: Vec<u32>,
     /// Digested key ranges in which it has something else, by their place among those asked about.
     pub differing: Vec<u32>,
-    /// The same where it has nothing.
+    /// Digested key ranges in which the peer has no rows, by their index in the request.
     pub empty: Vec<u32>,
     /// What the page came to, if not to the end: of all behind it nothing was said.
     pub reached: Option<PageEnd>,
@@ -99,9 +99,10 @@ pub struct RangeFindings {
 }
 
 impl RangeFindings {
-    /// The same for a program that concludes from the row which a page ended before that all in front of it was compared. One
-    /// that has not asked in order would take for equal, and in the end for gone, what the page did not come to: it is told
-    /// that the region is another one now, and so begins anew, without the rows that it has got meanwhile.
+    /// Adapts the findings for an older peer that concludes from the row which a page ended before
+    /// that all in front of it was compared. One that has not asked in order would take for equal,
+    /// and in the end for gone, what the page did not come to: it is told that the region is
+    /// another one now, and so begins anew, without the rows that it has got meanwhile.
     pub fn by_row(mut self, asked: &[Described]) -> RangeFindings {
         let in_order = asked.is_sorted_by(|one, next| one.key_range.to <= next.key_range.from);
         if let Some(reached) = &mut self.reached {
@@ -134,8 +135,9 @@ pub enum Next {
 
 /// What the side that pulls has still to compare.
 ///
-/// Everything lies in one stack, what comes first on top, so questions ascend whatever the answers were: whoever answers is
-/// told so, and programs of before conclude from a row that all before it was compared.
+/// Everything lies in one stack, what comes first on top, so questions ascend whatever the answers
+/// were: the protocol promises that to the peer, and older versions conclude from a row that all
+/// before it was compared.
 #[derive(Debug, Clone, Default)]
 pub struct Comparison {
     /// What is left.
@@ -219,7 +221,7 @@ impl Piece {
 }
 
 impl Comparison {
-    /// Of some key ranges, ascending.
+    /// Starts a comparison of ascending key ranges.
     pub fn of(key_ranges: impl IntoIterator<Item = KeyRange>) -> Comparison {
         let mut left: Vec<Left> = key_ranges.into_iter().map(Left::Unread).collect();
         left.reverse();
@@ -295,8 +297,8 @@ impl Comparison {
         Ok(Next::Merge(rows))
     }
 
-    /// Takes in an answer: what is to be merged, ascending. None if it is about something else than what was asked, or the
-    /// peer does not get on, which would go on for ever.
+    /// Processes the peer's answer and returns the rows to merge, ascending. `None` if the answer
+    /// does not match the request or makes no progress.
     pub fn hear(&mut self, found: RangeFindings) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match found.reached {

@@ -1,4 +1,4 @@
-//! What stands above neighbours of one kind: leaves, or groups of them.
+//! An inner node of the memtable's tree; its children are leaves or groups of leaves.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub(super) struct Branch<T> {
     parts: Vec<Arc<T>>,
 }
 
-/// What begins with some key.
+/// A node of the tree that has a first key.
 pub(super) trait Begins {
     /// Its first key.
     fn first(&self) -> Option<&[u8]>;
@@ -56,7 +56,7 @@ impl<T: Begins> Neighbours for Branch<T> {
 }
 
 impl<T: Begins + Clone> Branch<T> {
-    /// One of a single part.
+    /// A branch with a single part.
     pub fn of(part: T) -> Self {
         let mut branch = Branch::default();
         branch.insert(0, part);
@@ -68,17 +68,17 @@ impl<T: Begins + Clone> Branch<T> {
         self.parts.len()
     }
 
-    /// All of them.
+    /// All parts, in order.
     pub fn parts(&self) -> &[Arc<T>] {
         &self.parts
     }
 
-    /// One of them.
+    /// The part at an index.
     pub fn part(&self, at: usize) -> Option<&Arc<T>> {
         self.parts.get(at)
     }
 
-    /// One of them, to be changed.
+    /// The part at an index, for writing.
     pub fn part_mut(&mut self, at: usize) -> Option<&mut T> {
         self.parts.get_mut(at).map(Arc::make_mut)
     }
@@ -93,7 +93,7 @@ impl<T: Begins + Clone> Branch<T> {
         }
     }
 
-    /// The `at`th begins with another key than before.
+    /// Records that the first key of part `at` has changed.
     pub fn note_first(&mut self, at: usize) {
         match self.key(at).map(|first| self.guide.number(first)) {
             Some(None) => self.look_further(),

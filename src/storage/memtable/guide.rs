@@ -1,4 +1,4 @@
-//! Finding one's way among sorted keys without reading them: of each a number that sorts as it does.
+//! Searching sorted keys without reading them: each key has a short number that sorts as it does.
 //!
 //! The number is the key's first eight bytes. Where many begin alike, as all rows of a large collection do, those say
 //! nothing; then it is the eight bytes behind what all have in common. Whether a key has that too is told by a hash, so

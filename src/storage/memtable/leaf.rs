@@ -9,8 +9,8 @@ pub(super) const LEAF_ROWS: usize = 32;
 /// Bytes that come from memory together.
 const LINE_BYTES: usize = 64;
 
-/// Rows lie as they came, and only their short numbers and places are kept in order: an insert touches five lines of memory
-/// that nobody has in the cache, where making room among the rows themselves touched twenty.
+/// Rows lie as they came, and only their short numbers and places are kept in order: an insert
+/// touches five cold cache lines, where making room among the rows themselves touched twenty.
 #[derive(Debug, Clone)]
 pub(super) struct Leaf {
     len: usize,
@@ -69,8 +69,8 @@ impl Leaf {
         self.search(key).unwrap_or_else(|at| at)
     }
 
-    /// Reads of every line that a search needs. Branches on nothing that it reads: the next leaf's lines are asked for while
-    /// these are on their way.
+    /// Prefetches every cache line that a search needs. Branches on nothing that it reads: the next
+    /// leaf's lines are asked for while these are on their way.
     pub fn touch(&self) -> u64 {
         let lines = self
             .numbers
@@ -82,7 +82,7 @@ impl Leaf {
         )
     }
 
-    /// Reads of what a row with such a key would replace, if there is one.
+    /// Prefetches the row that this key would replace, if there is one.
     pub fn touch_row(&self, key: &[u8]) -> u64 {
         let at = self.guide.number(key).map_or(0, |number| {
             self.numbers().partition_point(|other| *other < number)

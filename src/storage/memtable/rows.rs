@@ -46,7 +46,7 @@ impl Rows {
         (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
     }
 
-    /// Goes on behind it.
+    /// Moves to the next row.
     pub fn advance(&mut self) {
         self.row += 1;
         self.settle();
@@ -68,7 +68,7 @@ impl Rows {
         }
     }
 
-    /// The same rows from the end.
+    /// Turns the range into a descending one.
     pub fn back(self) -> RowsBack {
         let Rows {
             mut groups,
@@ -115,7 +115,7 @@ impl RowsBack {
             .row(self.left.checked_sub(1)?)
     }
 
-    /// Goes on before it.
+    /// Moves to the preceding row.
     pub fn advance(&mut self) {
         self.left = self.left.saturating_sub(1);
         self.settle();

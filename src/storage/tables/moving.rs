@@ -8,9 +8,10 @@
 //! into: rows before the cut, written anew      from: rows from the cut on; before it, tables that wait to be dropped
 //! ```
 //!
-//! A step writes the next few rows into the other tree, says durably that the cut is behind them, and drops the tables that
-//! lie before it. It takes as much room as those few rows, and a table. When the last row has been moved the trees change
-//! roles. Whoever writes or reads meanwhile goes by the cut.
+//! A step writes the next few rows into the other tree, says durably that the cut is behind them,
+//! and drops the tables that lie before it. It takes as much room as those few rows, and a table.
+//! When the last row has been moved the trees change roles. Concurrent reads and writes go by the
+//! cut.
 //!
 //! A step that was interrupted before the cut was written has left rows behind the cut in the other tree. They are dropped
 //! when the store is opened, before anything is merged with them.
@@ -284,7 +285,7 @@ impl Tables {
         Ok(true)
     }
 
-    /// Lets files go that nobody reads any more.
+    /// Deletes table files that no reader uses any more.
     pub fn let_go(&self) -> Result<(), String> {
         let _alone = self.writing.lock();
         guarded_step(|| self.forget_lists())

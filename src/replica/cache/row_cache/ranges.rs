@@ -110,7 +110,8 @@ impl RegionRows<'_> {
         Ok((rows, next))
     }
 
-    /// The same without what they say: keys of their own, which keep nothing else in memory.
+    /// Like `stored`, but returns only row keys. They are copies, so they keep nothing else in
+    /// memory.
     fn names(
         &self,
         side: QueueEnd,
