@@ -594,7 +594,7 @@ fn a_gap_is_what_came_between_a_change_and_what_is_still_there() {
 
 /// It may have come when the script had only just begun: then nobody saw that it would have to wait.
 #[test]
-fn whoever_waits_for_a_region_that_a_script_keeps_is_told() {
+fn a_client_that_waits_for_a_region_that_a_script_keeps_is_told() {
     let (_, replica) = new(1);
     let delta = set(&replica, "k", "v");
     let busy = || Fault::Busy("BUSY".into());

@@ -132,7 +132,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
 }
 
 #[test]
-fn whoever_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted() {
+fn a_peer_that_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted() {
     for which in 0..SAYINGS {
         let (_, replica) = new(1);
         set(&replica, "k", "v");
@@ -157,7 +157,7 @@ fn whoever_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted()
 }
 
 #[test]
-fn whoever_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_actor_doubted() {
+fn a_peer_that_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_actor_doubted() {
     let (store, first) = new(1);
     drop(first);
     let before = store.snapshot();
@@ -351,7 +351,7 @@ fn after(befall: impl FnOnce(&MemoryStore), first: SyncPolicy, returning: bool) 
 }
 
 #[test]
-fn whoever_may_have_lost_something_is_amnesiac() {
+fn a_node_that_may_have_lost_something_is_amnesiac() {
     let (every, always) = (SyncPolicy::EverySec, SyncPolicy::Always);
     assert_eq!(
         after(|_| {}, every, false),
